@@ -414,6 +414,24 @@ impl Account {
     > {
         ::outbox_runtime::__private::modify(db, id, method).await
     }
+    /// Calls `method` on every root that `query` selects and saves it, with one transaction per page.
+    ///
+    /// Await the result to run it. `method` returns `()` or a `Result`, and an error rejects only that root.
+    /// `query` must have no order, limit or offset. See `ModifyEach` for the options and errors.
+    pub fn modify_each<'__a, __O: ::outbox_runtime::aggregate::MethodResult>(
+        db: &'__a ::outbox_runtime::__private::DatabaseConnection,
+        query: ::outbox_runtime::__private::Select<
+            <Self as ::outbox_runtime::aggregate::Aggregate>::Entity,
+        >,
+        method: impl ::core::ops::Fn(
+            &mut Self,
+        ) -> __O + ::core::marker::Send + ::core::marker::Sync + '__a,
+    ) -> ::outbox_runtime::aggregate::ModifyEach<'__a, Self>
+    where
+        __O::Error: ::core::convert::Into<::outbox_runtime::BoxError>,
+    {
+        ::outbox_runtime::__private::modify_each::<Self, _, __O>(db, query, method)
+    }
 }
 #[automatically_derived]
 impl ::outbox_runtime::event::EventOf<Account> for AccountDebited {}
@@ -895,5 +913,23 @@ impl Lock {
         ::outbox_runtime::aggregate::ModifyError<__O::Error>,
     > {
         ::outbox_runtime::__private::modify(db, id, method).await
+    }
+    /// Calls `method` on every root that `query` selects and saves it, with one transaction per page.
+    ///
+    /// Await the result to run it. `method` returns `()` or a `Result`, and an error rejects only that root.
+    /// `query` must have no order, limit or offset. See `ModifyEach` for the options and errors.
+    pub fn modify_each<'__a, __O: ::outbox_runtime::aggregate::MethodResult>(
+        db: &'__a ::outbox_runtime::__private::DatabaseConnection,
+        query: ::outbox_runtime::__private::Select<
+            <Self as ::outbox_runtime::aggregate::Aggregate>::Entity,
+        >,
+        method: impl ::core::ops::Fn(
+            &mut Self,
+        ) -> __O + ::core::marker::Send + ::core::marker::Sync + '__a,
+    ) -> ::outbox_runtime::aggregate::ModifyEach<'__a, Self>
+    where
+        __O::Error: ::core::convert::Into<::outbox_runtime::BoxError>,
+    {
+        ::outbox_runtime::__private::modify_each::<Self, _, __O>(db, query, method)
     }
 }

@@ -8,7 +8,7 @@ pub use inventory;
 pub use outbox_macros::SkipState;
 pub use schemars;
 #[cfg(feature = "_database")]
-pub use sea_orm::{ColumnTrait, EntityTrait, ModelTrait, PrimaryKeyTrait, Select};
+pub use sea_orm::{ColumnTrait, DatabaseConnection, EntityTrait, ModelTrait, PrimaryKeyTrait, Select};
 pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;

@@ -54,6 +54,8 @@ pub mod prelude;
 #[cfg(feature = "_database")]
 mod rate_limiter;
 #[cfg(feature = "_database")]
+mod recurring;
+#[cfg(feature = "_database")]
 pub mod relay;
 #[cfg(feature = "_database")]
 pub mod replay;
@@ -182,6 +184,8 @@ pub use outbox_macros::aggregate;
 pub use outbox_macros::aggregate_without_database as aggregate;
 #[doc(inline)]
 pub use outbox_macros::upcaster;
+#[cfg(feature = "_database")]
+pub use recurring::Missed;
 #[cfg(feature = "_database")]
 #[doc(inline)]
 pub use relay::Relay;

@@ -10,6 +10,7 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use chrono::{DateTime, Utc};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, task::JoinError};
@@ -19,20 +20,24 @@ use tokio_util::{
 };
 
 #[cfg(feature = "postgres")]
-use crate::notify::Notifier;
+use crate::store::outbox::producer;
 use crate::{
     admin::periodic::{self, Target},
+    aggregate::Append,
     consumer::{
         Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask, Projection,
         ProjectionBuilder,
     },
     db::StoreError,
-    event::{BoxError, DuplicateEventError, check_emitted_events},
+    event::{BoxError, DuplicateEventError, EventOf, check_emitted_events},
+    notify::Notifier,
+    recurring::{Declaration, Missed, Runner, Schedule, StartError},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
     retention::{CleanupConfig, LogRetention, Retention},
     store::{
         migrations::{check_outbox, pin_schemas},
-        outbox::{firing, mover},
+        outbox::{firing, mover, subscriptions::feed_state},
+        stats::database,
     },
     telemetry::{Health, chain},
     timers,
@@ -211,14 +216,50 @@ impl Default for ServiceBuilder {
 }
 
 impl<T: Transport> ServiceBuilder<T> {
+    /// Also publishes the events to `broker`, while the service's consumers and projections continue to read its
+    /// [`DatabaseBus`](crate::transport::DatabaseBus). [`start`](Self::start) fails if the service already has a broker.
+    ///
+    /// This adds a relay [beside the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. The relay
+    /// publishes the events since its first start. If the call is removed again, they wait for a relay until that is
+    /// [retired](crate::admin::retire_relay).
+    ///
+    /// ```
+    /// # use outbox_runtime::{prelude::*, transport::Transport};
+    /// # async fn start(db: sea_orm::DatabaseConnection, kafka: impl Transport) -> anyhow::Result<Service> {
+    /// let service = Service::builder(db.clone(), DatabaseBus::new(db)).publish_to(kafka).start().await?;
+    /// # Ok(service) }
+    /// ```
+    #[doc(alias("fan-out", "bridge", "forward"))]
+    #[expect(clippy::needless_pass_by_value, reason = "a service owns its transports")]
+    pub fn publish_to(mut self, broker: impl Transport) -> Self {
+        self.publishing = match self.publishing {
+            Publishing::Feed => match broker.publisher() {
+                Ok(publisher) => {
+                    let mut relay = Relay::builder(self.db.clone(), Publisher::boxed(publisher)).beside_feed();
+                    relay.retention_mut().clone_from(&self.retention);
+                    Publishing::Relay(Box::new(relay))
+                }
+                Err(error) => Publishing::Failed(ServiceError::Transport(error)),
+            },
+            Publishing::Relay(_) => Publishing::Failed(ServiceError::InvalidConfig(
+                "an outbox has one broker; call `publish_to` once, on a service with a `DatabaseBus`".into(),
+            )),
+            other => other,
+        };
+        self
+    }
+
     /// Sets the options of the service's relay, as in `.relay(|relay| relay.outbox_name("shop"))`.
     ///
-    /// A [`DatabaseBus`](crate::transport::DatabaseBus) has no relay, so [`start`](Self::start) then fails.
+    /// A [`DatabaseBus`](crate::transport::DatabaseBus) has no relay, so [`start`](Self::start) then fails unless
+    /// this follows [`publish_to`](Self::publish_to).
     pub fn relay(mut self, configure: impl FnOnce(RelayBuilder<BoxPublisher>) -> RelayBuilder<BoxPublisher>) -> Self {
         self.publishing = match self.publishing {
             Publishing::Relay(relay) => Publishing::Relay(Box::new(configure(*relay))),
             Publishing::Feed => Publishing::Failed(ServiceError::InvalidConfig(
-                "`DatabaseBus` has no relay; remove `.relay(..)` and set the retention on the service".into(),
+                "`DatabaseBus` has no relay; call `publish_to` first, or remove `.relay(..)` and set the retention \
+                 on the service"
+                    .into(),
             )),
             other => other,
         };
@@ -227,7 +268,8 @@ impl<T: Transport> ServiceBuilder<T> {
 
     /// Omits the service's relay, for a process that only consumes or whose outbox is published by another process.
     ///
-    /// With any transport, the service then fires no timers. It still applies its [retention](Self::retention).
+    /// With any transport, the service then fires no timers except its [recurring events](Self::recurring).
+    /// It still applies its [retention](Self::retention).
     pub fn without_relay(mut self) -> Self {
         self.publishing = Publishing::Omitted;
         self
@@ -269,6 +311,58 @@ impl<T: Transport> ServiceBuilder<T> {
     pub fn projection(mut self, name: &str, configure: impl FnOnce(ProjectionBuilder) -> ProjectionBuilder) -> Self {
         let projection = configure(Projection::builder(self.db.clone(), name));
         self.components.add_consumer(projection.into(), |name| self.transport.source(name));
+        self
+    }
+
+    /// Appends `event(due_at)` at each due time of `schedule`: once, with any number of replicas and restarts.
+    ///
+    /// The first argument is an aggregate that is declared with `key = String`, and `name` becomes its ID. `schedule`
+    /// returns the first due time after its argument, or `None` to end. Times follow the database clock, and are
+    /// truncated to microseconds. Both functions are called repeatedly, and should depend only on their argument.
+    ///
+    /// The next occurrence is a [timer](crate::admin::timers) that only services with this declaration fire. A changed
+    /// schedule counts from the start of the service, and replaces the stored occurrence only with an earlier one. The
+    /// timer of a removed schedule stays until it is cancelled, so that a rollback resumes it. After downtime,
+    /// [`Missed::All`] continues from the overdue occurrence even if the schedule has changed.
+    ///
+    /// [`start`](Self::start) fails if `name` is repeated or is not a valid name for a timer, if the aggregate requires
+    /// a tenant, or if the first occurrence cannot be built or is not in the future. Later errors and panics are stored
+    /// on the timer, and retried every five seconds.
+    ///
+    /// ```
+    /// use chrono::{DateTime, TimeDelta, Utc};
+    /// use outbox_runtime::{ServiceBuilder, prelude::*};
+    ///
+    /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+    /// #[event(type = "job.cleanup_due", version = 1)]
+    /// pub struct CleanupDue {
+    ///     pub due_at: DateTime<Utc>,
+    /// }
+    ///
+    /// #[aggregate(name = "job", key = String, events(CleanupDue))]
+    /// pub struct Job;
+    ///
+    /// fn add_cleanup(service: ServiceBuilder<DatabaseBus>) -> ServiceBuilder<DatabaseBus> {
+    ///     let hourly = |after: DateTime<Utc>| Some(after + TimeDelta::hours(1));
+    ///     service.recurring(Job, "cleanup", Missed::Last, hourly, |due_at| CleanupDue { due_at })
+    /// }
+    /// # fn main() {}
+    /// ```
+    #[doc(alias("cron", "periodic", "scheduled job"))]
+    pub fn recurring<A: Append<Key = String>, E: EventOf<A>>(
+        mut self,
+        _aggregate: A,
+        name: &str,
+        missed: Missed,
+        schedule: impl Fn(DateTime<Utc>) -> Option<DateTime<Utc>> + Send + Sync + 'static,
+        event: impl Fn(DateTime<Utc>) -> E + Send + Sync + 'static,
+    ) -> Self {
+        if self.components.recurring.iter().any(|other| other.name() == name) {
+            let problem = format!("recurring event `{name}` is declared twice; give each its own name");
+            self.components.error.get_or_insert(ServiceError::InvalidConfig(problem));
+        }
+        let schedule = Schedule::new(missed, Box::new(schedule));
+        self.components.recurring.push(Declaration::new::<A, E>(self.db.clone(), name, schedule, event));
         self
     }
 }
@@ -406,6 +500,23 @@ async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
     }))
 }
 
+pub(crate) async fn start_runner(declaration: Declaration) -> Result<Runner, ServiceError> {
+    Box::pin(Runner::start(declaration)).await.map_err(|error| match error {
+        StartError::Invalid(problem) => ServiceError::InvalidConfig(problem),
+        StartError::Store(error) => error.into(),
+    })
+}
+
+async fn start_recurring(declaration: Declaration) -> Result<Stop, ServiceError> {
+    let schemas = pin_schemas(declaration.db()).await?;
+    let stop_task = start_runner(declaration).await?.spawn();
+    Ok(Box::pin(async move {
+        stop_task.await;
+        drop(schemas);
+        Ok(())
+    }))
+}
+
 /// The task ends before the consumers stop, so that a shutdown does not make a result unknown.
 async fn start_verification(
     mut targets: Vec<Target>,
@@ -448,6 +559,8 @@ async fn prepare_verification(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Duty {
     Relay,
+    /// Stores the setting that allows a relay beside the feed.
+    Fanout,
     Feed,
     Timers,
 }
@@ -458,6 +571,7 @@ pub(crate) struct Blueprint {
     /// The service's own database, which may have no outbox.
     pub(crate) db: Option<DatabaseConnection>,
     pub(crate) duties: Vec<(DatabaseConnection, Duty)>,
+    pub(crate) recurring: Vec<Declaration>,
     /// Each consumer, and the database whose feed it reads.
     pub(crate) consumers: Vec<(ConsumerBuilder, Option<DatabaseConnection>)>,
 }
@@ -465,7 +579,6 @@ pub(crate) struct Blueprint {
 /// A consumer and its source, whose type the closure hides.
 struct AddedConsumer {
     builder: ConsumerBuilder,
-    #[cfg(feature = "testing")]
     feed: Option<DatabaseConnection>,
     into_task: Box<dyn FnOnce(ConsumerBuilder) -> (ConsumerControl, ConsumerTask) + Send>,
 }
@@ -474,17 +587,22 @@ struct AddedConsumer {
 #[derive(Default)]
 struct Components {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
+    /// The databases of the relays without `beside_feed`.
+    relayed: Vec<DatabaseConnection>,
     consumers: Vec<AddedConsumer>,
+    recurring: Vec<Declaration>,
     #[cfg(feature = "testing")]
     duties: Vec<Result<(DatabaseConnection, Duty), RelayError>>,
     /// The current and first names of the consumers.
     names: HashSet<String>,
     /// Notifiers, timer tasks and cleanup, which cannot fail once they have started.
     helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
-    /// The first error from adding a consumer.
+    /// The first error from adding a consumer or a recurring event.
     error: Option<ServiceError>,
     /// Cancelled once every source has connected, which lets the relays publish.
     connected: CancellationToken,
+    /// Cancelled once every source of the database transport has connected, which lets them move events.
+    feed_connected: CancellationToken,
     verify_interval: Option<Duration>,
     verify_targets: Vec<Target>,
     /// The service's database, against which consumers without a log are verified.
@@ -495,7 +613,31 @@ impl Components {
     fn add_relay<P: Publisher>(&mut self, relay: RelayBuilder<P>) {
         #[cfg(feature = "testing")]
         self.duties.push(relay.validate().map(|()| (relay.database().clone(), Duty::Relay)));
+        #[cfg(feature = "testing")]
+        self.duties.extend(relay.is_beside_feed().then(|| Ok((relay.database().clone(), Duty::Fanout))));
+        if !relay.is_beside_feed() {
+            self.relayed.push(relay.database().clone());
+        }
         self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
+    }
+
+    /// Refuses a relay and a subscription that exclude each other. The relay starts last, so neither would notice.
+    fn check_routes(&self) -> BoxFuture<'static, Result<(), ServiceError>> {
+        let relayed = self.relayed.clone();
+        let feeds: Vec<_> = self.consumers.iter().filter_map(|consumer| consumer.feed.clone()).collect();
+        Box::pin(async move {
+            for db in &relayed {
+                for feed in &feeds {
+                    let is_same =
+                        database::is_same(db, feed).await? && producer::id(db).await? == producer::id(feed).await?;
+                    if is_same && !feed_state(db).await?.has_fanout {
+                        let problem = "a consumer of this service reads the database transport";
+                        return Err(RelayError::OtherTransport(problem.into()).into());
+                    }
+                }
+            }
+            Ok(())
+        })
     }
 
     fn add_retention(&mut self, db: DatabaseConnection, retention: LogRetention) -> Result<(), ServiceError> {
@@ -536,8 +678,7 @@ impl Components {
                 logs.extend(source.database());
                 self.verify_targets.push(Target { db, consumer: name, logs });
                 self.consumers.push(AddedConsumer {
-                    builder: consumer.move_after(self.connected.clone()),
-                    #[cfg(feature = "testing")]
+                    builder: consumer.move_after(self.feed_connected.clone()),
                     feed: source.database(),
                     into_task: Box::new(move |builder: ConsumerBuilder| builder.into_task(source)),
                 });
@@ -548,22 +689,24 @@ impl Components {
 
     #[cfg(feature = "testing")]
     async fn into_blueprint(mut self) -> Result<Blueprint, ServiceError> {
+        self.check_routes().await?;
         if let Some(interval) = self.verify_interval {
             Box::pin(prepare_verification(&mut self.verify_targets, self.outbox.as_ref(), interval)).await?;
         }
         let duties = self.duties.into_iter().collect::<Result<Vec<_>, _>>()?;
         for (db, duty) in &duties {
-            if *duty == Duty::Feed {
+            if matches!(duty, Duty::Feed | Duty::Fanout) {
                 Box::pin(check_feed(db)).await?;
             } else {
                 Box::pin(check_outbox(db)).await?;
             }
         }
         let consumers = self.consumers.into_iter().map(|consumer| (consumer.builder, consumer.feed)).collect();
-        Ok(Blueprint { db: self.outbox, duties, consumers })
+        Ok(Blueprint { db: self.outbox, duties, recurring: self.recurring, consumers })
     }
 
     async fn start(self) -> Result<Service, ServiceError> {
+        self.check_routes().await?;
         if self.consumers.is_empty() {
             self.connected.cancel();
         }
@@ -575,6 +718,10 @@ impl Components {
         }
         for start in self.helpers {
             let stop = start.await?;
+            supervisor.helpers.push(stop);
+        }
+        for declaration in self.recurring {
+            let stop = Box::pin(start_recurring(declaration)).await?;
             supervisor.helpers.push(stop);
         }
         let mut relays = Vec::new();
@@ -593,11 +740,12 @@ impl Components {
         }
         for consumer in self.consumers {
             let (control, task) = (consumer.into_task)(consumer.builder);
+            supervisor.feed_readers.extend(consumer.feed.map(|_| control.clone()));
             supervisor.add_consumer(control, task);
         }
         let (shutdown, consumers) = (supervisor.shutdown.clone(), supervisor.controls.clone());
         let ended = CancellationToken::new();
-        let supervisor = spawn(supervisor.run(self.connected, ended.clone().drop_guard()));
+        let supervisor = spawn(supervisor.run(self.connected, self.feed_connected, ended.clone().drop_guard()));
         let status = ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown, ended };
         let mut service = Service { status, supervisor };
         for mut consumer in consumers {
@@ -662,6 +810,8 @@ struct Supervisor {
     /// Polling these futures starts the shutdown of their notifiers, timer tasks and cleanup.
     helpers: FuturesUnordered<Stop>,
     controls: Vec<ConsumerControl>,
+    /// The consumers on the database transport, which never wait for a broker.
+    feed_readers: Vec<ConsumerControl>,
 }
 
 impl Supervisor {
@@ -699,13 +849,20 @@ impl Supervisor {
         }));
     }
 
-    async fn run(mut self, connected: CancellationToken, _ended: DropGuard) -> Result<(), ServiceError> {
-        let controls = self.controls.clone();
+    async fn run(
+        mut self,
+        connected: CancellationToken,
+        feed_connected: CancellationToken,
+        _ended: DropGuard,
+    ) -> Result<(), ServiceError> {
+        let groups = [(self.feed_readers.clone(), feed_connected), (self.controls.clone(), connected)];
         let mut release_relays = Box::pin(async move {
-            for mut control in controls {
-                control.wait_for_source().await;
+            for (controls, token) in groups {
+                for mut control in controls {
+                    control.wait_for_source().await;
+                }
+                token.cancel();
             }
-            connected.cancel();
             std::future::pending::<()>().await;
         });
         let mut failures = Vec::new();

@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// The range of the time between two polls. A repair in this process causes an early poll.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a pass continues to wait for the sequences that it has skipped.
 const WAIT_BUDGET: Duration = Duration::from_secs(1);
 /// The number of skipped sequences at which a pass ends, which bounds its memory.
@@ -129,14 +129,17 @@ impl Pass<'_> {
                 signal::committed();
                 Ok(None)
             }
-            Err(error) => {
-                let Some(cause) = error.database_error() else { return Err(error) };
-                reconnect_if_read_only(self.db, cause);
-                let is_temporary = is_outage(cause) || is_transient(self.db.get_database_backend(), cause);
-                if is_temporary { Err(error) } else { Ok(Some(chain(&error))) }
-            }
+            Err(error) => blame_timer(self.db, error).map(Some),
         }
     }
+}
+
+/// Returns the error as text if a timer may have caused it, and unchanged if it is temporary.
+pub(crate) fn blame_timer(db: &DatabaseConnection, error: StoreError) -> Result<String, StoreError> {
+    let Some(cause) = error.database_error() else { return Err(error) };
+    reconnect_if_read_only(db, cause);
+    let is_temporary = is_outage(cause) || is_transient(db.get_database_backend(), cause);
+    if is_temporary { Err(error) } else { Ok(chain(&error)) }
 }
 
 async fn run_query<T>(query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {

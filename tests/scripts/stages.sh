@@ -24,7 +24,7 @@ AWS=(-p outbox-aws-tests -p outbox-brokers --locked)
 # For the release checks, which have a build cache of their own.
 ALL_FEATURES=(--workspace --all-features --locked)
 
-SELF_CHECKING_EXAMPLES=(axum-service bring-your-own-broker external-api readme replay)
+SELF_CHECKING_EXAMPLES=(axum-service bring-your-own-broker external-api readme replay search)
 
 # Usage: nextest FILTER [OPTION...]
 nextest() {
@@ -202,6 +202,7 @@ stage_clusters() {
   require_conda_package valkey-server=9.1.0 OUTBOX_TEST_VALKEY_PREFIX
   require_kafka_jars
   [[ $filter ]] || stage_patroni
+  [[ $filter ]] || (create_scratch_directory; stage_fanout)
   require_services
   require_galera
   nextest 'test(::stage_clusters)' --no-tests warn --profile full --test-threads 2
@@ -227,6 +228,14 @@ stage_patroni() {
         { tail -n 20 "$SCRATCH"/*.log >&2; die "the deployment with the $transport transport failed"; }
     )
   done
+}
+
+# Runs only the deployment of `clusters` that adds Kafka to a running service.
+stage_fanout() {
+  require_kafka_jars
+  stage_build deployment
+  require_databases
+  timeout 1200 "$CARGO_TARGET_DIR/debug/deployment" fanout "$OUTBOX_TEST_POSTGRES" "$SCRATCH"
 }
 
 stage_debezium() {
@@ -412,7 +421,7 @@ stage_benchmarks() {
   require_services
   require_kafka
   for suite in producer verify relay latency growth consumer saga stream upcast brokers database-bus dashboard sample \
-    overhead memory timers test-clock projection isolation; do
+    overhead memory modify-each timers test-clock projection isolation fanout; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done

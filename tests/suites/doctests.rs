@@ -82,6 +82,9 @@ struct ErasingPersonalData;
 #[doc = include_str!("../../book/src/fixing-a-read-model.md")]
 struct FixingAReadModel;
 
+#[doc = include_str!("../../book/src/search-index.md")]
+struct SearchIndex;
+
 #[doc = include_str!("../../book/src/external-effects.md")]
 struct ExternalEffects;
 
@@ -99,6 +102,9 @@ struct RetriesAndDeadLetters;
 
 #[doc = include_str!("../../book/src/timers.md")]
 struct Timers;
+
+#[doc = include_str!("../../book/src/recurring-events.md")]
+struct RecurringEvents;
 
 #[doc = include_str!("../../book/src/sagas.md")]
 struct Sagas;
@@ -153,6 +159,9 @@ struct Sizing;
 
 #[doc = include_str!("../../book/src/staging.md")]
 struct Staging;
+
+#[doc = include_str!("../../book/src/existing-rows.md")]
+struct ExistingRows;
 
 #[doc = include_str!("../../book/src/shards.md")]
 struct Shards;

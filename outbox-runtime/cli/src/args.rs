@@ -219,9 +219,12 @@ pub(super) enum DatabaseCommand {
     /// Inspect and repair sagas
     #[command(subcommand)]
     Saga(SagaCommand),
-    /// Manage the subscriptions and the feed of the database transport
+    /// Manage the subscriptions of the database transport
     #[command(subcommand)]
     Subscriptions(SubscriptionsCommand),
+    /// Retire the relay or the feed of an outbox that has both
+    #[command(subcommand)]
+    Retire(RetireCommand),
     /// Publish logged events again
     #[command(after_help = example(
         "replay --to nats://localhost:4222 --consumer billing --from 2026-01-31T12:00:00Z"
@@ -624,7 +627,7 @@ pub(super) enum ConsumersCommand {
     Remove {
         #[command(flatten)]
         consumer: ConsumerArgs,
-        /// Also delete its inbox, so that a later consumer of this name is new
+        /// Also delete its inbox, so that a later consumer of this name is new (always done for an external index)
         #[arg(long)]
         delete_inbox: bool,
     },
@@ -894,12 +897,22 @@ pub(super) enum SubscriptionsCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
-    /// Close the feed to move to a broker
-    #[command(after_help = example(r#"subscriptions close --reason "moving to Kafka""#))]
-    Close(RepairArgs),
-    /// Reopen the feed to return to the database transport
-    #[command(after_help = example(r#"subscriptions reopen --reason "move postponed""#))]
-    Reopen(RepairArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum RetireCommand {
+    /// Stop keeping events for the broker, once all relays have stopped
+    #[command(after_help = example(r#"retire relay --reason "Kafka is no longer used""#))]
+    Relay {
+        /// Never publish the pending and parked events to the broker; the feed still delivers them
+        #[arg(long)]
+        discard_backlog: bool,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Stop adding events to the feed, once its subscriptions have been removed
+    #[command(after_help = example(r#"retire feed --reason "all consumers read Kafka""#))]
+    Feed(RepairArgs),
 }
 
 #[derive(derive_more::Debug, Args)]

@@ -264,7 +264,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
                  `outbox quarantine list --consumer {name}` on that database"
             ));
         }
-        if found.state == Some(ErasureState::Unconfirmed) {
+        if matches!(found.state, Some(ErasureState::Unconfirmed | ErasureState::Skipped)) {
             let advice = if is_newest { "erase the ID again" } else { "see the newest erasure below" };
             lines.push(format!("  its handler for outbox.erased may not have run; {advice}"));
         }

@@ -49,6 +49,7 @@ mod prompt;
 mod quarantine;
 mod relay;
 mod replay;
+mod retire;
 mod run;
 mod saga;
 #[cfg(feature = "schema-lock")]

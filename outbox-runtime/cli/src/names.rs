@@ -36,7 +36,11 @@ pub(super) async fn check_recipient(db: &DatabaseConnection, to: &str, name: &st
     if to == DATABASE {
         let known: BTreeSet<_> = admin::subscriptions(db).await?.into_iter().map(|found| found.consumer).collect();
         let name = if known.contains(name) { name.to_owned() } else { first_name(db, name).await };
-        return check("subscription", &name, &known).map(|()| None);
+        check("subscription", &name, &known)?;
+        let consumers = Box::pin(admin::consumer_health(db)).await.unwrap_or_default();
+        let has_moved = consumers.iter().any(|consumer| consumer.name == name && consumer.uses_broker);
+        let warning = || format!("consumer `{}` has moved to a broker; pass that broker to --to", escape(&name));
+        return Ok(has_moved.then(warning));
     }
     // A broker's consumer may use another database, and this one may have no inbox that the role can read.
     let known = admin::unstable::consumers(db).await.unwrap_or_default();

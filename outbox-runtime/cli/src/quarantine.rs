@@ -9,7 +9,7 @@ use outbox_runtime::{
         repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
         unstable::{ParkedCount, redacted_error, tenant_of},
     },
-    event::EventDescriptor,
+    event::{Erased, EventDescriptor, Payload as _},
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
@@ -398,11 +398,18 @@ async fn skip(
     args.audit().validate()?;
     let event = find(db, target, event_id).await?;
     repair::check(db, target, event_id, &Change::Skip).await?;
+    let warning = if event.event_type == Erased::TYPE {
+        " Personal data may remain; fix the cause and erase the ID again."
+    } else {
+        ""
+    };
     if !args.mode.dry_run {
-        confirm(&format!("Skip {}? Its payload will not be processed.", describe(&event)), args.yes)?;
+        confirm(&format!("Skip {}? Its payload will not be processed.{warning}", describe(&event)), args.yes)?;
         repair::apply(db, target, event_id, Some(event.revision), Change::Skip, args.audit()).await?;
     }
-    Ok(report(&event, "skip", "skipped", args.mode.dry_run))
+    let mut output = report(&event, "skip", "skipped", args.mode.dry_run);
+    output.text.push_str(warning);
+    Ok(output)
 }
 
 async fn accept_gap(

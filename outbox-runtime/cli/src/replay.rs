@@ -50,7 +50,7 @@ pub(super) async fn run(
         let _ = writeln!(err, "warning: {warning}");
     }
     let publisher = broker::publisher(db, &args.broker, publishers, Connect::Immediately).await?;
-    let selection = build_selection(args);
+    let selection = build_selection(args).for_publisher(&publisher);
     let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
     // An event type that matches nothing even without the other filters is probably misspelled.
     if let Some(name) = &args.event_type

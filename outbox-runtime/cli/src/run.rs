@@ -27,7 +27,7 @@ use super::{
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events, migrate, names,
     output::{Output, escape, sanitize},
-    owner, producer, quarantine, relay, replay, saga, status, subscriptions, timers, top, verify,
+    owner, producer, quarantine, relay, replay, retire, saga, status, subscriptions, timers, top, verify,
 };
 
 /// The number of databases that `status` and `doctor` examine at a time.
@@ -297,6 +297,7 @@ async fn execute_on(
         DatabaseCommand::Quarantine(command) => Box::pin(quarantine::run(db, command)).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
+        DatabaseCommand::Retire(command) => Box::pin(retire::run(db, command)).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
         DatabaseCommand::Verify(args) => Box::pin(verify::run(db, args)).await?,
         DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
@@ -351,7 +352,7 @@ fn log_reveal(subject: &str, as_json: bool, err: &mut (dyn Write + Send)) {
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
         Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, ProducerId, Quarantine, Relay, Replay, ResetOwner,
-        Saga, Status, Subscriptions, Timers, Top, Verify,
+        Retire, Saga, Status, Subscriptions, Timers, Top, Verify,
     };
 
     Ok(match command {
@@ -371,6 +372,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
         | Debezium(_)
         | Replay(_)
         | Subscriptions(_)
+        | Retire(_)
         | Cleanup { .. }
         | Erase(_)
         | Erasures(_)

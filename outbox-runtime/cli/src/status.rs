@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use chrono::SecondsFormat;
 use outbox_runtime::admin::{self, unstable::Status};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
@@ -75,7 +76,8 @@ fn outbox_text(status: &Status) -> String {
     // A rejected event can be days old, so also show the delay of the other events.
     let ready = backlog.oldest_ready.filter(|ready| Some(*ready) < backlog.oldest);
     let ready = ready.map_or_else(String::new, |ready| format!(", oldest ready {}", format_age(ready)));
-    let mut text = format!("pending    {about}{}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
+    let side = if status.has_relay_beside_feed { " for the broker" } else { "" };
+    let mut text = format!("pending    {about}{}{side}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
     if let Some(slot) = status.debezium_slot.as_ref().map(|slot| &slot.name) {
         let publisher = format!("publisher  Debezium, through slot `{slot}`; only the slot's lag shows its progress");
         if backlog.pending == 0 {
@@ -84,8 +86,11 @@ fn outbox_text(status: &Status) -> String {
         let _ = writeln!(text, "{publisher}");
     }
     let producer = status.producer_id.as_deref().unwrap_or_default();
-    if status.uses_feed {
+    if status.uses_only_feed() {
         return format!("{text}producer   {producer}\ntransport  database");
+    }
+    if status.only_consumes {
+        return format!("{text}producer   {producer}\nrelay      not needed, because the outbox is unused");
     }
     let retrying = backlog.retrying();
     let _ = writeln!(
@@ -96,7 +101,16 @@ fn outbox_text(status: &Status) -> String {
     );
     let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
     let _ = writeln!(text, "producer   {producer}");
-    if status.relays.is_empty() {
+    if status.has_relay_beside_feed {
+        text.push_str("transport  database and broker\n");
+    }
+    if let Some(since) = status.relay_since {
+        let since = since.to_rfc3339_opts(SecondsFormat::Micros, true);
+        let _ = writeln!(text, "relay      publishes the events recorded since {since}");
+    }
+    if status.relays.is_empty() && status.has_relay_beside_feed {
+        text.push_str("\nNo relay is running, so events are kept for the broker; see `outbox doctor`.");
+    } else if status.relays.is_empty() {
         text.push_str("\nNo relay is running, so events are not being published.");
     } else {
         let rows = status.relays.iter().map(|relay| {
@@ -137,6 +151,8 @@ pub(super) fn to_json(status: &Status) -> Value {
         "producer_id": status.producer_id,
         "debezium_slot": status.debezium_slot.as_ref().map(|slot| &slot.name),
         "uses_feed": status.uses_feed,
+        "relay_beside_feed": status.has_relay_beside_feed,
+        "relay_since": status.relay_since,
         "slots": status.debezium_slot.iter().map(|slot| json!({
             "slot": slot.name, "state": slot.state.to_string(), "lag_bytes": slot.lag_bytes,
             "retained_bytes": slot.retained_bytes, "headroom_bytes": slot.headroom_bytes,

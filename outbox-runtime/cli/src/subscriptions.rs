@@ -12,6 +12,9 @@ use super::{
     prompt::confirm,
 };
 
+const AFTER_MOVE: &str = "A consumer that has finished moving to the broker loses no events, but the removal ends its \
+    plain rollback: a return to the feed then waits if any of its events have expired.";
+
 pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand) -> Result<Output, CliError> {
     let subscriptions = admin::subscriptions(db).await?;
     match command {
@@ -22,39 +25,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand)
             let name = if is_known { consumer.clone() } else { names::first_name(db, consumer).await };
             remove(db, &subscriptions, &name, args).await
         }
-        SubscriptionsCommand::Close(args) => close(db, args).await,
-        SubscriptionsCommand::Reopen(args) => reopen(db, args).await,
     }
-}
-
-async fn close(db: &DatabaseConnection, args: &RepairArgs) -> Result<Output, CliError> {
-    args.audit().validate()?;
-    let dry_run = args.mode.dry_run;
-    if !dry_run {
-        confirm("Close the feed, so that further events wait for a relay?", args.yes)?;
-        admin::close_feed(db, args.audit()).await?;
-    }
-    let subscriptions = admin::subscriptions(db).await?;
-    let result = if dry_run { "Would close the feed." } else { "The feed is closed. Further events wait for a relay." };
-    let text = format!(
-        "{result}\n\n{}\n\nOnce `outbox subscriptions list` shows no backlog and every consumer has caught up, start \
-         the consumers and relays with the broker. Then remove the subscriptions.",
-        to_text(&subscriptions)
-    );
-    Ok(Output::new(text, json!({ "subscriptions": to_json(&subscriptions), "dry_run": dry_run })))
-}
-
-async fn reopen(db: &DatabaseConnection, args: &RepairArgs) -> Result<Output, CliError> {
-    args.audit().validate()?;
-    let dry_run = args.mode.dry_run;
-    let text = if dry_run {
-        "Would reopen the feed, unless a broker is still in use."
-    } else {
-        confirm("Reopen the feed, so that events use the database transport?", args.yes)?;
-        admin::reopen_feed(db, args.audit()).await?;
-        "The feed is open. Consumers of the database transport receive the pending events."
-    };
-    Ok(Output::new(text, json!({ "dry_run": dry_run })))
 }
 
 async fn remove(
@@ -70,13 +41,23 @@ async fn remove(
         Some(found) => found.backlog,
         None => return Err(AdminError::NotSubscribed(consumer.to_owned()).into()),
     };
-    let (subject, events) = (format!("the subscription of `{consumer}`"), |count| plural(count, "event", "events"));
+    // The inbox may be in another database, so it is unknown whether the consumer has moved.
+    let has_broker = Box::pin(admin::unstable::status(db)).await?.has_relay_beside_feed;
+    let describe = |verb: &str, count| {
+        let events = plural(count, "event", "events");
+        if has_broker {
+            format!("the subscription of `{consumer}`, with {events} unread in the feed")
+        } else {
+            format!("the subscription of `{consumer}` and {verb} {events}")
+        }
+    };
+    let note = if has_broker { format!(" {AFTER_MOVE}") } else { String::new() };
     let (text, discarded) = if dry_run {
-        (format!("Would remove {subject} and discard {}.", events(backlog)), backlog)
+        (format!("Would remove {}.{note}", describe("discard", backlog)), backlog)
     } else {
-        confirm(&format!("Remove {subject} and discard {}?", events(backlog)), args.yes)?;
+        confirm(format!("{note} Remove {}?", describe("discard", backlog)).trim_start(), args.yes)?;
         let discarded = admin::unsubscribe(db, consumer, args.audit()).await?;
-        (format!("Removed {subject} and discarded {}.", events(discarded)), discarded)
+        (format!("Removed {}.{note}", describe("discarded", discarded)), discarded)
     };
     Ok(Output::new(text, json!({ "consumer": consumer, "discarded": discarded, "dry_run": dry_run })))
 }

@@ -18,6 +18,11 @@ use super::{
     relay::shutdown_signal,
 };
 
+/// The effects of cancelling and of firing the timer of a recurring event.
+const RESTARTS: &str = " A service that still declares this schedule restarts it from the current time.";
+const ADDS: &str = " Firing a recurring timer early adds an occurrence only once a service that declares it \
+                    is running, and does not change its schedule.";
+
 pub(super) async fn run(
     db: &DatabaseConnection,
     command: &TimersCommand,
@@ -32,10 +37,11 @@ pub(super) async fn run(
             Ok(list(&found, *limit))
         }
         TimersCommand::Cancel { timer_id, args } => {
-            change(db, *timer_id, ["cancel", "cancelled"], args, timers::cancel(db, *timer_id, args.audit())).await
+            change(db, *timer_id, ["cancel", "cancelled", RESTARTS], args, timers::cancel(db, *timer_id, args.audit()))
+                .await
         }
         TimersCommand::Fire { timer_id, args } => {
-            change(db, *timer_id, ["fire", "made due"], args, timers::fire(db, *timer_id, args.audit())).await
+            change(db, *timer_id, ["fire", "made due", ADDS], args, timers::fire(db, *timer_id, args.audit())).await
         }
         TimersCommand::Run => {
             monitoring::log_to_stderr(tracing::Level::INFO, log_format);
@@ -51,18 +57,22 @@ pub(super) async fn run(
 async fn change(
     db: &DatabaseConnection,
     timer_id: Uuid,
-    [action, outcome]: [&str; 2],
+    [action, outcome, if_recurring]: [&str; 3],
     args: &RepairArgs,
     apply: impl Future<Output = Result<(), AdminError>>,
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
     let timer = timers::find(db, timer_id).await?.ok_or(AdminError::NoTimer(timer_id))?;
     let (subject, dry_run) = (escape(&format!("Timer `{}` of {}", timer.name, aggregate(&timer))), args.mode.dry_run);
+    let note = if timer.is_recurring { if_recurring } else { "" };
     if !dry_run {
-        confirm(&format!("{subject} is due at {}. Do you want to {action} it?", format_time(timer.due_at)), args.yes)?;
+        confirm(
+            &format!("{subject} is due at {}.{note} Do you want to {action} it?", format_time(timer.due_at)),
+            args.yes,
+        )?;
         apply.await?;
     }
-    let text = format!("{subject} {} {outcome}.", if dry_run { "would be" } else { "was" });
+    let text = format!("{subject} {} {outcome}.{note}", if dry_run { "would be" } else { "was" });
     Ok(Output::new(text, json!({ "timer_id": timer_id, "action": action, "dry_run": dry_run })))
 }
 
@@ -73,6 +83,7 @@ fn aggregate(timer: &Timer) -> String {
 fn list(timers: &[Timer], limit: u32) -> Output {
     let rows = timers.iter().map(|timer| {
         let Timer { timer_id, name, event_type, due_at, error, .. } = timer.clone();
+        let name = if timer.is_recurring { format!("{name} (recurring)") } else { name };
         vec![timer_id.to_string(), format_time(due_at), aggregate(timer), name, event_type, error.unwrap_or_default()]
     });
     let mut text = table(&["TIMER", "DUE", "AGGREGATE", "NAME", "TYPE", "ERROR"], rows);
@@ -90,6 +101,7 @@ fn list(timers: &[Timer], limit: u32) -> Output {
             "tenant": timer.tenant,
             "event_type": timer.event_type,
             "due_at": format_time(timer.due_at),
+            "recurring": timer.is_recurring,
             "error": timer.error,
         })
     };

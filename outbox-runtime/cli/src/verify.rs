@@ -89,11 +89,12 @@ async fn resolve(
     let since = if args.events.is_empty() { args.since } else { Some(DateTime::UNIX_EPOCH) };
     let selection = || since.into_iter().fold(configure(db, outboxes, args), Verify::since);
     let (consumer, mut report) = (&args.consumer, verify(selection()).await?);
+    let remedy = if report.is_index { "fill a new index under a new name" } else { "rebuild it" };
     if args.run_missed && report.is_projection {
-        return Err(format!("cannot run events out of order for projection `{consumer}`; rebuild it instead").into());
+        return Err(format!("cannot run events out of order for projection `{consumer}`; {remedy} instead").into());
     }
     if args.repair && report.keeps_feed_order {
-        return Err(format!("cannot apply missing events late in projection `{consumer}`; rebuild it instead").into());
+        return Err(format!("cannot apply missing events late in projection `{consumer}`; {remedy} instead").into());
     }
     if !args.events.is_empty() {
         select_events(&mut report, action, &args.events)?;
@@ -148,6 +149,16 @@ async fn verify(verify: Verify) -> Result<Report, CliError> {
 
 fn explain(state: EventState, report: &Report) -> &'static str {
     match state {
+        EventState::Missing if report.is_index && report.keeps_feed_order => {
+            "published, but never received. Fill a new index under a new name"
+        }
+        EventState::Unhandled | EventState::Skipped if report.is_index => {
+            "not applied to the index. Emit another event for its documents, or erase the ID again if it was an \
+             erasure. Then use --dismiss --reason TEXT"
+        }
+        EventState::Unrecoverable if report.is_index => {
+            "not in the log. Use --acknowledge --reason TEXT, or fill a new index under a new name"
+        }
         EventState::Missing if report.keeps_feed_order => "published, but never received. Rebuild the projection",
         EventState::Missing => "published, but never received. Use --repair --reason TEXT",
         EventState::Unhandled if report.is_projection => {
@@ -197,12 +208,21 @@ fn describe(consumer: &str, report: &Report) -> Output {
         let _ = write!(text, "{}\n\n", table(&["STATE", "SEQUENCE", "FIRST", "LAST"], rows));
     }
     let sequences = plural(report.sequences, "sequence", "sequences");
-    let _ = write!(text, "`{consumer}` {summary} {}. Compared {sequences}.", format_time(report.as_of));
+    if matches!(report.progress, Some(ConsumerProgress::NeedsRebuild { .. })) {
+        let _ = write!(text, "`{consumer}` was not verified, because it needs a rebuild.");
+    } else {
+        let _ = write!(text, "`{consumer}` {summary} {}. Compared {sequences}.", format_time(report.as_of));
+    }
     for (state, count) in &report.events {
         let _ = write!(text, "\n{count} {state}: {}", explain(*state, report));
     }
+    if report.missing_before_relay > 0 {
+        let events = plural(report.missing_before_relay, "missing event was", "missing events were");
+        let _ = write!(text, "\n{events} recorded while no relay published, or before one was retired.");
+    }
     if let Some(progress) = &report.progress {
         let condition = match progress {
+            ConsumerProgress::NeedsRebuild { .. } if report.is_index => "you have replaced it under a new name",
             ConsumerProgress::NeedsRebuild { .. } => "you have rebuilt it",
             ConsumerProgress::Stopped { .. } => "you have repaired the event",
             _ => "it has caught up",
@@ -232,6 +252,7 @@ fn describe(consumer: &str, report: &Report) -> Output {
         "as_of": report.as_of,
         "sequences": report.sequences,
         "events": events,
+        "missing_before_relay": report.missing_before_relay,
         "ranges": ranges.collect::<Value>(),
         "unread_types": report.unread_types,
         "other_producers": report.other_producers,

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::{
+    consumers,
     html::{number, quarantined_event_url},
     page::{Context, PageError, PageResult, chain},
 };
@@ -54,7 +55,12 @@ impl<'a> Gap<'a> {
                 || Box::pin(admin::unstable::events::find(db, envelope.context.event_id)).await?.is_some())
         {
             gap.available = Some(gap.selection().count(db).await?);
-            if admin::subscriptions(db).await?.iter().any(|subscription| subscription.consumer == consumer) {
+            // A consumer that has moved to a broker may still have its subscription.
+            let all = consumers::list(context).await?;
+            let uses_broker = all.iter().any(|found| found.name == consumer && found.uses_broker);
+            if !uses_broker
+                && admin::subscriptions(db).await?.iter().any(|subscription| subscription.consumer == consumer)
+            {
                 gap.publisher = Some(DatabaseBus::new(db.clone()).boxed());
             }
         }

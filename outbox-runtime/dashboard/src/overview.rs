@@ -20,7 +20,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     consumers as health,
-    html::{badge, duration, empty, event_count, message, number, quarantined_event_url, table, url},
+    html::{badge, duration, empty, event_count, message, number, quarantined_event_url, table, time, url},
     page::{Context, PageResult},
     payload::{Visibility, library_message},
 };
@@ -102,7 +102,16 @@ pub(super) async fn show(
         (summary(status))
         h2 { "Throughput" }
         div.charts { @for (title, throughput) in charts { (chart(title, throughput)) } }
-        @if status.producer_id.is_some() && !status.uses_feed { h2 #relays { "Relays" } (relays(status)) }
+        @if status.producer_id.is_some() && !status.uses_only_feed() {
+            h2 #relays { "Relays" }
+            @if status.has_relay_beside_feed {
+                p.muted {
+                    @if let Some(since) = status.relay_since { "Relays publish the events recorded since " (time(since)) ". " }
+                    "Their backlog does not delay the " a href="subscriptions" { "consumers of the feed" } "."
+                }
+            }
+            (relays(status))
+        }
         @if !consumers.is_empty() { h2 #consumers { "Consumers" } (consumer_table(status, consumers)) }
         @if status.debezium_slot.is_some() { h2 #slots { "Replication slot" } (slots(status)) }
         h2 #checks { "Other checks" }
@@ -158,10 +167,11 @@ fn summary(status: &Status) -> Markup {
         .filter(|parked| matches!(parked.reason, Some(Reason::Quarantined | Reason::SequenceConflict)));
     let quarantined = backlog.quarantined + in_consumers.map(|parked| parked.events).sum::<u64>();
     let pending = format!("{}{}", if backlog.is_estimated { "≈ " } else { "" }, number(backlog.pending));
+    let pending_label = if status.has_relay_beside_feed { "Pending for the broker" } else { "Pending events" };
     html! {
         div.tiles {
             @if status.producer_id.is_some() {
-                (tile("Pending events", pending, "events?state=unpublished", false))
+                (tile(pending_label, pending, "events?state=unpublished", false))
                 (tile("Oldest pending", backlog.oldest.map_or("–".into(), duration), "events?state=unpublished", false))
                 (tile("Retrying", number(backlog.retrying()), "events?state=retrying", false))
             }

@@ -95,7 +95,7 @@ async fn summarize(db: &DatabaseConnection) -> Result<Markup, StoreError> {
         td { (state) }
         td { (number(status.backlog.pending)) }
         td { @if let Some(age) = status.backlog.oldest_ready { (duration(age)) } }
-        td { @if status.uses_feed { "not needed" } @else { (relays) } }
+        td { @if status.uses_only_feed() { "not needed" } @else { (relays) } }
     })
 }
 

@@ -43,7 +43,10 @@ fn timer_table(timers: &[Timer]) -> Markup {
     let rows = html! {
         @for timer in timers {
             tr {
-                td { a href=(url("timer", &[("id", &timer.timer_id.to_string())])) { (timer.name) } }
+                td {
+                    a href=(url("timer", &[("id", &timer.timer_id.to_string())])) { (timer.name) }
+                    @if timer.is_recurring { " (recurring)" }
+                }
                 td { (timer.aggregate_type) " " (timer.aggregate_id) @if let Some(tenant) = &timer.tenant { " of tenant " (tenant) } }
                 td { (timer.event_type) }
                 td { (time(timer.due_at)) }
@@ -66,6 +69,14 @@ pub(super) async fn show(
     context.require(Target::Outbox).await?;
     let timer =
         timers::find(&context.db, id).await?.ok_or_else(|| PageError::NotFound(AdminError::NoTimer(id).to_string()))?;
+    let [firing, cancelling] = if timer.is_recurring {
+        [
+            "Request an extra occurrence from a service that declares this timer, unless it is due or failing",
+            "Discard missed occurrences. A service that still declares this schedule restarts it from now",
+        ]
+    } else {
+        ["Append this event before its time", "This event will never be appended"]
+    };
     let form = |action: &str, title: &str, confirmation: &str| {
         html! {
             form.card id=(action) method="post" action="timer" {
@@ -80,8 +91,8 @@ pub(super) async fn show(
         (timer_table(&[timer]))
         @if context.access.may_repair() {
             div.columns {
-                (form("fire", "Fire now", "Append this event before its time"))
-                (form("cancel", "Cancel timer", "This event will never be appended"))
+                (form("fire", "Fire now", firing))
+                (form("cancel", "Cancel timer", cancelling))
             }
         }
     };

@@ -119,7 +119,8 @@ pub async fn drop_event_type(
 ///
 /// It is no longer reported, a pause ends, and its subscription to the database transport in `db` is
 /// [removed](unsubscribe). Delete a broker's queue or group yourself. If this call is interrupted, repeat it.
-/// A projection's tables keep their rows, but no longer have an owner.
+/// A projection's tables keep their rows, but no longer have an owner. The inbox of an external index is always
+/// deleted, because its documents may be gone when it returns.
 ///
 /// # Errors
 /// Returns [`AdminError::ConsumerRunning`] or [`AdminError::SubscriptionInUse`] until all instances count as stopped,
@@ -146,7 +147,8 @@ pub async fn remove_consumer(
     }
     // Such a projection has no inbox to keep, and its record would hide one that is renamed to its name.
     let has_only_waited = record.stage == Stage::New && record.table_conflict.is_some();
-    let statements = repair::removal(Dialect::of(db)?, &name, inbox == InboxPolicy::Delete || has_only_waited);
+    let deletes_inbox = inbox == InboxPolicy::Delete || has_only_waited || record.is_index;
+    let statements = repair::removal(Dialect::of(db)?, &name, deletes_inbox);
     Box::pin(execute(db, &name, "remove", audit, statements)).await?;
     Ok(())
 }

@@ -20,7 +20,12 @@ use crate::{
     },
     store::{
         migrations::Schema,
-        outbox::history::{self, Filter, Range},
+        outbox::{
+            history::{self, Filter, Range},
+            repair::repaired_ids,
+            route::Route,
+            subscriptions::feed_state,
+        },
         payload_scan,
     },
 };
@@ -122,7 +127,8 @@ impl DecodeReport {
 /// cancelled at any time. While it reads the log, `progress` receives the number of events read and their total.
 ///
 /// Repairs are applied. Skipped events and other `outbox.*` markers are omitted. Messages in brokers and the
-/// state of sagas are not checked.
+/// state of sagas are not checked. The feed delivers the originals of repaired events, so they are checked and counted
+/// as well if it has subscriptions.
 ///
 /// A panic in an upcaster is reported as a failure without its message, but the panic hook still prints that message.
 ///
@@ -145,7 +151,8 @@ pub async fn check_events(
         let (total, mut done) = (range.count(db).await?, 0);
         loop {
             progress(done, total.max(done));
-            let rows = Box::pin(history::read(db, range, &Filter::default(), PAGE_ROWS, PAGE_BYTES)).await?;
+            let rows =
+                Box::pin(history::read(db, Route::Relay, range, &Filter::default(), PAGE_ROWS, PAGE_BYTES)).await?;
             let Some(last) = rows.last() else { break };
             range.after = last.cursor;
             for row in &rows {
@@ -153,9 +160,22 @@ pub async fn check_events(
                 done += 1;
             }
         }
+        Box::pin(check_originals(db, &mut report)).await?;
     }
     if schemas.contains(&Schema::Inbox) {
         payload_scan::parked(db, |name, id, event| report.add(Place::ParkedBy(name), id, event.as_ref())).await?;
     }
     Ok(report)
+}
+
+/// Checks the originals of repaired events, if the feed is in use.
+async fn check_originals(db: &DatabaseConnection, report: &mut DecodeReport) -> Result<(), StoreError> {
+    if StoreError::unless_denied(feed_state(db).await)?.is_some_and(|feed| feed.is_in_use()) {
+        for id in repaired_ids(db).await? {
+            for row in history::read_ids(db, Route::Feed, &[id], PAGE_BYTES).await?.rows {
+                report.add(Place::Log, id, row.event.as_ref().ok());
+            }
+        }
+    }
+    Ok(())
 }

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use chrono::SecondsFormat;
 use sea_orm::{DatabaseConnection, DbBackend};
 use uuid::Uuid;
 
@@ -24,12 +25,9 @@ use crate::{
             registry,
         },
         migrations::Schema,
-        outbox::{
-            debezium,
-            subscriptions::{FeedState, UNREAD_REMEDY, feed_state},
-        },
+        outbox::debezium,
         stats::{
-            consumers::ConsumerHealth,
+            consumers::{self, ConsumerHealth, Inputs},
             doctor,
             overview::{self, ParkedCount, RelayInfo},
             slots::{SlotInfo, SlotState},
@@ -50,9 +48,12 @@ const MAX_CONSUMER_LAG: u64 = 1_000;
 const MAX_PROJECTION_LAG: Duration = Duration::from_mins(5);
 /// A running consumer is reported once it has kept cleanup from deleting anything for this long.
 const MAX_LOG_PROTECTION: Duration = Duration::from_hours(24);
+const REBUILD: &str = "rebuild the projection (for an external index, fill a new one under a new name)";
 /// The growing tables that no retention applies to.
 const PERMANENT_TABLES: [&str; 5] =
     ["outbox_sequences", "outbox_audit", "consumer_positions", "consumer_repairs", "consumer_saga_keys"];
+const ENDS_ROLLBACK: &str = "The removal ends the plain rollback: a return to the feed then waits if any of its events \
+    have expired, even those that it has applied";
 
 /// The severity of a [`Finding`], ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,28 +88,31 @@ pub struct Finding {
 impl Finding {
     /// Describes the event at which the projection `name` is stopped. Returns `None` for any other `progress`.
     pub fn for_stopped_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
-        let ConsumerProgress::Stopped { event_id, reason, age, .. } = progress else { return None };
+        let ConsumerProgress::Stopped { event_id, reason, age, is_erasure } = progress else { return None };
         let show = format!("`outbox quarantine show {event_id} --consumer {name} --reveal`");
         let retry = format!("`outbox quarantine retry {event_id} --consumer {name}`");
         let skip = format!("`outbox quarantine skip {event_id} --consumer {name} --reason TEXT`");
+        let alternative = if *is_erasure {
+            "Skipping this erasure can leave personal data in the read model until you erase the ID again".to_owned()
+        } else {
+            format!("To continue without the event, run {skip}")
+        };
         let remedy = match reason {
             Reason::NewerVersion => format!(
                 "deploy a release that handles the event's type and version; see {show}. If the handler was removed \
                  on purpose, run `outbox consumers drop-type {name} TYPE --reason TEXT`"
             ),
             Reason::SequenceConflict => {
-                format!(
-                    "check the event with {show}. If it is a duplicate, run {skip}. Otherwise rebuild the projection"
-                )
+                format!("check the event with {show}. If it is a duplicate, run {skip}. Otherwise {REBUILD}")
             }
-            Reason::Failing | Reason::Unavailable => format!(
+            Reason::Unavailable => {
+                format!("find the error with {show} and restore the dependency; the event is retried automatically")
+            }
+            Reason::Failing => format!(
                 "find the error with {show} and fix its cause; the event is retried automatically. If it needs \
-                 the rows of an erased event that was omitted, rebuild the projection. To continue without the event, \
-                 run {skip}"
+                 table rows of an erased event that was omitted, {REBUILD}. {alternative}"
             ),
-            _ => format!(
-                "find the error with {show}, fix its cause and run {retry}. To continue without the event, run {skip}"
-            ),
+            _ => format!("find the error with {show}, fix its cause and run {retry}. {alternative}"),
         };
         let found = format!("projection `{name}` is {progress}; the event has waited for {}", format_age(*age));
         let parked_event = Some((name.to_owned(), *event_id));
@@ -199,11 +203,16 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
 
     let has_outbox = tables.contains("outbox_pending");
     let mut consumers = Vec::new();
+    let mut cut_off = Vec::new();
     match status(db).await {
         Ok(status) => {
+            // Other findings report an inbox that cannot be read.
+            let inputs = Box::pin(consumers::inputs(db)).await.unwrap_or_default();
+            let unserved = find_unserved(&status, &inputs);
             if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
-                findings.extend(check_relays(&status, &feed_state(db).await?));
+                findings.extend(check_relays(&status, &unserved));
             }
+            findings.extend(check_feed(&status));
             findings.extend(check_timers(&status));
             findings.extend(status.debezium_slot.as_ref().map(check_slot));
             // The query fails on a standby.
@@ -225,6 +234,10 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             }
             findings.extend(status.consumers.iter().map(check_verification));
             findings.extend(status.sagas.iter().flat_map(check_saga));
+            add_outbox_advice(&mut findings, &status, &inputs);
+            if status.uses_only_feed() {
+                cut_off = unserved;
+            }
             consumers = status.consumers;
         }
         // Continue, because other findings usually show the cause, such as a missing table or privilege.
@@ -236,12 +249,33 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
     if has_outbox {
         // Other findings show why the query fails, such as a missing table or privilege.
         let subscriptions = Box::pin(subscriptions::list(db)).await.unwrap_or_default();
-        for subscription in &subscriptions {
+        // A consumer that is cut off needs its subscription to recover, so its removal must not be suggested.
+        for subscription in subscriptions.iter().filter(|subscription| !cut_off.contains(&subscription.consumer)) {
             let health = consumers.iter().find(|consumer| consumer.name == subscription.consumer);
             findings.push(check_subscription(subscription, health));
         }
     }
     Ok((findings, tables))
+}
+
+/// Returns the consumers that read this outbox through a broker, if nothing publishes it.
+fn find_unserved(status: &Status, inputs: &[Inputs]) -> Vec<String> {
+    let is_published = status.debezium_slot.is_some() || status.relays.iter().any(|relay| relay.is_live);
+    let Some(producer_id) = status.producer_id.as_ref().filter(|_| !is_published) else { return Vec::new() };
+    inputs.iter().filter(|one| one.needs_relay_of(producer_id)).map(|one| one.consumer.clone()).collect()
+}
+
+/// Completes the remedies that verify a consumer of another database's events.
+fn add_outbox_advice(findings: &mut [Finding], status: &Status, inputs: &[Inputs]) {
+    let own_id = status.producer_id.as_ref().filter(|_| !status.only_consumes);
+    for one in inputs.iter().filter(|one| own_id.is_none_or(|own| one.producers.iter().any(|id| id != own))) {
+        let commands = ['`', ' '].map(|end| format!("verify --consumer {}{end}", one.consumer));
+        for finding in &mut *findings {
+            if commands.iter().any(|command| finding.remedy.contains(command)) {
+                finding.remedy.push_str(". Pass each producer's database to `verify` with `--outbox URL`");
+            }
+        }
+    }
 }
 
 /// `health` is `None` if the consumer's inbox is in another database.
@@ -260,10 +294,18 @@ fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerH
     };
     let condition = conditions.join(", and ");
     let protection = protects_log_for.unwrap_or_default();
-    if *instances == 0 && !health.is_some_and(is_running_unconnected) && !conditions.is_empty() {
+    if *instances == 0 && health.is_some_and(ConsumerHealth::has_left_feed) {
+        let found = format!("consumer `{consumer}` has moved to a broker, but still has a subscription to the feed");
+        let remedy = format!(
+            "once you no longer need to roll back, run `outbox subscriptions remove {consumer} --reason TEXT`. \
+             Until then, cleanup keeps all events since the move, regardless of the retention. {ENDS_ROLLBACK}"
+        );
+        finding("subscriptions", Severity::Warning, found, &remedy)
+    } else if *instances == 0 && !health.is_some_and(is_running_unconnected) && !conditions.is_empty() {
         let severity = if age.max(protection) > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
         let remedy = format!(
-            "start it, or run `outbox subscriptions remove {consumer} --reason TEXT` if it is obsolete. {retention}"
+            "start it, or run `outbox subscriptions remove {consumer} --reason TEXT` if it is obsolete or has \
+             caught up on a broker. {ENDS_ROLLBACK}. {retention}"
         );
         finding("subscriptions", severity, format!("consumer `{consumer}` is not running and {condition}"), &remedy)
     } else if age > STUCK_THRESHOLD || protection > MAX_LOG_PROTECTION {
@@ -452,13 +494,45 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut f
     findings
 }
 
-fn check_relays(status: &Status, feed: &FeedState) -> Vec<Finding> {
-    if feed.is_in_use() {
-        return vec![passed("relays", "not needed with the database transport")];
+/// Reports on a feed that has a relay beside it.
+fn check_feed(status: &Status) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if status.has_relay_beside_feed && !status.uses_feed {
+        let found = "the feed has no subscriptions, but still grows with every event";
+        let remedy = "start a consumer of the database transport. If none is needed, deploy the service with only its \
+            broker, and run `outbox retire feed --reason TEXT`";
+        findings.push(finding("feed", Severity::Warning, found, remedy));
     }
-    if let Some(found) = feed.find_unread() {
-        let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Warning };
-        return vec![finding("subscriptions", severity, found, UNREAD_REMEDY)];
+    if let Some(since) = status.relay_since {
+        // A replay until a rounded time would omit events.
+        let since = since.to_rfc3339_opts(SecondsFormat::Micros, true);
+        let found = format!("the relay publishes the events recorded since {since}; the broker may lack earlier ones");
+        let remedy = format!(
+            "if a consumer of the broker ran earlier, run `outbox verify --consumer NAME --repair --reason TEXT` on \
+             its database, with `--outbox URL` for this one, and follow its advice; a replay cannot restore events \
+             that precede a mid-stream join. If a new one needs them, start it from `Beginning`, and pass this \
+             database to its `log` or run \
+             `outbox replay --to URL --consumer NAME --until {since}`"
+        );
+        findings.push(finding("feed", Severity::Note, found, &remedy));
+    }
+    findings
+}
+
+/// `unserved` are the consumers that wait for a relay.
+fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding> {
+    if status.only_consumes {
+        return vec![passed("relays", "not needed, because the outbox is unused")];
+    }
+    let describe = |name: &String| format!("consumer `{name}` reads this outbox through a broker, but no relay runs");
+    if status.uses_only_feed() && !unserved.is_empty() {
+        let remedy = "move it to the feed, and keep any subscription that it has. Or deploy `publish_to`, and run \
+            `outbox verify --consumer NAME --repair --reason TEXT`. If it is obsolete, run \
+            `outbox consumers remove NAME --reason TEXT`";
+        return unserved.iter().map(|name| finding("relays", Severity::Problem, describe(name), remedy)).collect();
+    }
+    if status.uses_only_feed() {
+        return vec![passed("relays", "not needed with the database transport")];
     }
     let live = status.relays.iter().filter(|relay| relay.is_live).count();
     let free = status.lanes.iter().filter(|lane| lane.relay.is_none()).count();
@@ -466,10 +540,11 @@ fn check_relays(status: &Status, feed: &FeedState) -> Vec<Finding> {
     findings.push(if live == 0 {
         let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Note };
         let found = format!("no relay is running, with {} pending", count(status.backlog.pending, "event"));
-        if feed.is_closed {
-            let remedy = "start a relay. To return to the database transport instead, run \
-                `outbox subscriptions reopen --reason TEXT`";
-            finding("relays", severity.max(Severity::Warning), format!("the feed is closed and {found}"), remedy)
+        if status.has_relay_beside_feed {
+            let found = format!("{found} for the broker; consumers of the feed are not affected");
+            let remedy = "start a relay, or a service with `publish_to`. Cleanup keeps these events until then. If the \
+                broker is no longer needed, run `outbox retire relay --discard-backlog --reason TEXT`";
+            finding("relays", severity.max(Severity::Warning), found, remedy)
         } else {
             let remedy = "start a relay, or a consumer of the database transport; if one has exited, check its logs";
             finding("relays", severity, found, remedy)
@@ -483,6 +558,10 @@ fn check_relays(status: &Status, feed: &FeedState) -> Vec<Finding> {
     } else {
         passed("relays", format!("{live} running, all {} lanes claimed", status.lanes.len()))
     });
+    if status.has_relay_beside_feed || status.backlog.pending > 0 {
+        let remedy = "start a relay, or move the consumer to the feed";
+        findings.extend(unserved.iter().map(|name| finding("relays", Severity::Warning, describe(name), remedy)));
+    }
     findings.extend(status.relays.iter().filter_map(check_relay_error));
     if let Some(oldest) = status.backlog.oldest_ready.filter(|oldest| live > 0 && *oldest > SLOW_THRESHOLD) {
         let age = oldest.as_secs();
@@ -510,7 +589,8 @@ fn check_relays(status: &Status, feed: &FeedState) -> Vec<Finding> {
 fn check_timers(status: &Status) -> Option<Finding> {
     let overdue = status.backlog.overdue_timers;
     let remedy = "run `outbox timers list`. If it shows no errors, start the service, a relay or `outbox timers run`, \
-                  and look for a long transaction that has locked the aggregate";
+                  and look for a long transaction that has locked the aggregate. A recurring timer needs a service \
+                  that declares it; if its schedule was removed, run `outbox timers cancel TIMER_ID --reason TEXT`";
     let found = format!("the outbox has {}", count(overdue, "overdue timer"));
     (overdue > 0).then(|| finding("timers", Severity::Problem, found, remedy))
 }
@@ -622,8 +702,11 @@ fn check_verification(consumer: &ConsumerHealth) -> Finding {
         Verdict::Unknown => finding("verification", Severity::Warning, found("is not known to be complete"), &remedy),
         Verdict::Lost => {
             // The events that a projection needs a rebuild for are not counted.
-            let events = if last.lost == 0 { "events".to_owned() } else { count(last.lost, "event") };
-            finding("verification", Severity::Problem, found(&format!("has lost {events}")), &remedy)
+            let result = match last.lost {
+                0 => "needed a rebuild".to_owned(),
+                events => format!("has lost {}", count(events, "event")),
+            };
+            finding("verification", Severity::Problem, found(&result), &remedy)
         }
     }
 }
@@ -643,7 +726,13 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     };
     let age = format_age(parked.oldest);
     let found = format!("consumer `{consumer}` {condition}; the oldest has waited for {age}");
-    let remedy = format!("run `outbox quarantine list --consumer {consumer}`");
+    let mut remedy = format!("run `outbox quarantine list --consumer {consumer}`");
+    if matches!(reason, Reason::Gap) {
+        remedy = format!(
+            "if they do not arrive, replay them or run `outbox verify --consumer {consumer} --repair --reason TEXT`. \
+             To see the gaps, {remedy}"
+        );
+    }
     let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
     let severity = if needs_operator { Severity::Problem } else { Severity::Warning };
     Some(finding("consumers", severity, found, &remedy))
@@ -656,7 +745,7 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     let (severity, remedy) = match progress {
         ConsumerProgress::Stopped { .. } => return Finding::for_stopped_projection(name, progress),
         ConsumerProgress::Waiting { .. } => (Severity::Problem, "resolve this, because it processes nothing meanwhile"),
-        ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, "rebuild it, or replace it under a new name"),
+        ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, REBUILD),
         ConsumerProgress::Unknown { .. } => (Severity::Warning, verify.as_str()),
         ConsumerProgress::CatchingUp { .. } if consumer.lacks_reader => {
             found.push_str(", but no instance is reading its logs");
@@ -675,7 +764,7 @@ async fn check_omissions(db: &DatabaseConnection, name: &str) -> Result<Option<F
     let Some(Some(event_id)) = StoreError::unless_denied(doubtful_omission(db, name).await)? else { return Ok(None) };
     let found = format!("projection `{name}` has omitted the erased event {event_id}, on which its handler failed");
     let remedy = format!(
-        "if that error was temporary or later events need the event's rows, fix the cause and rebuild the projection. \
+        "if that error was temporary or later events need the event's rows, fix the cause and {REBUILD}. \
          Otherwise run `outbox verify --consumer {name} --dismiss --event {event_id} --reason TEXT`"
     );
     Ok(Some(finding("consumers", Severity::Problem, found, &remedy)))

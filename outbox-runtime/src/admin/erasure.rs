@@ -18,7 +18,7 @@ use crate::{
             sagas::Sagas,
         },
         migrations::Schema,
-        outbox::{append::intern, erasure, log::is_pending, names},
+        outbox::{append::intern, erasure, log::is_pending, names, route::Route},
         stats::database::database_name,
     },
     telemetry::propagation,
@@ -41,7 +41,8 @@ pub struct EraseOptions {
 pub struct ErasureReport {
     /// The entry in the audit log.
     pub entry: ErasedAggregate,
-    /// The [markers](Erasure::markers) that are waiting for a relay. Debezium's progress is not examined.
+    /// The [markers](Erasure::markers) that are waiting for a relay, even if consumers of the feed beside it have
+    /// applied them. Debezium's progress is not examined.
     pub unpublished: Vec<Uuid>,
     /// The consumers of the examined inboxes. Empty if the erasure has no marker.
     pub consumers: Vec<ConsumerErasure>,
@@ -96,7 +97,7 @@ pub async fn erase(
             erase_instance(&tx, store, aggregate, id, is_partial).await?;
         }
         let aggregate_id = Ok(id.to_owned());
-        let request = EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial };
+        let request = EraseRequest { aggregate, sequence_name, aggregate_id, select_row: None, audit, is_partial };
         erase_aggregate(&tx, request).await.map_err(|error| AdminError::Erase(Box::new(error)))
     });
     let result: Result<Erasure, AdminError> = work.await;
@@ -133,7 +134,7 @@ pub async fn report(
     for entry in entries {
         let (mut unpublished, mut consumers) = (Vec::new(), Vec::new());
         for &marker in &entry.erasure.markers {
-            if Box::pin(is_pending(db, marker)).await? {
+            if Box::pin(is_pending(db, Route::Relay, marker)).await? {
                 unpublished.push(marker);
             }
         }

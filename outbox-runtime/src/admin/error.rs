@@ -166,7 +166,10 @@ pub enum AdminError {
     #[error("cannot enable Debezium while the log contains repaired events; let cleanup delete them")]
     RepairedEvents,
     /// Debezium would bypass the subscriptions of the database transport.
-    #[error("cannot enable Debezium while consumers subscribe to the database transport; remove their subscriptions")]
+    #[error(
+        "cannot enable Debezium while consumers subscribe to the database transport; remove their subscriptions, \
+         and retire the feed if it runs beside a relay"
+    )]
     Subscriptions,
     /// The consumer has no subscription to the database transport.
     #[error("consumer `{0}` has no subscription")]
@@ -174,9 +177,9 @@ pub enum AdminError {
     /// An instance of the consumer is reading its subscription.
     #[error("cannot remove the subscription of consumer `{0}`: it is running; stop all of its instances first")]
     SubscriptionInUse(String),
-    /// Consumers of the reopened feed would miss events. Contains the reason and its remedy.
-    #[error("cannot reopen the feed: {0}")]
-    FeedNotReopened(String),
+    /// The relay or the feed is still needed. Contains the reason and its remedy.
+    #[error("cannot retire it: {0}")]
+    NotRetired(String),
     /// Debezium is not enabled.
     #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
     DebeziumNotEnabled,

@@ -45,7 +45,7 @@ pub use owner::reset_owner;
 pub use producer::{copy_sequence, producer_id, set_producer_id};
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
-pub use subscriptions::{close_feed, reopen_feed, subscriptions, unsubscribe};
+pub use subscriptions::{retire_feed, retire_relay, subscriptions, unsubscribe};
 
 #[doc(hidden)]
 pub use crate::retention::{error::CleanupError, status::CleanupReport};

@@ -91,7 +91,10 @@ pub async fn copy_sequence<A: Append>(
     }
     let target = producer::lock_sequence(to, name, &id).await.map_err(StoreError::from)?;
     if let Some(target) = &target {
-        if target.producer_id != source.producer_id {
+        // Deleting the old row after a move without events leaves such a sequence.
+        let is_unused =
+            !target.has_history() && timers::of_owner(to, &owner, "").await.map_err(StoreError::from)?.is_empty();
+        if target.producer_id != source.producer_id && !is_unused {
             return Err(refuse(format!("the target has another aggregate with the ID `{id}`")));
         }
         if target.last_sequence > source.last_sequence {

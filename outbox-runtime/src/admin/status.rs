@@ -1,5 +1,6 @@
 //! Reports on the backlog, relays and consumers.
 
+use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
 use crate::{
@@ -24,10 +25,16 @@ pub struct Status {
     pub producer_id: Option<String>,
     /// The connector's slot, if [Debezium](super::debezium) publishes the outbox. The backlog then excludes new events.
     pub debezium_slot: Option<SlotInfo>,
-    /// Whether the [database transport](crate::transport::DatabaseBus) has subscriptions and an open feed. No relay
-    /// runs then, and the lanes are unused.
+    /// Whether the [database transport](crate::transport::DatabaseBus) has subscriptions.
     pub uses_feed: bool,
-    /// The size and age of the backlog.
+    /// Whether events go to both the feed and a relay. This remains true while no relay runs, until one side is retired.
+    pub has_relay_beside_feed: bool,
+    /// Whether the database has consumers, and an outbox that has no relay or subscription and has never had an event.
+    pub only_consumes: bool,
+    /// If the relay was added to a feed: it publishes every event that was recorded since this time.
+    pub relay_since: Option<DateTime<Utc>>,
+    /// The size and age of the backlog. With a relay beside the feed, this is the relay's backlog, and each
+    /// [subscription](crate::admin::subscriptions()) has its own.
     pub backlog: Backlog,
     /// Running and crashed relays. A starting relay removes those whose heartbeat expired over an hour ago.
     pub relays: Vec<RelayInfo>,
@@ -39,6 +46,13 @@ pub struct Status {
     pub parked: Vec<ParkedCount>,
     /// The sagas that have stuck or overdue instances. Empty if the role cannot read them.
     pub sagas: Vec<SagaProblems>,
+}
+
+impl Status {
+    /// Returns whether the feed alone delivers the events. No relay runs then, and the lanes are unused.
+    pub fn uses_only_feed(&self) -> bool {
+        self.uses_feed && !self.has_relay_beside_feed
+    }
 }
 
 /// Reports the backlog, relays, lanes, consumers, parked events and sagas that need attention.
@@ -64,7 +78,10 @@ pub(super) async fn read(db: &DatabaseConnection, has_table: impl Fn(&str) -> bo
         if let Some(name) = debezium::slot(db).await? {
             status.debezium_slot = Some(slots::load(db, name).await?);
         }
-        status.uses_feed = feed_state(db).await?.is_in_use();
+        let feed = feed_state(db).await?;
+        status.uses_feed = feed.is_in_use();
+        status.has_relay_beside_feed = feed.has_fanout;
+        status.relay_since = feed.relay_since;
         status.lanes = overview::lanes(db).await?;
         status.relays = overview::relays(db).await?;
     }
@@ -72,6 +89,11 @@ pub(super) async fn read(db: &DatabaseConnection, has_table: impl Fn(&str) -> bo
         status.parked = overview::parked_groups(db).await?;
         status.parked.sort_by(|a, b| a.consumer.cmp(&b.consumer).then(b.oldest.cmp(&a.oldest)));
         status.consumers = StoreError::unless_denied(consumers::list(db).await)?.unwrap_or_default();
+    }
+    let has_delivery =
+        status.uses_feed || status.has_relay_beside_feed || status.debezium_slot.is_some() || !status.relays.is_empty();
+    if status.producer_id.is_some() && !has_delivery && status.backlog.pending == 0 && !status.consumers.is_empty() {
+        status.only_consumes = StoreError::unless_denied(producer::is_unused(db).await)?.unwrap_or(false);
     }
     if has_table("consumer_sagas") {
         status.sagas = StoreError::unless_denied(sagas::problems(db).await)?.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Listing and removing subscriptions to the database transport, and closing its feed.
+//! Listing and removing subscriptions to the database transport, and retiring the feed or the relay beside it.
 
 use sea_orm::DatabaseConnection;
 
@@ -6,8 +6,11 @@ use super::{error::AdminError, repair::Audit};
 use crate::{
     db::{StoreError, autocommit},
     store::{
-        outbox::subscriptions as store,
-        stats::subscriptions::{SubscriptionInfo, list},
+        outbox::{fanout, producer, subscriptions as store},
+        stats::{
+            consumers,
+            subscriptions::{SubscriptionInfo, list},
+        },
     },
 };
 
@@ -39,32 +42,45 @@ pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'
     if is_removed { Ok(backlog) } else { Err(AdminError::SubscriptionInUse(consumer.to_owned())) }
 }
 
-/// Closes the feed for a [move to a broker](crate::transport::DatabaseBus#moving-to-a-broker), and records this in the
-/// audit log. Does nothing if it is closed. If this call is interrupted, repeat it.
+/// Stops keeping events for a relay that ran [beside the feed](crate::relay::RelayBuilder::beside_feed), forgets its
+/// destination, and records this in the audit log. Returns the number of events that the broker will not receive.
 ///
-/// Consumers read the rest of the feed, while further events wait in the outbox. Relays can start, and publish once no
-/// [subscription](subscriptions()) has a backlog.
+/// First deploy a release without the relay, because starting it undoes this call. With `discard_backlog`, its pending
+/// and held events are given up. They stay in the log, and the feed is not affected. If the call is cancelled while it
+/// discards them, the feed's readers finish that.
 ///
 /// # Errors
-/// Returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
-pub async fn close_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
+/// Returns [`AdminError::NotRetired`] if the outbox does not have both, if a consumer in this database reads its
+/// events from the broker, if a relay is running, or if it has a backlog and `discard_backlog` is `false`.
+/// Otherwise returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit: Audit<'_>) -> Result<u64, AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
-    Ok(Box::pin(store::close_feed(db, audit.actor, audit.reason)).await?)
+    if store::feed_state(db).await?.has_fanout {
+        let producer_id = producer::id(db).await?;
+        let inputs = Box::pin(consumers::inputs(db)).await?;
+        if let Some(name) = inputs.iter().find(|one| one.needs_relay_of(&producer_id)).map(|one| &one.consumer) {
+            return Err(AdminError::NotRetired(format!(
+                "consumer `{name}` reads this outbox through the broker; move it to the feed, or stop it and run \
+                 `outbox consumers remove {name} --reason TEXT`"
+            )));
+        }
+    }
+    Box::pin(fanout::retire_relay(db, discard_backlog, audit.actor, audit.reason))
+        .await?
+        .map_err(AdminError::NotRetired)
 }
 
-/// Undoes [`close_feed`], and records this in the audit log. Does nothing if the feed is open.
+/// Stops adding events to a feed that ran [beside a relay](crate::relay::RelayBuilder::beside_feed), and records this
+/// in the audit log. Relays continue with their backlog, once they have claimed their lanes again.
 ///
-/// First stop all relays, keep them from restarting, and [reset the owner](super::reset_owner). If a relay has claimed
-/// lanes since the feed was closed, consumers read the events since then from the log when they start. A consumer whose
-/// subscription was removed reads the whole log.
+/// First deploy a release without `publish_to` and `beside_feed`, because starting such a relay undoes this call.
 ///
 /// # Errors
-/// Returns [`AdminError::FeedNotReopened`] if one of those steps is missing, events are held or Debezium is enabled,
-/// and otherwise [`AdminError::InvalidAudit`] or [`AdminError::Store`].
-pub async fn reopen_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
+/// Returns [`AdminError::NotRetired`] if the outbox does not have both, or until every subscription has been
+/// [removed](unsubscribe). Otherwise returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+pub async fn retire_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
-    let obstacle = Box::pin(store::reopen_feed(db, audit.actor, audit.reason)).await?;
-    obstacle.map_or(Ok(()), |obstacle| Err(AdminError::FeedNotReopened(obstacle)))
+    Box::pin(fanout::retire_feed(db, audit.actor, audit.reason)).await?.map_err(AdminError::NotRetired)
 }

@@ -36,6 +36,9 @@ pub async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Time
 
 /// Deletes a timer and adds an audit entry, atomically. Its event is never appended.
 ///
+/// For a [recurring](Timer::is_recurring) timer, this discards the missed occurrences. A service that still declares
+/// the schedule restarts it from the current time, which can store the same occurrence again.
+///
 /// # Errors
 /// Returns [`AdminError::NoTimer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn cancel(db: &DatabaseConnection, timer_id: Uuid, audit: Audit<'_>) -> Result<(), AdminError> {
@@ -43,6 +46,9 @@ pub async fn cancel(db: &DatabaseConnection, timer_id: Uuid, audit: Audit<'_>) -
 }
 
 /// Makes a timer due now and adds an audit entry, atomically. A running relay appends its event within a few seconds.
+///
+/// A [recurring](Timer::is_recurring) timer keeps its due time. Unless it is already due or failing, its service
+/// appends an additional occurrence with the current time. Nothing is appended while no running service declares it.
 ///
 /// # Errors
 /// Fails like [`cancel`].

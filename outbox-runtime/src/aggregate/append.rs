@@ -5,7 +5,10 @@
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
-use sea_orm::{EntityTrait, PrimaryKeyTrait, sea_query::ValueTuple};
+use sea_orm::{
+    DbBackend, EntityTrait, PrimaryKeyTrait, QueryTrait as _, Statement,
+    sea_query::{FromValueTuple as _, ValueTuple},
+};
 use tracing::Instrument as _;
 
 use super::{
@@ -13,6 +16,7 @@ use super::{
     erase::{EraseRequest, Erasure, erase_aggregate},
     error::SaveError,
     key,
+    load::KeyOf,
     pending::{PendingEvent, PendingTimer},
     placeholder::Placeholders,
     root::Aggregate,
@@ -55,6 +59,11 @@ pub trait Append: Sized {
     const __NAME: &'static str;
     #[doc(hidden)]
     const __SEQUENCE_NAME: &'static str;
+
+    #[doc(hidden)]
+    fn __select_row(_: &ValueTuple, _: DbBackend) -> Option<Statement> {
+        None
+    }
 
     /// Stores `event` in `tx` as the next event of the aggregate `id`, in the same sequence that `save` uses.
     ///
@@ -162,9 +171,10 @@ pub trait Append: Sized {
     /// Custom headers are removed, and error messages and the reasons of repairs become `[erased]`. The same applies
     /// to timers, which still fire, to replacement payloads and to the queues of the database transport.
     /// An event whose payload changes is [marked](crate::Envelope::is_erased). An ID that the outbox has never seen is
-    /// not an error; check [`Erasure::is_known`].
+    /// not an error; check [`Erasure::is_known`]. A root without events still gets the `Erased` event if its row
+    /// exists, or was deleted with the root's `delete`.
     ///
-    /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row. In a shared
+    /// Like [`append`](Self::append), this locks the sequence and does not change the aggregate's row. In a shared
     /// sequence, it scans that sequence and appends an event for the aggregate's `name` and for each `formerly`.
     /// On PostgreSQL, it also takes an advisory lock, so erase at most a few thousand aggregates per transaction.
     ///
@@ -183,10 +193,12 @@ pub trait Append: Sized {
     /// cancellation has the same effect on the transaction as there.
     #[doc(alias("GDPR", "forget", "anonymize"))]
     fn erase<C: OutboxTransaction>(tx: &C, id: Self::Key) -> BoxFuture<'_, Result<Erasure, SaveError>> {
+        let id: ValueTuple = id.into();
         let request = EraseRequest {
             aggregate: Self::__NAME,
             sequence_name: Self::__SEQUENCE_NAME,
-            aggregate_id: key::encode(Self::__NAME, Into::<ValueTuple>::into(id)),
+            select_row: Self::__select_row(&id, tx.get_database_backend()),
+            aggregate_id: key::encode(Self::__NAME, id),
             audit: ["application".to_owned(), "erased".to_owned()],
             is_partial: false,
         };
@@ -198,6 +210,10 @@ impl<A: Aggregate> Append for A {
     type Key = <<A::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
     const __NAME: &'static str = A::NAME;
     const __SEQUENCE_NAME: &'static str = A::SEQUENCE_NAME;
+
+    fn __select_row(id: &ValueTuple, backend: DbBackend) -> Option<Statement> {
+        Some(A::Entity::find_by_id(KeyOf::<A>::from_value_tuple(id.clone())).build(backend))
+    }
 }
 
 async fn store<C: OutboxTransaction, E: DomainEvent>(
@@ -210,7 +226,7 @@ async fn store<C: OutboxTransaction, E: DomainEvent>(
         return Ok(Vec::new());
     }
     let span = span::save(aggregate, events.len());
-    let events = build(aggregate, sequence_name, events).and_then(|events| {
+    let events = build_appended(aggregate, sequence_name, events).and_then(|events| {
         for event in &events {
             prepare_rootless(tx, aggregate, sequence_name, &event.aggregate_id)?;
         }
@@ -226,7 +242,7 @@ async fn store<C: OutboxTransaction, E: DomainEvent>(
     Ok(stored)
 }
 
-fn build<E: DomainEvent>(
+pub(crate) fn build_appended<E: DomainEvent>(
     aggregate: &'static str,
     sequence_name: &'static str,
     events: Vec<(ValueTuple, E)>,

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::db::{ChildKeys, ConnectionRef, Tx};
 
-/// What happens to the root's rows.
+/// Selects whether a [`Change`] saves or deletes the root and its children.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
     Save,

@@ -1,7 +1,7 @@
 //! Erases the sensitive fields of an aggregate's events.
 
 use futures_util::future::BoxFuture;
-use sea_orm::DbErr;
+use sea_orm::{DbErr, Statement};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -28,13 +28,15 @@ pub(crate) struct EraseRequest {
     pub(crate) aggregate: &'static str,
     pub(crate) sequence_name: &'static str,
     pub(crate) aggregate_id: Result<String, SaveError>,
+    /// Finds the root's row, if the caller knows its entity.
+    pub(crate) select_row: Option<Statement>,
     pub(crate) audit: [String; 2],
     /// Whether an aggregate that is declared with `tenant` may keep events outside the current scope.
     pub(crate) is_partial: bool,
 }
 
 pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: EraseRequest) -> Result<Erasure, SaveError> {
-    let EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial } = request;
+    let EraseRequest { aggregate, sequence_name, aggregate_id, select_row, audit, is_partial } = request;
     let marker = aggregate_id.and_then(|id| {
         prepare_rootless(tx, aggregate, sequence_name, &id)?;
         let marker = new_marker(aggregate, sequence_name, id)?;
@@ -47,7 +49,7 @@ pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: Erase
     let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
         // The caller may already have deleted the row, so an invalid key must fail the transaction.
         let marker = marker?;
-        erase_on(tx, marker, audit, is_partial).await
+        erase_on(tx, marker, select_row, audit, is_partial).await
     };
     let (erasure, _) = save_transaction::run(aggregate, tx, ids, work).await?;
     Ok(erasure)
@@ -82,6 +84,7 @@ fn new_marker(
 fn erase_on(
     tx: ConnectionRef<'_>,
     mut marker: NewEvent,
+    select_row: Option<Statement>,
     [actor, reason]: [String; 2],
     is_partial: bool,
 ) -> BoxFuture<'_, Result<Erasure, SaveFailure>> {
@@ -99,6 +102,9 @@ fn erase_on(
         };
         if erasure.has_fixed_snapshot().await.map_err(failed)? {
             return Err(SaveError::ErasureIsolation { aggregate }.into());
+        }
+        if let Some(select_row) = select_row {
+            Box::pin(erasure.ensure_sequence(select_row)).await.map_err(failed)?;
         }
         let mut result = Erasure { sequence_name: marker.sequence_name.to_owned(), ..Erasure::default() };
         let (names, mut last_without_tenant) = (names_of(aggregate, marker.sequence_name), 0_i64);

@@ -1,16 +1,18 @@
 //! The methods of a root, for code that is generic over aggregates.
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
-use sea_orm::Select;
+use sea_orm::{DatabaseConnection, Select};
 
 use super::{
     connection::{OutboxConnection, OutboxTransaction},
+    each::builder::{ModifyEach, modify_each},
     error::{LoadError, ModifyError, SaveError},
     load::{self, KeyOf},
     modify::{self, MethodResult},
     root::Aggregate,
     save::{self, Saved},
 };
+use crate::event::BoxError;
 
 /// Loads and saves any [`Aggregate`] in generic code.
 ///
@@ -73,6 +75,15 @@ pub trait AggregateExt: Aggregate {
         method: impl FnOnce(&mut Self) -> O + Clone + Send,
     ) -> Result<Saved<Self, O::Value>, ModifyError<O::Error>> {
         modify::modify(db, id, method).await
+    }
+
+    /// Calls `method` on every root that `query` selects and saves it, with one transaction per page.
+    fn modify_each<'a, O: MethodResult<Error: Into<BoxError>>>(
+        db: &'a DatabaseConnection,
+        query: Select<Self::Entity>,
+        method: impl Fn(&mut Self) -> O + Send + Sync + 'a,
+    ) -> ModifyEach<'a, Self> {
+        modify_each::<Self, _, O>(db, query, method)
     }
 
     /// Writes the changes and the queued events atomically, and refreshes the root.

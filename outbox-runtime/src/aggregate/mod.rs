@@ -2,13 +2,14 @@
 //!
 //! [`#[aggregate]`](macro@crate::aggregate) turns a struct into a root. Change it with its `modify` method, or
 //! load, change and save it inside [`transact()`]. Use [`transact_once`] if a client may repeat the request.
-//! [`Append`] stores events without a root.
+//! [`Append`] stores events without a root. [`ModifyEach`] changes every root that a query selects.
 
 mod append;
 mod change;
 mod children;
 mod columns;
 mod connection;
+mod each;
 mod erase;
 mod error;
 mod ext;
@@ -31,12 +32,18 @@ mod timers;
 mod transact;
 
 pub use append::Append;
+pub(crate) use append::build_appended;
 #[cfg(feature = "testing")]
 pub(crate) use change::preview;
 pub use children::fields::Child;
 #[cfg(feature = "testing")]
 pub(crate) use children::relation::linked_tables;
 pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
+pub use each::{
+    builder::ModifyEach,
+    hook::PageHook,
+    report::{ModifyEachError, Page, Progress, Rejection},
+};
 pub use erase::Erasure;
 pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, ModifyError, SaveError, find_cause};
@@ -49,6 +56,7 @@ pub use outbox_macros::Child;
 pub use pending::{Emit, PendingEvent, PendingTimer};
 pub use placeholder::GeneratedKey;
 pub use root::Aggregate;
+pub(crate) use save::check_timer_name;
 pub use save::{Saved, StoredEvent, save_all};
 pub use stored::Stored;
 pub use transact::{FromTxError, TxPolicy, transact};
@@ -62,6 +70,7 @@ pub(crate) mod generated {
             fields::{Children, check_position},
             relation::{Field, LinkedTable, Table},
         },
+        each::builder::modify_each,
         history::history,
         load::{find, find_all, find_one, load, load_exclusive, read, read_all, read_one},
         modify::{find_or_create, modify},

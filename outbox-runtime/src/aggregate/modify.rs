@@ -19,7 +19,7 @@ use super::{
 };
 use crate::db::{Tx, TxError};
 
-/// The return type of a method that is passed to a root's `modify`: `()` or `Result<T, E>`.
+/// The return type of a method that is passed to a root's `modify` or `modify_each`: `()` or `Result<T, E>`.
 #[diagnostic::on_unimplemented(
     message = "the method of `modify` cannot return `{Self}`; end it with a semicolon, or return a `Result`",
     label = "expected `()` or `Result<T, E>`",

@@ -1,4 +1,4 @@
-//! Values that stand in for those that the database generates, and the search for their copies.
+//! Issues placeholders for database-generated values, and detects copies that a save would not replace.
 //!
 //! Each integer type has a range of placeholders, far from ordinary keys and from limits such as `MIN`. Data can still
 //! fall into that range, so a value only counts if this process has issued it.

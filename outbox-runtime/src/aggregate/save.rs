@@ -374,9 +374,7 @@ pub(super) fn build_timers(
     let mut changes = Vec::new();
     for timer in pending {
         let (name, owner) = (timer.name().to_owned(), timer_owner(aggregate, sequence_name, aggregate_id)?);
-        if !(1..=MAX_TIMER_NAME).contains(&name.chars().count()) || name.contains(char::is_control) {
-            return Err(SaveError::TimerName { name });
-        }
+        check_timer_name(&name)?;
         let event = timer.event().map(std::slice::from_ref).unwrap_or_default();
         let event = build_events(aggregate, sequence_name, event, aggregate_id)?.pop();
         let Some((due_at, event)) = timer.due_at().zip(event) else {
@@ -389,6 +387,13 @@ pub(super) fn build_timers(
         changes.push((Owner::new(aggregate, sequence_name, key), TimerChange::Schedule(Box::new(timer))));
     }
     Ok(changes)
+}
+
+pub(crate) fn check_timer_name(name: &str) -> Result<(), SaveError> {
+    if !(1..=MAX_TIMER_NAME).contains(&name.chars().count()) || name.contains(char::is_control) {
+        return Err(SaveError::TimerName { name: name.to_owned() });
+    }
+    Ok(())
 }
 
 /// Applies `changes`, and returns the names of the timers that were cancelled in time.

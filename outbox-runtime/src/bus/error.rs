@@ -12,11 +12,7 @@ pub(crate) enum DatabaseBusError {
     /// A published event is not the redelivery of an event in this outbox's log.
     #[error("the database transport only accepts replays of its own log; it needs no relay")]
     NotRedelivery,
-    /// The feed has been [closed](crate::admin::close_feed), so it accepts no subscriptions or redeliveries.
-    #[error(
-        "the feed is closed for a move to a broker; use the broker, or run `outbox subscriptions reopen --reason TEXT`"
-    )]
-    Closed,
+
     /// The consumer's name is empty or too long, or contains U+0000.
     #[error("invalid consumer name {0:?}; use 1 to 255 characters other than U+0000")]
     InvalidName(String),

@@ -18,8 +18,8 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 ///
 /// The IDs of committed events are moved to a *feed*, which all consumers share. Each consumer has a subscription that
 /// stores its position in the feed, and reads the payloads from the log. Consumers therefore run in any process, with any
-/// number of instances and at their own pace. They also do the moving, so no relay runs, and events stay pending while no
-/// consumer does.
+/// number of instances and at their own pace. They also do the moving, so they need no relay. Events stay pending while
+/// no consumer or relay runs.
 ///
 /// Use one bus per process and clone it. Its sources then share their queries. A commit in the same process wakes them
 /// immediately.
@@ -50,16 +50,10 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// A subscription lasts until it is [removed](crate::admin::unsubscribe). Cleanup keeps its unread events, and the
 /// whole log while its consumer waits for a start or catches up.
 ///
-/// # Moving to a broker
+/// # Adding a broker
 ///
-/// To move without a gap or a repeated effect, keep the consumers' names and databases:
-///
-/// 1. [Close the feed](crate::admin::close_feed). Saves continue, and their events wait in the outbox.
-/// 2. Wait until no [subscription](crate::admin::subscriptions) has a backlog, and every consumer has caught up.
-/// 3. Start the consumers and then the relays with the broker. A [`Service`](crate::Service) does so in this order.
-/// 4. [Remove](crate::admin::unsubscribe) the subscriptions.
-///
-/// A relay refuses to start before step 1, and publishes nothing while a subscription has a backlog.
+/// [`publish_to`](crate::ServiceBuilder::publish_to) adds a relay beside the feed, and changes nothing for these
+/// consumers. Without it, a relay and a subscription refuse each other, because each would take events from the other.
 #[derive(Clone, derive_more::Debug)]
 #[doc(alias("event bus", "SQL transport", "database queue"))]
 pub struct DatabaseBus {
@@ -125,9 +119,7 @@ impl DatabaseBus {
         }
         loop {
             let last = feed::last(db).await?.ok_or(DatabaseBusError::NoSubscriptions)?;
-            if last.is_closed() {
-                return Err(DatabaseBusError::Closed);
-            }
+
             if feed::append(db, &last, vec![event_id], headers.clone()).await?.is_some() {
                 signal::committed();
                 return Ok(());

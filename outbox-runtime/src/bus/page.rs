@@ -15,6 +15,7 @@ use crate::{
             cursors::SLOTS,
             feed::{self, Batch, MAX_EVENTS},
             history,
+            route::Route,
         },
     },
 };
@@ -44,7 +45,7 @@ pub(crate) async fn read(
     if ids.is_empty() {
         return Ok(None);
     }
-    let page = history::read_ids(db, &ids, LOW_BYTES).await?;
+    let page = history::read_ids(db, Route::Feed, &ids, LOW_BYTES).await?;
     let (mut rows, read_at) = (page.rows.into_iter().peekable(), Instant::now());
     let (mut entries, mut missing) = (Vec::new(), Vec::new());
     for ((position, id), headers) in (start..).zip(ids).zip(headers) {

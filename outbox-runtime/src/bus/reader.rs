@@ -40,6 +40,7 @@ use crate::{
         migrations::Schema,
         outbox::{
             cursors::{self, Progress},
+            fanout,
             feed::{self, Batch},
             mover::Mover,
         },
@@ -265,7 +266,8 @@ impl Reader {
         if mem::replace(&mut self.seen_hints, hints) != hints || found > 0 {
             self.poll_soon();
         }
-        if poll.moved > 0 {
+        // A relay counts the events itself.
+        if poll.moved > 0 && !poll.has_fanout {
             metrics::count(&self.label, metrics::PUBLISHED, &[], poll.moved as u64);
         }
         self.last = poll.last;
@@ -361,7 +363,8 @@ impl Reader {
         self.mover.recheck();
         if self.last.end > 0 {
             cursors::delete_obsolete(&self.db).await?;
-            if feed::trim(&self.db, self.last.end).await? {
+            let has_discarded = fanout::delete_discarded(&self.db).await?;
+            if feed::trim(&self.db, self.last.end).await? || has_discarded {
                 self.maintain_at = Instant::now() + STORE_INTERVAL;
             }
         }

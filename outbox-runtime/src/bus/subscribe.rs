@@ -8,7 +8,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{feed, history, history::SCAN_TIMEOUT, mover, subscriptions},
+        outbox::{history, history::SCAN_TIMEOUT, mover, subscriptions},
     },
     transport::{ConsumerInfo, Subscription},
 };
@@ -44,16 +44,14 @@ pub(crate) async fn subscribe(
         return Err(DatabaseBusError::OtherInbox(name.clone()));
     }
     let is_complete = is_first && subscription.next_position == 1;
-    Ok(Subscription { log: db.clone(), id: subscription.id, is_complete, missed_since: subscription.missed_since })
+    Ok(Subscription { log: db.clone(), id: subscription.id, is_complete })
 }
 
 async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), DatabaseBusError> {
     if let Some(problem) = subscriptions::find_broker(db).await? {
         return Err(DatabaseBusError::OtherTransport(problem));
     }
-    if feed::last(db).await?.is_some_and(|last| last.is_closed()) {
-        return Err(DatabaseBusError::Closed);
-    }
+
     // A source that is read without a consumer never catches up.
     let protects_log = !consumer.inbox_id.is_empty();
     with_timeout(SCAN_TIMEOUT, without_deadlines(Box::pin(subscriptions::create(db, &consumer.name, protects_log))))

@@ -25,6 +25,7 @@ pub use api::{
     delivery::Delivery,
     error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for},
     handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler},
+    index::{ExternalIndex, IndexWrite},
     key::{FromAggregateId, KeyError},
     settings::ConsumerSettings,
     status::ConsumerStatus,

@@ -99,6 +99,11 @@ pub(crate) fn is_invalid_data(error: &DbErr) -> bool {
     })
 }
 
+/// Returns whether the error has the usual code of `RAISE EXCEPTION` or `SIGNAL`. SQLite reports a constraint instead.
+pub(crate) fn is_raised_by_trigger(error: &DbErr) -> bool {
+    matches!(code(error).as_deref(), Some("P0001" | "45000"))
+}
+
 /// Returns whether the role lacks a privilege that the statement requires.
 pub(crate) fn is_permission_denied(error: &DbErr) -> bool {
     // MySQL uses one SQLSTATE for both missing privileges and syntax errors.

@@ -82,10 +82,8 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
     if let Some(eraser) = Eraser::new(event)? {
         erase_undeclared(&eraser, &shapes, event, &mut rule);
     }
-    if shapes.is_empty() || shapes.iter().any(|(_, decodes)| *decodes) {
-        // If this is a replacement, consumers have received it instead of the original.
-        marker.undecodable.remove(&event.context.event_id);
-    } else {
+    // A replacement that decodes leaves its original in `undecodable`, because the feed delivers the original.
+    if !shapes.is_empty() && !shapes.iter().any(|(_, decodes)| *decodes) {
         // This is not added to the rule, which also applies to intact events.
         clear_all(&mut event.payload);
         marker.undecodable.insert(event.context.event_id);

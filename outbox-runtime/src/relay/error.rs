@@ -3,7 +3,7 @@
 use crate::{db::StoreError, event::DuplicateEventError};
 
 pub(super) const TRANSPORT_REMEDY: &str =
-    "that transport needs no relay. To move to a broker, run `outbox subscriptions close --reason TEXT` first";
+    "to publish to a broker as well, use `publish_to` on the service or `beside_feed` on the relay";
 
 pub(super) const SERVICE_REMEDY: &str = "relays divide the events among themselves, so they must all use the same \
     broker and `outbox_name`. To switch, or to accept a broker that has lost its data, stop the relays that use \
@@ -20,7 +20,7 @@ pub enum RelayError {
     #[error("invalid relay configuration: {0}")]
     InvalidConfig(String),
     /// Consumers read the database transport, and would miss the relay's events. See
-    /// [`close_feed`](crate::admin::close_feed).
+    /// [`RelayBuilder::beside_feed`](crate::relay::RelayBuilder::beside_feed).
     #[error("{0}; {TRANSPORT_REMEDY}")]
     OtherTransport(String),
     /// The outbox has another name or another destination, so events would reach the wrong broker. See

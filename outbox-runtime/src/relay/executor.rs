@@ -12,6 +12,7 @@ use tracing::{Instrument as _, Span};
 use super::{
     config::RelayConfig,
     error::{SERVICE_REMEDY, TRANSPORT_REMEDY},
+    feeder::Feeder,
     identity::IdentityCheck,
     idle::IdleGate,
     types::{Batch, Confirmation, Input, LeaseRenewal, Operation},
@@ -25,7 +26,7 @@ use crate::{
         outbox::{
             completion::{self, LeasedEvent},
             firing,
-            holds::{self, Head},
+            holds::{self, Head, NewHold, WriteResult},
             lanes::{Lanes, Lease, RelayReport},
             pending, subscriptions,
         },
@@ -42,6 +43,7 @@ pub(super) struct Executor {
     config: RelayConfig,
     lanes: Lanes,
     identity: Arc<IdentityCheck>,
+    feeder: Arc<Feeder>,
     /// When the database's settings last passed their check.
     settings_checked_at: Arc<Mutex<Option<Instant>>>,
     /// A copy of this executor that uses a single connection.
@@ -57,7 +59,16 @@ impl Executor {
     ) -> Result<Self, StoreError> {
         let retention_ms = config.retention.policy.map(Retention::retention_ms);
         let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms)?;
-        Ok(Self { db, relay_id, config, lanes, identity, settings_checked_at: Arc::default(), idle: None })
+        Ok(Self {
+            db,
+            relay_id,
+            config,
+            lanes,
+            identity,
+            feeder: Arc::default(),
+            settings_checked_at: Arc::default(),
+            idle: None,
+        })
     }
 
     /// Runs operations on `single` while the relay is idle.
@@ -134,7 +145,7 @@ impl Executor {
                 run_query(timeout, self.renew(&leases, report).boxed()).instrument(span::claim(relay_id)).await,
             ),
             Operation::Claim { limit, except } => {
-                let claim = self.lanes.claim(limit, &except).boxed();
+                let claim = self.lanes.claim(limit, &except, self.read_fanout()).boxed();
                 Input::Claimed(run_query(timeout, claim).instrument(span::claim(relay_id)).await)
             }
             Operation::ReleaseLanes(leases) => {
@@ -142,7 +153,7 @@ impl Executor {
                 Input::LanesReleased(leases, result)
             }
             Operation::Scan(scan) => {
-                let rows = run_query(timeout, pending::scan(db, &scan.query).boxed()).await;
+                let rows = run_query(timeout, self.feeder.scan(db, &scan.query).boxed()).await;
                 Input::Scanned(scan, rows)
             }
             Operation::CheckPredecessors(scan, rows, checks) => {
@@ -164,15 +175,23 @@ impl Executor {
             }
             Operation::WriteHolds(write) => {
                 let new: Vec<_> = write.holds.iter().map(|pending| &pending.hold).collect();
-                let result = run_query(timeout, holds::write(db, relay_id, &new, &write.blocked).boxed()).await;
+                let result = run_query(timeout, self.write_holds(&new, &write.blocked).boxed()).await;
                 Input::HoldsWritten(write, result)
             }
             Operation::ReleaseHold(lease, key) => {
-                let result = run_query(timeout, holds::release(db, relay_id, lease, &key).boxed()).await;
+                let release = async {
+                    self.feeder.move_all(db).await?;
+                    holds::release(db, relay_id, lease, &key).await
+                };
+                let result = run_query(timeout, release.boxed()).await;
                 Input::HoldReleased(Some(lease), key, result)
             }
             Operation::Sweep(leases) => {
-                let result = run_query(timeout, holds::sweep(db, relay_id, &leases).boxed()).await;
+                let sweep = async {
+                    self.feeder.move_all(db).await?;
+                    holds::sweep(db, relay_id, &leases).await
+                };
+                let result = run_query(timeout, sweep.boxed()).await;
                 Input::Swept(leases, result)
             }
             Operation::PollHolds { leases, limit, max_bytes, after } => {
@@ -191,11 +210,9 @@ impl Executor {
         }
         let peers = self.lanes.heartbeat(report).await?;
         if is_check_due {
-            // This follows the heartbeat, which prevents new subscriptions and the reopening of the feed.
+            // This follows the heartbeat, which prevents new subscriptions unless both are allowed.
             let feed = subscriptions::feed_state(&self.db).await?;
-            if let Some(problem) = feed.find_unread() {
-                return Err(StoreError::Setting { problem, remedy: subscriptions::UNREAD_REMEDY });
-            }
+
             let conflict = match feed.find_conflict() {
                 Some(problem) => Some((problem, TRANSPORT_REMEDY)),
                 None => self.identity.profile().compare(&self.db).await?.map(|problem| (problem, SERVICE_REMEDY)),
@@ -209,13 +226,39 @@ impl Executor {
         Ok(LeaseRenewal { peers, owned: self.lanes.renew(leases).await? })
     }
 
+    /// Reads the setting that applies to the lanes that have just been claimed.
+    async fn read_fanout(&self) -> Result<(), StoreError> {
+        let feed = subscriptions::feed_state(&self.db).await?;
+        if let Some(problem) = feed.find_conflict() {
+            // The next renewal removes the heartbeat.
+            *self.settings_checked_at.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            return Err(StoreError::Setting { problem, remedy: TRANSPORT_REMEDY });
+        }
+        self.feeder.set_fanout(feed.has_fanout);
+        Ok(())
+    }
+
+    async fn write_holds(&self, new: &[&NewHold], blocked: &[LeasedEvent]) -> Result<WriteResult, StoreError> {
+        let ids = || {
+            new.iter()
+                .flat_map(|hold| hold.events.iter().copied())
+                .chain(blocked.iter().map(|event| event.event_id))
+                .collect()
+        };
+        let has_fanout = self.feeder.move_events(&self.db, ids).await?;
+        holds::write(&self.db, &self.relay_id, new, blocked, has_fanout).await
+    }
+
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
         // Retention counts from a late publication, so those are recorded.
         let retention_ms = match self.config.retention.policy {
             Some(retention @ Retention::For(_)) => Some(retention.retention_ms()),
             None | Some(Retention::Forever) => events.iter().any(LeasedEvent::may_be_late).then_some(0),
         };
-        let owned = completion::complete(&self.db, &self.relay_id, events, retention_ms, has_large_backlog).await?;
+        let has_fanout =
+            self.feeder.move_events(&self.db, || events.iter().map(|event| event.event_id).collect()).await?;
+        let owned =
+            completion::complete(&self.db, &self.relay_id, events, retention_ms, has_large_backlog, has_fanout).await?;
         reach(FaultPoint::AfterCompletion).await?;
         Ok(owned)
     }

@@ -31,7 +31,7 @@ use crate::{
     store::{
         cleanup::lease::CleanupTask,
         migrations::{check_outbox, pin_schemas},
-        outbox::subscriptions::feed_state,
+        outbox::{fanout, mover, subscriptions::feed_state},
         stats::database,
     },
     telemetry::{Health, quiet},
@@ -238,6 +238,22 @@ impl<P: Publisher> RelayBuilder<P> {
         self
     }
 
+    /// Lets the relay publish an outbox that consumers also read through the
+    /// [database transport](crate::transport::DatabaseBus). By default, the two refuse each other.
+    ///
+    /// Starting the relay stores this choice in the outbox. It then applies to every process, also after a rollback,
+    /// until the [relay](crate::admin::retire_relay) or the [feed](crate::admin::retire_feed) is retired. The first such
+    /// start makes running relays claim their lanes again, so they may publish some events twice.
+    ///
+    /// Both sides get every event, and an outage of one does not delay the other. If the feed came first, the relay
+    /// omits the events that it had already delivered; [replay](crate::replay) them if they are needed. Skips and
+    /// replacements in the outbox apply only to the broker. Under load, the relay waits up to 20 milliseconds to read
+    /// more events at once.
+    pub fn beside_feed(mut self) -> Self {
+        self.config.is_beside_feed = true;
+        self
+    }
+
     /// Sets the duration of lane leases. Defaults to 15 seconds, and must be at least 100 milliseconds.
     ///
     /// Leases are renewed three times per duration. After a crash, other relays take over within about one duration.
@@ -389,8 +405,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// retries database errors.
     ///
     /// Returns [`RelayError::OtherService`] if the outbox belongs to another service, and
-    /// [`RelayError::OtherTransport`] if consumers subscribe to the database transport. Once its feed is
-    /// [closed](crate::admin::close_feed), the relay starts, but is not ready until they have read all of it.
+    /// [`RelayError::OtherTransport`] if consumers subscribe to the database transport and no relay has started
+    /// [beside it](Self::beside_feed).
     ///
     /// A setting that would silently stop the relay, such as row-level security, makes it [not ready](Relay::health)
     /// until the setting is corrected. The relay checks again after every four lease durations.
@@ -398,9 +414,12 @@ impl<P: Publisher> RelayBuilder<P> {
         Box::pin(self.start_after(None)).await
     }
 
-    #[cfg(feature = "testing")]
     pub(crate) fn database(&self) -> &DatabaseConnection {
         &self.db
+    }
+
+    pub(crate) fn is_beside_feed(&self) -> bool {
+        self.config.is_beside_feed
     }
 
     /// Runs the startup checks that need no I/O.
@@ -428,13 +447,8 @@ impl<P: Publisher> RelayBuilder<P> {
         let schemas = Box::pin(quiet(pin_schemas(&db))).await?;
         let destination = publisher.destination();
         copy::check_transport(destination.is_broker())?;
-        if let Some(problem) = Box::pin(feed_state(&db)).await?.find_conflict() {
-            return Err(RelayError::OtherTransport(problem));
-        }
         let identity = Arc::new(IdentityCheck::new(db.clone(), config.outbox_name.clone(), destination));
-        if let Some(problem) = Box::pin(identity.profile().claim_outbox(&db)).await? {
-            return Err(RelayError::OtherService(problem));
-        }
+        Box::pin(claim_outbox(&db, &identity, config.is_beside_feed)).await?;
         config.database = Box::pin(quiet(database::label(&db))).await?;
         let cleanup =
             Box::pin(config.retention.runner(&db, CleanupTask::log(&db)?.for_relay(id.clone(), lease))).await?;
@@ -469,6 +483,22 @@ impl<P: Publisher> RelayBuilder<P> {
         });
         Ok(Relay { id, lease, shutdown_timeout, shutdown, status, task: Some(task), cleanup, pool_closed })
     }
+}
+
+async fn claim_outbox(
+    db: &DatabaseConnection,
+    identity: &IdentityCheck,
+    is_beside_feed: bool,
+) -> Result<(), RelayError> {
+    let profile = identity.profile();
+    // The relay of another service must change nothing.
+    if is_beside_feed && profile.compare(db).await?.is_none() {
+        mover::check_settings(db).await?;
+        fanout::enable(db).await?;
+    } else if !is_beside_feed && let Some(problem) = feed_state(db).await?.find_conflict() {
+        return Err(RelayError::OtherTransport(problem));
+    }
+    profile.claim_outbox(db).await?.map_or(Ok(()), |problem| Err(RelayError::OtherService(problem)))
 }
 
 fn spawn_cleanup(

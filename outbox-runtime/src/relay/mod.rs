@@ -13,6 +13,7 @@ mod config;
 mod driver;
 mod error;
 mod executor;
+mod feeder;
 mod handle;
 mod holds;
 mod identity;

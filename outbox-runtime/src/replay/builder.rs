@@ -161,7 +161,7 @@ impl<P: Publisher> Replay<P> {
             copy::check_transport(publisher.destination().is_broker())?;
         }
         Schema::Outbox.check_settings(&db).await?;
-        let point = match start {
+        let mut point = match start {
             Start::Resume(text) => ResumePoint::decode(&text)?,
             Start::New(selection) => {
                 let spec = replays::resolve(&db, selection.0).await?;
@@ -175,6 +175,7 @@ impl<P: Publisher> Replay<P> {
                 ResumePoint { spec, range }
             }
         };
+        point.spec.is_for_feed = publisher.destination().is_database();
         Runner::new(db, publisher, config, id, point, shutdown).run().await
     }
 }

@@ -130,14 +130,15 @@ impl<P: Publisher> Runner<P> {
 
     /// Returns the next page once each of its events is published or held. Records the held ones and returns their IDs.
     async fn read_page(&mut self, range: Range) -> Result<(Vec<LogRow>, BTreeSet<Uuid>), Interrupt> {
+        let route = self.point.spec.route();
         let filter = self.point.spec.filter(Dialect::of(&self.db)?);
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         let (mut previous, mut read_at) = (Vec::new(), Instant::now());
         loop {
             sleep(read_at, &self.shutdown).await?;
-            let rows = history::read(&self.db, range, &filter, PAGE_SIZE, self.config.max_buffer_bytes).await?;
+            let rows = history::read(&self.db, route, range, &filter, PAGE_SIZE, self.config.max_buffer_bytes).await?;
             let ids: Vec<_> = rows.iter().map(|row| row.event_id).collect();
-            let states = replays::relay_states(&self.db, &ids).await?;
+            let states = replays::publication_states(&self.db, route, &ids).await?;
             if states.iter().any(|state| state.is_pending && !state.is_held) {
                 self.report_progress();
                 read_at = Instant::now() + backoff.next();

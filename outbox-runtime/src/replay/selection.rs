@@ -7,6 +7,7 @@ use super::error::ReplayError;
 use crate::{
     db::StoreError,
     store::outbox::replays::{self, Gap, ReplaySpec},
+    transport::Publisher,
 };
 
 /// The events to replay. An event is selected if it matches every filter.
@@ -76,7 +77,7 @@ impl Selection {
     /// held or queued. Use this to replace lost messages.
     ///
     /// Only late publications are recorded, so this also keeps the published events that were saved up to five minutes
-    /// before `from`. Debezium records no publications.
+    /// before `from`. Debezium and the database transport record no publications.
     pub fn published_since(mut self, from: DateTime<Utc>) -> Self {
         self.0.published_from = Some(from);
         self
@@ -89,6 +90,13 @@ impl Selection {
     /// The name is not checked, because the consumer may use another database.
     pub fn recipient(mut self, consumer: impl Into<String>) -> Self {
         self.0.recipient = Some(consumer.into());
+        self
+    }
+
+    /// Makes [`count`](Self::count) and [`check_gaps`](Self::check_gaps) agree with a replay to `publisher`. The feed
+    /// may have delivered events that the relay beside it has not published.
+    pub fn for_publisher(mut self, publisher: &impl Publisher) -> Self {
+        self.0.is_for_feed = publisher.destination().is_database();
         self
     }
 

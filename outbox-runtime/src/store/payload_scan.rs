@@ -3,7 +3,7 @@
 use sea_orm::{DatabaseConnection, QueryResult, Value};
 use uuid::Uuid;
 
-use super::inbox::envelope;
+use super::{inbox::envelope, outbox::timers::NOT_RECURRING};
 use crate::{
     db::{
         Dialect, Row as _, StoreError,
@@ -22,7 +22,7 @@ pub(crate) async fn timers(
     let (dialect, mut id) = (Dialect::of(db)?, Uuid::nil());
     let sql = format!(
         "SELECT timer_id, due_at, aggregate_type, aggregate_id, event_type, schema_version, payload, headers
-         FROM outbox_timers WHERE timer_id > $1 ORDER BY timer_id LIMIT {PAGE_ROWS}"
+         FROM outbox_timers WHERE timer_id > $1 AND {NOT_RECURRING} ORDER BY timer_id LIMIT {PAGE_ROWS}"
     );
     loop {
         let statement = dialect.statement(&sql, [dialect.uuid(id)]);

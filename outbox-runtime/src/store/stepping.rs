@@ -4,7 +4,11 @@ use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
 
-use super::outbox::completion::delete_by_id;
+use super::outbox::{
+    completion::delete_by_id,
+    route::{Route, moved_rows},
+    timers::NOT_RECURRING,
+};
 use crate::db::{Dialect, FromRow, StoreError, autocommit};
 
 /// A timer or a saga's deadline.
@@ -45,15 +49,22 @@ async fn execute(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Resu
 }
 
 /// Returns the IDs of the pending events, in the order of their saves.
-pub(crate) async fn pending(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
-    fetch(db, "SELECT p.event_id FROM outbox_pending p ORDER BY p.position", Vec::new()).await
+pub(crate) async fn pending(db: &DatabaseConnection, route: Route) -> Result<Vec<Uuid>, StoreError> {
+    let sql = format!("SELECT p.event_id FROM {} ORDER BY p.position", route.queue(Dialect::of(db)?));
+    fetch(db, &sql, Vec::new()).await
 }
 
-/// Returns the IDs of the published events, in the order of each sequence.
-pub(crate) async fn published(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+/// Like [`pending`], for the events that await only the relay.
+pub(crate) async fn moved(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+    let sql = format!("SELECT p.event_id FROM {} ORDER BY p.position", moved_rows(Dialect::of(db)?));
+    fetch(db, &sql, Vec::new()).await
+}
+
+/// Returns the IDs of the published events that were recorded at or after `since`, in the order of each sequence.
+pub(crate) async fn published(db: &DatabaseConnection, since: DateTime<Utc>) -> Result<Vec<Uuid>, StoreError> {
     let sql = "SELECT event_id FROM outbox_events WHERE event_id NOT IN (SELECT event_id FROM outbox_pending)
-               ORDER BY recorded_at, aggregate_sequence, event_id";
-    fetch(db, sql, Vec::new()).await
+                 AND recorded_at >= $1 ORDER BY recorded_at, aggregate_sequence, event_id";
+    fetch(db, sql, vec![Dialect::of(db)?.timestamp(since)]).await
 }
 
 /// Deletes pending rows without a lease.
@@ -76,13 +87,15 @@ pub(crate) async fn date_batches(db: &DatabaseConnection, start: i64) -> Result<
     execute(db, &sql, vec![start.into()]).await
 }
 
-/// Returns the timers that have failed, and the earliest of the others.
+/// Returns the timers that have failed, and the earliest of the others. Omits those of recurring events.
 pub(crate) async fn timers(db: &DatabaseConnection) -> Result<Vec<Deadline>, StoreError> {
-    let sql = "SELECT t.name, t.aggregate_id AS subject, t.fire_at AS due_at, t.last_error, t.due_at AS since
-               FROM outbox_timers t WHERE t.last_error IS NOT NULL
-                 OR t.fire_at = (SELECT min(fire_at) FROM outbox_timers WHERE last_error IS NULL)
-               ORDER BY t.fire_at, t.timer_id";
-    fetch(db, sql, Vec::new()).await
+    let sql = format!(
+        "SELECT t.name, t.aggregate_id AS subject, t.fire_at AS due_at, t.last_error, t.due_at AS since
+         FROM outbox_timers t WHERE {NOT_RECURRING} AND (t.last_error IS NOT NULL
+           OR t.fire_at = (SELECT min(fire_at) FROM outbox_timers WHERE {NOT_RECURRING} AND last_error IS NULL))
+         ORDER BY t.fire_at, t.timer_id"
+    );
+    fetch(db, &sql, Vec::new()).await
 }
 
 /// Returns the instances of a saga that have a deadline or are stuck, and its buffered events.

@@ -148,7 +148,8 @@ define_metrics! {
     SAMPLE_FAILED: Gauge("outbox_sample_failed", ["database"]),
         "1 if the last sample of the database failed or was cancelled, otherwise 0.";
 
-    /// Includes parked events. More than 20,000 events are estimated, except on SQLite.
+    /// Includes parked events. More than 20,000 events are estimated, except on SQLite. With a relay beside the feed,
+    /// this is the relay's backlog.
     PENDING: Gauge("outbox_pending_events", ["database"]),
         "Events that are committed but not yet published.";
 

@@ -104,6 +104,11 @@ pub(crate) fn tenant_sequence_id(aggregate_id: &str) -> String {
     read_scope(|scope| with_tenant_prefix(aggregate_id, scope.headers()).into_owned())
 }
 
+/// Returns whether the headers of the current scope are valid.
+pub(crate) fn is_scope_valid() -> bool {
+    read_scope(|scope| scope.validate(&HeaderBuilder::default()).is_ok())
+}
+
 /// Returns whether `aggregate` is declared with `tenant`.
 pub(crate) fn requires_tenant(aggregate: &str) -> bool {
     AggregateDescriptor::all().any(|known| known.requires_tenant && known.name == aggregate)

@@ -167,7 +167,7 @@ pub struct ConsumerInfo {
     /// `None` if the source is read without a consumer.
     #[cfg(feature = "_database")]
     pub(crate) share: Option<Arc<super::share::Share>>,
-    /// Cancelled once all sources of the consumer's service have connected.
+    /// Cancelled once all sources of the database transport in the consumer's service have connected.
     #[cfg(feature = "_database")]
     pub(crate) peers_connected: Option<tokio_util::sync::CancellationToken>,
 }
@@ -181,8 +181,6 @@ pub(crate) struct Subscription {
 
     /// Whether the call has created the subscription, and no event can have been published before.
     pub(crate) is_complete: bool,
-    /// After a return from a broker, the time before which the consumer had read everything.
-    pub(crate) missed_since: Option<DateTime<Utc>>,
 }
 
 /// Where a new consumer starts. See [`ConsumerBuilder::start_from`](crate::consumer::ConsumerBuilder::start_from).

@@ -13,11 +13,13 @@ mod database;
 mod database_bus;
 mod disk;
 mod evolution;
+mod fanout;
 mod growth;
 mod isolation;
 mod latency;
 mod machine;
 mod memory;
+mod modify_each;
 mod order;
 mod overhead;
 mod peers;
@@ -55,6 +57,16 @@ enum Suite {
     Peers(peers::PeersArguments),
     /// Measures the throughput of saving rows with events.
     Producer(producer::ProducerArguments),
+    /// Compares `modify_each` with a handwritten loop, and measures its peak memory use.
+    ModifyEach(modify_each::ModifyEachArguments),
+    /// Child process of `modify-each`. Prints its peak memory use in kB.
+    #[command(hide = true)]
+    ModifyEachChild {
+        url: String,
+        rows: u32,
+        #[arg(long)]
+        by_hand: bool,
+    },
     /// Measures the cost of global ordering.
     Stream(stream::StreamArguments),
     /// Measures relay throughput while draining a backlog.
@@ -91,6 +103,8 @@ enum Suite {
         #[arg(long)]
         notify: bool,
     },
+    /// Measures local delivery beside a relay, with the broker up and down.
+    Fanout(fanout::FanoutArguments),
     /// Measures the latency of healthy aggregates while others fail, crash, block or are slow.
     Isolation(isolation::IsolationArguments),
     /// Child process of `isolation`. Runs a replica until it is killed or crashes.
@@ -144,6 +158,7 @@ impl Suite {
         Some(match self {
             Self::Peers(arguments) => (postgres, arguments.options.json),
             Self::Producer(arguments) => (postgres, arguments.options.json),
+            Self::ModifyEach(arguments) => (postgres, arguments.options.json),
             Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
@@ -158,6 +173,7 @@ impl Suite {
             #[cfg(feature = "brokers")]
             Self::Brokers(arguments) => (postgres, arguments.options.json),
             Self::DatabaseBus(arguments) => (postgres, arguments.options.json),
+            Self::Fanout(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Isolation(arguments) => (postgres, arguments.options.json),
             Self::Cleanup(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Disk(arguments) => (Some(arguments.database), arguments.options.json),
@@ -169,6 +185,7 @@ impl Suite {
             Self::Soak(_) => (postgres, false),
             Self::SoakChild(_)
             | Self::ProjectionChild { .. }
+            | Self::ModifyEachChild { .. }
             | Self::SagaChild { .. }
             | Self::DatabaseBusChild { .. }
             | Self::IsolationChild { .. }
@@ -212,6 +229,8 @@ async fn main() -> anyhow::Result<()> {
     match suite {
         Suite::Peers(arguments) => Box::pin(peers::run(&arguments)).await,
         Suite::Producer(arguments) => Box::pin(producer::run(&arguments)).await,
+        Suite::ModifyEach(arguments) => Box::pin(modify_each::run(&arguments)).await,
+        Suite::ModifyEachChild { url, rows, by_hand } => Box::pin(modify_each::run_child(&url, rows, by_hand)).await,
         Suite::Relay(arguments) => Box::pin(relay::run(&arguments)).await,
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
@@ -231,6 +250,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,
         Suite::DatabaseBus(arguments) => Box::pin(database_bus::run(&arguments)).await,
         Suite::DatabaseBusChild { url, notify } => Box::pin(database_bus::run_replica(&url, notify)).await,
+        Suite::Fanout(arguments) => Box::pin(fanout::run(&arguments)).await,
         Suite::Isolation(arguments) => Box::pin(isolation::run(&arguments)).await,
         Suite::IsolationChild { incident, url } => Box::pin(isolation::run_replica(incident, &url)).await,
         Suite::Cleanup(arguments) => Box::pin(cleanup::run(&arguments)).await,

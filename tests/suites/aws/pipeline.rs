@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_brokers::{AwsTransport, SqsSource};
-use outbox_runtime::{Projection, Service};
+use outbox_runtime::{Projection, Service, transport::DatabaseBus};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use crate::{
@@ -91,6 +91,27 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
     assert!(Projection::wait_until_caught_up(&db.conn, GROUP, Duration::from_mins(1)).await.unwrap());
     second.stop().await.unwrap();
     relay.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires moto"]
+async fn feed_and_topic_both_deliver() {
+    let account = Account::start(Kind::Topic).await;
+    account.subscribe(GROUP).await;
+    let local = Db::new().await;
+    let remote = Db::new().await;
+    let service = Service::builder(local.conn.clone(), DatabaseBus::new(local.conn.clone()))
+        .publish_to(AwsTransport::new(&account.config, &account.arn).unwrap())
+        .projection("totals", |projection| projection.table("applied").on(record));
+    let service = service.start().await.unwrap();
+    let consumer = remote.start_consumer(&account).await;
+    local.append(&backlog(10, 3)).await;
+    for db in [&local, &remote] {
+        until("all events are applied", async || db.count("applied").await >= 30).await;
+        db.assert_applied(30).await;
+    }
+    consumer.stop().await.unwrap();
+    service.stop().await.unwrap();
 }
 
 /// Returns the amount that `consumer` recorded for each customer.

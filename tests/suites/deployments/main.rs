@@ -15,10 +15,12 @@ mod quickstart {
     }
 }
 
+mod fanout;
 mod process;
 mod purchases;
 mod replicated;
 mod rolling;
+mod servers;
 mod sharded;
 
 use crate::quickstart::{domain, input};
@@ -27,9 +29,10 @@ use crate::quickstart::{domain, input};
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["fanout", rest @ ..] => fanout::run(rest).await,
         ["replicated", rest @ ..] => replicated::run(rest).await,
         ["rolling", rest @ ..] => rolling::run(rest).await,
         ["sharded", rest @ ..] => sharded::run(rest).await,
-        _ => anyhow::bail!("expected `replicated`, `rolling` or `sharded`"),
+        _ => anyhow::bail!("expected `fanout`, `replicated`, `rolling` or `sharded`"),
     }
 }

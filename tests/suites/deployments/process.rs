@@ -26,7 +26,21 @@ impl Process {
     /// Sends SIGKILL and starts the program again.
     pub async fn crash(&mut self) -> Result<()> {
         self.kill().await?;
+        self.restart()
+    }
+
+    pub fn restart(&mut self) -> Result<()> {
         self.child = self.command.spawn()?;
+        Ok(())
+    }
+
+    /// Sends SIGTERM and waits for a successful exit.
+    pub async fn stop(&mut self) -> Result<()> {
+        self.ensure_running()?;
+        let id = self.child.id().context("no process ID")?.to_string();
+        Command::new("sh").args(["-c", "kill $0", &id]).status().await?;
+        let status = self.child.wait().await?;
+        ensure!(status.success(), "{:?} failed: {status}", self.command.as_std());
         Ok(())
     }
 

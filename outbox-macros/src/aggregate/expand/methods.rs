@@ -336,5 +336,20 @@ fn modify_methods(aggregate: &Aggregate) -> TokenStream {
         > {
             #krate::__private::modify(db, id, method).await
         }
+
+        /// Calls `method` on every root that `query` selects and saves it, with one transaction per page.
+        ///
+        /// Await the result to run it. `method` returns `()` or a `Result`, and an error rejects only that root.
+        /// `query` must have no order, limit or offset. See `ModifyEach` for the options and errors.
+        #vis fn modify_each<'__a, __O: #krate::aggregate::MethodResult>(
+            db: &'__a #krate::__private::DatabaseConnection,
+            query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
+            method: impl ::core::ops::Fn(&mut Self) -> __O + ::core::marker::Send + ::core::marker::Sync + '__a,
+        ) -> #krate::aggregate::ModifyEach<'__a, Self>
+        where
+            __O::Error: ::core::convert::Into<#krate::BoxError>,
+        {
+            #krate::__private::modify_each::<Self, _, __O>(db, query, method)
+        }
     }
 }

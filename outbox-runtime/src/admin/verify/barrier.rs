@@ -15,7 +15,7 @@ use crate::{
     db::StoreError,
     store::{
         inbox::instances,
-        outbox::{debezium, feed, subscriptions},
+        outbox::{debezium, feed, route::Route, subscriptions},
         stats::verify as store,
     },
 };
@@ -94,21 +94,26 @@ impl<'a> Barrier<'a> {
     }
 
     async fn next_goal(&self) -> Result<Goal, StoreError> {
-        if let Some(position) = self.feed_position().await?
+        if self.feed_position().await?.is_some()
             && let Some(last) = feed::last(self.db).await?
-            && (position < last.end || !last.is_closed())
         {
             return Ok(Goal::Feed(last.end));
         }
         Ok(if self.is_assumed {
             Goal::Assumed
-        } else if subscriptions::feed_state(self.db).await?.is_in_use() {
+        } else if self.needs_subscription().await? {
             Goal::Unreachable
         } else if let Some(state) = debezium::connector_state(self.db).await? {
             Goal::Slot(state.position)
         } else {
             Goal::Broker(store::now(&self.subject.db).await?)
         })
+    }
+
+    /// Returns whether only the feed can deliver this outbox's events to the consumer.
+    async fn needs_subscription(&self) -> Result<bool, StoreError> {
+        let feed = subscriptions::feed_state(self.db).await?;
+        Ok(if feed.has_fanout { self.subject.record.route() == Route::Feed } else { feed.is_in_use() })
     }
 
     /// A subscription with another ID belongs to another inbox, or began after events that the consumer still needs.

@@ -117,6 +117,9 @@ pub struct Report {
     pub as_of: DateTime<Utc>,
     /// Whether the consumer is a projection, which needs a rebuild to apply missed events.
     pub is_projection: bool,
+    /// Whether the projection maintains an external index, which is replaced instead of rebuilt.
+    #[doc(hidden)]
+    pub is_index: bool,
     /// Whether the projection applies events in the order of the feed, so that missing ones need a rebuild too.
     #[doc(hidden)]
     pub keeps_feed_order: bool,
@@ -125,6 +128,9 @@ pub struct Report {
     /// The number of events in each state that occurred. Applied events and those before the start are not counted.
     #[doc(hidden)]
     pub events: BTreeMap<EventState, u64>,
+    /// How many of the missing events were recorded before a relay was added to the feed.
+    #[doc(hidden)]
+    pub missing_before_relay: u64,
     /// The first 1,000 ranges of events with a problem. Reused numbers are not listed, nor are unhandled and skipped
     /// events that the log has deleted.
     #[doc(hidden)]

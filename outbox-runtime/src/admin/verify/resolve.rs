@@ -64,7 +64,10 @@ async fn enqueue(
     for Located { event_id, .. } in events {
         for outbox in outboxes {
             // Reading each event just before its copy keeps a long action from outlasting an erasure.
-            let Some(row) = history::read_ids(outbox, &[*event_id], READ_BYTES).await?.rows.pop() else { continue };
+            let Some(row) = history::read_ids(outbox, record.route(), &[*event_id], READ_BYTES).await?.rows.pop()
+            else {
+                continue;
+            };
             let corrupt = |_| StoreError::Corrupt { table: "outbox_events", found: format!("event {event_id}") };
             let event = row.event.map_err(corrupt)?;
             queued += u64::from(Box::pin(missed::enqueue(db, name, record, &event, is_late)).await?);

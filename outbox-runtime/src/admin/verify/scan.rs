@@ -23,7 +23,7 @@ use crate::{
     admin::error::AdminError,
     store::{
         inbox::record::BEGINNING,
-        outbox::history,
+        outbox::{history, route::Route},
         stats::verify::{self as store, Located, Logged, Numbered, PAGE_ROWS},
     },
 };
@@ -157,7 +157,8 @@ impl<'a> Scan<'a> {
             if found.iter().all(Option::is_some) {
                 break;
             }
-            let logged = store::logged(&origin.db, self.producer_id, self.name, events).await?;
+            let logged =
+                store::logged(&origin.db, self.subject.record.route(), self.producer_id, self.name, events).await?;
             for (slot, event) in found.iter_mut().zip(logged) {
                 *slot = slot.take().or(event.map(|event| (index, event)));
             }
@@ -257,11 +258,21 @@ impl<'a> Scan<'a> {
                     };
                     self.undecided.push(Undecided { event: candidate.event.clone(), seen_at, awaited });
                 }
-                Some(finding) => self.add(finding, (key, sequence), logged, report),
+                Some(finding) => {
+                    let is_early = index.zip(logged).is_some_and(|(index, event)| self.precedes_relay(index, event));
+                    report.missing_before_relay += u64::from(is_early && finding == Finding::Lost);
+                    self.add(finding, (key, sequence), logged, report);
+                }
                 None => {}
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the consumer depends on a relay that was added to the outbox at `index` after the event.
+    fn precedes_relay(&self, index: usize, event: &Logged) -> bool {
+        let since = self.origins.get(index).and_then(|origin| origin.relay_since);
+        self.subject.record.route() == Route::Relay && since.is_some_and(|since| event.recorded_at < since)
     }
 
     /// Tests the barrier of the outbox at `index`. Any holder may have published an event that is in no log.

@@ -16,7 +16,7 @@ use crate::{
             stops,
         },
         migrations::Schema,
-        outbox::{names, producer},
+        outbox::{names, producer, subscriptions::feed_state},
         stats::verify as store,
     },
 };
@@ -54,6 +54,7 @@ impl Subject {
     pub(super) fn empty_report(&self) -> Report {
         let mut report = Report { as_of: self.as_of, is_projection: self.record.is_projection, ..Report::default() };
         report.keeps_feed_order = self.record.keeps_feed_order();
+        report.is_index = self.record.is_index;
         report.candidates.owner = (self.name.clone(), self.record.catch_up.finished_at);
         report
     }
@@ -90,6 +91,8 @@ pub(super) struct Origin {
     /// The database's time before any sequence was read.
     pub(super) clock: DateTime<Utc>,
     server: i64,
+    /// When a relay was added to its feed.
+    pub(super) relay_since: Option<DateTime<Utc>>,
     /// The producer IDs and names of its sequences.
     pub(super) stored: BTreeSet<Prefix>,
 }
@@ -108,6 +111,7 @@ impl Origin {
             }
             stored.extend(producers.into_iter().map(|id| (id, name.clone())));
         }
-        Ok(Self { db: db.clone(), producer_id, clock, server, stored })
+        let relay_since = StoreError::unless_denied(feed_state(db).await)?.and_then(|feed| feed.relay_since);
+        Ok(Self { db: db.clone(), producer_id, clock, server, relay_since, stored })
     }
 }

@@ -126,7 +126,8 @@ async fn insert_and_select<R: ActiveModelTrait + Send + Sync>(
     let statement = R::Entity::insert_many(rows).build(tx.get_database_backend());
     let first_id = tx.execute_raw(statement).await?.last_insert_id();
     let Some(keys) = keys else {
-        // The keys ascend from the first one, but other sessions can draw some in between. Those have other parents.
+        // The generated keys ascend from `first_id`, but concurrent inserts can take keys between them. Those rows
+        // belong to other parents, so the filter on the foreign key excludes them.
         let ([column], 1..) = (key.as_slice(), first_id) else { return Err(DbErr::UnpackInsertId) };
         let query = R::Entity::find().filter(is_in(foreign_key, parents)).filter(column.gte(first_id));
         return query.order_by_id_asc().all(&tx).await;
@@ -160,7 +161,7 @@ fn size_of_row<R: ActiveModelTrait>(row: &R) -> usize {
     ColumnOf::<R>::iter().filter_map(|column| row.get(column).into_value()).map(size).sum()
 }
 
-pub(super) fn is_in<C: ColumnTrait>(columns: &[C], tuples: Vec<Vec<Value>>) -> Expr {
+pub(in crate::aggregate) fn is_in<C: ColumnTrait>(columns: &[C], tuples: Vec<Vec<Value>>) -> Expr {
     let tuples = tuples
         .into_iter()
         .map(|values| Expr::tuple(columns.iter().zip(values).map(|(column, value)| column.save_as(Expr::val(value)))));

@@ -5,7 +5,7 @@
 //! because SeaORM's nested save also deletes rows that were never loaded.
 
 pub(super) mod fields;
-mod insert;
+pub(super) mod insert;
 pub(super) mod moves;
 pub(super) mod plan;
 mod position;

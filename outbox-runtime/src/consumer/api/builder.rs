@@ -17,6 +17,7 @@ use super::{
     delivery::Delivery,
     error::{ConsumerError, HandlerError},
     handler::{BatchHandler, Handled, Handler, Handlers, Next, OutcomeHandler, UnitResult},
+    index::ExternalIndex,
     settings::ConsumerSettings,
     status::{ConsumerStatus, StatusReporter},
 };
@@ -173,7 +174,7 @@ impl Consumer {
 /// [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate) for the alternative, which brokers require.
 ///
 /// It must declare its tables with [`entity`](ConsumerBuilder::entity), [`table`](ConsumerBuilder::table) or
-/// [`unmanaged_tables`](ConsumerBuilder::unmanaged_tables).
+/// [`unmanaged_tables`](ConsumerBuilder::unmanaged_tables), unless it maintains an [`index`](ConsumerBuilder::index).
 ///
 /// ```
 /// use outbox_runtime::{Envelope, prelude::*};
@@ -301,6 +302,22 @@ impl ConsumerBuilder<Projection> {
         self
     }
 
+    /// Makes the projection maintain a read model outside the database, in place of tables and handlers.
+    ///
+    /// It makes one call at a time. A backlog uses full batches of [`batch_size`](Self::batch_size) events, 256 by
+    /// default, however long a call takes. The [`handler_timeout`](Self::handler_timeout) applies to each call of a
+    /// method. A timeout or a failed call is an outage, which is retried without a limit. Neither outages nor
+    /// crashes quarantine an event. Nothing is sent from a [copy](crate::admin::set_copy) of the database.
+    ///
+    /// Startup fails if the projection also has a handler, middleware, a table or a `concurrency` above 1. To rebuild
+    /// the index, fill a new one from a projection with a new name.
+    pub fn index(mut self, index: impl ExternalIndex) -> Self {
+        self.config.batch_size.get_or_insert(MAX_BATCH_SIZE);
+        self.handlers.add_index(index);
+        self.config.is_index = true;
+        self
+    }
+
     /// Keeps only the order within each aggregate, so that a failure delays one aggregate instead of stopping the
     /// projection. **The handlers must give the same result for any order between aggregates.**
     ///
@@ -386,6 +403,9 @@ impl ConsumerBuilder<Projection> {
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
     {
+        if self.handlers.index.is_some() {
+            return Err(RebuildError::ExternalIndex);
+        }
         Box::pin(rebuild::run(self.into_processor()?, reset)).await
     }
 }
@@ -1011,7 +1031,12 @@ impl<K: 'static> ConsumerBuilder<K> {
             let problem = "a projection cannot have `effects`, `saga`, `order`, `start_from` or `join_mid_stream`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
         }
-        if config.is_projection && config.tables.is_empty() && !config.has_unmanaged_tables {
+        let has_tables = !config.tables.is_empty() || config.has_unmanaged_tables;
+        if handlers.index.is_some() && (has_tables || !config.is_serial()) {
+            let problem = "`index` cannot be combined with tables or a `concurrency` above 1; remove those options";
+            return Err(ConsumerError::InvalidConfig(problem.into()));
+        }
+        if config.is_projection && !has_tables && handlers.index.is_none() {
             let problem = "the projection declares no tables; call `entity` or `table` for each table that it writes";
             return Err(ConsumerError::InvalidConfig(format!(
                 "{problem}, or `unmanaged_tables` if they are seeded or shared"

@@ -27,6 +27,7 @@ pub(crate) type BatchKeyFn = Arc<dyn Fn(&EventContext) -> Option<String> + Send 
 #[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub(crate) struct Config {
     pub(crate) is_projection: bool,
+    pub(crate) is_index: bool,
     pub(crate) orders_by_aggregate: bool,
     pub(crate) tables: Vec<Table>,
     pub(crate) has_unmanaged_tables: bool,
@@ -157,6 +158,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             is_projection: false,
+            is_index: false,
             orders_by_aggregate: false,
             tables: Vec::new(),
             has_unmanaged_tables: false,

@@ -20,6 +20,7 @@ use tracing::{Instrument as _, Span};
 use super::{
     delivery::Delivery,
     error::{ConsumerError, HandlerError, permanent},
+    index::{ExternalIndex, Refresh},
 };
 #[cfg(feature = "testing")]
 use crate::event::Reader;
@@ -33,7 +34,7 @@ use crate::{
         instance::shared::Instance,
     },
     db::{Scope, Tx},
-    event::{DecodeError, Envelope, EventSet, ExternalStep, UNREADABLE_EVENT},
+    event::{DecodeError, Envelope, Erased, EventSet, ExternalStep, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -320,6 +321,8 @@ pub(crate) struct Handlers {
     on_batch: Option<NewBatchCall>,
     effects: Vec<Prepare<EffectsCall>>,
     has_split_effects: bool,
+    /// The processor takes this at startup.
+    pub(crate) index: Option<Box<dyn Refresh>>,
     middleware: Vec<Middleware>,
     external_steps: Vec<ExternalStep>,
     handler_types: Vec<&'static str>,
@@ -409,6 +412,21 @@ impl Handlers {
         }));
     }
 
+    pub(crate) fn add_index<I: ExternalIndex>(&mut self, index: I) {
+        #[cfg(feature = "testing")]
+        self.readers.push(Reader::of::<I::Event>(std::any::type_name::<I>()));
+        self.accept::<I::Event>();
+        self.accept::<Erased>();
+        self.index = Some(Box::new(index));
+    }
+
+    /// Makes the events of a set count as handled once they decode.
+    fn accept<E: EventSet + 'static>(&mut self) {
+        self.handler_types.extend(types_of::<E>());
+        self.add_set::<E>();
+        self.on_event.push(Box::new(|event| E::decode(event).map(|_| Vec::new())));
+    }
+
     pub(crate) fn add_middleware(&mut self, middleware: impl Handler<Next, Handled>) {
         self.middleware.push(Arc::new(move |next, delivery, tx| middleware.handle(next, delivery, tx)));
     }
@@ -421,6 +439,11 @@ impl Handlers {
         if self.on_batch.is_some() && (self.on_event.len() > 1 || !self.middleware.is_empty() || has_sagas) {
             let problem = "`on_batch` cannot be combined with another handler, `middleware` or `saga`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use one `EventSet`, or separate consumers")));
+        }
+        // An index accepts two sets: its events and erasures.
+        if self.index.is_some() && (self.on_event.len() > 2 || !self.middleware.is_empty()) {
+            let problem = "`index` cannot be combined with a handler, `middleware` or another index";
+            return Err(ConsumerError::InvalidConfig(format!("{problem}; use separate projections")));
         }
         check_distinct(&self.handler_types, "handlers")?;
         check_distinct(&self.effect_types, "`effects` closures")

@@ -6,6 +6,7 @@ pub(crate) mod control;
 pub(crate) mod delivery;
 pub(crate) mod error;
 pub(crate) mod handler;
+pub(crate) mod index;
 pub(crate) mod key;
 pub(crate) mod retention;
 pub(crate) mod settings;

@@ -513,8 +513,9 @@ impl StatusReporter {
             ),
             ParkReason::Gap => tracing::warn!(
                 consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence, error,
-                "sequence gap detected; event parked until its predecessor arrives; set \
-                 `ConsumerBuilder::join_mid_stream` to skip events that predate this consumer"
+                "sequence gap detected; event parked until its predecessor arrives; if it does not, replay the earlier \
+                 events or run `outbox verify --consumer NAME --repair --reason TEXT`; set \
+                 `ConsumerBuilder::join_mid_stream` only if this consumer needs no events that predate it"
             ),
             ParkReason::BehindParked => tracing::debug!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence,

@@ -12,6 +12,8 @@
 //! retries and effects need no special case. It is its consumer's only handler, so a batch needs one call. That call
 //! has no single cause, so the batch is rolled back if it stores an event.
 //!
+//! The documents of an external index are sent at the same point as effects, or before the transaction of a batch.
+//!
 //! An interrupted handler's connection is closed, because a rollback does not release session locks.
 
 use std::{
@@ -50,6 +52,7 @@ use crate::{
             outcome::{EffectOutcome, EffectOutcomes},
         },
         instance::shared::Instance,
+        projection::indexer::Indexer,
         scheduling::batching::{BatchLimits, BatchSize, time_limit},
     },
     db::{
@@ -106,6 +109,8 @@ enum SpecialCase {
     OmittedEffects,
     /// Its effects run first unless they are omitted, and their handlers get the outcomes.
     Effects,
+    /// Its documents must first be sent to the external index.
+    Unsent,
     /// It clears the inbox's copies. If it was parked, earlier events may have stored errors and responses since.
     Erasure,
 }
@@ -135,25 +140,38 @@ impl From<DbErr> for BatchError {
 pub(crate) struct Processor {
     instance: Arc<Instance>,
     handlers: Handlers,
+    indexer: Option<Indexer>,
     batch_size: BatchSize,
     watchdog: Arc<Watchdog>,
 }
 
 impl Processor {
-    pub(crate) fn new(instance: Instance, handlers: Handlers) -> Self {
+    pub(crate) fn new(instance: Instance, mut handlers: Handlers) -> Self {
         let config = &instance.config;
         let batch_size = BatchSize::new(config.max_batch_size());
         let watchdog = Watchdog::start(instance.status.clone(), config.handler_timeout);
-        Self { batch_size, watchdog, instance: Arc::new(instance), handlers }
+        let instance = Arc::new(instance);
+        let indexer =
+            handlers.index.take().map(|index| Indexer::new(index, Arc::clone(&instance), Arc::clone(&watchdog)));
+        Self { instance, handlers, indexer, batch_size, watchdog }
     }
 
     /// Returns the current limits of a batch.
     pub(crate) fn batch_limits(&self) -> BatchLimits {
+        if self.indexer.is_some() {
+            // No lock is held during a call, so its duration does not matter.
+            let size = self.instance.config.max_batch_size();
+            return BatchLimits { min: size, max: size };
+        }
         self.batch_size.get(Instant::now())
     }
 
     pub(crate) fn instance(&self) -> &Instance {
         &self.instance
+    }
+
+    pub(crate) fn indexer(&self) -> Option<&Indexer> {
+        self.indexer.as_ref()
     }
 
     pub(crate) fn has_effects(&self) -> bool {
@@ -242,6 +260,11 @@ impl Processor {
     }
 
     async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<CompletedEffects, AttemptError> {
+        if let Some(indexer) = &self.indexer {
+            indexer.send_one(info, delivery).boxed().await?;
+            let event = Arc::clone(delivery.event());
+            return Ok(CompletedEffects { event, outcomes: EffectOutcomes::default(), observed_steps: Vec::new() });
+        }
         let (instance, event) = (Arc::clone(&self.instance), Arc::clone(delivery.event()));
         let span = span::effects(&event.context, &event.event_type, info.attempt, &self.instance.name);
         let context = Arc::new(EffectContext::new(instance, event));
@@ -405,6 +428,11 @@ impl Processor {
                 }
                 SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
                 SpecialCase::Effects => effects = Box::pin(self.effect_outcomes(tx, &delivery, prior)).await?,
+                SpecialCase::Unsent => {
+                    if prior.completed_effects(event).is_none() {
+                        return Err(Rollback::EffectsPending { info: AttemptInfo::new(event, attempt), delivery });
+                    }
+                }
                 SpecialCase::Erasure => {
                     Box::pin(store.erasures.apply(tx, event)).await?;
                 }
@@ -478,6 +506,13 @@ impl Processor {
             cases.push(SpecialCase::OmittedEffects);
         }
         cases.extend(has_effects.then_some(SpecialCase::Effects));
+        if self.indexer.as_ref().is_some_and(|indexer| !indexer.has_sent(event))
+            && !is_skipped
+            && !copy::is_enabled()
+            && (interest == Interest::Handled || !self.handlers.is_unknown(event))
+        {
+            cases.push(SpecialCase::Unsent);
+        }
         cases.extend(is_erasure(event).then_some(SpecialCase::Erasure));
         cases
     }
@@ -507,6 +542,10 @@ impl Processor {
 
     /// Returns the precaution against a crash that the event still needs.
     pub(crate) fn precaution(&self, event: &Envelope) -> Option<Precaution> {
+        // An index spends most of its time in calls, so unrelated kills during an outage would all blame one event.
+        if self.indexer.is_some() {
+            return None;
+        }
         let precaution = self.instance.suspects().precaution(&event.context)?;
         (self.interest(event) != Interest::Ignored && !GATE.is_isolating(event.context.event_id)).then_some(precaution)
     }
@@ -610,6 +649,9 @@ impl Processor {
         for events in &groups {
             let Ok(()) = self.store_unlogged_types(events).await else { return Vec::new() };
         }
+        if let Some(indexer) = &self.indexer {
+            indexer.send_batch(self.unsent(&groups)).boxed().await;
+        }
         let Some((_connection, tx)) = self.begin_bulk().await else { return Vec::new() };
         let error = match self.apply_batch(&tx, &groups).await {
             #[cfg(feature = "testing")]
@@ -632,6 +674,14 @@ impl Processor {
             _ => tx.abort().await,
         }
         Vec::new()
+    }
+
+    fn unsent(&self, groups: &[Vec<Arc<Envelope>>]) -> Vec<Arc<Envelope>> {
+        let is_unsent = |event: &&Arc<Envelope>| {
+            !self.instance.is_for_another(event)
+                && self.special_cases(event).iter().any(|case| matches!(case, SpecialCase::Unsent))
+        };
+        groups.iter().flatten().filter(is_unsent).cloned().collect()
     }
 
     async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {

@@ -6,7 +6,8 @@ use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
 use crate::{
-    db::StoreError,
+    consumer::instance::shared::Instance,
+    db::{Dialect, StoreError, autocommit},
     event::ANY_EVENT_TYPE,
     store::{
         inbox::record::{BEGINNING, Record},
@@ -14,6 +15,7 @@ use crate::{
         outbox::{
             history::{self, MAX_CLOCK_SKEW, Range},
             producer,
+            route::Route,
             segments::{self, Segment},
         },
         stats::database,
@@ -29,13 +31,15 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    /// Identifies the logs in `given`, and adds that of the database transport unless it is among them.
+    /// Identifies the configured logs, and adds that of the database transport unless it is among them. After a move to
+    /// a broker, the consumer keeps that log if it is in its own database.
     pub(crate) async fn open(
-        given: &[DatabaseConnection],
+        instance: &Instance,
+        record: &Record,
         transport: Option<&DatabaseConnection>,
     ) -> Result<Self, StoreError> {
         let mut logs = BTreeMap::new();
-        for db in given {
+        for db in &instance.config.logs {
             Schema::Outbox.check(db).await?;
             Schema::Outbox.check_settings(db).await?;
             let id = producer::id(db).await?;
@@ -48,12 +52,21 @@ impl Logs {
         }
         if let Some(db) = transport {
             logs.insert(producer::id(db).await?, db.clone());
+        } else if let Some(id) = record.feed_producer.as_ref().filter(|id| !logs.contains_key(*id))
+            && is_log_of(&instance.db, id).await?
+        {
+            logs.insert(id.clone(), instance.db.clone());
         }
         Ok(Self { all: logs, feed: transport.cloned() })
     }
 
     pub(crate) fn feed(&self) -> Option<&DatabaseConnection> {
         self.feed.as_ref()
+    }
+
+    /// Returns the route of the live events, whose version of a repaired event a catch-up reads too.
+    pub(crate) fn route(&self) -> Route {
+        if self.feed.is_some() { Route::Feed } else { Route::Relay }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -75,7 +88,7 @@ impl Logs {
         if record.waiting.is_some() || record.catch_up.is_covered {
             return Ok(());
         }
-        let start = record.start.max(record.catch_up.since).unwrap_or(BEGINNING);
+        let start = record.start.unwrap_or(BEGINNING);
         for (id, db) in &self.all {
             let unread = record.catch_up.logs.get(id).and_then(Option::as_deref);
             let has_begun = unread.is_some();
@@ -106,7 +119,7 @@ impl Logs {
     /// Fixes the end of each log that the catch-up has not begun to read. The subscription must exist, so that it
     /// receives every event that commits later.
     pub(crate) async fn measure(&self, record: &mut Record, now: DateTime<Utc>) -> Result<(), StoreError> {
-        let from = (record.start.max(record.catch_up.since).unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
+        let from = (record.start.unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
         for (id, db) in &self.all {
             if let unread @ None = record.catch_up.logs.entry(id.clone()).or_default() {
                 if self.feed.is_some() && self.all.len() == 1 {
@@ -151,4 +164,10 @@ impl Logs {
         }
         Ok(is_found)
     }
+}
+
+/// Returns whether `db` has the outbox of this producer, and grants access to it.
+async fn is_log_of(db: &DatabaseConnection, producer_id: &str) -> Result<bool, StoreError> {
+    Ok(autocommit::query_one(db, &Dialect::of(db)?.table_exists("outbox_events")).await?.is_some()
+        && StoreError::unless_denied(producer::id(db).await)?.as_deref() == Some(producer_id))
 }

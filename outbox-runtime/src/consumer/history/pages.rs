@@ -17,6 +17,7 @@ use crate::{
         outbox::{
             feed,
             history::{self, Filter, LogRow, Range, Selection},
+            route::Route,
             segments::Segment,
         },
     },
@@ -37,6 +38,7 @@ pub(crate) struct Page {
 struct Input<'a> {
     id: &'a str,
     db: &'a DatabaseConnection,
+    route: Route,
     /// The events that have been on no page. They begin with `rows`.
     unread: Vec<Segment>,
     rows: VecDeque<LogRow>,
@@ -53,7 +55,7 @@ impl<'a> History<'a> {
     pub(crate) fn new(logs: &'a Logs, record: &Record, config: &Config) -> Self {
         let input = |(id, db): (&'a String, _)| {
             let unread = record.catch_up.logs.get(id)?.clone()?;
-            Some(Input { id, db, unread, rows: VecDeque::new(), read_at: Instant::now() })
+            Some(Input { id, db, route: logs.route(), unread, rows: VecDeque::new(), read_at: Instant::now() })
         };
         let inputs: Vec<_> = logs.by_id().iter().filter_map(input).collect();
         // In a merge, the buffered rows of one log would lack an aggregate that another log adds to the selection.
@@ -109,7 +111,7 @@ impl Input<'_> {
         let events = feed::originals(self.db, start, next).await?;
         let ids: Vec<_> = events.iter().map(|(_, id)| *id).collect();
         let page = loop {
-            let page = history::read_selected(self.db, &ids, selection.as_ref(), PAGE_BYTES).await?;
+            let page = history::read_selected(self.db, Route::Feed, &ids, selection.as_ref(), PAGE_BYTES).await?;
             if !widen(selection, &page.rows) {
                 break page;
             }
@@ -129,7 +131,7 @@ impl Input<'_> {
         let part = if selection.is_some() { range.prefix(self.db, 4 * PAGE_ROWS).await? } else { range };
         let rows = loop {
             let filter = selection.as_ref().map_or_else(Filter::default, |selection| selection.filter(dialect));
-            let rows = history::read(self.db, part, &filter, PAGE_ROWS, PAGE_BYTES).await?;
+            let rows = history::read(self.db, self.route, part, &filter, PAGE_ROWS, PAGE_BYTES).await?;
             if !widen(selection, &rows) {
                 break rows;
             }

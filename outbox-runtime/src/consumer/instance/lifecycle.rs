@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     heartbeat::{self, Heartbeat},
+    moving,
     shared::Instance,
     startup,
     startup::OlderEvents,
@@ -171,6 +172,7 @@ async fn run_until_shutdown<S: Source>(
 #[derive(Default)]
 pub(crate) struct TurnState {
     owns_tables: bool,
+    has_joined_feed: bool,
     /// The result of the first search. A second one would find the events that the subscription has published.
     has_older_events: Option<bool>,
     pub(crate) upkeep: Upkeep,
@@ -308,7 +310,7 @@ impl<'a> Lifecycle<'a> {
         let mut entry = store.registry.load(db).await?;
         status.set_paused(entry.is_paused);
         kept.owns_tables = kept.owns_tables || Box::pin(self.claim_tables(reader, &mut entry)).await?;
-        if !kept.owns_tables {
+        if !kept.owns_tables || !Box::pin(self.leave_feed(reader, &mut entry)).await? {
             return Ok(Role::IDLE);
         }
         // An instance releases the lease when the projection stops, so a standby can save a query until then.
@@ -330,13 +332,17 @@ impl<'a> Lifecycle<'a> {
             entry = startup::activate(self.instance, entry).await?;
         }
         let Some(mut entry) = Box::pin(self.subscribe(reader, entry, kept)).await? else { return Ok(Role::IDLE) };
+        if self.must_leave_feed(reader, &entry.record) || (config.is_serial() && !store.registry.is_reader(&entry)) {
+            // Another instance has joined the feed or taken the lease during this turn.
+            return Ok(Role::IDLE);
+        }
         let is_reader = entry.record.stage == Stage::Reading && self.claim(&mut entry).await?;
         let mut logs = Logs::default();
         let state = match entry.record.stage {
             Stage::New => ConsumerState::Waiting,
             Stage::Reading if !is_reader => ConsumerState::Standby,
             Stage::Reading => {
-                logs = Box::pin(Logs::open(&config.logs, reader.log().as_ref())).await?;
+                logs = Box::pin(Logs::open(self.instance, &entry.record, reader.log().as_ref())).await?;
                 if self.plan(&logs, &mut entry).await? { ConsumerState::CatchingUp } else { ConsumerState::Waiting }
             }
             Stage::Live => {
@@ -383,6 +389,29 @@ impl<'a> Lifecycle<'a> {
         Ok(conflict.is_none())
     }
 
+    fn must_leave_feed<S: Source>(&self, reader: &Reader<S>, record: &Record) -> bool {
+        record.is_on_feed() && self.findings.feed.is_none() && reader.subscription().is_none()
+    }
+
+    /// Moves the consumer if this instance reads a broker. Returns whether the instance may take events.
+    async fn leave_feed<S: Source>(&self, reader: &mut Reader<S>, entry: &mut Entry) -> Result<bool, TurnError> {
+        if !self.must_leave_feed(reader, &entry.record) {
+            return Ok(true);
+        }
+        self.release(entry).await?;
+        reader.prepare(self.describe(&entry.record), false).await;
+        let Some(result) = self.instance.shutdown.run_until_cancelled(reader.connect()).await else { return Ok(false) };
+        result.map_err(ConsumerError::Source)?;
+        // A wrapper that does not forward `database` hides the feed until it has connected.
+        if reader.subscription().is_none()
+            && let Some(state) = Box::pin(moving::leave_feed(self.instance, entry)).await?
+        {
+            self.instance.status.set_state(state, entry);
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
     async fn stand_by<S: Source>(&self, reader: &mut Reader<S>, entry: &Entry) {
         let record = &entry.record;
         // A service takes standing by as proof of a subscription, and begins its cleanup.
@@ -398,7 +427,7 @@ impl<'a> Lifecycle<'a> {
             let search = async {
                 progress::find_missed(
                     self.instance,
-                    &Logs::open(&self.instance.config.logs, self.findings.feed.as_ref()).await?,
+                    &Logs::open(self.instance, record, self.findings.feed.as_ref()).await?,
                     record,
                 )
                 .await
@@ -457,7 +486,7 @@ impl<'a> Lifecycle<'a> {
     async fn subscribe<S: Source>(
         &self,
         reader: &mut Reader<S>,
-        entry: Entry,
+        mut entry: Entry,
         kept: &mut TurnState,
     ) -> Result<Option<Entry>, TurnError> {
         let Instance { db, config, store, shutdown, .. } = self.instance;
@@ -477,6 +506,12 @@ impl<'a> Lifecycle<'a> {
         }
         let subscription = reader.subscription();
         let id = subscription.as_ref().map(|subscription| subscription.id);
+        if let Some(subscription) = &subscription
+            && (!kept.has_joined_feed || entry.record.former_subscription.is_some())
+        {
+            entry = Box::pin(moving::join_feed(self.instance, subscription)).await?;
+            kept.has_joined_feed = true;
+        }
         let is_new = |record: &Record| record.stage == Stage::New || (id.is_some() && id != record.subscription);
         if !is_new(&entry.record) || (entry.record.start.is_none() && !is_undecided) {
             return Ok(Some(entry));
@@ -486,8 +521,7 @@ impl<'a> Lifecycle<'a> {
         if let Some(log) = reader.log().filter(|_| is_undecided && self.findings.feed.is_none()) {
             has_older = has_older || startup::has_older_events(config, &entry.record, &log).await?;
         }
-        let logs = Logs::open(&config.logs, reader.log().as_ref()).await?;
-        let missed_since = subscription.as_ref().and_then(|subscription| subscription.missed_since);
+        let logs = Logs::open(self.instance, &entry.record, reader.log().as_ref()).await?;
         let is_complete = subscription.is_some_and(|subscription| subscription.is_complete) && logs.ids().count() == 1;
         let decide = |Entry { record, .. }: &mut Entry| {
             if !is_new(record) {
@@ -510,9 +544,7 @@ impl<'a> Lifecycle<'a> {
                     record.join_mid_stream();
                 }
             } else {
-                let since = missed_since.filter(|_| record.stage == Stage::Live);
                 record.begin_catch_up(logs.ids());
-                record.catch_up.since = since;
                 record.catch_up.is_repeated = !is_first;
                 record.catch_up.is_covered = is_first && (is_complete || start >= record.created_at);
             }
@@ -564,7 +596,11 @@ impl<'a> Lifecycle<'a> {
         self.instance.begin_turn(&record, reader.log().is_some());
         let (stop, log) = (self.instance.shutdown.child_token(), reader.log());
         let watch = async {
-            if record.is_projection { quiet(self.watch(&record, log.as_ref())).await } else { pending().await }
+            if record.is_projection || record.former_subscription.is_some() {
+                quiet(self.watch(&record, log.as_ref())).await;
+            } else {
+                pending::<()>().await;
+            }
         };
         self.work_during(reader, &record, &stop, Box::pin(watch)).await?;
         if !stop.is_cancelled() || self.instance.shutdown.is_cancelled() {
@@ -603,9 +639,9 @@ impl<'a> Lifecycle<'a> {
         working.await.map(|()| Some(output))
     }
 
-    /// Keeps the progress of a live projection up to date, until a new generation ends the turn.
+    /// Waits until a new generation or a return to the feed ends the turn. Keeps a projection's progress up to date.
     async fn watch(&self, turn: &Record, log: Option<&DatabaseConnection>) {
-        let Instance { db, config, store, status, .. } = self.instance;
+        let Instance { db, store, status, .. } = self.instance;
         let mut delays = self.poll_delays();
         let mut progress = None;
         let mut processed = status.current().processed();
@@ -617,11 +653,14 @@ impl<'a> Lifecycle<'a> {
                 if !entry.record.is_same_turn(turn) {
                     return Ok(false);
                 }
+                if !turn.is_projection {
+                    return Ok(true);
+                }
                 status.set_state(ConsumerState::Running, &entry);
                 let progress = match &mut progress {
                     Some(progress) => progress,
                     unopened => {
-                        unopened.insert(Progress::new(self.instance, Logs::open(&config.logs, log).await?, turn))
+                        unopened.insert(Progress::new(self.instance, Logs::open(self.instance, turn, log).await?, turn))
                     }
                 };
                 progress.update(&mut entry).await?;

@@ -2,6 +2,7 @@
 
 pub(crate) mod heartbeat;
 pub(crate) mod lifecycle;
+mod moving;
 pub(crate) mod presence;
 pub(crate) mod shared;
 pub(crate) mod startup;

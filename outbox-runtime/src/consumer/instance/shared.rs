@@ -109,9 +109,10 @@ impl Instance {
     pub(crate) fn turn_for(&self, key: OrderingKey<'_>) -> Turn {
         let (turn, record) = &*self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let was_omitted = !record.has_always_read(key.name);
-        // A second catch-up must not run a handler on the events from before it was added.
-        let added_at =
-            record.reads_since(key.name).filter(|_| was_omitted && turn.is_catch_up && record.catch_up.is_repeated);
+        // Neither a second catch-up nor another transport may run a handler on the events from before it was added.
+        let added_at = record.reads_since(key.name).filter(|since| {
+            was_omitted && record.catch_up.is_repeated && (turn.is_catch_up || Some(*since) <= turn.overlap_until)
+        });
         Turn {
             start: turn.start.max(added_at),
             joining: if was_omitted || record.is_unneeded(key) { Joining::AfterOmission } else { turn.joining },

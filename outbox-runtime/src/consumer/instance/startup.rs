@@ -180,6 +180,7 @@ pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry,
 
 fn declare(config: &Config, unfilled: &BTreeSet<String>, record: &mut Record) {
     record.set_order(config.orders_by_aggregate);
+    record.is_index = config.is_index;
     record.set_tables(&config.tables.iter().map(ToString::to_string).collect(), unfilled);
 }
 

@@ -126,8 +126,7 @@ impl<'a> Progress<'a> {
             }
             let seen =
                 Observation { queues: vec![feed.queue], end: feed.end_position, acknowledged: feed.next_position };
-            // Relays take events from the queue of a closed feed.
-            return Ok((!feed.is_closed).then_some(seen));
+            return Ok(Some(seen));
         }
         let mut queues = Vec::new();
         for log in self.logs.by_id().values() {

@@ -80,6 +80,9 @@ pub enum RebuildError {
     /// The projection has [unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables). Nothing was changed.
     #[error("cannot reset unmanaged tables; pass a function that resets them to `rebuild_with`")]
     NoReset,
+    /// The projection maintains an [index](crate::consumer::ConsumerBuilder::index). Nothing was changed.
+    #[error("cannot rebuild an external index in place; fill a new index from a projection with a new name")]
+    ExternalIndex,
     /// The projection was reset, but an event remains parked. Running instances retry it unless it is quarantined, and
     /// finish the catch-up once it has succeeded or been repaired.
     #[error(
@@ -221,7 +224,7 @@ fn open(instance: &Instance) -> BoxFuture<'_, Result<(Entry, Logs), RebuildError
             return Err(RebuildError::MissingHandler(name.clone()));
         }
         let feed = find_feed(instance, &entry.record).await?;
-        let logs = Logs::open(&config.logs, feed).await?;
+        let logs = Logs::open(instance, &entry.record, feed).await?;
         if logs.is_empty() {
             return Err(RebuildError::NoLog);
         }
@@ -242,8 +245,6 @@ async fn find_feed<'a>(
     }
     for db in instance.config.logs.iter().chain([&instance.db]) {
         match subscriptions::find(db, &instance.name).await {
-            // After a move to a broker, the feed lacks the events that relays have published.
-            Ok(Some(_)) if record.orders_by_aggregate && subscriptions::feed_state(db).await?.is_closed => {}
             Ok(Some(_)) => return Ok(Some(db)),
             Err(error) if error.database_error().is_some_and(is_outage) => return Err(error.into()),
             // The database may have no outbox, or grant no access to its feed.

@@ -150,6 +150,16 @@ mod tests {
         assert_eq!(settle(&size, Duration::from_millis(200), Duration::ZERO).max, 256);
     }
 
+    /// One measurement cannot distinguish a cost per call from a cost per event, and trying a larger batch could exceed
+    /// the time limit. An external index holds no locks during its calls, and does not use this sizing.
+    #[test]
+    fn high_cost_per_call_keeps_batches_small() {
+        for (millis, max) in [(99, 256), (100, INITIAL_MAX), (250, INITIAL_MAX), (251, SMALLEST)] {
+            let limits = settle(&BatchSize::new(256), Duration::from_millis(millis), Duration::ZERO);
+            assert_eq!(limits.max, max, "{millis} ms per call");
+        }
+    }
+
     #[test]
     fn small_fast_batches_do_not_allow_large_ones() {
         let size = BatchSize::new(256);

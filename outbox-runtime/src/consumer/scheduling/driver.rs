@@ -24,6 +24,7 @@ use crate::{
         api::error::ConsumerError,
         delivery::{processor::Processor, types::Halt},
         instance::shared::Instance,
+        projection::indexer::Indexer,
     },
     store::inbox::record::Record,
     transport::{Incoming, Source, SourceError},
@@ -133,6 +134,9 @@ impl<S: Source> Driver<'_, '_, S> {
 
     fn run_commands(&mut self) -> ControlFlow<()> {
         let processor = &self.context.processor;
+        if processor.indexer().is_some_and(Indexer::take_progress) {
+            self.state.record_progress();
+        }
         let capacity = Capacity { batch: processor.batch_limits(), parallelism: self.instance.parallelism() };
         while let Some(command) = self.state.next_command(capacity, Instant::now()) {
             match command {
@@ -169,6 +173,10 @@ impl<S: Source> Driver<'_, '_, S> {
                 let memory = self.instance.memory.reserve(incoming.envelope().memory_size());
                 let mut delivery = UnackedDelivery::new(incoming, memory);
                 delivery.interest = self.context.processor.interest(&delivery.event());
+                // An index takes no content from events, and their expiry could restart a long batch indefinitely.
+                if self.context.processor.indexer().is_some() {
+                    delivery.read_at = None;
+                }
                 self.handle(Input::Received(delivery));
             }
             Ok(None) => self.handle(Input::SourceClosed),

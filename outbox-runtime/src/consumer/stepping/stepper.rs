@@ -132,14 +132,16 @@ impl Stepper {
 
     /// Acts on the stored record, like a running instance. Returns the events of a catch-up, if one is unfinished.
     pub(crate) async fn begin_turn(&mut self) -> Result<Vec<Arc<Envelope>>, BoxError> {
-        let instance @ Instance { db, config, store, status, .. } = self.processor.instance();
+        let instance @ Instance { db, store, status, .. } = self.processor.instance();
         let lifecycle = Lifecycle::resume(&self.processor, self.findings.clone());
         // The upkeep would otherwise wait for real time to pass.
         self.kept.upkeep = Upkeep::default();
         let role = Box::pin(lifecycle.prepare(&mut self.reader, &mut self.kept)).await?;
         let feed = self.reader.log();
-        if self.logs.is_empty() && matches!(role, Role::CatchUp(..) | Role::Live(_)) {
-            self.logs = Box::pin(Logs::open(&config.logs, feed.as_ref())).await?;
+        if self.logs.is_empty()
+            && let Role::CatchUp(record, _) | Role::Live(record) = &role
+        {
+            self.logs = Box::pin(Logs::open(instance, record, feed.as_ref())).await?;
         }
         let mut history = Vec::new();
         self.mode = match role {

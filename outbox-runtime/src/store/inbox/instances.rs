@@ -58,7 +58,7 @@ pub enum ConsumerState {
     /// [`ConsumerStatus::health`](crate::consumer::ConsumerStatus::health).
     #[strum(serialize = "not ready")]
     NotReady,
-    /// Another instance, or a rebuild, holds the lease.
+    /// Another instance, or a rebuild, holds the lease. An instance on a broker also stands by for those on the feed.
     Standby,
     /// An operator has [paused](crate::admin::pause_consumer) it.
     Paused,
@@ -239,6 +239,22 @@ impl InstanceRow {
 
     fn expiry_condition(&self) -> String {
         format!("(expires_at > {}) IS NOT TRUE", self.scope.dialect().now())
+    }
+
+    /// Records that this instance has subscribed to the database transport.
+    pub(crate) async fn set_reads_feed(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let sql = "UPDATE consumer_instances SET reads_feed = true WHERE consumer_name = $1 AND instance_id = $2";
+        autocommit::execute(db, &self.scope.statement(sql, [self.scope.dialect().uuid(self.id)])).await.map(drop)
+    }
+
+    /// Returns whether a live instance reads the feed. A rebuild counts as one.
+    pub(crate) async fn has_feed_reader(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
+        let sql = format!(
+            "SELECT 1 FROM consumer_instances
+             WHERE consumer_name = $1 AND (reads_feed OR state = 'rebuilding') AND expires_at > {} LIMIT 1",
+            self.scope.dialect().now()
+        );
+        Ok(autocommit::query_one(db, &self.scope.statement(sql, [])).await?.is_some())
     }
 
     /// Stores [`Peer::running_events`].

@@ -18,7 +18,10 @@ use uuid::Uuid;
 
 use crate::{
     event::{ANY_EVENT_TYPE, Envelope, OrderingKey, UNREADABLE_EVENT},
-    store::{outbox::segments::Segment, quarantined::Reason},
+    store::{
+        outbox::{route::Route, segments::Segment},
+        quarantined::Reason,
+    },
 };
 
 /// The start of a consumer that processes every event.
@@ -59,6 +62,8 @@ pub enum ConsumerProgress {
         reason: Reason,
         /// The time since the event first failed.
         age: Duration,
+        /// Whether the event is an [erasure](crate::event::Erased), so that skipping it can leave personal data.
+        is_erasure: bool,
     },
     /// It processes live events while an instance is running.
     #[non_exhaustive]
@@ -125,10 +130,8 @@ pub(crate) struct CatchUp {
     pub(crate) measured_at: Option<DateTime<Utc>>,
     /// Whether the subscription has every event that is needed, so that retention cannot remove one.
     pub(crate) is_covered: bool,
-    /// Whether it follows the loss of a subscription, so that the consumer may have processed events already.
+    /// Whether it follows a move or the loss of a subscription, so that the consumer may have processed events already.
     pub(crate) is_repeated: bool,
-    /// The time before which it had processed everything, if that is known.
-    pub(crate) since: Option<DateTime<Utc>>,
     pub(crate) read: u64,
     pub(crate) total: u64,
     pub(crate) micros_per_event: Option<u64>,
@@ -175,6 +178,8 @@ pub struct Verification {
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(crate) struct Record {
     pub(crate) is_projection: bool,
+    /// Whether the projection maintains an external index.
+    pub(crate) is_index: bool,
     /// Whether the latest release of a projection has given up the feed's order.
     pub(crate) orders_by_aggregate: bool,
     /// When a rebuild last forgot the repairs.
@@ -185,6 +190,10 @@ pub(crate) struct Record {
     pub(crate) start: Option<DateTime<Utc>>,
     /// `None` until it has subscribed. The ID is 0 on a broker.
     pub(crate) subscription: Option<i64>,
+    /// The producer ID of the outbox whose feed it reads, or has read last.
+    pub(crate) feed_producer: Option<String>,
+    /// The subscription that it had before it moved to a broker.
+    pub(crate) former_subscription: Option<i64>,
     pub(crate) stage: Stage,
     pub(crate) catch_up: CatchUp,
     /// Each handled type, and since when it is handled.
@@ -358,7 +367,10 @@ impl Record {
     }
 
     fn is_waiting_to_begin(&self) -> bool {
-        self.waiting.is_some() && !self.catch_up.is_repeated && self.catch_up.logs.values().all(Option::is_none)
+        self.stage != Stage::Live
+            && self.waiting.is_some()
+            && !self.catch_up.is_repeated
+            && self.catch_up.logs.values().all(Option::is_none)
     }
 
     /// Sets the start. Returns `false` and changes nothing if the consumer has begun at another one.
@@ -383,6 +395,63 @@ impl Record {
     pub(crate) fn begin_catch_up(&mut self, logs: impl Iterator<Item = String>) {
         self.catch_up = CatchUp { logs: logs.map(|id| (id, None)).collect(), ..CatchUp::default() };
         (self.stage, self.waiting) = (Stage::Reading, None);
+    }
+
+    /// Returns how live events reach the consumer.
+    pub(crate) fn route(&self) -> Route {
+        if self.subscription.is_some_and(|id| id != 0) { Route::Feed } else { Route::Relay }
+    }
+
+    /// Returns whether an instance on a broker must [leave the feed](Self::leave_feed) before it takes events.
+    pub(crate) fn is_on_feed(&self) -> bool {
+        self.route() == Route::Feed && self.feed_producer.is_some() && self.stage != Stage::New
+    }
+
+    /// Returns whether it has moved to a broker, and needs this subscription only for a return.
+    pub(crate) fn has_left(&self, subscription: i64) -> bool {
+        self.former_subscription == Some(subscription) && self.stage == Stage::Live
+    }
+
+    /// Moves to a broker, and adds the `unread` events of the subscription to a catch-up. If they are unknown, it reads
+    /// the whole log again.
+    pub(crate) fn leave_feed(
+        &mut self,
+        logs: impl Iterator<Item = String>,
+        unread: Option<Vec<Segment>>,
+        measured_at: DateTime<Utc>,
+    ) {
+        let producer_id = self.feed_producer.clone().unwrap_or_default();
+        if self.stage == Stage::Live {
+            let read = std::mem::take(&mut self.catch_up.logs);
+            self.begin_catch_up(logs);
+            self.catch_up.is_repeated = true;
+            self.catch_up.measured_at = Some(measured_at);
+            for (id, rest) in &mut self.catch_up.logs {
+                *rest = (*id == producer_id || read.contains_key(id)).then(Vec::new);
+            }
+        }
+        self.catch_up.is_covered &= unread.is_some();
+        self.catch_up.total = 0;
+        let rest = self.catch_up.logs.entry(producer_id).or_default();
+        *rest = rest.take().zip(unread).map(|(earlier, later)| earlier.into_iter().chain(later).collect());
+        self.former_subscription = self.subscription.replace(0);
+        self.waiting = None;
+    }
+
+    /// Undoes a move if `subscription` is the former one. Any other needs a catch-up.
+    pub(crate) fn join_feed(&mut self, producer_id: &str, subscription: i64, now: DateTime<Utc>) {
+        self.feed_producer = Some(producer_id.to_owned());
+        if self.stage == Stage::Live {
+            self.waiting = None;
+        }
+        if self.has_left(subscription) {
+            // The feed repeats the events that the broker has delivered, and their inbox rows may have expired.
+            self.catch_up.is_repeated = true;
+            self.catch_up.finished_at = Some(now);
+        }
+        if self.former_subscription.take() == Some(subscription) {
+            self.subscription = Some(subscription);
+        }
     }
 
     /// Stores a result, unless it is older than the stored one or would hide a loss without disproving it.
@@ -453,6 +522,19 @@ mod tests {
             record.set_verification(Verification { verdict, as_of: BEGINNING + Duration::from_secs(second), lost: 0 });
             assert_eq!(record.verification.as_ref().map(|stored| stored.verdict), Some(expected));
         }
+    }
+
+    #[test]
+    fn move_continues_an_unfinished_catch_up() {
+        let segments = [1, 5].map(|next| Segment::Feed { next, end: next + 4 });
+        let mut record = Record { subscription: Some(7), stage: Stage::Reading, ..Record::default() };
+        record.join_feed("shop", 7, BEGINNING);
+        record.catch_up.logs.insert("shop".into(), Some(vec![segments[0]]));
+        record.leave_feed(std::iter::once("shop".into()), Some(vec![segments[1]]), BEGINNING);
+        assert_eq!((record.route(), record.has_left(7)), (Route::Relay, false));
+        record.join_feed("shop", 7, BEGINNING);
+        assert_eq!((record.subscription, record.stage), (Some(7), Stage::Reading));
+        assert_eq!(record.catch_up.logs.get("shop"), Some(&Some(segments.to_vec())));
     }
 
     #[test]

@@ -241,6 +241,29 @@ impl Registry {
         tx.execute_raw(self.scope.statement(sql, [entry.record.generation.into()])).await.map(drop)
     }
 
+    /// Commits and returns a version for the writes to a projection's external index, higher than all earlier ones.
+    ///
+    /// It is at least the time in microseconds, so it also increases after a restore or the projection's removal.
+    pub(crate) async fn next_index_version(&self, db: &DatabaseConnection) -> Result<i64, StoreError> {
+        let dialect = self.scope.dialect();
+        let tx = begin(db, read_committed(db)).await?;
+        self.scope.set_timeouts(&tx).await?;
+        let sql = format!(
+            "SELECT index_version, {} AS clock FROM consumer_generations WHERE consumer_name = $1 {}",
+            dialect.now(),
+            dialect.for_update()
+        );
+        let row = tx.query_one_raw(self.scope.statement(sql, [])).await?;
+        let row = row.ok_or(StoreError::RowMissing { table: "consumer_generations" })?;
+        let previous: i64 = row.get("index_version")?;
+        let now: DateTime<Utc> = row.get("clock")?;
+        let version = previous.saturating_add(1).max(now.timestamp_micros());
+        let sql = "UPDATE consumer_generations SET index_version = $2 WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [version.into()])).await?;
+        tx.commit().await.map_err(TxError::from_commit)?;
+        Ok(version)
+    }
+
     /// Raises [`Entry::applied_until`], unless the record or the server has changed since `entry` was read.
     pub(crate) async fn advance(
         &self,

@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::{parked::HAS_OWN_PROBLEM, record::ConsumerProgress, registry::Entry, scope::ConsumerScope};
 use crate::{
     db::{FromRow, StoreError, autocommit},
+    event::{Erased, Payload as _},
     store::quarantined::Reason,
 };
 
@@ -27,7 +28,8 @@ pub(crate) struct Stop {
 
 impl Stop {
     pub(crate) fn progress(&self) -> ConsumerProgress {
-        ConsumerProgress::Stopped { event_id: self.event_id, reason: self.reason.clone(), age: self.age }
+        let is_erasure = self.event_type.as_deref() == Some(Erased::TYPE);
+        ConsumerProgress::Stopped { event_id: self.event_id, reason: self.reason.clone(), age: self.age, is_erasure }
     }
 }
 

@@ -165,7 +165,7 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Moves up to max_events of the lowest pending rows to the feed, and returns the feed's last batch.
+-- Moves up to max_events of the lowest unmoved rows to the feed, and returns the feed's last batch.
 --
 -- An old snapshot keeps deleted rows in the queue. To skip them, each batch stores the positions that no move has seen.
 -- A gap is dropped once every transaction that could fill it has ended. With recheck, a row outside of those positions
@@ -187,22 +187,22 @@ BEGIN
   INTO STRICT last FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1;
   first_position := last.first_position; next_position := last.next_position; stamp := last.stamp;
   event_ids := last.event_ids; headers := last.headers; has_more := false; has_moved := false;
-  IF first_position = next_position THEN RETURN; END IF;
   IF recheck THEN
-    IF NOT last.unseen @> (SELECT min(position) FROM outbox_pending WHERE lane >= 0) THEN
+    IF NOT last.unseen @> (SELECT position FROM outbox_pending WHERE lane >= 0 AND NOT moved ORDER BY 1 LIMIT 1) THEN
       last.unseen := '{[0,)}'; last.sweep_until := 0;
     END IF;
   END IF;
 
   SELECT count(*) AS size, array_agg(p.ctid) AS tids, string_agg(uuid_send(p.event_id), '') AS ids,
-    range_agg(int8range(p.position, p.position + 1)) AS positions,
+    range_agg(int8range(p.position, p.position + 1)) AS positions, EXISTS (SELECT FROM outbox_fanout) AS has_fanout,
     min((SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = p.event_id)) AS oldest_at
   INTO batch FROM (
     SELECT p.* FROM unnest(last.unseen) gap, LATERAL (
       SELECT ctid, event_id, position FROM outbox_pending
-      WHERE lane >= 0 AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
+      WHERE lane >= 0 AND NOT moved AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
       ORDER BY position LIMIT max_events) p
-    WHERE EXISTS (SELECT FROM outbox_subscriptions) ORDER BY p.position LIMIT max_events) p;
+    WHERE EXISTS (SELECT FROM outbox_subscriptions) OR EXISTS (SELECT FROM outbox_fanout)
+    ORDER BY p.position LIMIT max_events) p;
   IF batch.size = 0 THEN RETURN; END IF;
 
   last.unseen := last.unseen - batch.positions;
@@ -227,7 +227,12 @@ BEGIN
   ON CONFLICT DO NOTHING;
   has_moved := FOUND; has_more := NOT FOUND OR batch.size = max_events;
   IF has_moved THEN
-    DELETE FROM outbox_pending WHERE ctid = ANY (batch.tids);
+    -- The rows have kept their places, because a relay writes only moved ones.
+    IF batch.has_fanout THEN
+      UPDATE outbox_pending SET moved = true WHERE ctid = ANY (batch.tids);
+    ELSE
+      DELETE FROM outbox_pending WHERE ctid = ANY (batch.tids);
+    END IF;
     first_position := last.next_position; next_position := last.next_position + batch.size; stamp := last.stamp;
     event_ids := batch.ids; headers := NULL;
   END IF;

@@ -104,7 +104,8 @@ CREATE TABLE consumer_registry (
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
 CREATE TABLE consumer_generations (
   consumer_name varchar(255) PRIMARY KEY NOT NULL,
-  generation bigint NOT NULL
+  generation bigint NOT NULL,
+  index_version bigint NOT NULL DEFAULT 0
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -155,6 +156,7 @@ CREATE TABLE consumer_instances (
   expires_at datetime(6),
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn boolean NOT NULL DEFAULT false,
+  reads_feed boolean NOT NULL DEFAULT false,
   progress_at datetime(6),
   error_at datetime(6),
   -- When the source last found that its broker had dropped unread messages.

@@ -99,7 +99,8 @@ CREATE TABLE consumer_registry (
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
 CREATE TABLE consumer_generations (
   consumer_name text PRIMARY KEY NOT NULL,
-  generation bigint NOT NULL
+  generation bigint NOT NULL,
+  index_version bigint NOT NULL DEFAULT 0
 );
 
 -- The projection that writes each declared table.
@@ -146,6 +147,7 @@ CREATE TABLE consumer_instances (
   expires_at timestamptz,
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn boolean NOT NULL DEFAULT false,
+  reads_feed boolean NOT NULL DEFAULT false,
   progress_at timestamptz,
   error_at timestamptz,
   -- When the source last found that its broker had dropped unread messages.

@@ -97,7 +97,8 @@ CREATE TABLE consumer_registry (
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
 CREATE TABLE consumer_generations (
   consumer_name TEXT PRIMARY KEY NOT NULL,
-  generation INTEGER NOT NULL
+  generation INTEGER NOT NULL,
+  index_version INTEGER NOT NULL DEFAULT 0
 );
 
 -- The projection that writes each declared table.
@@ -144,6 +145,7 @@ CREATE TABLE consumer_instances (
   expires_at INTEGER,
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn INTEGER NOT NULL DEFAULT 0,
+  reads_feed INTEGER NOT NULL DEFAULT 0,
   progress_at INTEGER,
   error_at INTEGER,
   -- When the source last found that its broker had dropped unread messages.

@@ -37,6 +37,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_lanes",
     "outbox_relays",
     "outbox_owner",
+    "outbox_fanout",
     "outbox_holds",
     "outbox_repairs",
     "outbox_published",

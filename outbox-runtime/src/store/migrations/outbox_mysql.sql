@@ -48,7 +48,11 @@ CREATE TABLE outbox_pending (
   position bigint NOT NULL AUTO_INCREMENT,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   held tinyint(1) NOT NULL DEFAULT 0,
+  -- Whether the feed has the event, so that it only awaits the relay.
+  moved tinyint(1) NOT NULL DEFAULT 0,
   UNIQUE KEY outbox_pending_position (position),
+  -- Unique, so that marking a row locks no gap into which a save would insert.
+  UNIQUE KEY outbox_pending_moving (moved, position),
   KEY outbox_pending_reading (lane, held, position)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -79,6 +83,9 @@ CREATE TABLE outbox_timers (
   due_at datetime(6) NOT NULL,
   -- The time of the next attempt. Later than due_at only after a failure.
   fire_at datetime(6) NOT NULL,
+  -- Only for a recurring event: the time for which its schedule returned due_at. Such a row has an empty owner, its
+  -- sequence's name as aggregate_key, and no payload.
+  recurs_after datetime(6),
   sequence_name varchar(64) NOT NULL,
   sequence_id varchar(255) NOT NULL,
   aggregate_type varchar(64) NOT NULL,
@@ -131,6 +138,14 @@ CREATE TABLE outbox_relays (
 CREATE TABLE outbox_owner (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   profile text NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- One row while both the feed and a relay deliver every event, and otherwise none.
+CREATE TABLE outbox_fanout (
+  only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  -- If the feed came first, the time since which the relay publishes every event.
+  relay_since datetime(6)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -201,8 +216,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id bigint NOT NULL,
   -- Every earlier event of the feed is acknowledged.
   next_position bigint NOT NULL,
-  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
-  missed_since datetime(6),
   -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
   protected_at datetime(6),
   -- Empty until the consumer has connected.
@@ -223,7 +236,7 @@ CREATE TABLE outbox_subscribers (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+-- The batches of events that subscriptions read. Positions count events.
 CREATE TABLE outbox_feed (
   first_position bigint PRIMARY KEY,
   next_position bigint NOT NULL,
@@ -239,10 +252,9 @@ CREATE TABLE outbox_feed (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+-- Where the feed began or resumed after events had been published without it, and the time of the last one.
 CREATE TABLE outbox_feed_starts (
   first_position bigint NOT NULL,
-  published_since datetime(6) NOT NULL,
   published_until datetime(6) NOT NULL,
   PRIMARY KEY (first_position, published_until)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'

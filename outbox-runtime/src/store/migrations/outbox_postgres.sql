@@ -46,11 +46,13 @@ CREATE TABLE outbox_pending (
   event_id uuid PRIMARY KEY,
   position bigint GENERATED ALWAYS AS IDENTITY,
   lane smallint NOT NULL,
-  held boolean NOT NULL DEFAULT false
+  held boolean NOT NULL DEFAULT false,
+  -- Whether the feed has the event, so that it only awaits the relay.
+  moved boolean NOT NULL DEFAULT false
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
 -- For moves to the feed. The predicate is always true, but keeps relays from using this index.
-CREATE INDEX outbox_pending_moving ON outbox_pending (position) WHERE lane >= 0;
+CREATE INDEX outbox_pending_moving ON outbox_pending (moved, position) WHERE lane >= 0;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
@@ -77,6 +79,9 @@ CREATE TABLE outbox_timers (
   due_at timestamptz NOT NULL,
   -- The time of the next attempt. Later than due_at only after a failure.
   fire_at timestamptz NOT NULL,
+  -- Only for a recurring event: the time for which its schedule returned due_at. Such a row has an empty owner, its
+  -- sequence's name as aggregate_key, and no payload.
+  recurs_after timestamptz,
   sequence_name text COLLATE "C" NOT NULL,
   sequence_id text COLLATE "C" NOT NULL,
   aggregate_type text NOT NULL,
@@ -125,6 +130,13 @@ CREATE TABLE outbox_relays (
 CREATE TABLE outbox_owner (
   only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
   profile text NOT NULL
+);
+
+-- One row while both the feed and a relay deliver every event, and otherwise none.
+CREATE TABLE outbox_fanout (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  -- If the feed came first, the time since which the relay publishes every event.
+  relay_since timestamptz
 );
 
 -- Aggregates whose next event is failing or quarantined, or that are being released.
@@ -189,8 +201,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id bigint NOT NULL,
   -- Every earlier event of the feed is acknowledged.
   next_position bigint NOT NULL,
-  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
-  missed_since timestamptz,
   -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
   protected_at timestamptz,
   -- Empty until the consumer has connected.
@@ -209,7 +219,7 @@ CREATE TABLE outbox_subscribers (
   PRIMARY KEY (instance_id, slots)
 );
 
--- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+-- The batches of events that subscriptions read. Positions count events.
 CREATE TABLE outbox_feed (
   first_position bigint PRIMARY KEY,
   next_position bigint NOT NULL,
@@ -230,10 +240,9 @@ CREATE TABLE outbox_feed (
 );
 ALTER TABLE outbox_feed ALTER event_ids SET STORAGE EXTERNAL;
 
--- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+-- Where the feed began or resumed after events had been published without it, and the time of the last one.
 CREATE TABLE outbox_feed_starts (
   first_position bigint NOT NULL,
-  published_since timestamptz NOT NULL,
   published_until timestamptz NOT NULL,
   PRIMARY KEY (first_position, published_until)
 );

@@ -42,9 +42,13 @@ CREATE TABLE outbox_pending (
   lane INTEGER NOT NULL,
   position INTEGER PRIMARY KEY AUTOINCREMENT,
   event_id TEXT NOT NULL UNIQUE,
-  held INTEGER NOT NULL DEFAULT 0
+  held INTEGER NOT NULL DEFAULT 0,
+  -- Whether the feed has the event, so that it only awaits the relay.
+  moved INTEGER NOT NULL DEFAULT 0
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
+-- Moved rows precede all others, so this index finds both kinds at no cost to a save.
+CREATE INDEX outbox_pending_moved ON outbox_pending (position) WHERE moved = 1;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
@@ -71,6 +75,9 @@ CREATE TABLE outbox_timers (
   due_at INTEGER NOT NULL,
   -- The time of the next attempt. Later than due_at only after a failure.
   fire_at INTEGER NOT NULL,
+  -- Only for a recurring event: the time for which its schedule returned due_at. Such a row has an empty owner, its
+  -- sequence's name as aggregate_key, and no payload.
+  recurs_after INTEGER,
   sequence_name TEXT NOT NULL,
   sequence_id TEXT NOT NULL,
   aggregate_type TEXT NOT NULL,
@@ -119,6 +126,13 @@ CREATE TABLE outbox_relays (
 CREATE TABLE outbox_owner (
   only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   profile TEXT NOT NULL
+);
+
+-- One row while both the feed and a relay deliver every event, and otherwise none.
+CREATE TABLE outbox_fanout (
+  only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  -- If the feed came first, the time since which the relay publishes every event.
+  relay_since INTEGER
 );
 
 -- Aggregates whose next event is failing or quarantined, or that are being released.
@@ -183,8 +197,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id INTEGER NOT NULL,
   -- Every earlier event of the feed is acknowledged.
   next_position INTEGER NOT NULL,
-  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
-  missed_since INTEGER,
   -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
   protected_at INTEGER,
   -- Empty until the consumer has connected.
@@ -203,7 +215,7 @@ CREATE TABLE outbox_subscribers (
   PRIMARY KEY (instance_id, slots)
 );
 
--- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+-- The batches of events that subscriptions read. Positions count events.
 CREATE TABLE outbox_feed (
   first_position INTEGER PRIMARY KEY,
   next_position INTEGER NOT NULL,
@@ -218,10 +230,9 @@ CREATE TABLE outbox_feed (
   event_ids BLOB NOT NULL
 );
 
--- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+-- Where the feed began or resumed after events had been published without it, and the time of the last one.
 CREATE TABLE outbox_feed_starts (
   first_position INTEGER NOT NULL,
-  published_since INTEGER NOT NULL,
   published_until INTEGER NOT NULL,
   PRIMARY KEY (first_position, published_until)
 );

@@ -6,7 +6,10 @@ use chrono::Utc;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement};
 use uuid::Uuid;
 
-use super::lanes::{Lease, lease_values, lock_owned, select_owned};
+use super::{
+    lanes::{Lease, lease_values, lock_owned, select_owned},
+    route::is_writable,
+};
 use crate::{
     db::{
         Decode as _, Dialect, StoreError, TransactionGuard, TxError,
@@ -42,6 +45,8 @@ impl LeasedEvent {
 /// With `retention_ms`, which is 0 if the relay deletes nothing, records the publications that are later than
 /// [`LATE_AFTER_MS`] or half the longest retention of all live relays.
 ///
+/// With `has_fanout`, an unmoved row stays, and is published again. That happens if the database has lost its move.
+///
 /// For `has_large_backlog`, see [`LARGE_BACKLOG`](super::pending::LARGE_BACKLOG).
 pub(crate) async fn complete(
     db: &DatabaseConnection,
@@ -49,14 +54,15 @@ pub(crate) async fn complete(
     events: &[LeasedEvent],
     retention_ms: Option<i64>,
     has_large_backlog: bool,
+    has_fanout: bool,
 ) -> Result<Vec<i16>, StoreError> {
     let dialect = Dialect::of(db)?;
+    let is_writable = is_writable(has_fanout, "t");
     let leases = Vec::from_iter(events.iter().map(|event| event.lease).collect::<BTreeSet<_>>());
     if dialect == Dialect::Postgres {
-        // A stale plan slows completion down, which makes the batches grow until they get a custom plan.
-        let plan = if has_large_backlog || events.len() <= 64 { Plan::Cached(db) } else { Plan::Custom(db) };
+        let plan = if has_large_backlog { Plan::Cached(db) } else { plan_for(db, events.len()) };
         let statement = || {
-            let mut statement = postgres_statement(relay, &leases, events, retention_ms);
+            let mut statement = postgres_statement(relay, &leases, events, retention_ms, &is_writable);
             if has_large_backlog {
                 // Do not share a prepared statement, and its plan, with completions on a short queue.
                 statement.sql.insert_str(0, "/* large_backlog */ ");
@@ -68,7 +74,7 @@ pub(crate) async fn complete(
     if dialect == Dialect::Sqlite && retention_ms.is_none() {
         // Usually every lease is valid, and one statement suffices.
         let sql = format!(
-            "DELETE FROM outbox_pending WHERE event_id IN (SELECT value FROM json_each($4))
+            "DELETE FROM outbox_pending AS t WHERE event_id IN (SELECT value FROM json_each($4)) AND {is_writable}
                AND (SELECT count(*) FROM ({})) = json_array_length($2)",
             select_owned(dialect)
         );
@@ -89,20 +95,32 @@ pub(crate) async fn complete(
         if let Some(retention_ms) = retention_ms {
             record_late(&tx, dialect, &ids, retention_ms).await?;
         }
-        tx.execute_raw(delete_by_id(dialect, "outbox_pending", &ids, "true")).await?;
+        tx.execute_raw(delete_by_id(dialect, "outbox_pending", &ids, &is_writable)).await?;
     }
     tx.commit().await.map_err(TxError::from_commit)?;
     Ok(owned)
 }
 
-fn postgres_statement(relay: &str, leases: &[Lease], events: &[LeasedEvent], retention_ms: Option<i64>) -> Statement {
+/// A stale plan slows completion down, which makes the batches grow until they get a custom plan.
+pub(super) fn plan_for(db: &DatabaseConnection, events: usize) -> Plan<'_> {
+    if events <= 64 { Plan::Cached(db) } else { Plan::Custom(db) }
+}
+
+fn postgres_statement(
+    relay: &str,
+    leases: &[Lease],
+    events: &[LeasedEvent],
+    retention_ms: Option<i64>,
+    is_writable: &str,
+) -> Statement {
     let dialect = Dialect::Postgres;
     // `IS TRUE` keeps the lane check a hash lookup; as a join it is a third slower. The subquery hides the array's
     // length, so that the planner uses the primary key.
     let delete = format!(
         "WITH owned AS MATERIALIZED ({} FOR SHARE OF l), completed AS (
-           DELETE FROM outbox_pending
-           WHERE event_id = ANY ((SELECT $4::uuid[])::uuid[]) AND (lane IN (SELECT lane FROM owned)) IS TRUE",
+           DELETE FROM outbox_pending AS t
+           WHERE event_id = ANY ((SELECT $4::uuid[])::uuid[])
+             AND (lane IN (SELECT lane FROM owned) AND {is_writable}) IS TRUE",
         select_owned(dialect)
     );
     let values = lease_values(dialect, relay, leases).chain([dialect.list(events.iter().map(|event| event.event_id))]);

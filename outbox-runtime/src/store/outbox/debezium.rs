@@ -59,7 +59,9 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
         None if !is_intact && exists("SELECT FROM pg_replication_slots WHERE slot_name = $1").await? => {
             Some(Obstacle::SlotExists)
         }
-        _ if exists("SELECT FROM outbox_subscriptions").await? => Some(Obstacle::Subscriptions),
+        _ if exists("SELECT FROM outbox_subscriptions UNION ALL SELECT FROM outbox_fanout").await? => {
+            Some(Obstacle::Subscriptions)
+        }
         _ if exists("SELECT FROM outbox_holds").await? => Some(Obstacle::HeldEvents),
         _ => exists("SELECT FROM outbox_repairs").await?.then_some(Obstacle::RepairedEvents),
     };

@@ -9,12 +9,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{producer::lock_sequence, repair::audit_entry, timers::Owner};
+use super::{
+    producer::{SequenceRow, ensure_sequence_sql, lock_sequence},
+    repair::audit_entry,
+    timers::Owner,
+};
 use crate::{
     db::{ConnectionRef, Decode as _, Dialect, FromRow, Row as _, StoreError, autocommit},
     event::{
@@ -47,12 +51,12 @@ impl From<DbErr> for EraseFailure {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Erasure {
-    /// Whether this outbox has seen the ID. In a shared sequence, that requires a logged event or a timer.
+    /// Whether the ID has had an event in this outbox, or has a timer. In a shared sequence, only logged events count.
     pub is_known: bool,
     /// The number of the aggregate's events in the log, including those that had nothing to erase.
     pub events: u64,
     /// The IDs of the appended [`Erased`] events: one, or in a shared sequence one per name of the aggregate. Empty in
-    /// a dry run, and if the sequence has moved to another outbox or has never existed in this one.
+    /// a dry run, and if the sequence has moved to another outbox or this one has neither it nor the root's row.
     pub markers: Vec<Uuid>,
     /// The fields that this or an earlier erasure has cleared in logged events and timers, by event type. `*` stands
     /// for the keys that no `redact` list names, because they may be data.
@@ -151,11 +155,24 @@ impl AggregateErasure<'_> {
         Ok(self.dialect == Dialect::Postgres && !self.query(sql, Vec::new()).await?.is_empty())
     }
 
+    /// Creates a missing sequence if `select_row` finds the root's row, which shows that it belongs to this outbox.
+    pub(crate) async fn ensure_sequence(&self, select_row: Statement) -> Result<(), DbErr> {
+        if lock_sequence(&self.tx, self.sequence_name, &self.sequence_id).await?.is_some()
+            || ConnectionTrait::query_one_raw(&self.tx, select_row).await?.is_none()
+        {
+            return Ok(());
+        }
+        let values: [Value; 2] = [self.sequence_name.into(), (&self.sequence_id).into()];
+        let create = self.dialect.statement(ensure_sequence_sql(self.dialect), values);
+        ConnectionTrait::execute_raw(&self.tx, create).await.map(drop)
+    }
+
     /// Locks the sequence, clears the tables and adds the changes to `report`.
     pub(crate) async fn run(&self, marker: Erased, report: &mut Erasure) -> Result<Cleared, EraseFailure> {
         // Do not create the sequence, which may exist in another outbox.
         let sequence = lock_sequence(&self.tx, self.sequence_name, &self.sequence_id).await?;
-        report.is_known |= sequence.is_some() && !is_shared_sequence(self.sequence_name);
+        report.is_known |=
+            sequence.as_ref().is_some_and(SequenceRow::has_history) && !is_shared_sequence(self.sequence_name);
         let mut payloads = Payloads { marker, report };
         let mut names = BTreeSet::from([self.aggregate_type.to_owned(), self.sequence_name.to_owned()]);
         let (mut after, mut last_without_tenant) = (0_i64, 0);
@@ -297,8 +314,9 @@ impl AggregateErasure<'_> {
             let mut repaired = row.repaired.as_deref().map(parse);
             if let Some(payload) = &mut repaired {
                 let erased = payloads.erase(event_id, repaired_type, repaired_version, payload, &old_headers)?;
-                // Consumers receive this payload, so it decides whether the event counts as erased.
-                (*payload, headers) = (erased.payload, erased.context.headers);
+                *payload = erased.payload;
+                // The feed delivers the original and a relay this payload, so a change of either marks the event.
+                headers.extend(erased.context.headers);
             }
             let sql = "UPDATE outbox_repairs SET payload = $2, reason = $3 WHERE event_id = $1";
             self.execute(sql, vec![id.clone(), repaired.into(), ERASED_TEXT.into()]).await?;

@@ -20,9 +20,8 @@ pub(crate) const MAX_EVENTS: usize = 512;
 /// The position after the last event, or null before the first subscription.
 pub(crate) const END: &str = "(SELECT next_position FROM outbox_feed ORDER BY first_position DESC LIMIT 1)";
 
-/// A condition that is true if the feed is closed.
-pub(crate) const IS_CLOSED: &str =
-    "(SELECT first_position = next_position FROM outbox_feed ORDER BY first_position DESC LIMIT 1)";
+/// The condition that a relay publishes the events too.
+pub(crate) const HAS_FANOUT: &str = "EXISTS (SELECT 1 FROM outbox_fanout)";
 
 pub(super) const COLUMNS: &str = "f.first_position, f.next_position, f.stamp, f.event_ids, f.headers";
 
@@ -46,7 +45,7 @@ impl BatchId {
     }
 }
 
-/// A row of the feed. One without events closes the feed, because it has the key of its own successor.
+/// A row of the feed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) id: BatchId,
@@ -67,12 +66,6 @@ impl FromRow for Batch {
             event_ids: event_ids.as_chunks().0.iter().copied().map(Uuid::from_bytes).collect(),
             headers: headers.transpose().map_err(|error| DbErr::Json(error.to_string()))?.unwrap_or_default(),
         })
-    }
-}
-
-impl Batch {
-    pub(crate) fn is_closed(&self) -> bool {
-        self.id.position == self.end
     }
 }
 

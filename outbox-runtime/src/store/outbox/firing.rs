@@ -10,7 +10,10 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::append::{NewEvent, append, intern};
+use super::{
+    append::{NewEvent, append, intern},
+    timers::NOT_RECURRING,
+};
 use crate::{
     clock,
     db::{
@@ -54,7 +57,8 @@ pub(crate) enum IfLocked {
 /// Returns the time until the next timer is due, which may be zero.
 pub(crate) async fn next_due(db: &DatabaseConnection) -> Result<Option<Duration>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!("SELECT {} FROM outbox_timers ORDER BY fire_at LIMIT 1", dialect.millis_until("fire_at"));
+    let remaining = dialect.millis_until("fire_at");
+    let sql = format!("SELECT {remaining} FROM outbox_timers WHERE {NOT_RECURRING} ORDER BY fire_at LIMIT 1");
     autocommit::fetch_optional(db, &dialect.statement(sql, [])).await
 }
 
@@ -73,7 +77,8 @@ pub(crate) async fn due(
     // The subquery lets PostgreSQL use the clock as a bound of the index.
     let sql = format!(
         "SELECT sequence_name, sequence_id, timer_id, fire_at, event_type, size_bytes FROM outbox_timers
-         WHERE fire_at <= (SELECT {}) AND {range} {filter} ORDER BY fire_at, timer_id LIMIT {PAGE_ROWS}",
+         WHERE fire_at <= (SELECT {}) AND {NOT_RECURRING} AND {range} {filter}
+         ORDER BY fire_at, timer_id LIMIT {PAGE_ROWS}",
         dialect.now()
     );
     let (mut page, mut bytes) = (Vec::new(), 0);
@@ -101,9 +106,7 @@ pub(crate) async fn fire(
     match lock_sequences(&tx, dialect, &skipped, if_locked).await {
         Ok(locked) if if_locked == IfLocked::Skip => skipped.retain(|sequence| !locked.contains(sequence)),
         Ok(_) => skipped.clear(),
-        Err(error)
-            if is_transient(db.get_database_backend(), &error) || mysql_number(&error) == Some(QUERY_TIMEOUT) =>
-        {
+        Err(error) if is_lock_timeout(db, &error) => {
             tx.abort().await;
             return Ok(skipped);
         }
@@ -119,7 +122,11 @@ pub(crate) async fn fire(
     Ok(skipped)
 }
 
-async fn lock_sequences(
+pub(super) fn is_lock_timeout(db: &DatabaseConnection, error: &DbErr) -> bool {
+    is_transient(db.get_database_backend(), error) || mysql_number(error) == Some(QUERY_TIMEOUT)
+}
+
+pub(super) async fn lock_sequences(
     tx: &TransactionGuard,
     dialect: Dialect,
     sequences: &HashSet<Sequence>,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
@@ -15,6 +15,7 @@ use super::{
     append::dialect_of,
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::envelope,
+    route::Route,
 };
 use crate::{
     db::{
@@ -33,7 +34,8 @@ pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_mins(10);
 const MAX_PENDING_AGE: TimeDelta = TimeDelta::days(1);
 /// How far a producer's clock, by which a start selects events, may be ahead of its log's.
 pub(crate) const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
-const IS_PUBLISHED: &str = "(SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL";
+/// The condition that the feed or a relay has delivered the event `e`.
+const IS_PUBLISHED: &str = "(SELECT p.moved FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT FALSE";
 
 /// The events that follow `after` and were recorded no later than `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +112,7 @@ impl Selection {
     }
 }
 
-/// An event in the log, with any repair applied.
+/// An event in the log, with any repair that applies to its reader.
 #[derive(Debug)]
 pub(crate) struct LogRow {
     pub(crate) cursor: Cursor,
@@ -159,6 +161,7 @@ impl PayloadRow for LogRow {
 /// Returns the first events of `range`: at most `limit`, and about `max_bytes`. Returns none only at its end.
 pub(crate) async fn read(
     db: &DatabaseConnection,
+    route: Route,
     range: Range,
     filter: &Filter,
     limit: usize,
@@ -167,17 +170,18 @@ pub(crate) async fn read(
     let dialect = Dialect::of(db)?;
     let columns = LogRow::columns(dialect, PayloadColumns::new(dialect, "r", limit, max_bytes));
     let ((condition, values), tiebreaker) = (range.condition(dialect), tiebreaker(dialect));
+    let repair = route.repair_of("e.event_id");
     let by_sequence = filter.sql.contains("e.sequence_id");
     let index = if by_sequence { String::new() } else { dialect.force_index("outbox_events_recorded") };
     let sql = format!(
-        "SELECT {columns} FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+        "SELECT {columns} FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON {repair}
          WHERE {condition} {} ORDER BY e.recorded_at, {tiebreaker} LIMIT {limit}",
         filter.sql
     );
     let statement = dialect.statement(sql, values.into_iter().chain(filter.values.iter().cloned()));
     let rows =
         autocommit::query_map(Plan::Custom(db), || statement.clone(), |row| LogRow::decode(dialect, row)).await?;
-    let page = payloads::load(db, rows, max_bytes).await?;
+    let page = payloads::load(db, route, rows, max_bytes).await?;
     let mut rows = page.rows;
     // Keep events with the same time on one page if possible, so that `sort_sequences` sees all of them.
     if (page.is_truncated || rows.len() == limit)
@@ -192,29 +196,33 @@ pub(crate) async fn read(
 /// Returns those of the events that are in the log, in the given order and up to about `max_bytes`.
 pub(crate) async fn read_ids(
     db: &DatabaseConnection,
+    route: Route,
     ids: &[Uuid],
     max_bytes: usize,
 ) -> Result<Page<LogRow>, StoreError> {
-    read_selected(db, ids, None, max_bytes).await
+    read_selected(db, route, ids, None, max_bytes).await
 }
 
 /// Like [`read_ids`], but returns only the events of `selection`, if there is one.
 pub(crate) async fn read_selected(
     db: &DatabaseConnection,
+    route: Route,
     ids: &[Uuid],
     selection: Option<&Selection>,
     max_bytes: usize,
 ) -> Result<Page<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let join = "outbox_events e ON e.event_id = j.id LEFT JOIN outbox_repairs r ON r.event_id = e.event_id";
+    let repair = route.repair_of("e.event_id");
+    let join = format!("outbox_events e ON e.event_id = j.id LEFT JOIN outbox_repairs r ON {repair}");
     let (index, tables) = match dialect {
         // The subqueries hide the length of the list and force index lookups, so one cached plan fits every read.
         Dialect::Postgres => (
             "j.n",
-            "unnest((SELECT $1::uuid[])) WITH ORDINALITY j (id, n)
+            format!(
+                "unnest((SELECT $1::uuid[])) WITH ORDINALITY j (id, n)
              CROSS JOIN LATERAL (SELECT * FROM outbox_events WHERE event_id = j.id LIMIT 1) e
-             LEFT JOIN LATERAL (SELECT * FROM outbox_repairs WHERE event_id = j.id LIMIT 1) r ON true"
-                .to_owned(),
+             LEFT JOIN LATERAL (SELECT * FROM outbox_repairs r WHERE {repair} LIMIT 1) r ON true"
+            ),
         ),
         Dialect::MySql => (
             "CAST(j.n AS SIGNED)",
@@ -232,7 +240,7 @@ pub(crate) async fn read_selected(
     let decode = |row: &QueryResult| Ok((row.get::<i64>(16)?, LogRow::decode(dialect, row)?));
     let mut rows = autocommit::query_map(db, statement, decode).await?;
     rows.sort_by_key(|(index, _)| *index);
-    payloads::load(db, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
+    payloads::load(db, route, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
 }
 
 /// Returns the erasure markers that follow the number `after` in a sequence, in order.
@@ -394,16 +402,15 @@ pub(crate) async fn first_since(
     autocommit::fetch_optional(db, &dialect.statement(sql, values)).await
 }
 
-/// Returns the ID of the newest published event, and when it was recorded. Scans past all pending events.
-pub(super) async fn newest_published(db: &DatabaseConnection) -> Result<Option<(Uuid, DateTime<Utc>)>, StoreError> {
-    let dialect = Dialect::of(db)?;
+/// Selects the ID of the newest event that has left the queue, and when it was recorded. Scans past all pending events.
+pub(super) fn newest_published(dialect: Dialect) -> Statement {
     let sql = format!(
         "SELECT e.event_id, e.recorded_at FROM outbox_events e
          WHERE e.recorded_at IS NOT NULL AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL
          ORDER BY e.recorded_at DESC, {} DESC LIMIT 1",
         tiebreaker(dialect)
     );
-    autocommit::fetch_optional(db, &dialect.statement(sql, [])).await
+    dialect.statement(sql, [])
 }
 
 /// Returns whether an event with `value` in `column` was recorded no later than `until`. May read the whole log.

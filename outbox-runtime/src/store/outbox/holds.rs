@@ -23,6 +23,7 @@ use super::{
     lanes::{Lease, lock_owned},
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::{BLOCKS, PendingRow, SAME_SEQUENCE, pending_row},
+    route::{Route, is_writable},
 };
 use crate::{
     db::{
@@ -168,6 +169,7 @@ pub(crate) async fn write(
     relay: &str,
     holds: &[&NewHold],
     blocked: &[LeasedEvent],
+    has_fanout: bool,
 ) -> Result<WriteResult, StoreError> {
     let dialect = Dialect::of(db)?;
     let leases: BTreeSet<_> =
@@ -196,7 +198,7 @@ pub(crate) async fn write(
         flagged = Box::pin(try_share_mysql(&tx, &flagged)).await?;
     }
     if !flagged.is_empty() {
-        tx.execute_raw(flag(dialect, &flagged)).await?;
+        tx.execute_raw(flag(dialect, &flagged, has_fanout)).await?;
     }
     reach(FaultPoint::DuringHold).await?;
     tx.commit().await.map_err(TxError::from_commit)?;
@@ -275,19 +277,20 @@ fn replace(dialect: Dialect) -> String {
     )
 }
 
-fn flag(dialect: Dialect, ids: &[Uuid]) -> Statement {
+fn flag(dialect: Dialect, ids: &[Uuid], has_fanout: bool) -> Statement {
+    let is_writable = is_writable(has_fanout, "p");
     let sql = if dialect == Dialect::MySql {
         format!(
             "UPDATE {} j STRAIGHT_JOIN outbox_pending p FORCE INDEX (PRIMARY) ON p.event_id = j.event_id
              STRAIGHT_JOIN outbox_events e FORCE INDEX (PRIMARY) ON e.event_id = p.event_id
              STRAIGHT_JOIN outbox_holds h FORCE INDEX (PRIMARY) ON {SAME_SEQUENCE}
-             SET p.held = 1 WHERE p.held = 0 AND {BLOCKS}",
+             SET p.held = 1 WHERE p.held = 0 AND {is_writable} AND {BLOCKS}",
             uuid_table("$1")
         )
     } else {
         // With a join, the planner could start from the holds and read every event that they block.
         format!(
-            "UPDATE outbox_pending AS p SET held = true WHERE NOT held AND {} AND (
+            "UPDATE outbox_pending AS p SET held = true WHERE NOT held AND {is_writable} AND {} AND (
                SELECT EXISTS (SELECT 1 FROM outbox_holds h WHERE {SAME_SEQUENCE} AND {BLOCKS})
                FROM outbox_events e WHERE e.event_id = p.event_id)",
             dialect.in_list("p.event_id", "$1")
@@ -380,7 +383,7 @@ pub(crate) async fn due(
     };
     let all = dialect.statement(format!("{select} {order}"), values);
     let rows = autocommit::query_map(Plan::Custom(db), || all.clone(), decode).await?;
-    payloads::load(db, rows, max_bytes).await
+    payloads::load(db, Route::Relay, rows, max_bytes).await
 }
 
 /// The number of events that one call to [`release`] unflags. Bounds how long the lane stays locked.
@@ -570,11 +573,11 @@ mod tests {
     async fn repeated_write_keeps_a_repair() -> Result<(), BoxError> {
         let (db, hold) = (outbox().await?, hold(1, HoldState::Quarantined));
         for _ in 0..2 {
-            assert!(write(&db, RELAY, &[&hold], &[]).await?.repaired.is_empty());
+            assert!(write(&db, RELAY, &[&hold], &[], false).await?.repaired.is_empty());
         }
         db.execute_unprepared("UPDATE outbox_holds SET state = 'retrying', retry_at = 1, attempt_count = 0").await?;
 
-        let result = write(&db, RELAY, &[&hold], &[]).await?;
+        let result = write(&db, RELAY, &[&hold], &[], false).await?;
         assert_eq!(
             due(&db, &[LEASE], 9, 1 << 20, None).await?.rows.len(),
             1,
@@ -587,11 +590,12 @@ mod tests {
     #[tokio::test]
     async fn repeated_release_keeps_the_hold_of_a_pending_head() -> Result<(), BoxError> {
         let (db, first, second) = (outbox().await?, hold(1, HoldState::Retrying), hold(2, HoldState::Retrying));
-        write(&db, RELAY, &[&first], &[]).await?;
-        complete(&db, RELAY, &[LeasedEvent { lease: LEASE, event_id: first.head.event_id }], None, false).await?;
+        write(&db, RELAY, &[&first], &[], false).await?;
+        complete(&db, RELAY, &[LeasedEvent { lease: LEASE, event_id: first.head.event_id }], None, false, false)
+            .await?;
         release(&db, RELAY, LEASE, &first.head.key).await?;
         // The second event is held, retried and confirmed, but not completed.
-        write(&db, RELAY, &[&second], &[]).await?;
+        write(&db, RELAY, &[&second], &[], false).await?;
         let version = due(&db, &[LEASE], 9, 1 << 20, None).await?.rows.first().map(|hold| hold.retry_at);
         assert!(confirm(&db, &Head { version, ..second.head }).await?);
 

@@ -146,10 +146,20 @@ impl Lanes {
     ///
     /// After an attempt with an unknown outcome, this also claims lanes that are assigned to this relay's ID. It does
     /// not do so otherwise, because a predecessor with the same ID may still be publishing.
-    pub(crate) async fn claim(&self, limit: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
+    ///
+    /// If it has claimed any lanes, it awaits `confirm`. An error from that counts as an unknown outcome.
+    pub(crate) async fn claim(
+        &self,
+        limit: usize,
+        except: &[i16],
+        confirm: impl Future<Output = Result<(), StoreError>>,
+    ) -> Result<Vec<Lease>, StoreError> {
         reach(FaultPoint::BeforeClaim).await?;
         let leases = self.try_claim(limit, except).await?;
         reach(FaultPoint::AfterClaim).await?;
+        if !leases.is_empty() {
+            confirm.await?;
+        }
         self.has_unconfirmed_claim.store(false, Ordering::Relaxed);
         Ok(leases)
     }

@@ -9,7 +9,7 @@ use sea_orm::{
 };
 use uuid::Uuid;
 
-use super::{feed::MAX_EVENTS, names};
+use super::{feed::MAX_EVENTS, names, route::Route};
 use crate::{
     db::{
         Column, Dialect, FromRow, StoreError,
@@ -25,11 +25,11 @@ pub(crate) async fn event_exists(db: &DatabaseConnection, event_id: Uuid) -> Res
     Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?.is_some())
 }
 
-/// Returns whether the event is in the queue.
-pub(crate) async fn is_pending(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
+/// Returns whether the event awaits `route`.
+pub(crate) async fn is_pending(db: &DatabaseConnection, route: Route, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT 1 FROM outbox_pending WHERE event_id = $1";
-    Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?.is_some())
+    let sql = format!("SELECT {}", route.is_pending("$1"));
+    autocommit::fetch_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await
 }
 
 /// The state of an event in the log.

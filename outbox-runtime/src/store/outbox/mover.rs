@@ -3,8 +3,9 @@
 //! A save draws its queue position while it holds its sequence's lock. The lowest visible positions therefore include
 //! every pending predecessor. An uncommitted save is not waited for, and joins a later batch.
 //!
-//! PostgreSQL moves in one call of `outbox_move`. The other databases append and then delete, without a transaction,
-//! and the next move repeats a deletion that did not happen.
+//! PostgreSQL moves in one call of `outbox_move`. The other databases append and then dequeue, without a transaction,
+//! and the next move repeats the second step if it did not happen. Dequeuing deletes the rows, or marks them as moved if
+//! a relay needs them too.
 
 use std::{
     collections::HashSet,
@@ -15,11 +16,12 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel, Transact
 use uuid::Uuid;
 
 use super::{
-    completion::delete_by_id_sql,
-    feed::{self, Batch, BatchId, COLUMNS, MAX_EVENTS},
+    completion::{delete_by_id_sql, plan_for},
+    feed::{self, Batch, BatchId, COLUMNS, HAS_FANOUT, MAX_EVENTS},
+    route::Route,
 };
 use crate::{
-    db::{Decode as _, Dialect, FromRow as _, Row as _, StoreError, autocommit, begin},
+    db::{Decode as _, Dialect, FromRow as _, Params, Row as _, StoreError, autocommit, begin},
     event::Headers,
     fault::{FaultPoint, reach},
 };
@@ -36,6 +38,7 @@ pub(crate) struct Poll {
     pub(crate) moved: usize,
     /// Whether the call has left events in the queue.
     pub(crate) has_more: bool,
+    pub(crate) has_fanout: bool,
 }
 
 /// Lets one process skip the deleted rows that an old snapshot keeps in the queue. A new value skips none at first.
@@ -67,30 +70,32 @@ impl Mover {
                  FROM outbox_move({MAX_EVENTS}, $1) f"
             )
         } else {
-            "$1 AND EXISTS (SELECT 1 FROM outbox_subscriptions) AS has_more, 1 = 0 AS has_moved
-             FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1"
-                .to_owned()
+            format!(
+                "$1 AND (EXISTS (SELECT 1 FROM outbox_subscriptions) OR {HAS_FANOUT}) AS has_more, 1 = 0 AS has_moved
+                 FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1"
+            )
         };
         let (server, exists) = (dialect.server(), BatchId::exists(dialect));
-        let sql = format!("SELECT {COLUMNS}, {server} AS server, {exists} AS is_intact, {rest}");
+        let sql =
+            format!("SELECT {COLUMNS}, {server} AS server, {exists} AS is_intact, {HAS_FANOUT} AS has_fanout, {rest}");
         let statement = dialect.statement(sql, known.values(if is_call { !self.has_moved } else { may_move }));
         let row = autocommit::query_one(db, &statement).await?;
         let row = row.ok_or(StoreError::RowMissing { table: "outbox_feed" })?;
         self.has_moved |= may_move;
         let last = Batch::from_row(&row)?;
         let moved = if row.get("has_moved")? { last.event_ids.len() } else { 0 };
-        let has_more = row.get("has_more")? && !last.is_closed();
+        let has_more = row.get("has_more")?;
         let is_intact = row.get("is_intact")? && (last.id == known || last.id.position > known.position);
-        let mut poll = Poll { last, is_intact, moved, has_more };
+        let mut poll = Poll { last, is_intact, moved, has_more, has_fanout: row.get("has_fanout")? };
         if moved > 0 {
             reach(FaultPoint::DuringMove).await?;
         } else if !is_call && has_more && poll.is_intact {
-            Box::pin(self.append_and_delete(db, &mut poll)).await?;
+            Box::pin(self.append_and_dequeue(db, &mut poll)).await?;
         }
         Ok(poll)
     }
 
-    async fn append_and_delete(&mut self, db: &DatabaseConnection, poll: &mut Poll) -> Result<(), StoreError> {
+    async fn append_and_dequeue(&mut self, db: &DatabaseConnection, poll: &mut Poll) -> Result<(), StoreError> {
         let mut pending = self.pending(db).await?;
         poll.has_more = pending.len() == MAX_EVENTS;
         if Dialect::of(db)? == Dialect::MySql && !pending.is_empty() {
@@ -101,16 +106,20 @@ impl Mover {
         }
         if !pending.is_empty() && poll.last.headers.is_empty() {
             let moved: HashSet<_> = poll.last.event_ids.iter().collect();
-            if pending.extract_if(.., |id| moved.contains(id)).count() > 0 {
-                dequeue(db, &poll.last).await?;
+            let left: Vec<_> = pending.iter().filter(|(id, _)| moved.contains(id)).copied().collect();
+            if !left.is_empty() {
+                // If the setting has just changed, this does nothing. The next move therefore checks again.
+                poll.has_more = true;
+                return dequeue(db, poll.last.id, &left, poll.has_fanout).await;
             }
         }
         if pending.is_empty() {
             return Ok(());
         }
-        if let Some(batch) = feed::append(db, &poll.last, pending, Headers::new()).await? {
+        let ids = pending.iter().map(|(id, _)| *id).collect();
+        if let Some(batch) = feed::append(db, &poll.last, ids, Headers::new()).await? {
             reach(FaultPoint::DuringMove).await?;
-            dequeue(db, &batch).await?;
+            dequeue(db, batch.id, &pending, poll.has_fanout).await?;
             (poll.moved, poll.last) = (batch.event_ids.len(), batch);
         } else {
             poll.has_more = true;
@@ -118,15 +127,16 @@ impl Mover {
         Ok(())
     }
 
-    async fn pending(&mut self, db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+    /// Returns the IDs and positions of the first unmoved rows.
+    async fn pending(&mut self, db: &DatabaseConnection) -> Result<Vec<(Uuid, i64)>, StoreError> {
         let dialect = Dialect::of(db)?;
-        let index = dialect.force_index("outbox_pending_position");
-        let sql = format!(
-            "SELECT event_id, position FROM outbox_pending {index} WHERE position >= $1 ORDER BY 2 LIMIT {MAX_EVENTS}"
-        );
-        let rows: Vec<(Uuid, i64)> = autocommit::fetch_all(db, &dialect.statement(sql, [self.floor.into()])).await?;
+        let mut params = Params(Vec::new());
+        let queue = Route::Feed.queue(dialect);
+        let floor = params.and("p.position >=", (dialect == Dialect::MySql).then_some(self.floor));
+        let sql = format!("SELECT p.event_id, p.position FROM {queue} {floor} ORDER BY 2 LIMIT {MAX_EVENTS}");
+        let rows: Vec<(Uuid, i64)> = autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await?;
         self.highest = rows.last().map_or(self.highest, |(_, position)| *position);
-        Ok(rows.into_iter().map(|(event_id, _)| event_id).collect())
+        Ok(rows)
     }
 
     /// On MySQL, skips the queue up to its first row, which may be uncommitted. A row is inserted after its position is
@@ -140,8 +150,8 @@ impl Mover {
         }
         let isolation_level = Some(IsolationLevel::ReadUncommitted);
         let tx = begin(db, TransactionOptions { isolation_level, ..TransactionOptions::default() }).await?;
-        let sql = "SELECT position FROM outbox_pending FORCE INDEX (outbox_pending_position)
-                   WHERE position BETWEEN $1 AND $2 ORDER BY 1 LIMIT 1";
+        let queue = Route::Feed.queue(dialect);
+        let sql = format!("SELECT p.position FROM {queue} AND p.position BETWEEN $1 AND $2 ORDER BY 1 LIMIT 1");
         let first = tx.query_one_raw(dialect.statement(sql, [self.floor.into(), limit.into()])).await;
         tx.abort().await;
         self.floor = first?.decode::<i64>()?.unwrap_or(limit);
@@ -154,11 +164,47 @@ impl Mover {
     }
 }
 
-/// Deletes the pending rows of a batch, unless the database has lost it.
-async fn dequeue(db: &DatabaseConnection, batch: &Batch) -> Result<(), StoreError> {
+/// Deletes or marks pending rows of a batch, unless the database has lost it or `has_fanout` is outdated.
+async fn dequeue(
+    db: &DatabaseConnection,
+    batch: BatchId,
+    rows: &[(Uuid, i64)],
+    has_fanout: bool,
+) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = delete_by_id_sql(dialect, "outbox_pending", &BatchId::exists(dialect));
-    autocommit::execute(db, &dialect.statement(sql, batch.id.values(dialect.uuids(&batch.event_ids)))).await.map(drop)
+    let condition = format!("{} AND {HAS_FANOUT} = {has_fanout}", BatchId::exists(dialect));
+    let positions = || dialect.list(rows.iter().map(|(_, position)| *position));
+    let (sql, keys) = if !has_fanout {
+        let sql = delete_by_id_sql(dialect, "outbox_pending", &format!("NOT t.moved AND {condition}"));
+        (sql, dialect.list(rows.iter().map(|(id, _)| *id)))
+    } else if dialect == Dialect::MySql {
+        // Through the primary key, this would wait for a row that another mover has marked and a relay has locked.
+        let sql = format!(
+            "UPDATE JSON_TABLE($1, '$[*]' COLUMNS (position bigint PATH '$')) j
+             STRAIGHT_JOIN outbox_pending p FORCE INDEX (outbox_pending_moving)
+               ON p.moved = 0 AND p.position = j.position
+             SET p.moved = 1 WHERE {condition}"
+        );
+        (sql, positions())
+    } else {
+        let is_listed = dialect.in_list("position", "$1");
+        (format!("UPDATE outbox_pending SET moved = 1 WHERE {is_listed} AND {condition}"), positions())
+    };
+    autocommit::execute(db, &dialect.statement(sql, batch.values(keys))).await.map(drop)
+}
+
+/// Returns whether one of these events has yet to be moved.
+pub(crate) async fn has_unmoved(db: &DatabaseConnection, ids: &[Uuid]) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = if dialect == Dialect::Postgres {
+        // Even a plan for an empty queue reads it only once.
+        "SELECT 1 FROM outbox_pending
+         WHERE event_id = ANY ((SELECT $1::uuid[])::uuid[]) HAVING NOT bool_and(moved)"
+            .to_owned()
+    } else {
+        format!("SELECT 1 FROM {} j WHERE {} LIMIT 1", dialect.uuid_table("$1"), Route::Feed.is_pending("j.event_id"))
+    };
+    Ok(autocommit::query_one(plan_for(db, ids.len()), &dialect.statement(sql, [dialect.uuids(ids)])).await?.is_some())
 }
 
 /// Fails if connections cache queue positions, so that a later event could have a lower one, or if a restart

@@ -11,6 +11,7 @@ use hashbrown::HashMap;
 use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 use uuid::Uuid;
 
+use super::route::Route;
 use crate::{
     db::{
         Dialect, Row as _, StoreError,
@@ -99,6 +100,7 @@ pub(super) trait PayloadRow: Send {
 /// Completes the leading `rows` until their decoded events reach `max_bytes`, and drops the rest. Keeps at least one.
 pub(super) async fn load<T: PayloadRow>(
     db: &DatabaseConnection,
+    route: Route,
     mut rows: Vec<T>,
     max_bytes: usize,
 ) -> Result<Page<T>, StoreError> {
@@ -115,7 +117,7 @@ pub(super) async fn load<T: PayloadRow>(
                 break;
             }
         }
-        let fetched = if large.is_empty() { HashMap::new() } else { Box::pin(fetch(db, large)).await? };
+        let fetched = if large.is_empty() { HashMap::new() } else { Box::pin(fetch(db, route, large)).await? };
         for row in rows.iter_mut().skip(kept).take(step) {
             kept += 1;
             match complete(row, &fetched) {
@@ -133,7 +135,11 @@ pub(super) async fn load<T: PayloadRow>(
 }
 
 /// Returns the undecoded content of the events.
-async fn fetch(db: &DatabaseConnection, event_ids: Vec<Uuid>) -> Result<HashMap<Uuid, QueryResult>, StoreError> {
+async fn fetch(
+    db: &DatabaseConnection,
+    route: Route,
+    event_ids: Vec<Uuid>,
+) -> Result<HashMap<Uuid, QueryResult>, StoreError> {
     let dialect = Dialect::of(db)?;
     // A repair may have been stored since the rows were selected, so this reads everything that a repair changes.
     let sql = format!(
@@ -141,8 +147,9 @@ async fn fetch(db: &DatabaseConnection, event_ids: Vec<Uuid>) -> Result<HashMap<
            COALESCE(r.schema_version, e.schema_version), COALESCE(r.payload, e.payload), COALESCE(e.headers, '{{}}'),
            e.schema_version AS stored_version
          FROM {} j LEFT JOIN outbox_events e ON e.event_id = j.event_id
-         LEFT JOIN outbox_repairs r ON r.event_id = j.event_id WHERE e.event_id IS NOT NULL OR r.kind = 'skip'",
-        dialect.uuid_table("$1")
+         LEFT JOIN outbox_repairs r ON {} WHERE e.event_id IS NOT NULL OR r.kind = 'skip'",
+        dialect.uuid_table("$1"),
+        route.repair_of("j.event_id")
     );
     let statement = dialect.statement(sql, [dialect.list(event_ids)]);
     let results = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;

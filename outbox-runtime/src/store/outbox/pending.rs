@@ -4,7 +4,10 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult, Statement};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::payloads::{self, Page, PayloadColumns, PayloadRow};
+use super::{
+    payloads::{self, Page, PayloadColumns, PayloadRow},
+    route::Route,
+};
 use crate::{
     db::{
         Decode as _, Dialect, Row as _, StoreError,
@@ -134,7 +137,7 @@ pub(crate) async fn scan(db: &DatabaseConnection, query: &ScanQuery) -> Result<P
     let dialect = Dialect::of(db)?;
     let plan = if query.is_short || query.has_large_backlog { Plan::Cached(db) } else { Plan::Custom(db) };
     let rows = autocommit::query_map(plan, || scan_statement(dialect, query), pending_row).await?;
-    payloads::load(db, rows, query.max_bytes).await
+    payloads::load(db, Route::Relay, rows, query.max_bytes).await
 }
 
 fn scan_statement(dialect: Dialect, query: &ScanQuery) -> Statement {
@@ -261,7 +264,7 @@ pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> 
     let values = [sequence_name.into(), sequence_id.into(), query.after.into(), limit.into(), query.lane.into()];
     let plan = if query.has_large_backlog { Plan::Cached(db) } else { Plan::Custom(db) };
     let rows = autocommit::query_map(plan, || dialect.statement(&sql, values.clone()), pending_row).await?;
-    payloads::load(db, rows, query.max_bytes).await
+    payloads::load(db, Route::Relay, rows, query.max_bytes).await
 }
 
 /// Returns why a pending event cannot be decoded. Returns `None` if it can, or is missing from the log.
@@ -277,7 +280,7 @@ pub(super) async fn corruption(db: &DatabaseConnection, event_id: Uuid) -> Resul
         return Ok(None);
     };
     let rows = vec![pending_row(&row)?];
-    let row = payloads::load(db, rows, MAX_BYTES).await?.rows.pop();
+    let row = payloads::load(db, Route::Relay, rows, MAX_BYTES).await?.rows.pop();
     Ok(row.and_then(|row| row.event.err()).map(|event| event.problem))
 }
 

@@ -6,13 +6,19 @@
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 
-use super::append::dialect_of;
+use super::append::{INSERT_SEQUENCE, OWN_ID, dialect_of};
 use crate::db::{Decode as _, Dialect, FromRow, StoreError, autocommit, database_error};
 
 /// Returns the ID of new sequences.
 pub(crate) async fn id(db: &DatabaseConnection) -> Result<String, StoreError> {
     let select = Dialect::of(db)?.statement("SELECT producer_id FROM outbox_meta", []);
     autocommit::fetch_one(db, &select).await
+}
+
+/// Returns whether the outbox has never had an event.
+pub(crate) async fn is_unused(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    let select = Dialect::of(db)?.statement("SELECT 1 FROM outbox_sequences LIMIT 1", []);
+    Ok(autocommit::query_one(db, &select).await?.is_none())
 }
 
 pub(crate) async fn set_id(db: &DatabaseConnection, id: &str) -> Result<(), StoreError> {
@@ -26,6 +32,13 @@ pub(crate) struct SequenceRow {
     pub(crate) producer_id: String,
     pub(crate) last_sequence: i64,
     pub(crate) moved_after: Option<i64>,
+}
+
+impl SequenceRow {
+    /// Returns whether it has had an event or has moved.
+    pub(crate) fn has_history(&self) -> bool {
+        self.last_sequence > 0 || self.moved_after.is_some()
+    }
 }
 
 /// Reads a sequence, and blocks appends to it until the transaction ends.
@@ -43,6 +56,14 @@ pub(crate) async fn lock_sequence(
     tx.query_one_raw(dialect.statement(sql, [name.into(), id.into()])).await?.decode()
 }
 
+/// Returns the statement that creates or locks the sequence with the name `$1` and the ID `$2`, even after a move.
+pub(super) fn ensure_sequence_sql(dialect: Dialect) -> String {
+    let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
+    format!(
+        "{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict} last_sequence = outbox_sequences.last_sequence"
+    )
+}
+
 /// Stores the copy of a sequence. Unless `is_update` is set, fails if a concurrent append has started the sequence.
 pub(crate) async fn write_sequence(
     tx: &impl ConnectionTrait,
@@ -52,8 +73,8 @@ pub(crate) async fn write_sequence(
     is_update: bool,
 ) -> Result<(), StoreError> {
     let sql = if is_update {
-        "UPDATE outbox_sequences SET last_sequence = $3, moved_after = NULL
-         WHERE sequence_name = $1 AND sequence_id = $2 AND producer_id = $4"
+        "UPDATE outbox_sequences SET last_sequence = $3, producer_id = $4, moved_after = NULL
+         WHERE sequence_name = $1 AND sequence_id = $2"
     } else {
         "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id) VALUES ($1, $2, $3, $4)"
     };

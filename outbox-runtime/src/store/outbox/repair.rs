@@ -1,7 +1,7 @@
 //! Retrying and repairing quarantined events.
 //!
-//! A repair never modifies the log. It adds a row to `outbox_repairs`, which readers overlay on the original event,
-//! and a permanent entry to `outbox_audit`.
+//! A repair never modifies the log. It adds a row to `outbox_repairs`, which relays overlay on the original event,
+//! and a permanent entry to `outbox_audit`. The feed's readers get the original.
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Statement};
 use uuid::Uuid;
@@ -37,6 +37,11 @@ pub(crate) async fn content(db: &DatabaseConnection, event_id: Uuid) -> Result<O
     let row: Option<(String, u16, String)> = autocommit::fetch_optional(db, &select).await?;
     let Some((event_type, version, text)) = row else { return Ok(None) };
     Ok(preview::parse(&text).ok().map(|payload| Envelope::new(event_type, version, payload)))
+}
+
+/// Returns the IDs of all skipped and replaced events.
+pub(crate) async fn repaired_ids(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+    autocommit::fetch_all(db, &Dialect::of(db)?.statement("SELECT event_id FROM outbox_repairs", [])).await
 }
 
 /// Returns the event if it is pending and cannot be decoded. The relay never holds it.

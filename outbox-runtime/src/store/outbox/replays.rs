@@ -7,7 +7,7 @@ use sea_orm::{DatabaseConnection, Value};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{completion::LATE_AFTER_MS, history::Filter, names, pending::SAME_SEQUENCE};
+use super::{completion::LATE_AFTER_MS, history::Filter, names, pending::SAME_SEQUENCE, route::Route};
 use crate::db::{
     Dialect, FromRow, Params, StoreError,
     autocommit::{self, Plan},
@@ -34,9 +34,16 @@ pub(crate) struct ReplaySpec {
     pub(crate) published_from: Option<DateTime<Utc>>,
     /// The only consumer that processes the published events.
     pub(crate) recipient: Option<String>,
+    /// Whether the publisher is the database transport. A resumed replay takes this from its own publisher.
+    #[serde(skip)]
+    pub(crate) is_for_feed: bool,
 }
 
 impl ReplaySpec {
+    pub(crate) fn route(&self) -> Route {
+        if self.is_for_feed { Route::Feed } else { Route::Relay }
+    }
+
     pub(crate) fn filter(&self, dialect: Dialect) -> Filter {
         // The reader binds the first three parameters.
         let mut params = Params(vec![Value::Int(None); 3]);
@@ -70,12 +77,14 @@ impl ReplaySpec {
     fn publication_filter(&self, params: &mut Params, dialect: Dialect) -> String {
         let Some(from) = self.published_from else { return String::new() };
         let earliest_save = from.checked_sub_signed(TimeDelta::milliseconds(LATE_AFTER_MS)).unwrap_or(from);
-        let (saved, published) = (params.bind(dialect.timestamp(earliest_save)), params.bind(dialect.timestamp(from)));
-        format!(
-            " AND (e.recorded_at >= {saved}
-                OR (SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id) >= {published})
-              AND (SELECT 1 FROM outbox_pending w WHERE w.event_id = e.event_id) IS NULL"
-        )
+        let saved = params.bind(dialect.timestamp(earliest_save));
+        let or_late = if self.is_for_feed {
+            String::new()
+        } else {
+            let published = params.bind(dialect.timestamp(from));
+            format!("OR (SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id) >= {published}")
+        };
+        format!(" AND (e.recorded_at >= {saved} {or_late}) AND NOT {}", self.route().is_pending("e.event_id"))
     }
 }
 
@@ -99,7 +108,7 @@ pub(crate) async fn count_events(db: &DatabaseConnection, spec: &ReplaySpec) -> 
 
 /// The state of an event that is pending or has been repaired.
 #[derive(Debug, PartialEq, Eq, FromRow)]
-pub(crate) struct RelayState {
+pub(crate) struct PublicationState {
     pub(crate) event_id: Uuid,
     pub(crate) sequence_name: String,
     pub(crate) sequence_id: String,
@@ -112,8 +121,12 @@ pub(crate) struct RelayState {
     pub(crate) is_held: bool,
 }
 
-/// Returns the pending and the repaired events among `ids`, in sequence order.
-pub(crate) async fn relay_states(db: &DatabaseConnection, ids: &[Uuid]) -> Result<Vec<RelayState>, StoreError> {
+/// Returns the pending and the repaired events among `ids`, in sequence order. The feed has no holds or repairs.
+pub(crate) async fn publication_states(
+    db: &DatabaseConnection,
+    route: Route,
+    ids: &[Uuid],
+) -> Result<Vec<PublicationState>, StoreError> {
     if ids.is_empty() {
         return Ok(Vec::new());
     }
@@ -121,19 +134,20 @@ pub(crate) async fn relay_states(db: &DatabaseConnection, ids: &[Uuid]) -> Resul
     let mut params = Params::default();
     let (now, stalled_since) = (dialect.now(), dialect.ago(&params.bind(millis(STALLED_AFTER))));
     let ids = ids.iter().map(|id| params.bind(dialect.uuid(*id))).collect::<Vec<_>>().join(", ");
+    let is_pending = route.is_pending("e.event_id");
+    let is_relay = route == Route::Relay;
     let sql = format!(
         "SELECT e.event_id, e.sequence_name, e.sequence_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence,
-           p.event_id IS NOT NULL AS is_pending,
+           {is_pending} AS is_pending,
            EXISTS (
              SELECT 1 FROM outbox_holds h
-             WHERE {SAME_SEQUENCE} AND h.aggregate_sequence <= e.aggregate_sequence
+             WHERE {is_relay} AND {SAME_SEQUENCE} AND h.aggregate_sequence <= e.aggregate_sequence
                AND (h.state = 'quarantined'
                  OR h.state = 'retrying' AND h.since <= {stalled_since} AND h.retry_at > {now})
            ) AS is_held
          FROM outbox_events e
-         LEFT JOIN outbox_pending p ON p.event_id = e.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
-         WHERE e.event_id IN ({ids}) AND (p.event_id IS NOT NULL OR r.event_id IS NOT NULL)
+         WHERE e.event_id IN ({ids}) AND ({is_pending} OR {is_relay} AND r.event_id IS NOT NULL)
          ORDER BY e.aggregate_sequence, e.event_id"
     );
     autocommit::fetch_all(Plan::Custom(db), &dialect.statement(sql, params.0)).await

@@ -1,20 +1,24 @@
 //! The order in which a catch-up reads a log.
 //!
 //! The feed orders the events that it has delivered. A relay may have published others before the feed began, or while
-//! it was closed. `outbox_feed_starts` gives each such period a place in the feed, and its events are read by time.
+//! it was retired. `outbox_feed_starts` gives each such period a place in the feed, and its events are read by time.
 
 use chrono::{DateTime, Utc};
-use sea_orm::DatabaseConnection;
+use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::{
-    feed::{self, END},
+    feed::{self, END, HAS_FANOUT},
     history::{self, Range},
+    route::Route,
 };
-use crate::db::{Dialect, StoreError, autocommit};
+use crate::db::{Decode as _, Dialect, StoreError, TransactionGuard, autocommit};
 
 /// How many of the feed's last positions are searched for the newest event. Only late commits can follow it.
 const TAIL: i64 = 4_096;
+
+const INSERT: &str = "INSERT INTO outbox_feed_starts (first_position, published_until)";
 
 /// A part of a log. Segments can overlap, because the inbox drops duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,14 +55,14 @@ pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Resul
     }
     // Position 0 has no event.
     next = next.max(1);
-    let sql = "SELECT first_position, published_since, published_until FROM outbox_feed_starts
+    let sql = "SELECT first_position, published_until FROM outbox_feed_starts
                WHERE published_until >= $1 ORDER BY first_position, published_until";
-    let starts: Vec<(i64, DateTime<Utc>, DateTime<Utc>)> =
+    let starts: Vec<(i64, DateTime<Utc>)> =
         autocommit::fetch_all(db, &dialect.statement(sql, [dialect.timestamp(from)])).await?;
     let mut segments = Vec::new();
-    for (position, since, until) in starts {
+    for (position, until) in starts {
         segments.extend((next < position).then_some(Segment::Feed { next, end: position }));
-        segments.push(Segment::Time(Range::between(since.max(from), until)));
+        segments.push(Segment::Time(Range::between(from, until)));
         next = next.max(position);
     }
     segments.extend((next < end).then_some(Segment::Feed { next, end }));
@@ -67,33 +71,49 @@ pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Resul
 
 /// Records a start before the first subscription, if something other than the feed has published last.
 pub(super) async fn start_if_unused(db: &DatabaseConnection) -> Result<(), StoreError> {
-    let sql = format!("SELECT {END}, (SELECT count(*) FROM outbox_subscriptions)");
-    let (end, subscriptions): (i64, i64) = autocommit::fetch_one(db, &Dialect::of(db)?.statement(sql, [])).await?;
-    if subscriptions == 0
-        && let Some((newest, until)) = history::newest_published(db).await?
+    let dialect = Dialect::of(db)?;
+    let sql = format!("SELECT {END}, {HAS_FANOUT} OR EXISTS (SELECT 1 FROM outbox_subscriptions)");
+    let (end, is_used): (i64, bool) = autocommit::fetch_one(db, &dialect.statement(sql, [])).await?;
+    if !is_used
+        && let Some((newest, until)) =
+            autocommit::fetch_optional::<(Uuid, DateTime<Utc>)>(db, &history::newest_published(dialect)).await?
         && !feed::originals(db, end - TAIL, end).await?.iter().any(|(_, id)| *id == newest)
     {
-        start_at(db, end, DateTime::UNIX_EPOCH, until).await?;
+        // If the feed has grown, another caller has recorded the start, and `until` may be the time of a moved event.
+        let sql = format!("{INSERT} SELECT $1, $2 FROM outbox_meta WHERE {END} = $1 {}", dialect.count_new());
+        autocommit::insert_new(db, &dialect.statement(sql, [end.into(), dialect.timestamp(until)])).await?;
     }
     Ok(())
 }
 
-/// Records that the events from `since` to `until` precede the position `end`.
+/// Records a start after the published events, if there are any. `tx` must exclude completions and moves.
+pub(super) async fn start_beside_relay(tx: &TransactionGuard) -> Result<(), StoreError> {
+    let dialect = Dialect::of(tx)?;
+    let newest = tx.query_one_raw(history::newest_published(dialect)).await?;
+    if let Some((_, until)) = newest.decode::<(Uuid, DateTime<Utc>)>()? {
+        let sql = format!(
+            "{INSERT} SELECT {END}, $1 WHERE NOT EXISTS (SELECT 1 FROM outbox_feed_starts s
+                                                         WHERE s.first_position = {END} AND s.published_until = $1)"
+        );
+        tx.execute_raw(dialect.statement(sql, [dialect.timestamp(until)])).await?;
+    }
+    Ok(())
+}
+
+/// Returns segments that contain every committed event that a subscription at `position` has yet to read.
 ///
-/// Does nothing if the feed has grown since it ended there. Another caller has then recorded the start, and `until` may
-/// be the time of a moved event.
-pub(super) async fn start_at(
-    db: &DatabaseConnection,
-    end: i64,
-    since: DateTime<Utc>,
-    until: DateTime<Utc>,
-) -> Result<(), StoreError> {
+/// They are read by time, because a relay can publish an event before it is moved.
+pub(crate) async fn unread(db: &DatabaseConnection, position: i64) -> Result<Vec<Segment>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "INSERT INTO outbox_feed_starts (first_position, published_since, published_until)
-         SELECT $1, $2, $3 FROM outbox_meta WHERE {END} = $1 {}",
-        dialect.count_new()
+        "SELECT (SELECT min((SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = p.event_id)) FROM {}),
+                (SELECT min(oldest_at) FROM outbox_feed
+                 WHERE first_position >= $2 AND next_position > $1 AND headers IS NULL)",
+        Route::Feed.queue(dialect)
     );
-    let values = [end.into(), dialect.timestamp(since), dialect.timestamp(until)];
-    autocommit::insert_new(db, &dialect.statement(sql, values)).await.map(drop)
+    let values = [position.into(), position.saturating_sub_unsigned(feed::MAX_EVENTS as u64).into()];
+    let (unmoved, moved): (Option<DateTime<Utc>>, Option<DateTime<Utc>>) =
+        autocommit::fetch_one(db, &dialect.statement(sql, values)).await?;
+    let Some(from) = unmoved.into_iter().chain(moved).min() else { return Ok(Vec::new()) };
+    Ok(vec![Segment::Time(Range::since(db, from).await?)])
 }

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{
     append::{INSERT_SEQUENCE, NewEvent, OWN_ID, dialect_of},
+    producer::ensure_sequence_sql,
     repair::audit_entry,
 };
 use crate::{
@@ -20,7 +21,11 @@ use crate::{
     },
 };
 
-const SELECT: &str = "SELECT timer_id, name, aggregate_type, aggregate_id, aggregate_key, event_type, due_at";
+const SELECT: &str = "SELECT timer_id, owner, name, aggregate_type, aggregate_id, aggregate_key, event_type, due_at";
+
+/// Excludes the timers of recurring events. Without statistics, PostgreSQL would expect few rows to match
+/// `recurs_after IS NULL`, and sort them instead of following an index.
+pub(crate) const NOT_RECURRING: &str = "length(owner) <> 0";
 
 /// Locks a sequence, and violates its constraint if it has moved. Unlike a plain lock, an update makes PostgreSQL fail
 /// a transaction whose snapshot would hide the changed timers.
@@ -46,10 +51,17 @@ pub struct Timer {
     pub event_type: String,
     /// When it is due, by the database clock.
     pub due_at: DateTime<Utc>,
+    /// Whether it is the next occurrence of a [recurring event](crate::ServiceBuilder::recurring).
+    #[row(try_with = has_no_owner)]
+    pub is_recurring: bool,
     /// Why the last attempt to append its event failed. This may quote the payload, so only
     /// [`admin::timers`](crate::admin::timers) sets it.
     #[row("last_error")]
     pub error: Option<String>,
+}
+
+fn has_no_owner(row: &QueryResult) -> Result<bool, DbErr> {
+    Ok(row.get::<String>("owner")?.is_empty())
 }
 
 fn tenant(row: &QueryResult) -> Result<Option<String>, DbErr> {
@@ -95,8 +107,15 @@ pub(crate) struct NewTimer {
 pub(crate) enum TimerChange {
     Schedule(Box<NewTimer>),
     Cancel(String),
-    /// Also allowed after a move, so that the aggregate's old row can be deleted.
+    /// Also allowed after a move, so that the aggregate's old row can be deleted. Creates a missing sequence, which
+    /// shows a later erasure that the row was in this database.
     CancelAll,
+}
+
+/// Returns the statement that creates or locks the sequence with the name `$1` and the ID `$2`.
+pub(super) fn upsert_sequence_sql(dialect: Dialect) -> String {
+    let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
+    format!("{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict} {TOUCH_SEQUENCE}")
 }
 
 /// Applies `change`, and returns whether it has cancelled a timer.
@@ -104,15 +123,9 @@ pub(crate) async fn apply(tx: &impl ConnectionTrait, owner: &Owner, change: &Tim
     let dialect = dialect_of(tx)?;
     let update = |set| format!("UPDATE outbox_sequences SET {set} WHERE sequence_name = $1 AND sequence_id = $2");
     let (lock, name) = match change {
-        TimerChange::Schedule(timer) => {
-            let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
-            (
-                format!("{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict} {TOUCH_SEQUENCE}"),
-                Some(&timer.name),
-            )
-        }
+        TimerChange::Schedule(timer) => (upsert_sequence_sql(dialect), Some(&timer.name)),
         TimerChange::Cancel(name) => (update(TOUCH_SEQUENCE), Some(name)),
-        TimerChange::CancelAll => (update("last_sequence = last_sequence"), None),
+        TimerChange::CancelAll => (ensure_sequence_sql(dialect), None),
     };
     tx.execute_raw(dialect.statement(lock, owner.sequence())).await?;
     let mut keys = owner.keys().into_iter();
@@ -218,6 +231,9 @@ pub(crate) async fn intervene(
     let (id, now) = (dialect.uuid(timer_id), dialect.now());
     let (kind, change) = match intervention {
         Intervention::Cancel => ("cancel_timer", "DELETE FROM outbox_timers".to_owned()),
+        Intervention::MakeDue if timer.is_recurring => {
+            ("fire_timer", format!("UPDATE outbox_timers SET fire_at = {now}"))
+        }
         Intervention::MakeDue => ("fire_timer", format!("UPDATE outbox_timers SET due_at = {now}, fire_at = {now}")),
     };
     let entry = audit_entry(dialect, timer_id, [kind, actor, reason])

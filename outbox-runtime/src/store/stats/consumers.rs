@@ -1,11 +1,14 @@
 //! The health of consumers, according to their heartbeats.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-use super::query::millis_since;
+use super::{query::millis_since, verify::received_names};
 use crate::{
     db::{Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
@@ -21,6 +24,7 @@ use crate::{
 /// Instances report every two seconds, and within about a second of a change of state. Ages use the database clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct ConsumerHealth {
     /// The name of the consumer. After a rename, this remains its first name.
     pub name: String,
@@ -28,6 +32,9 @@ pub struct ConsumerHealth {
     pub alias: Option<String>,
     /// Whether it is a projection.
     pub is_projection: bool,
+    /// Whether it last subscribed to a broker instead of the database transport.
+    #[doc(hidden)]
+    pub uses_broker: bool,
     /// How far it has processed its events.
     pub progress: ConsumerProgress,
     /// Whether it has an unfinished catch-up whose lease is free.
@@ -56,6 +63,13 @@ pub struct ConsumerHealth {
 }
 
 impl ConsumerHealth {
+    /// Returns whether it has caught up on a broker, so that it needs no subscription to the feed.
+    #[doc(hidden)]
+    pub fn has_left_feed(&self) -> bool {
+        self.uses_broker
+            && !matches!(self.progress, ConsumerProgress::Waiting { .. } | ConsumerProgress::CatchingUp { .. })
+    }
+
     /// Returns the number of instances that are ready.
     pub fn ready_instances(&self) -> usize {
         self.instances.iter().filter(|instance| instance.state != ConsumerState::NotReady).count()
@@ -126,6 +140,7 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             name: row.consumer_name.clone(),
             alias: entry.and_then(|entry| entry.alias.clone()),
             is_projection: entry.is_some_and(|entry| entry.record.is_projection),
+            uses_broker: entry.is_some_and(|entry| entry.record.subscription == Some(0)),
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
             lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased()),
@@ -152,6 +167,32 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
         }
     }
     Ok(consumers.into_values().collect())
+}
+
+/// Where a consumer's events come from, as far as its inbox shows.
+pub(crate) struct Inputs {
+    pub(crate) consumer: String,
+    uses_broker: bool,
+    pub(crate) producers: BTreeSet<String>,
+}
+
+impl Inputs {
+    pub(crate) fn needs_relay_of(&self, producer_id: &str) -> bool {
+        self.uses_broker && self.producers.contains(producer_id)
+    }
+}
+
+pub(crate) async fn inputs(db: &DatabaseConnection) -> Result<Vec<Inputs>, StoreError> {
+    let mut all = Vec::new();
+    if autocommit::query_one(db, &Dialect::of(db)?.table_exists("consumer_registry")).await?.is_none() {
+        return Ok(all);
+    }
+    for Entry { name, record, .. } in registry::list(db).await? {
+        let received = received_names(db, &name).await?.into_iter().map(|(producer_id, _)| producer_id);
+        let producers = received.chain(record.feed_producer).chain(record.catch_up.logs.into_keys()).collect();
+        all.push(Inputs { consumer: name, uses_broker: record.subscription == Some(0), producers });
+    }
+    Ok(all)
 }
 
 fn add_instance(consumer: &mut ConsumerHealth, row: InstanceRow) {

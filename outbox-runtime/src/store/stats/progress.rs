@@ -7,7 +7,8 @@ use crate::{
     db::{Dialect, FromRow, StoreError, autocommit},
     store::outbox::{
         debezium,
-        feed::{END, IS_CLOSED},
+        feed::END,
+        route::{Route, moved_rows},
     },
 };
 
@@ -19,9 +20,17 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    // The condition selects PostgreSQL's index.
-    const COLUMNS: &str = "(SELECT position FROM outbox_pending WHERE lane >= 0 ORDER BY 1 LIMIT 1) AS lowest,
-        (SELECT position FROM outbox_pending WHERE lane >= 0 ORDER BY 1 DESC LIMIT 1) AS highest";
+    fn columns(dialect: Dialect, route: Route) -> String {
+        let end = |rows: &str, order| format!("(SELECT p.position FROM {rows} ORDER BY 1 {order} LIMIT 1)");
+        let column = |order, function| match (route, dialect) {
+            // The only index by position lists the moved rows separately.
+            (Route::Relay, Dialect::Postgres) => {
+                format!("{function}({}, {})", end(&Route::Feed.queue(dialect), order), end(moved_rows(dialect), order))
+            }
+            _ => end(&route.queue(dialect), order),
+        };
+        format!("{} AS lowest, {} AS highest", column("ASC", "LEAST"), column("DESC", "GREATEST"))
+    }
 
     /// Returns whether every event of an earlier state of the queue has been published.
     pub(crate) fn has_passed(self, earlier: Self) -> bool {
@@ -35,7 +44,7 @@ pub(crate) struct FeedProgress {
     #[row(try_with = Queue::from_row)]
     pub(crate) queue: Queue,
     pub(crate) end_position: i64,
-    pub(crate) is_closed: bool,
+
     pub(crate) next_position: i64,
     pub(crate) protected_at: Option<DateTime<Utc>>,
 }
@@ -46,9 +55,9 @@ pub(crate) async fn of_feed(
     subscription: Option<i64>,
 ) -> Result<Option<FeedProgress>, StoreError> {
     let sql = format!(
-        "SELECT {}, {END} AS end_position, {IS_CLOSED} AS is_closed, s.next_position, s.protected_at
+        "SELECT {}, {END} AS end_position, s.next_position, s.protected_at
          FROM outbox_subscriptions s WHERE s.subscription_id = $1",
-        Queue::COLUMNS
+        Queue::columns(Dialect::of(db)?, Route::Feed)
     );
     autocommit::fetch_optional(db, &Dialect::of(db)?.statement(sql, [subscription.into()])).await
 }
@@ -60,6 +69,7 @@ pub(crate) async fn of_publishers(db: &DatabaseConnection) -> Result<[Queue; 2],
         let confirmed = state.sender.and(state.confirmed).unwrap_or(0);
         Queue { lowest: Some(confirmed + 1), highest: Some(state.position) }
     });
-    let statement = Dialect::of(db)?.statement(format!("SELECT {}", Queue::COLUMNS), []);
+    let statement =
+        Dialect::of(db)?.statement(format!("SELECT {}", Queue::columns(Dialect::of(db)?, Route::Relay)), []);
     Ok([autocommit::fetch_one(db, &statement).await?, unconfirmed.unwrap_or_default()])
 }

@@ -7,7 +7,7 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 use super::query::{fetch, millis_since};
 use crate::{
     db::{Dialect, FromRow, Row as _, StoreError},
-    store::outbox::feed::{END, IS_CLOSED},
+    store::outbox::{feed::END, route::Route},
 };
 
 /// A consumer's subscription to the [database transport](crate::transport::DatabaseBus).
@@ -17,7 +17,7 @@ pub struct SubscriptionInfo {
     /// The name of the consumer.
     pub consumer: String,
     /// The number of events after the consumer's stored position, including those that it does not handle. Includes
-    /// pending events unless the feed is closed, and excludes parked ones.
+    /// events that have yet to reach the feed, and excludes parked ones.
     pub backlog: u64,
     /// The approximate time since the first of those events was recorded or redelivered, or `None` without a backlog.
     pub oldest: Option<Duration>,
@@ -46,15 +46,16 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo
     let now = dialect.now();
     let batch_age = millis_since(dialect, "CASE WHEN f.headers IS NULL THEN f.oldest_at ELSE f.moved_at END");
     let protected = millis_since(dialect, "s.protected_at");
+    let queue = Route::Feed.queue(dialect);
     let pending_age = millis_since(dialect, "e.recorded_at");
     let sql = format!(
         "SELECT s.consumer_name, {protected} AS protected_ms, {END} - s.next_position
-             + CASE WHEN {IS_CLOSED} THEN 0 ELSE (SELECT count(*) FROM outbox_pending) END AS backlog,
+             + (SELECT count(*) FROM {queue}) AS backlog,
            CASE WHEN s.next_position < {END}
              THEN (SELECT {batch_age} FROM outbox_feed f WHERE f.first_position <= s.next_position
                           ORDER BY f.first_position DESC LIMIT 1)
              ELSE (SELECT {pending_age} FROM outbox_events e WHERE e.event_id =
-                     (SELECT p.event_id FROM outbox_pending p WHERE p.lane >= 0 ORDER BY p.position LIMIT 1))
+                     (SELECT p.event_id FROM {queue} ORDER BY p.position LIMIT 1))
            END AS age_ms,
            (SELECT count(DISTINCT m.instance_id) FROM outbox_subscribers m
             WHERE m.subscription_id = s.subscription_id AND m.heartbeat_until > {now}) AS instances

@@ -17,7 +17,10 @@ use crate::{
         autocommit::{self, Plan},
         dialect::{json_list, millis, mysql},
     },
-    store::inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
+    store::{
+        inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
+        outbox::route::Route,
+    },
 };
 
 /// A sequence ID or an ordering key, and a sequence number.
@@ -83,18 +86,25 @@ pub(crate) struct Logged {
     pub(crate) is_pending: bool,
 }
 
+/// Returns each event that is in the log, with the state of its publication through `route`.
 pub(crate) async fn logged(
     db: &DatabaseConnection,
+    route: Route,
     producer_id: &str,
     name: &str,
     events: &[Numbered],
 ) -> Result<Vec<Option<Logged>>, StoreError> {
-    let columns = "e.producer_id, e.event_id, e.event_type, e.occurred_at, e.recorded_at,
-        COALESCE((SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id), e.recorded_at)
-          AS published_at,
-        (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT NULL AS is_pending";
+    let published_at = match route {
+        Route::Feed => "NULL",
+        Route::Relay => "(SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id)",
+    };
+    let columns = format!(
+        "e.producer_id, e.event_id, e.event_type, e.occurred_at, e.recorded_at,
+         COALESCE({published_at}, e.recorded_at) AS published_at, {} AS is_pending",
+        route.is_pending("e.event_id")
+    );
     let join = "outbox_events e ON e.sequence_name = $1 AND e.sequence_id = j.k AND e.aggregate_sequence = j.s";
-    let found = look_up::<Logged>(db, name, events, columns, join).await?;
+    let found = look_up::<Logged>(db, name, events, &columns, join).await?;
     Ok(found.into_iter().map(|event| event.filter(|event| event.producer_id == producer_id)).collect())
 }
 

@@ -28,7 +28,7 @@ use crate::{
     store::{
         inbox::registry,
         migrations::check_outbox,
-        outbox::{producer, subscriptions},
+        outbox::{producer, route::Route, subscriptions},
         stats::database,
         stepping,
     },
@@ -53,8 +53,8 @@ pub(super) async fn start_clock(
     // If the clock exists already, as in an exploration, the fixtures have its current time.
     if clock::simulated().is_some_and(|now| start.is_none_or(|start| start == now)) {
         for db in outboxes {
-            has_history |= stepping::pending(&db).await.is_ok_and(|ids| !ids.is_empty());
-            has_history |= stepping::published(&db).await.is_ok_and(|ids| !ids.is_empty());
+            has_history |= stepping::pending(&db, Route::Relay).await.is_ok_and(|ids| !ids.is_empty());
+            has_history |= stepping::published(&db, DateTime::UNIX_EPOCH).await.is_ok_and(|ids| !ids.is_empty());
         }
     }
     let test_clock = TestClock::install();
@@ -91,6 +91,9 @@ impl Deployment {
                 relayed.extend((duty == Duty::Relay).then_some(db));
             }
             consumers.extend(repeat(index).zip(service.consumers));
+        }
+        for outbox in &mut deployment.outboxes {
+            Box::pin(outbox.start_relay()).await?;
         }
         // The startup of a consumer compares the times of the fixtures with its own.
         deployment.observe().await?;

@@ -26,7 +26,8 @@ use crate::{
     consumer::{instance::shared::Instance, stepping::stepper::Mode},
     db::StoreError,
     event::Envelope,
-    service::Blueprint,
+    recurring::Runner,
+    service::{Blueprint, start_runner},
     store::stepping::{self, Deadline},
     timers::fire_due,
 };
@@ -44,6 +45,7 @@ pub(super) struct Engine {
     started_at: DateTime<Utc>,
     outboxes: Vec<Outbox>,
     workers: Vec<Worker>,
+    recurring: Vec<Runner>,
     inboxes: HashSet<String>,
     schedule: Schedule,
     recorder: Recorder,
@@ -57,7 +59,7 @@ pub(super) struct Engine {
 
 impl Engine {
     pub(super) async fn start(
-        services: Vec<Blueprint>,
+        mut services: Vec<Blueprint>,
         start: Option<DateTime<Utc>>,
         seed: u64,
     ) -> Result<Self, TestError> {
@@ -73,12 +75,19 @@ impl Engine {
             producers.extend(service.consumers.iter().filter_map(|(_, feed)| feed.clone()));
         }
         let test_clock = start_clock(databases, producers, start).await?;
+        let mut recurring = Vec::new();
+        for service in &mut services {
+            for declaration in std::mem::take(&mut service.recurring) {
+                recurring.push(start_runner(declaration).await?);
+            }
+        }
         let Deployment { outboxes, workers, recorder, inboxes, .. } = Box::pin(Deployment::start(services)).await?;
         Ok(Self {
             clock: test_clock,
             started_at: clock::now(),
             outboxes,
             workers,
+            recurring,
             inboxes,
             schedule: Schedule::new(seed),
             recorder,
@@ -134,6 +143,9 @@ impl Engine {
             if rounds > 2 * MAX_REPETITIONS {
                 return Err(TestError::Cycle("a timer or saga deadline keeps becoming due at the same time".into()));
             }
+            for runner in &self.recurring {
+                runner.store_next().await?;
+            }
             let timers = self.timers().await?;
             if timers.iter().any(is_due) {
                 Box::pin(self.fire_timers(&timers)).await?;
@@ -179,10 +191,13 @@ impl Engine {
             if !has_events && emitter.is_some() {
                 continue;
             }
-            let feed = (!outbox.is_relayed()).then_some(index);
-            for message in Box::pin(outbox.publish()).await? {
-                for worker in &mut self.workers {
-                    worker.offer(feed, &message, &mut self.recorder);
+            let moved = Box::pin(outbox.move_events()).await?;
+            let published = Box::pin(outbox.publish()).await?;
+            for (feed, messages) in [(Some(index), moved), (None, published)] {
+                for message in messages {
+                    for worker in &mut self.workers {
+                        worker.offer(feed, &message, &mut self.recorder);
+                    }
                 }
             }
         }
@@ -225,6 +240,9 @@ impl Engine {
                 timers.extend(stepping::timers(outbox.db()).await?);
             }
         }
+        for runner in &self.recurring {
+            timers.extend(runner.deadline().await?);
+        }
         Ok(timers)
     }
 
@@ -236,6 +254,9 @@ impl Engine {
             if outbox.fires_timers() {
                 Box::pin(fire_due(outbox.db(), &CancellationToken::new())).await?;
             }
+        }
+        for runner in &self.recurring {
+            runner.fire_due().await?;
         }
         self.recorder.timers_due_at = timers.iter().filter(|timer| is_due(timer)).map(|timer| timer.since).max();
         let result = self.publish(Some("a timer that is already due")).await;

@@ -1,4 +1,4 @@
-//! Publishes the events of one database, through its real feed or to the simulated broker.
+//! Publishes the events of one database, through its real feed, to the simulated broker, or both.
 
 use std::{mem, sync::Arc};
 
@@ -12,10 +12,12 @@ use crate::{
     service::Duty,
     store::{
         outbox::{
-            cursors,
+            cursors, fanout,
             feed::{self, Batch, MAX_EVENTS},
             history,
             mover::Mover,
+            route::Route,
+            subscriptions,
         },
         stepping,
     },
@@ -24,9 +26,9 @@ use crate::{
 pub(super) struct Outbox {
     db: DatabaseConnection,
     duties: Vec<Duty>,
-    /// The last batch that the consumers have received. `None` unless one of them reads the feed.
+    /// The last batch that the consumers have received. `None` unless one of them or the relay uses the feed.
     last: Option<Batch>,
-    /// The events that are in the trace, but have not been published.
+    /// The events that await the broker.
     unpublished: Vec<Message>,
 }
 
@@ -48,14 +50,28 @@ impl Outbox {
     }
 
     /// Returns whether the events go to the broker. If a service only fires the timers, Debezium publishes them.
-    pub(super) fn is_relayed(&self) -> bool {
+    fn is_relayed(&self) -> bool {
         self.duties.contains(&Duty::Relay)
             || (self.fires_timers() && !self.duties.contains(&Duty::Feed) && self.last.is_none())
     }
 
+    /// Takes over the relay's backlog. Beside the feed, a relay moves events even if no consumer reads them.
+    pub(super) async fn start_relay(&mut self) -> Result<(), StoreError> {
+        if self.duties.contains(&Duty::Fanout) {
+            Box::pin(fanout::enable(&self.db)).await?;
+        }
+        if self.duties.contains(&Duty::Relay) {
+            self.unpublished = self.read(&stepping::moved(&self.db).await?).await?;
+        }
+        if subscriptions::feed_state(&self.db).await?.has_fanout {
+            self.last = feed::last(&self.db).await?;
+        }
+        Ok(())
+    }
+
     /// Adds the new events to the trace. Returns whether there were any.
     pub(super) async fn observe(&mut self, recorder: &mut Recorder, emitter: &str) -> Result<bool, TestError> {
-        let mut ids = stepping::pending(&self.db).await?;
+        let mut ids = stepping::pending(&self.db, Route::Feed).await?;
         ids.retain(|id| recorder.find(*id).is_none());
         if ids.is_empty() {
             return Ok(false);
@@ -68,14 +84,19 @@ impl Outbox {
         Ok(true)
     }
 
-    /// Publishes the observed events, and returns the new messages. The feed also returns replays.
+    /// Publishes the observed events to the broker, and returns them. Call [`move_events`](Self::move_events) first.
     pub(super) async fn publish(&mut self) -> Result<Vec<Message>, StoreError> {
         let messages = mem::take(&mut self.unpublished);
-        if self.is_relayed() {
-            let ids: Vec<_> = messages.iter().map(|message| message.event.context.event_id).collect();
-            stepping::complete(&self.db, &ids).await?;
-            return Ok(messages);
+        if !self.is_relayed() {
+            return Ok(Vec::new());
         }
+        let ids: Vec<_> = messages.iter().map(|message| message.event.context.event_id).collect();
+        stepping::complete(&self.db, &ids).await?;
+        Ok(messages)
+    }
+
+    /// Moves the pending events to the feed, and returns its new messages, including replays.
+    pub(super) async fn move_events(&mut self) -> Result<Vec<Message>, StoreError> {
         let Some(last) = &mut self.last else { return Ok(Vec::new()) };
         let start = last.end;
         let mut mover = Mover::default();
@@ -106,7 +127,11 @@ impl Outbox {
 
     /// Returns the events that earlier deployments have published to the broker.
     pub(super) async fn retained(&self) -> Result<Vec<Message>, StoreError> {
-        let ids = if self.is_relayed() { stepping::published(&self.db).await? } else { Vec::new() };
+        let state = subscriptions::feed_state(&self.db).await?;
+        if !self.is_relayed() && !state.has_fanout {
+            return Ok(Vec::new());
+        }
+        let ids = stepping::published(&self.db, state.relay_since.unwrap_or_default()).await?;
         self.read(&ids).await
     }
 
@@ -127,7 +152,7 @@ impl Outbox {
         const MAX_BYTES: usize = 1 << 30;
         let mut messages = Vec::new();
         for chunk in ids.chunks(MAX_EVENTS) {
-            let rows = Box::pin(history::read_ids(&self.db, chunk, MAX_BYTES)).await?.rows;
+            let rows = Box::pin(history::read_ids(&self.db, Route::Relay, chunk, MAX_BYTES)).await?.rows;
             messages
                 .extend(rows.into_iter().map(|row| Message { event: Arc::new(row.into_envelope()), position: None }));
         }

@@ -315,7 +315,10 @@ impl Worker {
                 ParkReason::Gap | ParkReason::NewerVersion | ParkReason::SequenceConflict => ProblemKind::Parked,
             };
             let event_type = row.event_type.as_deref().unwrap_or("event");
-            let error = row.last_error.as_ref().unwrap_or(&row.reason);
+            let error = row.last_error.as_deref().unwrap_or(match reason_of(row) {
+                ParkReason::Gap => "gap; replay the earlier events, or set `join_mid_stream` if it needs none of them",
+                _ => row.reason.as_str(),
+            });
             found.push((kind, format!("{event_type} ({} {}): {error}", row.aggregate_type, row.aggregate_id)));
         }
         found.into_iter().map(|(kind, message)| Problem { name: self.name().to_owned(), kind, message }).collect()

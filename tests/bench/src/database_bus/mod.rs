@@ -20,9 +20,9 @@ use crate::{
 };
 
 const SUITE: &str = "database-bus";
-const WRITERS: usize = 8;
+pub(crate) const WRITERS: usize = 8;
 /// Enough for a consumer's default concurrency and its background work.
-const CONNECTIONS: u32 = 20;
+pub(crate) const CONNECTIONS: u32 = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum BusCase {

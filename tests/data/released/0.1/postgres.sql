@@ -46,11 +46,13 @@ CREATE TABLE outbox_pending (
   event_id uuid PRIMARY KEY,
   position bigint GENERATED ALWAYS AS IDENTITY,
   lane smallint NOT NULL,
-  held boolean NOT NULL DEFAULT false
+  held boolean NOT NULL DEFAULT false,
+  -- Whether the feed has the event, so that it only awaits the relay.
+  moved boolean NOT NULL DEFAULT false
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
 -- For moves to the feed. The predicate is always true, but keeps relays from using this index.
-CREATE INDEX outbox_pending_moving ON outbox_pending (position) WHERE lane >= 0;
+CREATE INDEX outbox_pending_moving ON outbox_pending (moved, position) WHERE lane >= 0;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
@@ -77,6 +79,9 @@ CREATE TABLE outbox_timers (
   due_at timestamptz NOT NULL,
   -- The time of the next attempt. Later than due_at only after a failure.
   fire_at timestamptz NOT NULL,
+  -- Only for a recurring event: the time for which its schedule returned due_at. Such a row has an empty owner, its
+  -- sequence's name as aggregate_key, and no payload.
+  recurs_after timestamptz,
   sequence_name text COLLATE "C" NOT NULL,
   sequence_id text COLLATE "C" NOT NULL,
   aggregate_type text NOT NULL,
@@ -125,6 +130,13 @@ CREATE TABLE outbox_relays (
 CREATE TABLE outbox_owner (
   only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
   profile text NOT NULL
+);
+
+-- One row while both the feed and a relay deliver every event, and otherwise none.
+CREATE TABLE outbox_fanout (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  -- If the feed came first, the time since which the relay publishes every event.
+  relay_since timestamptz
 );
 
 -- Aggregates whose next event is failing or quarantined, or that are being released.
@@ -189,8 +201,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id bigint NOT NULL,
   -- Every earlier event of the feed is acknowledged.
   next_position bigint NOT NULL,
-  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
-  missed_since timestamptz,
   -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
   protected_at timestamptz,
   -- Empty until the consumer has connected.
@@ -209,7 +219,7 @@ CREATE TABLE outbox_subscribers (
   PRIMARY KEY (instance_id, slots)
 );
 
--- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+-- The batches of events that subscriptions read. Positions count events.
 CREATE TABLE outbox_feed (
   first_position bigint PRIMARY KEY,
   next_position bigint NOT NULL,
@@ -230,10 +240,9 @@ CREATE TABLE outbox_feed (
 );
 ALTER TABLE outbox_feed ALTER event_ids SET STORAGE EXTERNAL;
 
--- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+-- Where the feed began or resumed after events had been published without it, and the time of the last one.
 CREATE TABLE outbox_feed_starts (
   first_position bigint NOT NULL,
-  published_since timestamptz NOT NULL,
   published_until timestamptz NOT NULL,
   PRIMARY KEY (first_position, published_until)
 );
@@ -495,7 +504,7 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Moves up to max_events of the lowest pending rows to the feed, and returns the feed's last batch.
+-- Moves up to max_events of the lowest unmoved rows to the feed, and returns the feed's last batch.
 --
 -- An old snapshot keeps deleted rows in the queue. To skip them, each batch stores the positions that no move has seen.
 -- A gap is dropped once every transaction that could fill it has ended. With recheck, a row outside of those positions
@@ -517,22 +526,22 @@ BEGIN
   INTO STRICT last FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1;
   first_position := last.first_position; next_position := last.next_position; stamp := last.stamp;
   event_ids := last.event_ids; headers := last.headers; has_more := false; has_moved := false;
-  IF first_position = next_position THEN RETURN; END IF;
   IF recheck THEN
-    IF NOT last.unseen @> (SELECT min(position) FROM outbox_pending WHERE lane >= 0) THEN
+    IF NOT last.unseen @> (SELECT position FROM outbox_pending WHERE lane >= 0 AND NOT moved ORDER BY 1 LIMIT 1) THEN
       last.unseen := '{[0,)}'; last.sweep_until := 0;
     END IF;
   END IF;
 
   SELECT count(*) AS size, array_agg(p.ctid) AS tids, string_agg(uuid_send(p.event_id), '') AS ids,
-    range_agg(int8range(p.position, p.position + 1)) AS positions,
+    range_agg(int8range(p.position, p.position + 1)) AS positions, EXISTS (SELECT FROM outbox_fanout) AS has_fanout,
     min((SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = p.event_id)) AS oldest_at
   INTO batch FROM (
     SELECT p.* FROM unnest(last.unseen) gap, LATERAL (
       SELECT ctid, event_id, position FROM outbox_pending
-      WHERE lane >= 0 AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
+      WHERE lane >= 0 AND NOT moved AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
       ORDER BY position LIMIT max_events) p
-    WHERE EXISTS (SELECT FROM outbox_subscriptions) ORDER BY p.position LIMIT max_events) p;
+    WHERE EXISTS (SELECT FROM outbox_subscriptions) OR EXISTS (SELECT FROM outbox_fanout)
+    ORDER BY p.position LIMIT max_events) p;
   IF batch.size = 0 THEN RETURN; END IF;
 
   last.unseen := last.unseen - batch.positions;
@@ -557,7 +566,12 @@ BEGIN
   ON CONFLICT DO NOTHING;
   has_moved := FOUND; has_more := NOT FOUND OR batch.size = max_events;
   IF has_moved THEN
-    DELETE FROM outbox_pending WHERE ctid = ANY (batch.tids);
+    -- The rows have kept their places, because a relay writes only moved ones.
+    IF batch.has_fanout THEN
+      UPDATE outbox_pending SET moved = true WHERE ctid = ANY (batch.tids);
+    ELSE
+      DELETE FROM outbox_pending WHERE ctid = ANY (batch.tids);
+    END IF;
     first_position := last.next_position; next_position := last.next_position + batch.size; stamp := last.stamp;
     event_ids := batch.ids; headers := NULL;
   END IF;
@@ -675,7 +689,8 @@ CREATE TABLE consumer_registry (
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
 CREATE TABLE consumer_generations (
   consumer_name text PRIMARY KEY NOT NULL,
-  generation bigint NOT NULL
+  generation bigint NOT NULL,
+  index_version bigint NOT NULL DEFAULT 0
 );
 
 -- The projection that writes each declared table.
@@ -722,6 +737,7 @@ CREATE TABLE consumer_instances (
   expires_at timestamptz,
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn boolean NOT NULL DEFAULT false,
+  reads_feed boolean NOT NULL DEFAULT false,
   progress_at timestamptz,
   error_at timestamptz,
   -- When the source last found that its broker had dropped unread messages.

@@ -498,6 +498,36 @@ async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
     assert_eq!(serde_json::from_str::<Value>(&db.texts(sql).await[0]).unwrap(), erased_payload(2));
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
+    subscribe(&db, "clinic").await.unwrap();
+    admit(&db, 1, &[1]).await;
+    let id = super::fanout::quarantine(&db).await;
+    Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, Change::Skip, QUOTING_AUDIT)).await.unwrap();
+    erase(&db.conn, 1).await.unwrap();
+    assert_eq!(leaks(&db).await, NOWHERE);
+
+    let mut source = connect(&bus(&db), "clinic").await;
+    let original = next(&mut source).await;
+    assert_eq!(original.envelope().payload, erased_payload(1));
+    assert!(original.envelope().is_erased());
+    original.acknowledge().await.unwrap();
+    assert_eq!(next(&mut source).await.envelope().event_type, Erased::TYPE);
+    assert_eq!(erasure::report(&db.conn, "patient", "1", None, &[]).await.unwrap()[0].unpublished.len(), 1);
+    let published = super::fanout::run_relay(&db).await;
+    assert_eq!([&*published[0].event_type, &*published[1].event_type], ["outbox.skipped", Erased::TYPE]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn replacement_does_not_hide_that_the_original_is_undecodable(db: TestDb) {
+    admit(&db, 1, &[1]).await;
+    db.run(&format!("UPDATE outbox_events SET payload = '{}'", json!({ "ward": SECRET }))).await;
+    let id = super::fanout::quarantine(&db).await;
+    Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, replace(&admitted(1)), AUDIT)).await.unwrap();
+    erase(&db.conn, 1).await.unwrap();
+    assert_eq!(db.log().await[1].payload["undecodable"], json!([id]));
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays_readable(kind: Kind) {
     let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);

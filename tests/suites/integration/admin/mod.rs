@@ -7,6 +7,7 @@ mod decoding;
 mod disk;
 pub mod erasure;
 mod erasure_report;
+pub mod fanout;
 mod missed;
 mod periodic;
 mod producer_id;

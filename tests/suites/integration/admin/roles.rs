@@ -9,6 +9,7 @@ mod least_privilege;
 mod operator;
 mod producer;
 mod relay;
+mod service;
 
 use fixture::{Client, RoleFixture, on_both_databases};
 use least_privilege::{assert_denied, unneeded_grants};

@@ -53,15 +53,18 @@ async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
     }
 }
 
-#[databases(sqlite)]
-async fn lanes_need_no_relay_until_the_feed_is_closed(db: TestDb) {
+#[databases(sqlite, postgres, mariadb)]
+async fn lanes_need_no_relay_until_one_is_added_to_the_feed(db: TestDb) {
     let (sampler, recorder) = (Sampler::new(db.conn.clone()), DebuggingRecorder::new());
     crate::bus::fixture::subscribe(&db, "billing").await.unwrap();
     sample(&sampler, &recorder).await;
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
-    admin::close_feed(&db.conn, admin::repair::Audit::new("ada", "move")).await.unwrap();
+    super::fanout::run_relay(&db).await;
     sample(&sampler, &recorder).await;
     assert!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"] > 0.0);
+    admin::retire_relay(&db.conn, false, super::verify::AUDIT).await.unwrap();
+    sample(&sampler, &recorder).await;
+    assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -45,7 +45,7 @@ async fn standalone_save_reads_only_a_stored_unversioned_root() {
     order.emit(OrderRaised { by_cents: 0 });
     order.delete(&pool).await.unwrap();
     let expected =
-        ["BEGIN", "lock", "delete orders", "append", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
+        ["BEGIN", "lock", "delete orders", "append", "insert outbox_sequences", "delete outbox_timers", "COMMIT"];
     assert_eq!(kinds(&tap.take()), expected);
 }
 
@@ -83,7 +83,7 @@ async fn save_without_events_skips_append() {
     order.save(&pool).await.unwrap();
     assert_eq!(kinds(&tap.take()), ["BEGIN", "insert orders", "COMMIT"]);
     order.delete(&pool).await.unwrap();
-    let expected = ["BEGIN", "lock", "delete orders", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
+    let expected = ["BEGIN", "lock", "delete orders", "insert outbox_sequences", "delete outbox_timers", "COMMIT"];
     assert_eq!(kinds(&tap.take()), expected);
 }
 

@@ -15,15 +15,20 @@ use axum::{
 };
 use outbox_brokers::{BrokerError, HttpPublisher};
 use outbox_runtime::{
-    Relay,
+    Relay, Service,
     transport::{PublishError, Publisher as _},
 };
 use standardwebhooks::Webhook;
 
 use crate::{
+    bus::fixture::{bus, until_empty, within},
     consumer::fixture::event,
     fixtures,
-    relay::{pending, save_orders},
+    projection::{
+        fixture::join,
+        journal::{applied, journal, make_ledger},
+    },
+    relay::{long_lease_relay, pending, save_orders},
     support::{Kind, TestDb},
 };
 
@@ -176,4 +181,30 @@ async fn retry_after_is_honoured() {
     relay.stop().await.unwrap();
     assert_eq!(pending(&db).await, 0);
     assert_eq!(receiver.requests.lock().unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn feed_and_webhook_both_deliver() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    make_ledger(&db.conn).await;
+    let receiver = Receiver::start().await;
+    // The outage lasts until these are cleared.
+    *receiver.responses.lock().unwrap() = vec![(StatusCode::SERVICE_UNAVAILABLE, None); 100_000];
+    let relay = long_lease_relay(&db.conn, HttpPublisher::new(receiver.url()).unwrap()).beside_feed();
+    let service = Service::builder(db.conn.clone(), bus(&db)).add_relay(relay).projection("journal", |_| journal(&db));
+    let service = within(service.start()).await.unwrap();
+    join(&db, 1..=1).await;
+    let mut relay = service.status().relay().unwrap();
+    within(relay.wait_for(|status| status.last_error.is_some())).await.map(drop).unwrap();
+    join(&db, 1..=1).await;
+    db.until("SELECT count(*) FROM ledger", 2).await;
+    assert_eq!(pending(&db).await, 2);
+
+    receiver.responses.lock().unwrap().clear();
+    until_empty(&db, "outbox_pending").await;
+    within(service.stop()).await.unwrap();
+    let mut sent: Vec<_> = receiver.requests().iter().map(|sent| sent.headers["idempotency-key"].clone()).collect();
+    sent.dedup();
+    assert_eq!(sent, db.texts("SELECT event_id FROM outbox_events ORDER BY aggregate_sequence").await);
+    assert_eq!(applied(&db).await, "1 1");
 }

@@ -7,6 +7,7 @@ mod conformance;
 mod cross_language;
 mod debezium;
 mod exit;
+mod fanout;
 mod foreign_events;
 mod foreign_messages;
 mod groups;

@@ -11,7 +11,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{self, Cleanup},
-    transport::{DatabaseBus, Publisher as _, Source as _},
+    transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, Publisher as _, Source, SourceError},
 };
 use tokio::sync::{Notify, Semaphore};
 
@@ -141,9 +141,7 @@ async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(
     db.run("DELETE FROM outbox_subscribers").await;
 
     let mut successor = connect(&bus(&db), "billing").await;
-    let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    sender.send(next(&mut successor).await).await.unwrap();
-    drop(sender);
+    let receiver = OneDelivery { delivery: Some(next(&mut successor).await), source: successor };
     let release = async { gate.add_permits(1) };
     let (result, ()) = within(async { tokio::join!(consumer(&inbox.conn, "billing").run(receiver), release) }).await;
     result.unwrap();
@@ -170,9 +168,8 @@ async fn instances_divide_the_aggregates_and_take_over_after_a_stop(db: TestDb) 
         shares[index].push(incoming);
     }
     let [abandoned, kept] = shares;
-    let ids = |share: &[outbox_runtime::transport::Incoming]| -> Vec<_> {
-        share.iter().map(|incoming| incoming.envelope().context.event_id).collect()
-    };
+    let ids =
+        |share: &[Incoming]| -> Vec<_> { share.iter().map(|incoming| incoming.envelope().context.event_id).collect() };
     assert!(!abandoned.is_empty() && !kept.is_empty());
     assert!(ids(&abandoned).iter().all(|id| !ids(&kept).contains(id)));
     first.disconnect().await;
@@ -304,4 +301,20 @@ async fn reads_do_not_depend_on_the_size_of_the_log(db: TestDb) {
     receive(&mut source, 1).await;
     let accessed = pages().await - before;
     assert!((1..100).contains(&accessed), "{accessed} pages");
+}
+
+/// Yields a delivery that `source` has already produced, and then closes.
+struct OneDelivery {
+    delivery: Option<Incoming>,
+    source: DatabaseSource,
+}
+
+impl Source for OneDelivery {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.source.connect(consumer).await
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        Ok(self.delivery.take())
+    }
 }

@@ -13,8 +13,9 @@ use outbox_runtime::{
 use sea_orm::{ConnectionTrait as _, DatabaseTransaction, IsolationLevel, TransactionTrait as _};
 
 use super::fixture::{
-    append, bus, connect, consumer, create_tables, envelope, instances, messages, move_all, next, open, raise, receive,
-    record, register, subscribe, unread, until_applied, until_empty, until_instances, until_read, within,
+    append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, move_all, next, open,
+    raise, receive, record, register, subscribe, unread, until_applied, until_empty, until_instances, until_read,
+    within,
 };
 use crate::{
     fixtures::tally::{Tally, TallyEvent},
@@ -140,7 +141,7 @@ async fn relaxed_flushing_is_refused_at_startup(kind: Kind) {
 }
 
 /// Queues and moves 100,000 events. A move that visited their live or dead rows would access about 1,000 pages.
-async fn assert_cost_of_moves_is_flat(db: &TestDb) {
+async fn assert_cost_of_moves_is_flat(db: &TestDb, kept_rows: i64) {
     // One connection, which caches its plans while the queue is almost empty.
     let mut mover = db.share();
     mover.conn = db.connect_with(1).await;
@@ -158,7 +159,7 @@ async fn assert_cost_of_moves_is_flat(db: &TestDb) {
         let pages = (db.buffers("outbox_(pending|feed)").await - before) / 10;
         assert!((1..60).contains(&pages), "{pages} pages per move after {added} saves and {batches} batches");
     }
-    assert_eq!((db.rows("outbox_pending").await, unread(db).await), (0, 100_030));
+    assert_eq!((db.rows("outbox_pending").await, unread(db).await), (kept_rows, 100_030));
 }
 
 #[databases(extended(postgres))]
@@ -167,8 +168,21 @@ async fn cost_of_a_move_stays_flat_under_an_old_snapshot(db: TestDb) {
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = off)").await;
     let snapshot = db.conn.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
     snapshot.execute_unprepared("SELECT count(*) FROM outbox_meta").await.unwrap();
-    assert_cost_of_moves_is_flat(&db).await;
+    assert_cost_of_moves_is_flat(&db, 0).await;
     snapshot.rollback().await.unwrap();
+}
+
+#[databases(extended(postgres))]
+async fn cost_of_a_move_stays_flat_beside_a_stopped_relay_and_an_open_save(db: TestDb) {
+    create_tables(&db).await;
+    enable_fanout(&db).await;
+    subscribe(&db, "billing").await.unwrap();
+    db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = off)").await;
+    let late = save_uncommitted(&db, 1).await;
+    assert_cost_of_moves_is_flat(&db, 100_030).await;
+    late.commit().await.unwrap();
+    db.run(MOVE).await;
+    assert_eq!((db.rows("outbox_pending WHERE moved").await, unread(&db).await), (100_031, 100_031));
 }
 
 #[databases(extended(postgres))]
@@ -177,7 +191,7 @@ async fn cost_of_a_move_stays_flat_while_a_save_is_open(db: TestDb) {
     subscribe(&db, "billing").await.unwrap();
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = off)").await;
     let late = save_uncommitted(&db, 1).await;
-    assert_cost_of_moves_is_flat(&db).await;
+    assert_cost_of_moves_is_flat(&db, 0).await;
     late.commit().await.unwrap();
     db.run(MOVE).await;
     assert_eq!((db.rows("outbox_pending").await, unread(&db).await), (0, 100_031));

@@ -8,7 +8,10 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Relay, Tx,
     consumer::{ConsumerBuilder, effects::Effects},
-    transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, Publisher, Source as _, SourceError, StartFrom},
+    transport::{
+        ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, PublishError, Publisher, Source as _, SourceError,
+        StartFrom,
+    },
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr, Statement, Value};
 use uuid::Uuid;
@@ -16,7 +19,10 @@ use uuid::Uuid;
 use crate::{
     fixtures::tally::{self, Tally, TallyEvent},
     relay::fast_relay,
-    support::{TestDb, begin_writing},
+    support::{
+        TestDb, begin_writing,
+        publisher::{Failing, Recorder},
+    },
 };
 
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
@@ -33,9 +39,16 @@ pub fn bus(db: &TestDb) -> DatabaseBus {
     DatabaseBus::new(db.conn.clone()).lease(Duration::from_secs(2)).poll_interval(Duration::from_millis(20))
 }
 
-/// Starts a relay for a broker. The database transport has none.
+/// Starts a relay for a broker.
 pub async fn start_relay(db: &TestDb, publisher: impl Publisher) -> Relay {
     fast_relay(&db.conn, publisher).start().await.unwrap()
+}
+
+/// Stores the setting that allows a relay beside the feed, and publishes nothing.
+pub async fn enable_fanout(db: &TestDb) {
+    let decide = |_: &Envelope| Err(PublishError::unavailable("broker is down"));
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).beside_feed();
+    within(relay.start()).await.unwrap().stop().await.unwrap();
 }
 
 /// Saves a new tally with this number of events.
@@ -67,22 +80,22 @@ pub async fn publish_all(db: &TestDb, publisher: impl Publisher) {
 pub async fn move_all(db: &TestDb) {
     let name = format!("mover-{}", Uuid::new_v4());
     let mut source = connect(&bus(db), &name).await;
-    until_empty(db, "outbox_pending").await;
+    until_empty(db, "outbox_pending WHERE NOT moved").await;
     source.disconnect().await;
     let own = format!("FROM outbox_subscriptions WHERE consumer_name = '{name}'");
     db.run(&format!("DELETE FROM outbox_subscribers WHERE subscription_id IN (SELECT subscription_id {own})")).await;
     db.run(&format!("DELETE {own}")).await;
 }
 
-const UNREAD: &str = "SELECT (SELECT count(*) FROM outbox_pending) + COALESCE(
+const UNREAD: &str = "SELECT (SELECT count(*) FROM outbox_pending WHERE NOT moved) + COALESCE(
     (SELECT max(next_position) FROM outbox_feed) - (SELECT min(next_position) FROM outbox_subscriptions), 0)";
 
-/// Counts the events that are pending, or that follow the stored position of the slowest subscription.
+/// Counts the events that are unmoved, or that follow the stored position of the slowest subscription.
 pub async fn unread(db: &TestDb) -> i64 {
     db.count(UNREAD).await
 }
 
-/// Waits until nothing is pending and no subscription has a backlog.
+/// Waits until everything is moved and no subscription has a backlog.
 pub async fn until_read(db: &TestDb) {
     db.until(UNREAD, 0).await;
 }

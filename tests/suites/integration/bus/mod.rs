@@ -2,6 +2,7 @@
 
 mod delivery;
 mod failover;
+mod fanout;
 mod feed;
 pub mod fixture;
 mod omitting;

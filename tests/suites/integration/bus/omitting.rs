@@ -13,7 +13,7 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 
-use super::fixture::{move_all, until_read, within};
+use super::fixture::{enable_fanout, move_all, until_read, within};
 use crate::{
     admin::verify::{resolve, run_and_stop, verification, verify},
     consumer::shop::publish,
@@ -173,7 +173,7 @@ async fn rebuild_reads_the_omitted_events_of_an_added_aggregate(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn aggregate_stays_omitted_after_a_move_to_a_broker(db: TestDb) {
     start_and_seed(&db, old_release(&db), 1).await.stop().await.unwrap();
-    admin::close_feed(&db.conn, RETRY).await.unwrap();
+    enable_fanout(&db).await;
     join(&db, 2..=2).await;
     order(&db, 1..=2).await;
     run_and_stop(old_release(&db), &publish(&db).await).await;

@@ -1,22 +1,19 @@
-//! Removing subscriptions, conflicts between transports, and moving to a broker.
+//! Removing subscriptions, and conflicts between transports.
 
 use std::sync::Arc;
 
 use outbox_runtime::{
-    Envelope, Relay,
+    Envelope,
     admin::{
         self, AdminError, debezium,
         repair::Audit,
         unstable::{Finding, Severity},
     },
     relay::RelayError,
-    transport::{Destination, Incoming, PublishError, Publisher, Source as _, SourceError},
+    transport::{Destination, PublishError, Publisher, Source as _, SourceError},
 };
 
-use super::fixture::{
-    Calls, bus, connect, consumer, create_tables, messages, move_all, open, publish_all, raise, register, start_relay,
-    subscribe, until_applied, within,
-};
+use super::fixture::{bus, connect, consumer, create_tables, messages, move_all, open, raise, subscribe, within};
 use crate::{
     relay::{age, fast_relay, hold_for_an_hour, long_lease_relay},
     support::{Kind, TestDb, publisher::Recorder},
@@ -139,108 +136,6 @@ impl Publisher for NamedBroker {
     fn destination(&self) -> Destination {
         Destination::broker("Kafka", Some("tallies"))
     }
-}
-
-/// Closes the feed with two events that `mail` has not read, and then saves two more.
-async fn close_with_backlog(db: &TestDb) {
-    create_tables(db).await;
-    register(db, "mail").await;
-    let mut tally = open(db, 1, 2).await;
-    move_all(db).await;
-    admin::close_feed(&db.conn, AUDIT).await.unwrap();
-    raise(db, &mut tally).await;
-    raise(db, &mut tally).await;
-    assert_eq!(admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 2);
-}
-
-fn assert_waits_for_mail(relay: &Relay) {
-    let status = relay.status().borrow().clone();
-    assert!(!status.health().ready && status.lanes == 0, "{status:?}");
-    assert!(status.last_error.as_deref().unwrap().contains("`mail`"), "{status:?}");
-}
-
-async fn assert_stays_closed(db: &TestDb, remedy: &str) {
-    let result = admin::reopen_feed(&db.conn, AUDIT).await;
-    assert!(matches!(&result, Err(AdminError::FeedNotReopened(why)) if why.contains(remedy)), "{result:?}");
-    assert!(!admin::unstable::status(&db.conn).await.unwrap().uses_feed);
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn feed_is_reopened_after_a_relay_has_only_waited(db: TestDb) {
-    close_with_backlog(&db).await;
-    admin::close_feed(&db.conn, AUDIT).await.unwrap();
-    assert!(messages(subscribe(&db, "billing").await.unwrap_err()).contains("the feed is closed"));
-    let relay = long_lease_relay(&db.conn, NamedBroker).start().await.unwrap();
-    assert_waits_for_mail(&relay);
-    assert_stays_closed(&db, "stop all relays").await;
-    relay.stop().await.unwrap();
-    assert_stays_closed(&db, "outbox reset-owner").await;
-    admin::reset_owner(&db.conn, AUDIT).await.unwrap();
-
-    let calls = Calls::default();
-    let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
-    let backlog = "SELECT (SELECT max(next_position) FROM outbox_feed) - next_position FROM outbox_subscriptions";
-    db.until(backlog, 0).await;
-    let finding = first_finding(&db, "relays").await;
-    assert!(finding.severity == Severity::Problem && finding.found.contains("the feed is closed"), "{finding:?}");
-    for _ in 0..2 {
-        admin::reopen_feed(&db.conn, AUDIT).await.unwrap();
-    }
-    until_applied(&db, "mail", 4).await;
-    mail.stop().await.unwrap();
-    assert_eq!(calls.sequences(), [1, 2, 3, 4]);
-    let mut entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
-    entries.retain(|entry| entry.kind.ends_with("_feed"));
-    assert_eq!(entries.iter().map(|entry| &*entry.kind).collect::<Vec<_>>(), ["reopen_feed", "close_feed"]);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn consumer_that_returns_from_a_broker_reads_the_relayed_events_from_the_log(db: TestDb) {
-    create_tables(&db).await;
-    register(&db, "mail").await;
-    // Events that expired before the move must not make the consumer wait.
-    db.run("INSERT INTO outbox_expired SELECT 'tally.raised', created_at FROM outbox_subscriptions").await;
-    let mut tally = open(&db, 1, 2).await;
-    admin::close_feed(&db.conn, AUDIT).await.unwrap();
-    publish_all(&db, Recorder::new()).await;
-    admin::reopen_feed(&db.conn, AUDIT).await.unwrap();
-
-    raise(&db, &mut tally).await;
-    let mail = consumer(&db.conn, "mail").start(bus(&db).source()).await.unwrap();
-    until_applied(&db, "mail", 3).await;
-    mail.stop().await.unwrap();
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn move_to_a_broker_leaves_no_gap_and_repeats_no_effect(db: TestDb) {
-    close_with_backlog(&db).await;
-    // The second event takes both transports, as after an interrupted move.
-    db.run(
-        "INSERT INTO outbox_pending (lane, event_id) SELECT (SELECT min(p.lane) FROM outbox_pending p), event_id \
-         FROM outbox_events WHERE aggregate_sequence = 2",
-    )
-    .await;
-    let (broker, calls) = (Recorder::new(), Calls::default());
-    let relay = start_relay(&db, broker.clone()).await;
-    assert_waits_for_mail(&relay);
-    let finding = first_finding(&db, "subscriptions").await;
-    assert!(finding.severity == Severity::Problem && finding.found.contains("`mail` has not read"), "{finding:?}");
-    assert!(broker.log().is_empty());
-
-    let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
-    within(broker.wait_for(3)).await;
-    assert_eq!(calls.sequences(), [1, 2]);
-    mail.stop().await.unwrap();
-    relay.stop().await.unwrap();
-    assert_eq!(admin::unsubscribe(&db.conn, "mail", AUDIT).await.unwrap(), 0);
-    let (sender, receiver) = tokio::sync::mpsc::channel(16);
-    for event in broker.log() {
-        sender.send(Incoming::new(event, async || Ok(()))).await.unwrap();
-    }
-    drop(sender);
-    within(calls.attach(consumer(&db.conn, "mail")).run(receiver)).await.unwrap();
-    until_applied(&db, "mail", 4).await;
-    assert_eq!(calls.sequences(), [1, 2, 3, 4]);
 }
 
 #[tokio::test]

@@ -13,14 +13,15 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 
-use super::fixture::{bus, consumer, create_tables, move_all, open, raise, register};
+use super::fixture::{bus, consumer, create_tables, enable_fanout, open, publish_all, raise, register};
 use crate::{
+    admin::verify::run_and_stop,
     fixtures::{
         order::OrderEvent,
         tally::{Tally, TallyEvent},
     },
     relay::hold_for_an_hour,
-    support::{Kind, RETRY, TestDb},
+    support::{Kind, RETRY, TestDb, publisher::Recorder},
 };
 
 const LONG: Duration = Duration::from_secs(30);
@@ -68,25 +69,30 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn event_skipped_in_the_outbox_does_not_count_as_applied(db: TestDb) {
+async fn event_skipped_in_the_outbox_counts_as_applied_only_in_the_feed(db: TestDb) {
+    enable_fanout(&db).await;
     create_tables(&db).await;
     for name in ["single", "batched"] {
         register(&db, name).await;
     }
     let mut tally = Tally::open(1, 0);
     let opened = tally.save(&db.conn).await.unwrap().events[0].event_id;
-    move_all(&db).await;
+    let broker = Recorder::new();
+    publish_all(&db, broker.clone()).await;
     let skipped = raise(&db, &mut tally).await;
     hold_for_an_hour(&db, "true").await;
     repair::apply(&db.conn, Target::Outbox, skipped, None, Change::Skip, RETRY).await.unwrap();
-    // Only a relay releases holds.
-    db.run("DELETE FROM outbox_holds").await;
-    move_all(&db).await;
+    publish_all(&db, broker.clone()).await;
 
+    for (name, batch_size) in [("single-on-broker", 1), ("batched-on-broker", 10)] {
+        run_and_stop(consumer(&db.conn, name).batch_size(batch_size), &broker.log()).await;
+        assert_eq!(wait_for_consumer(&db.conn, name, opened, LONG).await.unwrap(), Consumption::Applied);
+        assert_eq!(wait_for_consumer(&db.conn, name, skipped, LONG).await.unwrap(), Consumption::Skipped);
+    }
     for (name, batch_size) in [("single", 1), ("batched", 10), ("late", 1)] {
         let running = consumer(&db.conn, name).batch_size(batch_size).start(bus(&db).source()).await.unwrap();
         assert_eq!(wait_for_consumer(&db.conn, name, opened, LONG).await.unwrap(), Consumption::Applied);
-        assert_eq!(wait_for_consumer(&db.conn, name, skipped, LONG).await.unwrap(), Consumption::Skipped);
+        assert_eq!(wait_for_consumer(&db.conn, name, skipped, LONG).await.unwrap(), Consumption::Applied);
         running.stop().await.unwrap();
     }
 }

@@ -107,18 +107,3 @@ async fn relay_refuses_the_database_transport(db: TestDb) {
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("needs no relay"), "{output:?}");
 }
-
-#[databases(sqlite)]
-async fn feed_is_closed_and_reopened(db: TestDb) {
-    within(start_billing(&db).await.stop()).await.unwrap();
-    for (command, was_open) in [("close", true), ("reopen", false)] {
-        let line = |flag: &'static str| ["subscriptions", command, "--actor", "ada", "--reason", "move", flag];
-        assert_eq!(outbox(&db, &line("--json")).await.code, ExitCode::from(4));
-        outbox_ok(&db, &line("--dry-run")).await;
-        assert_eq!(outbox_ok(&db, &["status"]).await.stdout.contains("No relay is running"), !was_open);
-        let text = outbox_ok(&db, &line("--yes")).await.stdout;
-        let has_backlog = text.lines().any(|row| row.split_whitespace().take(3).eq(["retired", "0", "3"]));
-        assert_eq!(has_backlog, was_open, "{text}");
-        assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["uses_feed"], !was_open);
-    }
-}

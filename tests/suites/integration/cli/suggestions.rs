@@ -47,10 +47,11 @@ fn read_code(path: &Path, code: &mut String) {
 fn fill(word: &str) -> &str {
     match word {
         "NAME" | "{name}" | "{consumer}" | "{owner}" => "billing",
-        "EVENT_ID" | "{event_id}" => "01a28724-b7e8-703b-8da1-aec946b7bcb9",
+        "EVENT_ID" | "TIMER_ID" | "{event_id}" => "01a28724-b7e8-703b-8da1-aec946b7bcb9",
         "TYPE" | "{aggregate}" => "order",
         "FILE" | "ID" | "KEY" | "TENANT" | "TEXT" => "1",
-        "TIME" => "2020-01-31T12:00:00Z",
+        "TIME" | "{since}" => "2020-01-31T12:00:00Z",
+        "URL" => "database",
         "AGE" => "30d",
         "START" => "now",
         "{subcommand}" => "list",

@@ -141,6 +141,10 @@ impl Pipeline {
     fn child(&self, role: Role, instance: usize, extra_settings: &[(&str, &str)], clock_offset: Option<&str>) -> Child {
         let settings = self.stack.settings();
         let mut settings: Vec<(&str, &str)> = settings.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        // The stored setting must also apply to the other relay.
+        if self.stack.backends.has_fanout() && instance == 0 {
+            settings.push(("BESIDE_FEED", "1"));
+        }
         let instance = instance.to_string();
         settings.extend([("ROLE", role.as_str()), ("INSTANCE", &instance)]);
         if let Some(mutation) = &self.mutation {
@@ -180,6 +184,7 @@ impl Pipeline {
     fn start(&mut self, faults: Option<(Role, &str)>) {
         let is_one_process = self.stack.backends == Backends::SqliteDatabase;
         let has_broker = self.stack.backends.has_broker();
+        let has_fanout = self.stack.backends.has_fanout();
         let mut spawn = |role, instance| {
             let faults = faults.filter(|(target, _)| is_one_process || *target == role).map(|(_, faults)| faults);
             self.spawn(role, instance, faults, None);
@@ -193,6 +198,9 @@ impl Pipeline {
                 spawn(Role::Relay, instance);
             }
             spawn(Role::Consumer, instance);
+            if has_fanout {
+                spawn(Role::Reader, instance);
+            }
         }
     }
 
@@ -242,11 +250,18 @@ impl Pipeline {
         self.until(committed).await
     }
 
-    /// Waits until a process has aborted at its fault point, and restarts it. Returns `false` on timeout.
+    /// Waits until the feed's readers have applied as many events as are now committed. Returns `false` on timeout.
+    async fn until_read_locally(&mut self) -> bool {
+        let committed = self.stack.producer.rows("changes").await;
+        self.until(async |pipeline| checker::effects(&pipeline.stack.producer).await >= committed).await
+    }
+
+    /// Waits until another process has aborted at its fault point, and restarts it. Returns `false` on timeout.
     async fn until_killed(&mut self) -> bool {
+        let before = self.kills;
         self.until(async |pipeline| {
             pipeline.restart_exited();
-            pipeline.kills > 0
+            pipeline.kills > before
         })
         .await
     }
@@ -286,7 +301,14 @@ impl Pipeline {
             }
             Scenario::Point(point) if scenario.catches_up() => {
                 self.spawn(Role::Writer, 0, None, None);
-                let _mover = connect(&bus(&self.stack.producer), journal::SUBSCRIPTION).await;
+                let (role, _mover) = if self.stack.backends.has_fanout() {
+                    self.spawn(Role::Relay, 0, None, None);
+                    self.spawn(Role::Consumer, 0, None, None);
+                    self.spawn(Role::Consumer, 1, None, None);
+                    (Role::Reader, None)
+                } else {
+                    (Role::Consumer, Some(connect(&bus(&self.stack.producer), journal::SUBSCRIPTION).await))
+                };
                 // Kill a catch-up on its second page, so that it has progress to resume from.
                 let (history, occurrence) =
                     if point == FaultPoint::DuringCatchUp { (CATCH_UP_PAGE_SIZE + 50, 2) } else { (50, 1) };
@@ -298,15 +320,32 @@ impl Pipeline {
                         self.until(async |pipeline| pipeline.stack.producer.count(COUNT_MOVED).await > rows).await;
                 }
                 let faults = format!("{point}@{occurrence}");
-                self.spawn(Role::Consumer, 0, Some(&faults), None);
+                self.spawn(role, 0, Some(&faults), None);
                 let was_reached = self.until_killed().await;
-                self.spawn(Role::Consumer, 1, None, None);
+                self.spawn(role, 1, None, None);
                 pause(500, 1_000).await;
                 return (!has_history || !was_reached).then(|| format!("{point} was never reached with history"));
             }
+            Scenario::Point(point @ FaultPoint::DuringMove) if self.stack.backends.has_fanout() => {
+                // The readers start later, so that the first process to abort is a relay.
+                let faults = format!("{point}@{}", 1 + pause(0, 0).await % 5);
+                self.spawn(Role::Writer, 0, None, None);
+                self.spawn(Role::Relay, 0, Some(&faults), None);
+                self.until_killed().await;
+                for instance in 0..2 {
+                    self.spawn(Role::Reader, instance, Some(&faults), None);
+                    self.spawn(Role::Consumer, instance, None, None);
+                }
+                let was_reached = self.kills > 0 && self.until_killed().await;
+                pause(500, 1_000).await;
+                return (!was_reached).then(|| format!("{point} was not reached on both sides"));
+            }
             Scenario::Point(point) => {
                 let occurrence = 1 + pause(0, 0).await % if is_rare(point) { 1 } else { 20 };
-                let role = Role::for_point(point);
+                let role = match Role::for_point(point) {
+                    Role::Consumer if self.stack.backends.has_fanout() => Role::Reader,
+                    role => role,
+                };
                 let faults = format!("{point}@{occurrence}");
                 if point == FaultPoint::DuringHandover {
                     // Start one relay first, so that it has to hand half of its lanes to the second.
@@ -376,7 +415,11 @@ impl Pipeline {
                             self.kill(index).await;
                         }
                     }
+                    let has_waited = self.stack.backends.has_fanout() && !self.until_read_locally().await;
                     self.stack.broker.restore().await;
+                    if has_waited {
+                        return Some("the feed waited for the broker".into());
+                    }
                 }
             }
             Scenario::Network => {
@@ -445,8 +488,12 @@ impl Pipeline {
         while changed.elapsed() < TIMEOUT {
             self.restart_exited();
             let committed: i64 = checker::committed(&self.stack.producer).await.values().sum();
-            let now = (checker::effects(&self.stack.consumer).await, checker::backlog(&self.stack).await);
-            if now.0 >= committed && now.1 == 0 {
+            let mut missing = 0;
+            for inbox in self.stack.inboxes() {
+                missing += (committed - checker::effects(inbox).await).max(0);
+            }
+            let now = (missing, checker::backlog(&self.stack).await);
+            if now.0 == 0 && now.1 == 0 {
                 break;
             }
             if now != last {

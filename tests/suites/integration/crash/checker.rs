@@ -7,7 +7,10 @@ use std::{
 
 use sea_orm::EntityTrait as _;
 
-use super::{journal::Journal, stack::Stack};
+use super::{
+    journal::{Journal, read_database},
+    stack::Stack,
+};
 use crate::{end_to_end::catching_up, fixtures::order, support::TestDb};
 
 /// The outcome of a case.
@@ -37,6 +40,15 @@ impl Report {
     fn add_lost(&mut self, stage: &'static str, lost: i64) {
         self.lost += lost;
         self.lost_at.extend((lost > 0).then_some(stage));
+    }
+
+    /// Adds the violations of a stage that must have each event once and in order.
+    fn require_once(&mut self, stage: &'static str, committed: &BTreeMap<String, i64>, seen: &[(String, i64)]) {
+        let (found, inversions) = compare(committed, seen);
+        self.add_lost(stage, found.lost);
+        self.phantom += found.phantom;
+        self.double_effects += found.double_effects;
+        self.inversions += inversions;
     }
 
     pub fn passed(&self) -> bool {
@@ -103,8 +115,11 @@ pub async fn backlog(stack: &Stack) -> i64 {
     let unread = "SELECT COALESCE((SELECT max(next_position) FROM outbox_feed) - min(next_position), 0)
         FROM outbox_subscriptions WHERE consumer_name = 'orders'";
     let unread = stack.producer.count(unread).await;
-    let catch_ups = i64::try_from(catching_up(&stack.consumer).await.len()).unwrap();
-    pending + held + unread + catch_ups + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
+    let mut total = pending + held + unread;
+    for inbox in stack.inboxes() {
+        total += i64::try_from(catching_up(inbox).await.len()).unwrap() + inbox.rows("consumer_parked").await;
+    }
+    total
 }
 
 /// Compares the event log, the broker's journal and the consumer's effects with the committed changes.
@@ -127,12 +142,13 @@ pub async fn check(stack: &Stack, cleaned: bool, replayed: &BTreeMap<String, i64
         report.add_lost("log", log_report.lost);
         report.phantom += log_report.phantom + log_report.double_effects;
     }
-    let effects = pairs(&stack.consumer, "SELECT aggregate_id || ' ' || sequence FROM effects ORDER BY nth").await;
-    let (effects_report, inversions) = compare(&committed, &effects);
-    report.add_lost("effects", effects_report.lost);
-    report.phantom += effects_report.phantom;
-    report.double_effects += effects_report.double_effects;
-    report.inversions += inversions;
+    for (inbox, stage) in stack.inboxes().into_iter().zip(["effects", "local_effects"]) {
+        let effects = pairs(inbox, "SELECT aggregate_id || ' ' || sequence FROM effects ORDER BY nth").await;
+        report.require_once(stage, &committed, &effects);
+    }
+    if stack.backends.has_fanout() && !cleaned {
+        report.require_once("feed", &committed, &read_database(&stack.producer).await);
+    }
     let journal = stack.journal().await;
     let (broker_report, inversions) = compare(&committed, &journal);
     report.add_lost("broker", broker_report.lost);

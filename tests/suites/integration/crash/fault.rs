@@ -48,6 +48,27 @@ impl Scenario {
         matches!(self, Self::Point(FaultPoint::AfterSubscription | FaultPoint::DuringCatchUp))
     }
 
+    /// Returns whether this fault interrupts work on the rows that the feed and the relays share.
+    fn affects_fanout(self) -> bool {
+        match self {
+            Self::Point(point) => matches!(
+                point,
+                FaultPoint::AfterAcknowledgement
+                    | FaultPoint::AfterCompletion
+                    | FaultPoint::DuringHold
+                    | FaultPoint::AfterHold
+                    | FaultPoint::DuringRelease
+                    | FaultPoint::DuringCleanup
+                    | FaultPoint::AfterSubscription
+                    | FaultPoint::DuringCatchUp
+                    | FaultPoint::DuringMove
+                    | FaultPoint::BeforeCursor
+            ),
+            Self::Clocks | Self::Rebuild => false,
+            Self::Kills | Self::Frozen | Self::Database | Self::Broker | Self::Network => true,
+        }
+    }
+
     /// Returns whether the matrix runs this scenario on `backends`.
     ///
     /// The database transport runs every scenario that needs no server or relay on SQLite, and the servers divide those
@@ -73,6 +94,10 @@ impl Scenario {
             Backends::MariaDatabase => {
                 matches!(self, Self::Kills | Self::Network | Self::Point(DuringCatchUp | DuringMove | BeforeCursor))
             }
+            Backends::SqliteFeedNats => {
+                self.affects_fanout() && !matches!(self, Self::Frozen | Self::Database | Self::Network)
+            }
+            Backends::PostgresFeedKafka | Backends::MariaFeedRedis => self.affects_fanout(),
             Backends::PostgresKafka if self == Self::Clocks => false,
             _ => !matches!(self, Self::Point(AfterSubscription | DuringCatchUp | DuringMove | BeforeCursor)),
         }
@@ -100,6 +125,8 @@ pub enum Role {
     Writer,
     Relay,
     Consumer,
+    /// Consumes the feed beside the relays, in the producer's database.
+    Reader,
     /// Runs the writer and the consumer in one process.
     All,
     /// Runs the migrations.
@@ -132,6 +159,7 @@ impl Role {
             Self::Writer => "writer",
             Self::Relay => "relay",
             Self::Consumer => "consumer",
+            Self::Reader => "reader",
             Self::All => "all",
             Self::Migrator => "migrator",
             Self::Replayer => "replayer",

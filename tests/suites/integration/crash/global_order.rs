@@ -24,6 +24,7 @@ async fn run(backends: Backends) {
     let roles: &[_] = match backends {
         Backends::SqliteDatabase => &[("all", "0")],
         Backends::PostgresDatabase | Backends::MariaDatabase => &[("consumer", "0"), ("consumer", "1")],
+        _ if backends.has_fanout() => &[("relay", "0"), ("consumer", "0"), ("consumer", "1"), ("reader", "0")],
         _ => &[("relay", "0"), ("relay", "1"), ("consumer", "0"), ("consumer", "1")],
     };
     let start = |(role, instance): &(&str, &str)| {
@@ -46,9 +47,13 @@ async fn run(backends: Backends) {
         }
     };
     let (committed, ()) = tokio::join!(transfer_concurrently(&stack.producer, 8), kill_all);
-    until(&stack.consumer, TIMEOUT, APPLIED, |count| count >= committed.len().try_into().unwrap()).await;
+    for inbox in stack.inboxes() {
+        until(inbox, TIMEOUT, APPLIED, |count| count >= committed.len().try_into().unwrap()).await;
+    }
     drop(children);
-    assert_eq!(stack.consumer.texts("SELECT aggregate_id FROM effects ORDER BY nth").await, committed, "{backends}");
+    for inbox in stack.inboxes() {
+        assert_eq!(inbox.texts("SELECT aggregate_id FROM effects ORDER BY nth").await, committed, "{backends}");
+    }
     report(&format!("stream={backends} events={}", committed.len()));
     stack.clean_up().await;
 }

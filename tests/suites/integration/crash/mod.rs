@@ -22,7 +22,7 @@ use outbox_runtime::testing::fault::FaultPoint;
 use self::{case::Case, fault::Scenario, stack::Backends};
 
 /// The cases of the default tier. They cover each database, each transport and each commit on an event's path.
-const FIXED_CASES: [Case; 10] = [
+const FIXED_CASES: [Case; 12] = [
     Case { backends: Backends::PostgresRabbit, scenario: Scenario::Kills, batching: true },
     Case {
         backends: Backends::PostgresDatabase,
@@ -41,6 +41,8 @@ const FIXED_CASES: [Case; 10] = [
     Case { backends: Backends::PostgresKafka, scenario: Scenario::Point(FaultPoint::AfterApply), batching: true },
     Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::DuringMigration), batching: false },
     Case { backends: Backends::MariaDatabase, scenario: Scenario::Point(FaultPoint::DuringMove), batching: false },
+    Case { backends: Backends::PostgresFeedKafka, scenario: Scenario::Point(FaultPoint::DuringHold), batching: false },
+    Case { backends: Backends::MariaFeedRedis, scenario: Scenario::Point(FaultPoint::DuringMove), batching: false },
 ];
 
 #[allow(clippy::print_stdout, reason = "the report")]
@@ -106,7 +108,7 @@ fn cases_on(backends: &[Backends]) -> Vec<Case> {
             let batching =
                 !backends.has_broker() && matches!(scenario, Scenario::Kills | Scenario::Point(FaultPoint::AfterApply));
             cases.push(Case { backends, scenario, batching });
-            if backends.has_broker() && scenario.affects_consumers() {
+            if backends.has_broker() && !backends.has_fanout() && scenario.affects_consumers() {
                 cases.push(Case { backends, scenario, batching: true });
             }
         }

@@ -119,6 +119,11 @@ async fn run(role: &str) {
                 other => panic!("{other}"),
             }
         }
+        "reader" => {
+            let source = database_bus(&producer).source();
+            let result = Box::pin(consumer(producer).order(OrderPolicy::Reject).run(source)).await;
+            panic!("{result:?}");
+        }
         "all" => {
             let writing = async {
                 if setting("WRITES").is_some() {
@@ -226,6 +231,9 @@ async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
             .poll(Duration::from_millis(5), Duration::from_millis(200))
             .backoff(Duration::from_millis(20), Duration::from_millis(200))
             .retries(RetryPolicy::default().max_attempts(1_000).backoff(max_retry_delay / 10, max_retry_delay));
+        if setting("BESIDE_FEED").is_some() {
+            relay = relay.beside_feed();
+        }
         if let Some(millis) = numeric_setting("RETENTION") {
             relay = relay
                 .retention(Retention::For(Duration::from_millis(millis)))

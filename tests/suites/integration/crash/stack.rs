@@ -11,6 +11,7 @@ use tempfile::NamedTempFile;
 use super::{fault::Scenario, journal, journal::Journal};
 use crate::{
     brokers::adapters::{Kafka, Nats, Rabbit, Redis},
+    bus::fixture::enable_fanout,
     end_to_end::register,
     fixtures,
     support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
@@ -27,10 +28,14 @@ pub enum Backends {
     PostgresKafka,
     PostgresRabbit,
     MariaRedis,
+    /// This and the following have the feed beside the relays.
+    SqliteFeedNats,
+    PostgresFeedKafka,
+    MariaFeedRedis,
 }
 
 impl Backends {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 10] = [
         Self::SqliteDatabase,
         Self::PostgresDatabase,
         Self::MariaDatabase,
@@ -38,17 +43,29 @@ impl Backends {
         Self::PostgresKafka,
         Self::PostgresRabbit,
         Self::MariaRedis,
+        Self::SqliteFeedNats,
+        Self::PostgresFeedKafka,
+        Self::MariaFeedRedis,
     ];
 
     pub fn has_broker(self) -> bool {
         !matches!(self, Self::SqliteDatabase | Self::PostgresDatabase | Self::MariaDatabase)
     }
 
+    /// Returns whether a second consumer reads the feed, with its inbox and effects in the producer's database.
+    pub fn has_fanout(self) -> bool {
+        matches!(self, Self::SqliteFeedNats | Self::PostgresFeedKafka | Self::MariaFeedRedis)
+    }
+
     fn kind(self) -> Kind {
         match self {
-            Self::SqliteDatabase => Kind::Sqlite,
-            Self::PostgresDatabase | Self::PostgresNats | Self::PostgresKafka | Self::PostgresRabbit => Kind::Postgres,
-            Self::MariaDatabase | Self::MariaRedis => Kind::MariaDb,
+            Self::SqliteDatabase | Self::SqliteFeedNats => Kind::Sqlite,
+            Self::PostgresDatabase
+            | Self::PostgresNats
+            | Self::PostgresKafka
+            | Self::PostgresRabbit
+            | Self::PostgresFeedKafka => Kind::Postgres,
+            Self::MariaDatabase | Self::MariaRedis | Self::MariaFeedRedis => Kind::MariaDb,
         }
     }
 }
@@ -63,6 +80,9 @@ impl fmt::Display for Backends {
             Self::PostgresKafka => "postgres+kafka",
             Self::PostgresRabbit => "postgres+rabbitmq",
             Self::MariaRedis => "mariadb+redis",
+            Self::SqliteFeedNats => "sqlite+feed+nats",
+            Self::PostgresFeedKafka => "postgres+feed+kafka",
+            Self::MariaFeedRedis => "mariadb+feed+redis",
         })
     }
 }
@@ -105,7 +125,7 @@ pub struct Stack {
     pub backends: Backends,
     /// Stores the aggregates and the outbox.
     pub producer: TestDb,
-    /// Stores the inbox and the effects. On SQLite this is the producer's database.
+    /// Stores the inbox and the effects. On SQLite without a broker, this is the producer's database.
     pub consumer: TestDb,
     pub broker: Broker,
     /// Proxies in front of the producer and consumer databases. Empty on SQLite.
@@ -130,7 +150,7 @@ impl Stack {
             producer.migrate().await;
         }
         fixtures::create_tables(&producer).await;
-        let consumer = if kind == Kind::Sqlite {
+        let consumer = if backends == Backends::SqliteDatabase {
             producer.share()
         } else {
             let consumer = empty().await;
@@ -141,7 +161,11 @@ impl Stack {
             consumer.by_kind("INTEGER PRIMARY KEY", "bigserial PRIMARY KEY", "bigint PRIMARY KEY AUTO_INCREMENT");
         let text = consumer.by_kind("text", "text", "varchar(64)");
         producer.run(&format!("CREATE TABLE changes (id {text} PRIMARY KEY, aggregate_id {text})")).await;
-        consumer.run(&format!("CREATE TABLE effects (nth {serial_key}, aggregate_id {text}, sequence bigint)")).await;
+        let effects = format!("CREATE TABLE effects (nth {serial_key}, aggregate_id {text}, sequence bigint)");
+        consumer.run(&effects).await;
+        if backends.has_fanout() {
+            producer.run(&effects).await;
+        }
         consumer.run("CREATE TABLE batches (size bigint)").await;
         let mut links = Vec::new();
         if kind != Kind::Sqlite {
@@ -151,15 +175,17 @@ impl Stack {
         }
         let broker = match backends {
             Backends::SqliteDatabase | Backends::PostgresDatabase | Backends::MariaDatabase => Broker::Database,
-            Backends::PostgresNats => Broker::Nats(Nats::start().await),
-            Backends::PostgresKafka if scenario == Scenario::Broker => Broker::Kafka(Kafka::private().await),
-            Backends::PostgresKafka => Broker::Kafka(Kafka::start().await),
+            Backends::PostgresNats | Backends::SqliteFeedNats => Broker::Nats(Nats::start().await),
+            Backends::PostgresKafka | Backends::PostgresFeedKafka if scenario == Scenario::Broker => {
+                Broker::Kafka(Kafka::private().await)
+            }
+            Backends::PostgresKafka | Backends::PostgresFeedKafka => Broker::Kafka(Kafka::start().await),
             Backends::PostgresRabbit => {
                 let rabbit = Rabbit::start().await;
                 journal::bind(&rabbit).await;
                 Broker::Rabbit(rabbit)
             }
-            Backends::MariaRedis => Broker::Redis(Redis::start().await),
+            Backends::MariaRedis | Backends::MariaFeedRedis => Broker::Redis(Redis::start().await),
         };
         let commit_log = NamedTempFile::new().unwrap();
         let stack = Self { backends, producer, consumer, broker, links, server, commit_log };
@@ -171,16 +197,28 @@ impl Stack {
 
     /// Creates the subscriptions of the database transport: the journal's, and the consumer's unless it must catch up.
     pub async fn subscribe(&self, scenario: Scenario) {
+        let bus = DatabaseBus::new(self.producer.conn.clone());
+        if self.backends.has_fanout() {
+            // The relays must owe the broker every event. The journal does not subscribe, which would prevent cleanup.
+            enable_fanout(&self.producer).await;
+            if !scenario.catches_up() {
+                register(&self.producer, "orders", bus.source()).await;
+            }
+        }
         if self.backends.has_broker() {
             return;
         }
-        let bus = DatabaseBus::new(self.producer.conn.clone());
         let mut source = bus.source();
         source.connect(&ConsumerInfo::new(journal::SUBSCRIPTION)).await.unwrap();
         source.disconnect().await;
         if !scenario.catches_up() && scenario != Scenario::Rebuild {
             register(&self.consumer, "orders", bus.source()).await;
         }
+    }
+
+    /// Returns the databases in which every event must take effect.
+    pub fn inboxes(&self) -> Vec<&TestDb> {
+        if self.backends.has_fanout() { vec![&self.consumer, &self.producer] } else { vec![&self.consumer] }
     }
 
     /// Returns the settings that connect a child process to this stack.

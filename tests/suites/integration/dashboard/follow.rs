@@ -125,6 +125,11 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     billing.broker.settle(&live.log()[1]).await;
     let (site, fields) = (Site::start(&db.conn).await, [("consumer", "billing"), ("id", id.as_str())]);
     Page::fetch(site.form("reader", "redeliver", &fields)).await.assert(403, "");
+    // The subscription is a leftover while the consumer reads a broker.
+    Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(422, "no publisher");
+    billing.stop().await;
+    let subscription = "(SELECT subscription_id FROM outbox_subscriptions)";
+    db.run(&format!("UPDATE consumer_registry SET record = json_set(record, '$.subscription', {subscription})")).await;
     Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(200, "Events sent: 1.");
     assert_eq!(outbox_runtime::admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }

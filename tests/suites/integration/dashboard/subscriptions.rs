@@ -2,6 +2,7 @@
 
 use super::{Page, Site, audit_log};
 use crate::{
+    admin::fanout::{move_to_broker, roll_back_relay},
     cli::subscriptions::start_billing,
     support::{Kind, TestDb},
 };
@@ -34,4 +35,18 @@ async fn stopped_subscription_is_listed_and_removed() {
     assert_eq!(audit_log(&db).await, ["operator unsubscribe obsolete"]);
     site.get("reader", "audit").await.assert(200, "Consumer retired");
     service.stop().await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn relay_and_feed_are_shown_with_their_own_backlogs(db: TestDb) {
+    roll_back_relay(&db).await;
+    let site = Site::start(&db.conn).await;
+    let overview = site.get("reader", "overview").await;
+    overview.assert(200, "Pending for the broker</span><strong>2<");
+    overview.assert(200, "Relays publish the events recorded since");
+    overview.assert(200, "No relay is running");
+    site.get("reader", "subscriptions").await.assert(200, r#"<td data-label="Backlog">0</td>"#);
+
+    move_to_broker(&db).await;
+    site.get("reader", "subscriptions").await.assert(200, "moved to a broker");
 }

@@ -47,3 +47,11 @@ async fn timers_are_cancelled_and_fired_with_audit_entries(db: TestDb) {
     }
     assert_eq!(audit_log(&db).await, ["operator cancel_timer asked", "operator fire_timer asked"]);
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn recurring_timer_is_labelled_and_explains_its_actions(db: TestDb) {
+    let id = crate::recurring::store_hourly_timer(&db).await.timer_id;
+    let site = Site::start(&db.conn).await;
+    site.get("reader", "timers").await.assert(200, "(recurring)");
+    site.get("operator", &format!("timer?id={id}")).await.assert(200, "extra occurrence");
+}

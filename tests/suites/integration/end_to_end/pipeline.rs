@@ -39,6 +39,7 @@ use super::{
     reference::{Key, ORDERS, REPLACED_CENTS, Reference, Repair, Role, Step, TimerChange, Transport, TxOutcome},
 };
 use crate::{
+    bus::fixture::enable_fanout,
     fixtures::{
         account::{Account, AccountEvent, Credited},
         order,
@@ -323,6 +324,7 @@ pub struct Pipeline {
     consumers: BTreeMap<Role, (Consumer, bool)>,
     application: Application,
     publisher: FaultyPublisher,
+    feed: DatabaseBus,
     db: TestDb,
 }
 
@@ -333,13 +335,17 @@ impl Pipeline {
         let nth = db.by_kind("INTEGER PRIMARY KEY", "bigserial PRIMARY KEY", "bigint PRIMARY KEY AUTO_INCREMENT");
         let columns = "consumer text, aggregate_id text, sequence bigint, cents bigint";
         db.run(&format!("CREATE TABLE read_models (nth {nth}, {columns})")).await;
+        if transport == Transport::Fanout {
+            enable_fanout(&db).await;
+        }
+        let feed = DatabaseBus::new(db.conn.clone());
         let bus = match transport {
-            Transport::Broker => Bus::Broker(MemoryBroker::default()),
-            Transport::Database => Bus::Database(DatabaseBus::new(db.conn.clone())),
+            Transport::Broker | Transport::Fanout => Bus::Broker(MemoryBroker::default()),
+            Transport::Database => Bus::Database(feed.clone()),
         };
         let publisher =
             FaultyPublisher { bus, recorder: Recorder::new(), rejects: Arc::default(), is_down: Arc::default() };
-        Self { consumers: BTreeMap::new(), application: Application::default(), publisher, db }
+        Self { consumers: BTreeMap::new(), application: Application::default(), publisher, feed, db }
     }
 
     /// Runs `step`, which has already been applied to `reference`, and waits until both have the same state.
@@ -566,7 +572,7 @@ impl Pipeline {
     fn projection(&self, reference: &Reference, role: Role) -> ProjectionBuilder {
         // All roles share one table.
         let mut builder = Projection::builder(self.db.conn.clone(), name(role)).unmanaged_tables().order_by_aggregate();
-        if reference.transport == Transport::Broker {
+        if !reference.reads_feed(role) {
             builder = builder.log(self.db.conn.clone());
         }
         let builder = match role {
@@ -592,8 +598,8 @@ impl Pipeline {
     async fn start(&mut self, reference: &Reference, role: Role, batches: bool) {
         let builder = self.consumer(reference, role).batch_size(if batches { 16 } else { 1 });
         let consumer = match &self.publisher.bus {
-            Bus::Broker(broker) => builder.start(broker.source()).await.unwrap(),
-            Bus::Database(bus) => builder.start(bus.source()).await.unwrap(),
+            Bus::Broker(broker) if !reference.reads_feed(role) => builder.start(broker.source()).await.unwrap(),
+            _ => builder.start(self.feed.source()).await.unwrap(),
         };
         consumer.status().wait_for(|status| status.source_connected).await.unwrap();
         self.consumers.insert(role, (consumer, batches));
@@ -638,9 +644,12 @@ impl Pipeline {
     }
 
     /// Returns a consumer's name for each event of the feed after its stored position.
+    ///
+    /// Beside a relay, this includes unmoved events, because the model does not predict when a relay moves them.
     async fn unread(&self) -> Vec<String> {
-        let sql = "SELECT s.consumer_name || ' ' || CAST(f.head - s.next_position AS text) \
-                   FROM outbox_subscriptions s, (SELECT max(next_position) AS head FROM outbox_feed) f";
+        let sql = "SELECT s.consumer_name || ' ' || CAST(f.head - s.next_position + p.unmoved AS text) \
+                   FROM outbox_subscriptions s, (SELECT max(next_position) AS head FROM outbox_feed) f, \
+                   (SELECT count(*) AS unmoved FROM outbox_pending, outbox_fanout WHERE NOT moved) p";
         let repeat = |row: String| {
             let (name, count) = row.split_once(' ').unwrap();
             vec![name.to_owned(); count.parse().unwrap()]
@@ -656,10 +665,10 @@ impl Pipeline {
                     CAST(cents AS text) FROM read_models ORDER BY nth";
         let log = self.db.log().await;
         let catching_up = catching_up(&self.db).await;
-        let mut queued = match &self.publisher.bus {
-            Bus::Broker(broker) => broker.queued(),
-            Bus::Database(_) => self.unread().await,
-        };
+        let mut queued = self.unread().await;
+        if let Bus::Broker(broker) = &self.publisher.bus {
+            queued.extend(broker.queued());
+        }
         queued.extend(catching_up);
         // A subscription prevents cleanup until shortly after its catch-up.
         let protecting = "SELECT consumer_name FROM outbox_subscriptions WHERE protected_at IS NOT NULL";

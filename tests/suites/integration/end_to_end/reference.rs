@@ -26,6 +26,8 @@ pub enum Transport {
     Broker,
     /// Events are published whenever a consumer runs, and are never rejected.
     Database,
+    /// The feed beside a relay. Billing and the ledger read the feed, and the others the broker.
+    Fanout,
 }
 
 /// A consumer or projection. Each one has a read model of the events that it handles.
@@ -189,6 +191,8 @@ pub enum TimerState {
 pub struct Stream {
     /// The committed events. The first has sequence 1.
     pub events: Vec<Payload>,
+    /// With [`Transport::Fanout`], the same events without repairs.
+    originals: Vec<Payload>,
     pub total_cents: usize,
     pub published: usize,
     /// The number of leading events that cleanup has deleted.
@@ -202,6 +206,10 @@ impl Stream {
     /// Returns the sequence of the latest erasure, or 0.
     pub fn erased_at(&self) -> usize {
         self.events.iter().rposition(|event| *event == Payload::Erased).map_or(0, |index| index + 1)
+    }
+
+    fn payloads(&self, is_local: bool) -> &[Payload] {
+        if is_local { &self.originals } else { &self.events }
     }
 
     fn needs_relay(&self) -> bool {
@@ -311,6 +319,8 @@ impl Inbox {
 pub struct Subscriber {
     pub is_running: bool,
     pub from_now: bool,
+    /// Whether it reads the feed beside a relay. Its queue then includes the events that have yet to be moved.
+    is_local: bool,
     /// The messages that wait in the transport.
     pub queue: Vec<Message>,
     pub inboxes: BTreeMap<Key, Inbox>,
@@ -338,7 +348,7 @@ impl Subscriber {
     /// Receives the whole log, including pending events.
     fn catch_up(&mut self, streams: &BTreeMap<Key, Stream>) {
         for (key, stream) in streams {
-            for (sequence, payload) in (1..).zip(&stream.events) {
+            for (sequence, payload) in (1..).zip(stream.payloads(self.is_local)) {
                 self.inboxes.entry(*key).or_default().receive(sequence, *payload);
             }
         }
@@ -347,7 +357,8 @@ impl Subscriber {
     /// Processes the queue and the parked events.
     fn consume(&mut self, role: Role, streams: &BTreeMap<Key, Stream>) {
         for Message { key, sequence } in mem::take(&mut self.queue) {
-            self.inboxes.entry(key).or_default().receive(sequence, streams[&key].events[sequence - 1]);
+            let payload = streams[&key].payloads(self.is_local)[sequence - 1];
+            self.inboxes.entry(key).or_default().receive(sequence, payload);
         }
         let (handler, mut billable) = (self.handler(), BTreeSet::new());
         // Orders sort before bills.
@@ -457,7 +468,7 @@ impl Reference {
 
     pub fn allows(&self, step: Step) -> bool {
         let is = |role: Role, test: fn(&Subscriber) -> bool| self.subscribers.get(&role).is_some_and(test);
-        let can_publish = self.transport == Transport::Broker || self.has_mover();
+        let can_publish = self.transport != Transport::Database || self.has_mover();
         let is_log_complete = self.streams.values().all(|stream| stream.cleaned == 0);
         match step {
             Step::SetRejecting { .. } | Step::Outage if self.transport == Transport::Database => false,
@@ -466,26 +477,28 @@ impl Reference {
             Step::Relay { lost_for: None } => can_publish && self.needs_relay(),
             // A consumer that joins mid-stream cannot detect that an aggregate's first events were lost.
             Step::Relay { lost_for: Some(role) } => {
-                self.transport == Transport::Broker && self.needs_relay() && is(role, |one| !one.from_now)
+                !self.reads_feed(role) && self.needs_relay() && is(role, |one| !one.from_now)
             }
             // A relay that stops at the outage may or may not have fired a due timer.
             Step::Outage => self.needs_relay() && !self.streams.values().any(Stream::is_timer_due),
             Step::Repair { order, repair } => {
                 // The ledger would wait forever for the row of an event that was billed in a catch-up and then skipped.
                 let bill = Key::Bill { order, sequence: self.order(order).published + 1 };
-                self.order(order).is_quarantined && !(repair == Repair::Skip && self.streams.contains_key(&bill))
+                let is_needed = self.streams.contains_key(&bill) && !self.reads_feed(Role::Ledger);
+                self.order(order).is_quarantined && !(repair == Repair::Skip && is_needed)
             }
             Step::Erase { order } | Step::Schedule { order } => !self.order(order).events.is_empty(),
-            // An unread event keeps all that were recorded after it, and the model has no clock.
-            Step::Cleanup if self.transport == Transport::Database => {
-                self.published() > 0 && self.subscribers.values().all(|one| one.queue.is_empty())
-            }
+            // An unread event of the feed keeps all that were recorded after it, and the model has no clock.
             // Lost events could no longer be restored.
-            Step::Cleanup => self.published() > 0 && self.subscribers.values().all(|one| !one.has_lost),
+            Step::Cleanup => {
+                let mut subscribers = self.subscribers.iter();
+                self.published() > 0
+                    && subscribers.all(|(role, one)| !one.has_lost && (one.queue.is_empty() || !self.reads_feed(*role)))
+            }
             Step::Replay => self.published() > 0 && !self.needs_relay(),
             Step::Join { role, .. } if self.subscribers.contains_key(&role) => false,
             Step::Join { role, from_now, .. } if role.is_projection() => !from_now && is_log_complete,
-            Step::Join { from_now, .. } => from_now || self.transport == Transport::Broker || is_log_complete,
+            Step::Join { role, from_now, .. } => from_now || !self.reads_feed(role) || is_log_complete,
             Step::Stop(role) => is(role, |one| one.is_running),
             Step::Start { role, .. } => is(role, |one| !one.is_running),
             Step::SetPaused { role, paused } => self.subscribers.get(&role).is_some_and(|one| one.is_paused != paused),
@@ -519,6 +532,7 @@ impl Reference {
             Step::SetRejecting { order, rejects } => self.rejects[order] = rejects,
             Step::Relay { lost_for } => {
                 self.streams.values_mut().for_each(Stream::fire_timer);
+                self.consume();
                 self.publish(lost_for);
             }
             Step::Repair { order, repair } => {
@@ -616,6 +630,14 @@ impl Reference {
         }
     }
 
+    pub fn reads_feed(&self, role: Role) -> bool {
+        match self.transport {
+            Transport::Broker => false,
+            Transport::Database => true,
+            Transport::Fanout => matches!(role, Role::Billing | Role::Ledger),
+        }
+    }
+
     pub fn order(&self, order: usize) -> &Stream {
         &self.streams[&Key::Order(order)]
     }
@@ -655,12 +677,13 @@ impl Reference {
     }
 
     fn join(&mut self, role: Role, from_now: bool) {
-        let mut subscriber = Subscriber { is_running: true, from_now, ..Subscriber::default() };
+        let is_local = self.transport == Transport::Fanout && self.reads_feed(role);
+        let mut subscriber = Subscriber { is_running: true, from_now, is_local, ..Subscriber::default() };
         if from_now {
             for (key, stream) in &self.streams {
                 subscriber.inboxes.entry(*key).or_default().position = stream.events.len();
             }
-        } else if role.is_projection() || (self.transport == Transport::Database && self.published() > 0) {
+        } else if role.is_projection() || is_local || (self.transport == Transport::Database && self.published() > 0) {
             subscriber.catch_up(&self.streams);
         } else {
             subscriber.queue.clone_from(&self.retained);
@@ -685,14 +708,36 @@ impl Reference {
         for (role, subscriber) in &mut self.subscribers {
             if lost_for == Some(*role) {
                 subscriber.has_lost = true;
-            } else {
+            } else if !subscriber.is_local {
                 subscriber.queue.push(message);
             }
         }
     }
 
+    /// Queues the new events for the local subscribers. Returns whether there were any.
+    fn extend_feed(&mut self) -> bool {
+        let mut messages = Vec::new();
+        for (&key, stream) in &mut self.streams {
+            while let Some(&payload) = stream.events.get(stream.originals.len()) {
+                stream.originals.push(payload);
+                messages.push(Message { key, sequence: stream.originals.len() });
+            }
+        }
+        for subscriber in self.subscribers.values_mut().filter(|one| one.is_local) {
+            subscriber.queue.extend(&messages);
+        }
+        !messages.is_empty()
+    }
+
     /// Lets the active consumers process everything that they can.
     fn consume(&mut self) {
+        self.consume_queues();
+        while self.transport == Transport::Fanout && self.extend_feed() {
+            self.consume_queues();
+        }
+    }
+
+    fn consume_queues(&mut self) {
         for (role, subscriber) in &mut self.subscribers {
             if subscriber.is_active() {
                 subscriber.consume(*role, &self.streams);

@@ -7,7 +7,9 @@ use outbox_runtime::{
         repair::Audit,
         verify::{Action, EventState, Report, Verdict, Verify},
     },
-    aggregate::{Append as _, IdempotencyKey, NotCancelSafe, SaveError, TxPolicy, save_all, with_tenant},
+    aggregate::{
+        Append as _, IdempotencyKey, ModifyEachError, NotCancelSafe, SaveError, TxPolicy, save_all, with_tenant,
+    },
     consumer::{ConsumerBuilder, ProjectionBuilder, RebuildError},
     event::TENANT_HEADER,
     relay::{RelayError, lane_of},
@@ -195,6 +197,17 @@ async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
+async fn root_that_has_left_without_events_can_move_back(kind: Kind) {
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
+    a.run("INSERT INTO tallies (id, total, paid) VALUES (1, 0, false)").await;
+    Box::pin(Tally::read(&a.conn, 1).await.unwrap().delete(&a.conn)).await.unwrap();
+    let _ = open(&b, 1, 2).await;
+    move_tally(&b, &a, 1).await;
+    assert_eq!(a.texts("SELECT producer_id FROM outbox_sequences WHERE last_sequence = 2").await, ["b"]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
 async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
     let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
     let _ = open(&a, 1, 2).await;
@@ -375,6 +388,23 @@ async fn tenant_changes_only_its_own_timers(db: TestDb) {
 #[derive(Clone, Debug)]
 pub struct TenantTally {
     row: tally::Model,
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn modify_each_serves_one_tenant(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    db.run("INSERT INTO tallies VALUES (1, 0, false), (2, 0, false)").await;
+    let emit = |root: &mut TenantTally| {
+        root.emit(Raised { by: 0, total: 0 });
+    };
+    let call = |id: i64| TenantTally::modify_each(&db.conn, tally::Entity::find_by_id(id), emit).into_future();
+    assert!(matches!(call(1).await, Err(ModifyEachError::Refused { .. })));
+    let error = with_tenant("a\0", call(1)).await.unwrap_err();
+    assert!(matches!(&error, ModifyEachError::Refused { problem, .. } if problem.contains("is invalid")), "{error}");
+    for (tenant, id) in [("acme", 1), ("globex", 2)] {
+        assert_eq!(with_tenant(tenant, call(id)).await.unwrap().accepted, 1);
+    }
+    assert_eq!(db.texts("SELECT sequence_id FROM outbox_events ORDER BY 1").await, ["acme/1", "globex/2"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

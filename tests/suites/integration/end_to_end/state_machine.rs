@@ -167,6 +167,11 @@ fn pipeline_with_database_transport_matches_reference_model(kind: Kind) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+fn pipeline_with_fanout_matches_reference_model(kind: Kind) {
+    check(kind, Transport::Fanout);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 fn bill_waits_for_the_row_of_a_lost_order(kind: Kind) {
     for repair in [Step::Replay, Step::Rebuild(Role::Ledger)] {
         let steps = vec![

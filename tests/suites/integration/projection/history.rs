@@ -1,10 +1,5 @@
 //! A catch-up reads history in the feed's order, and cleanup keeps the history that a reader needs.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicI64, Ordering},
-};
-
 use outbox_runtime::{
     admin::{self, ConsumerProgress, debezium, repair::Reason},
     aggregate::NotCancelSafe,
@@ -13,14 +8,14 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     retention::Retention,
 };
-use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
+use sea_orm::ConnectionTrait as _;
 
 use super::{fixture::*, journal::*};
 use crate::{
-    bus::fixture::{connect, publish_all, receive, subscribe},
+    bus::fixture::{connect, enable_fanout, publish_all, receive, subscribe},
     relay::age,
     retention::policy::{HOUR, fast_cleanup},
-    support::{Kind, mysql_series, publisher::Recorder},
+    support::{Kind, cost::cost, mysql_series, publisher::Recorder},
 };
 
 const PROTECTIONS: &str = "SELECT count(protected_at) FROM outbox_subscriptions";
@@ -51,11 +46,12 @@ async fn events_outside_the_feed_are_read_by_time_and_the_others_by_position(db:
     age(&db, "outbox_events", "recorded_at", 1, "aggregate_id = '3'").await;
     subscribe(&db, "other").await.unwrap();
     join_in_reverse(&db, 4).await;
-    db.run(SKIP_TO_END).await;
-    admin::close_feed(&db.conn, AUDIT).await.unwrap();
+    enable_fanout(&db).await;
+    admin::unsubscribe(&db.conn, "other", AUDIT).await.unwrap();
+    admin::retire_feed(&db.conn, AUDIT).await.unwrap();
     join(&db, 6..=7).await;
     publish_all(&db, Recorder::new()).await;
-    admin::reopen_feed(&db.conn, AUDIT).await.unwrap();
+    enable_fanout(&db).await;
     join_in_reverse(&db, 8).await;
 
     catch_up(&db, journal(&db)).await;
@@ -192,35 +188,6 @@ async fn service_deletes_nothing_until_all_its_readers_have_subscribed(db: TestD
     within(service.stop()).await.unwrap();
 }
 
-/// Measures `work` on a pool of one connection: in instructions on SQLite, in buffers of the feed on PostgreSQL, and
-/// in rows on MariaDB.
-async fn cost(db: &TestDb, work: impl Future) -> i64 {
-    let instructions = Arc::new(AtomicI64::new(0));
-    if db.kind == Kind::Sqlite {
-        let counter = Arc::clone(&instructions);
-        let mut session = db.conn.get_sqlite_connection_pool().acquire().await.unwrap();
-        session.lock_handle().await.unwrap().set_progress_handler(10, move || {
-            counter.fetch_add(10, Ordering::SeqCst);
-            true
-        });
-    }
-    let total = async || match db.kind {
-        Kind::Sqlite => instructions.load(Ordering::SeqCst),
-        Kind::Postgres => {
-            db.run_and_flush("SELECT 1").await;
-            db.buffers("outbox_feed").await
-        }
-        Kind::MariaDb => {
-            let status = Statement::from_string(DbBackend::MySql, "SHOW SESSION STATUS LIKE 'Handler_read%'");
-            let rows = db.conn.query_all_raw(status).await.unwrap();
-            rows.iter().map(|row| row.try_get_by_index::<String>(1).unwrap().parse::<i64>().unwrap()).sum::<i64>()
-        }
-    };
-    let before = total().await;
-    work.await;
-    total().await - before
-}
-
 #[databases(sqlite, postgres, mariadb)]
 async fn cleanup_does_not_scan_the_retained_feed(db: TestDb) {
     seed_old_log(&db).await;
@@ -239,8 +206,8 @@ async fn cleanup_does_not_scan_the_retained_feed(db: TestDb) {
     );
     session.run(&fill).await;
     session.run(SKIP_TO_END).await;
-    let scan = cost(&session, session.count("SELECT max(stamp) FROM outbox_feed")).await;
-    let cleanup = cost(&session, expire(&session)).await;
+    let scan = cost(&session, "outbox_feed", session.count("SELECT max(stamp) FROM outbox_feed")).await;
+    let cleanup = cost(&session, "outbox_feed", expire(&session)).await;
     assert_eq!(db.rows("outbox_events").await, 0);
     assert!((1..scan / 4).contains(&cleanup), "cleanup cost {cleanup}, and a scan {scan}");
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     admin::{
-        self, ConsumerProgress,
+        ConsumerProgress,
         repair::Change,
         verify::{Verdict, Verify},
     },
@@ -15,6 +15,7 @@ use outbox_runtime::{
 
 use super::{fixture::*, journal::*};
 use crate::{
+    bus::fixture::enable_fanout,
     consumer::{fixture::event, heartbeat::Lagging, shop},
     relay::age,
     retention::policy::HOUR,
@@ -87,12 +88,13 @@ async fn progress_does_not_pass_an_event_that_cannot_be_moved(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn progress_does_not_pass_an_event_that_bypasses_a_closed_feed(db: TestDb) {
+async fn progress_passes_the_backlog_of_a_relay(db: TestDb) {
     let _instance = start_live(&db, journal(&db)).await;
-    admin::close_feed(&db.conn, AUDIT).await.unwrap();
+    enable_fanout(&db).await;
     join(&db, 1..=1).await;
+    until_current(&db).await;
+    assert_eq!(applied(&db).await, "1");
     assert_eq!(shop::publish(&db).await.len(), 1);
-    assert_stays_behind(&db).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

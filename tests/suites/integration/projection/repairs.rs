@@ -21,7 +21,7 @@ use crate::support::replace;
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "renter.housed", version = 1, redact(street))]
 pub struct Housed {
-    street: String,
+    pub street: String,
 }
 
 #[aggregate(name = "renter", key = i64, events(Housed))]
@@ -64,7 +64,7 @@ async fn skip_and_replace(db: &TestDb) -> (Uuid, Uuid) {
     (skipped, replaced)
 }
 
-async fn erase(db: &TestDb, id: &str) {
+pub async fn erase(db: &TestDb, id: &str) {
     let erased = Box::pin(erasure::erase(&db.conn, "renter", id, AUDIT, EraseOptions::default())).await.unwrap();
     assert_eq!(erased.markers.len(), 1);
 }

@@ -19,7 +19,7 @@ const LAYERS: [&[&str]; 14] = [
     &["retention", "timers"],
     &["transport"],
     &["aggregate", "relay", "consumer", "bus"],
-    &["replay"],
+    &["replay", "recurring"],
     &["schema"],
     &["admin"],
     &["service"],

@@ -4,6 +4,7 @@
 pub mod broker_server;
 pub mod cancellation;
 pub mod consumer;
+pub mod cost;
 pub mod database;
 pub mod database_server;
 pub mod error;

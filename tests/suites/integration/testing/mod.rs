@@ -9,6 +9,7 @@ mod delivery;
 mod deployments;
 mod effects;
 mod exploration;
+mod fanout;
 mod map;
 mod mistakes;
 mod problems;

@@ -8,6 +8,7 @@ use outbox_runtime::{
         self, Consumption,
         verify::{Action, Verdict, Verify},
     },
+    replay::{Replay, Selection},
     transport::{DatabaseBus, StartFrom},
 };
 
@@ -20,8 +21,8 @@ use crate::{
         shop::publish,
     },
     fixtures::order::{Order, OrderEvent},
-    relay::save_orders,
-    support::RETRY,
+    relay::{long_lease_relay, save_orders},
+    support::{RETRY, publisher::Recorder},
 };
 
 const READING_A_LOG: &str = "\n## Reading a log\n";
@@ -60,10 +61,47 @@ async fn database_transport_privileges_are_sufficient() {
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         billing.stop().await.unwrap();
 
-        admin::close_feed(&operator, RETRY).await.unwrap();
-        admin::reopen_feed(&operator, RETRY).await.unwrap();
+        let redelivery = Replay::publish(operator.clone(), Selection::all(), DatabaseBus::new(operator.clone()));
+        assert_eq!(within(redelivery.run()).await.unwrap().sent, 2);
         assert_eq!(admin::subscriptions(&operator).await.unwrap().len(), 2);
         assert!(admin::unsubscribe(&operator, "obsolete", RETRY).await.unwrap() >= 2);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn privileges_are_sufficient_to_add_and_retire_either_side() {
+    on_both_databases(false, async |fixture| {
+        let db = &fixture.db;
+        for part in [READING_A_LOG, "\n## Database transport\n", "\n## A relay beside the feed\n"] {
+            for statement in grants::statements(part, true) {
+                db.run(&fixture.prefix_roles(&statement)).await;
+            }
+        }
+        let relay = fixture.login_as(&["outbox_relay"]).await.db;
+        let consumer = fixture.login_as(&["outbox_consumer"]).await.db;
+        let operator = fixture.login_as(&["outbox_operator"]).await.db;
+        let publish_one = async || {
+            Order::place(1).save(&db.conn).await.unwrap();
+            let running = within(long_lease_relay(&relay, Recorder::new()).beside_feed().start()).await.unwrap();
+            db.until("SELECT count(*) FROM outbox_pending", 0).await;
+            running.stop().await.unwrap();
+        };
+        publish_one().await;
+        within(admin::retire_feed(&operator, RETRY)).await.unwrap();
+        // The feed now starts after a published event.
+        publish_one().await;
+
+        Order::place(1).save(&db.conn).await.unwrap();
+        let billing = Consumer::builder(consumer.clone(), "billing").start_from(StartFrom::Beginning).on(handle);
+        let billing = within(billing.start(DatabaseBus::new(consumer).source())).await.unwrap();
+        db.until("SELECT count(*) FROM consumer_processed", 3).await;
+        db.until("SELECT count(*) FROM outbox_pending WHERE moved", 1).await;
+        billing.stop().await.unwrap();
+        assert!(admin::unstable::status(&operator).await.unwrap().has_relay_beside_feed);
+        assert_eq!(within(admin::retire_relay(&operator, true, RETRY)).await.unwrap(), 1);
+        assert_eq!(db.rows("outbox_pending").await, 0);
     })
     .await;
 }

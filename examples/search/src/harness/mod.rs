@@ -1,0 +1,155 @@
+//! Loads the old rows, and then fills the index during live writes, random kills and an erasure.
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
+
+mod check;
+pub mod process;
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use chrono::Datelike as _;
+use outbox_runtime::{
+    Projection,
+    consumer::{ExternalIndex as _, IndexWrite},
+};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Schema};
+use tokio::time::{sleep, timeout};
+
+use self::process::Process;
+use crate::{
+    SHOP, backfill, connect,
+    customer::{self, Customer},
+    index::{self, SearchIndex, statement},
+    input::{self, Purchase},
+    purchase,
+};
+
+/// A customer without purchases in 1998.
+const ERASED_CUSTOMER: i32 = 601;
+const PURCHASES_PER_KILL: usize = 300;
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const TIMEOUT: Duration = Duration::from_mins(4);
+
+pub async fn run() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let steps = Box::pin(run_steps(directory.path()));
+    timeout(TIMEOUT, steps).await.with_context(|| format!("timed out after {TIMEOUT:?}"))?
+}
+
+async fn run_steps(directory: &Path) -> Result<()> {
+    let mut all: Vec<_> = input::purchases()?.into_iter().map(to_row).collect();
+    let (old, live) = all.split_at(all.partition_point(|purchase| purchase.date.year() < 1998));
+    let db = connect(directory, SHOP).await?;
+
+    println!("1. Load the {} purchases of 1997, without events", old.len());
+    let customers = Box::pin(load_rows(&db, old)).await?;
+
+    println!("\n2. Add the outbox and the index, while saving the {} purchases of 1998", live.len());
+    Box::pin(outbox_runtime::migrate(&db)).await?;
+    db.execute_unprepared(backfill::SCHEMA).await?;
+    let engine = connect(directory, index::NAME).await?;
+    let search = SearchIndex::open(engine.clone()).await?;
+    let (service, late_write) = tokio::try_join!(
+        Box::pin(fill_with_kills(directory, &db, &engine, live)),
+        Box::pin(erase_once_indexed(&db, &engine)),
+    )?;
+    // Only after the backfill does catching up mean that the index is complete.
+    let is_caught_up = Box::pin(Projection::wait_until_caught_up(&db, index::NAME, TIMEOUT / 2)).await?;
+    service.kill()?;
+    ensure!(is_caught_up, "the index did not catch up");
+
+    println!("\n3. Repeat a write of customer {ERASED_CUSTOMER} from before the erasure");
+    search.send(vec![late_write]).await?;
+
+    println!("\n4. Compare the index with the tables");
+    all.retain(|purchase| purchase.customer_id != ERASED_CUSTOMER);
+    check::compare_input(&db, &all).await?;
+    check::compare_snapshots(&db, customers).await?;
+    check::compare_documents(&db, &engine).await?;
+    check::compare_searches(&db, &search).await
+}
+
+fn to_row(Purchase { number, customer, date, discs, cents }: Purchase) -> purchase::Model {
+    purchase::Model { customer_id: customer, number, date, discs, cents }
+}
+
+/// Creates and fills the tables with plain SeaORM. Returns the number of customers.
+async fn load_rows(db: &DatabaseConnection, purchases: &[purchase::Model]) -> Result<usize> {
+    let schema = Schema::new(DbBackend::Sqlite);
+    db.execute(&schema.create_table_from_entity(customer::Entity)).await?;
+    db.execute(&schema.create_table_from_entity(purchase::Entity)).await?;
+    let mut totals: BTreeMap<i32, i64> = BTreeMap::new();
+    for purchase in purchases {
+        *totals.entry(purchase.customer_id).or_default() += purchase.cents;
+    }
+    let customers = totals.iter().map(|(&id, &spent_cents)| customer::Model { id, spent_cents });
+    customer::Entity::insert_many(customers.map(customer::ActiveModel::from)).exec_without_returning(db).await?;
+    for chunk in purchases.chunks(1_000) {
+        let rows = chunk.iter().cloned().map(purchase::ActiveModel::from);
+        purchase::Entity::insert_many(rows).exec_without_returning(db).await?;
+    }
+    Ok(totals.len())
+}
+
+/// Saves the purchases while killing the service and the backfill. Returns a running service once the backfill ends.
+async fn fill_with_kills(
+    directory: &Path,
+    db: &DatabaseConnection,
+    engine: &DatabaseConnection,
+    purchases: &[purchase::Model],
+) -> Result<Process> {
+    for chunk in purchases.chunks(PURCHASES_PER_KILL) {
+        let version = newest_version(engine).await?;
+        let mut service = Process::start("serve", directory)?;
+        let job = Process::start("backfill", directory)?;
+        let kill = async move {
+            // An earlier kill would only interrupt the wait for the previous process's lease.
+            while newest_version(engine).await? == version {
+                ensure!(!service.poll()?, "the service exited unexpectedly");
+                sleep(POLL_INTERVAL).await;
+            }
+            sleep(Duration::from_millis(rand::random_range(0..400))).await;
+            service.kill()?;
+            job.kill()?;
+            let key = backfill::stored_key(db).await?.unwrap_or(0);
+            let documents = check::read_documents(engine).await?.len();
+            println!("killed the processes with the backfill at customer {key} and {documents} documents in the index");
+            anyhow::Ok(())
+        };
+        tokio::try_join!(Box::pin(save(db, chunk)), Box::pin(kill))?;
+    }
+    let service = Process::start("serve", directory)?;
+    let mut job = Process::start("backfill", directory)?;
+    while !job.poll()? {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(service)
+}
+
+async fn save(db: &DatabaseConnection, purchases: &[purchase::Model]) -> Result<()> {
+    for purchase in purchases {
+        Customer::modify(db, purchase.customer_id, |customer| customer.buy(purchase.clone())).await?;
+        // SQLite's write lock is not fair, so a writer without pauses would starve the other processes.
+        sleep(Duration::from_millis(7)).await;
+    }
+    Ok(())
+}
+
+/// Erases a customer as soon as the index contains it. Returns the write that added its document.
+async fn erase_once_indexed(db: &DatabaseConnection, engine: &DatabaseConnection) -> Result<IndexWrite<i32, String>> {
+    let id = ERASED_CUSTOMER;
+    let sql = "SELECT version, text FROM versions JOIN documents ON documents.rowid = id WHERE id = ?";
+    loop {
+        if let Some(row) = engine.query_one_raw(statement(sql, [id.into()])).await? {
+            Box::pin(customer::forget(db, id)).await?;
+            println!("erased customer {id}");
+            return Ok(IndexWrite { id, version: row.try_get_by_index(0)?, document: row.try_get_by_index(1)? });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn newest_version(engine: &DatabaseConnection) -> Result<Option<i64>> {
+    let row = engine.query_one_raw(statement("SELECT max(version) FROM versions", [])).await?;
+    Ok(row.context("the query returned no row")?.try_get_by_index(0)?)
+}

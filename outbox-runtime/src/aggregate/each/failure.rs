@@ -1,0 +1,103 @@
+//! Distinguishes the failure of one row from a failure that would affect all rows.
+
+use std::{error::Error, sync::Arc};
+
+use sea_orm::DbErr;
+
+use crate::{
+    aggregate::{
+        error::{LoadError, SaveError, find_cause},
+        root::Aggregate,
+        transact::FromTxError,
+    },
+    db::{TxError, database_error, is_invalid_data, is_outage, is_raised_by_trigger, setup_hint},
+    telemetry::chain,
+};
+
+/// The reason a page did not commit.
+pub(super) enum Failure {
+    /// The page was rolled back, and may succeed without one of its rows.
+    Row(Arc<dyn Error + Send + Sync>),
+    /// Stops the call. This includes unknown errors, because a rejection moves the resume key past its row.
+    Fatal(anyhow::Error),
+}
+
+impl Failure {
+    pub(super) fn of_load<A: Aggregate>(error: LoadError) -> Self {
+        let is_row = match &error {
+            LoadError::Db { source, .. } => is_caused_by_row(source),
+            LoadError::Children { .. } => A::__table().parts().is_ok(),
+            _ => false,
+        };
+        if is_row { Self::Row(Arc::new(error)) } else { Self::Fatal(error.into()) }
+    }
+
+    pub(super) fn of_save(error: SaveError) -> Self {
+        let is_row = match &error {
+            SaveError::Db { source, .. } | SaveError::Tx(TxError::Rejected(source)) => is_caused_by_row(source),
+            SaveError::Header { .. }
+            | SaveError::Payload { .. }
+            | SaveError::NotFound { .. }
+            | SaveError::Conflict { .. }
+            | SaveError::Version { .. }
+            | SaveError::Scale { .. }
+            | SaveError::Children { .. }
+            | SaveError::Placeholder { .. }
+            | SaveError::TimerName { .. }
+            | SaveError::Moved { .. }
+            | SaveError::Key { .. } => true,
+            // This includes `ChildMoved`, because separate transactions would store both halves of the move.
+            _ => false,
+        };
+        if is_row { Self::Row(Arc::new(error)) } else { Self::Fatal(error.into()) }
+    }
+
+    pub(super) fn into_error(self) -> anyhow::Error {
+        match self {
+            Self::Row(error) => anyhow::Error::new(error),
+            Self::Fatal(error) => error,
+        }
+    }
+}
+
+impl FromTxError for Failure {
+    fn from_tx_error(error: TxError) -> Self {
+        Self::of_save(SaveError::Tx(error))
+    }
+}
+
+fn is_caused_by_row(error: &DbErr) -> bool {
+    if is_outage(error) || !setup_hint(error).is_empty() {
+        return false;
+    }
+    // The remaining errors of the client come from decoding a row or from an entity's hook.
+    database_error(error).is_none() || is_invalid_data(error) || is_raised_by_trigger(error)
+}
+
+/// Describes the source of a rejection for the log. Omits the messages of databases and decoders, which quote values.
+pub(super) fn redacted_cause(error: &(dyn Error + 'static)) -> Option<String> {
+    let Some(source) = find_cause::<DbErr>(error) else {
+        return error.downcast_ref::<SaveError>()?.source().map(chain);
+    };
+    Some(match (database_error(source), source) {
+        (Some(found), _) => {
+            let constraint = found.constraint().map(|name| format!(" in `{name}`")).unwrap_or_default();
+            format!("database error {} ({:?}){constraint}", found.code().unwrap_or_default(), found.kind())
+        }
+        (None, DbErr::Query(_) | DbErr::Type(_) | DbErr::Json(_) | DbErr::TryIntoErr { .. }) => {
+            "a column does not decode".to_owned()
+        }
+        (None, _) => "the entity or one of its hooks returned an error".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logged_cause_quotes_no_value() {
+        let error = LoadError::Db { aggregate: "order", source: DbErr::Type("unknown variant `Ada`".into()) };
+        assert_eq!(redacted_cause(&error).as_deref(), Some("a column does not decode"));
+    }
+}

@@ -1,0 +1,10 @@
+//! Recurring events: timers that store their successor when they fire.
+//!
+//! A schedule is a function, so only a process that declares it can fire its timer.
+
+mod runner;
+mod schedule;
+
+pub(crate) use runner::{Declaration, Runner, StartError};
+pub use schedule::Missed;
+pub(crate) use schedule::Schedule;

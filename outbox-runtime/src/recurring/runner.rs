@@ -1,0 +1,243 @@
+//! Runs one recurring event. Each has its own task, so a backlog or a failure does not delay the others.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, sea_query::ValueTuple};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::schedule::{Schedule, catch_panic};
+use crate::{
+    aggregate::{Append, SaveError, build_appended, check_timer_name},
+    db::{StoreError, with_timeout},
+    event::EventOf,
+    notify::signal,
+    store::{
+        migrations::check_outbox,
+        outbox::{
+            append::NewEvent,
+            firing,
+            recurring::{RecurringTimer, StoredOccurrence},
+        },
+        quarantine::redacted_error,
+        stats::verify,
+    },
+    telemetry::{chain, propagation, quiet},
+    timers::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, OPERATION_TIMEOUT, STOP_TIMEOUT, blame_timer},
+};
+
+type BuildEvent = dyn Fn(&str, DateTime<Utc>) -> Result<Vec<NewEvent>, SaveError> + Send + Sync;
+
+/// A recurring event of a service that has not started.
+pub(crate) struct Declaration {
+    db: DatabaseConnection,
+    aggregate: &'static str,
+    name: String,
+    schedule: Schedule,
+    build: Box<BuildEvent>,
+}
+
+impl Declaration {
+    pub(crate) fn new<A: Append, E: EventOf<A>>(
+        db: DatabaseConnection,
+        name: &str,
+        schedule: Schedule,
+        event: impl Fn(DateTime<Utc>) -> E + Send + Sync + 'static,
+    ) -> Self {
+        let aggregate = A::__NAME;
+        let sequence_name = A::__SEQUENCE_NAME;
+        let build = move |id: &str, due_at: DateTime<Utc>| {
+            build_appended(aggregate, sequence_name, vec![(ValueTuple::One(id.into()), event(due_at))])
+        };
+        Self { db, aggregate, name: name.to_owned(), schedule, build: Box::new(build) }
+    }
+
+    pub(crate) fn db(&self) -> &DatabaseConnection {
+        &self.db
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Builds an event without the tenant and headers of the task that has started the service.
+    async fn event(&self, due_at: DateTime<Utc>) -> Result<NewEvent, String> {
+        let build = async { catch_panic("building the event", || (self.build)(&self.name, due_at)) };
+        let (events, _) = propagation::without_cause(build).await;
+        events?.map_err(|error| chain(&error))?.pop().ok_or_else(|| "no event was built".to_owned())
+    }
+
+    /// Checks the declaration, and returns an example of its event.
+    async fn validate(&self, now: DateTime<Utc>) -> Result<NewEvent, String> {
+        check_timer_name(&self.name).map_err(|error| chain(&error))?;
+        if propagation::requires_tenant(self.aggregate) {
+            return Err(format!(
+                "aggregate `{}` requires a tenant; use one without, and iterate over the tenants in the handler",
+                self.aggregate
+            ));
+        }
+        let first = self.schedule.next(now)?;
+        self.event(first.map_or(now, |first| first.due_at)).await
+    }
+}
+
+/// Why a recurring event could not start.
+pub(crate) enum StartError {
+    Invalid(String),
+    Store(StoreError),
+}
+
+enum Failure {
+    /// The application's schedule or event is at fault.
+    Declaration(String),
+    Store(StoreError),
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// Leaves a due occurrence unchanged.
+    Store,
+    Fire,
+}
+
+pub(crate) struct Runner {
+    declaration: Declaration,
+    timer: RecurringTimer,
+    /// By the database clock.
+    started_at: DateTime<Utc>,
+}
+
+impl Runner {
+    /// Checks the declaration and stores its next occurrence. Appends nothing.
+    pub(crate) async fn start(declaration: Declaration) -> Result<Self, StartError> {
+        Box::pin(check_outbox(&declaration.db)).await.map_err(StartError::Store)?;
+        let started_at = Box::pin(verify::now(&declaration.db)).await.map_err(StartError::Store)?;
+        let example = declaration.validate(started_at).await;
+        let name = declaration.name.clone();
+        let example = example.map_err(|problem| StartError::Invalid(format!("recurring event `{name}`: {problem}")))?;
+        let runner = Self { declaration, timer: RecurringTimer::new(name, example), started_at };
+        runner.store_next().await.map_err(StartError::Store)?;
+        Ok(runner)
+    }
+
+    /// Spawns the task. The returned future stops it, waiting briefly for its transaction. Dropping that aborts it.
+    pub(crate) fn spawn(self) -> impl Future<Output = ()> {
+        let shutdown = CancellationToken::new();
+        let task = AbortOnDropHandle::new(tokio::spawn(self.run(shutdown.clone())));
+        async move {
+            shutdown.cancel();
+            let _ = timeout(STOP_TIMEOUT, task).await;
+        }
+    }
+
+    async fn run(self, shutdown: CancellationToken) {
+        let mut signals = signal::subscribe();
+        let mut is_failing = false;
+        while !shutdown.is_cancelled() {
+            let repairs = signals.borrow().repairs;
+            let polled_at = Instant::now();
+            let result = with_timeout(OPERATION_TIMEOUT, quiet(Box::pin(self.poll(Mode::Fire)))).await;
+            if let Err(error) = &result
+                && !is_failing
+            {
+                let timer = self.declaration.name();
+                tracing::warn!(timer, error = chain(error), "failed to fire timers; retrying");
+            }
+            is_failing = result.is_err();
+            let delay = result.unwrap_or(MAX_POLL_INTERVAL);
+            // A backlog leaves half of the time to saves and deliveries.
+            let minimum = polled_at.elapsed().max(delay.min(MIN_POLL_INTERVAL));
+            let repaired = async { drop(signals.wait_for(|counters| counters.repairs != repairs).await) };
+            let pause = async { tokio::join!(sleep(minimum), timeout(delay, repaired)) };
+            shutdown.run_until_cancelled(pause).await;
+        }
+    }
+
+    /// Stores the next occurrence, unless the stored one is at least as early.
+    pub(crate) async fn store_next(&self) -> Result<(), StoreError> {
+        Box::pin(self.poll(Mode::Store)).await.map(drop)
+    }
+
+    /// Appends all due occurrences.
+    #[cfg(feature = "testing")]
+    pub(crate) async fn fire_due(&self) -> Result<(), StoreError> {
+        while Box::pin(self.poll(Mode::Fire)).await?.is_zero() {}
+        Ok(())
+    }
+
+    /// Returns the time of the next attempt to fire.
+    #[cfg(feature = "testing")]
+    pub(crate) async fn deadline(&self) -> Result<Option<crate::store::stepping::Deadline>, StoreError> {
+        let stored = Box::pin(self.timer.read(&self.declaration.db)).await?;
+        Ok(stored.map(|stored| crate::store::stepping::Deadline {
+            name: self.declaration.name.clone(),
+            subject: self.declaration.aggregate.to_owned(),
+            due_at: Some(stored.fire_at),
+            last_error: stored.last_error,
+            since: stored.occurrence.due_at,
+        }))
+    }
+
+    /// Takes at most one step, and stores its error on the timer. Returns the time until the next poll.
+    ///
+    /// A stored error does not delay the step, because it may come from another release.
+    async fn poll(&self, mode: Mode) -> Result<Duration, StoreError> {
+        let db = &self.declaration.db;
+        let stored = Box::pin(self.timer.read(db)).await?;
+        let now = Box::pin(verify::now(db)).await?;
+        let problem = match Box::pin(self.try_step(mode, stored.as_ref(), now)).await {
+            Ok(delay) => return Ok(delay),
+            Err(Failure::Declaration(problem)) => problem,
+            Err(Failure::Store(error)) if stored.is_none() => return Err(error),
+            Err(Failure::Store(error)) => blame_timer(db, error)?,
+        };
+        if stored.as_ref().and_then(|stored| stored.last_error.as_ref()) != Some(&problem) {
+            let timer = self.declaration.name();
+            let error = redacted_error(Some(self.timer.event_type()), &problem);
+            tracing::error!(timer, error, "recurring event failed; retrying later");
+        }
+        if let Some(stored) = stored {
+            Box::pin(firing::record_failure(db, stored.timer_id, &problem)).await?;
+        }
+        Ok(MAX_POLL_INTERVAL)
+    }
+
+    async fn try_step(
+        &self,
+        mode: Mode,
+        seen: Option<&StoredOccurrence>,
+        now: DateTime<Utc>,
+    ) -> Result<Duration, Failure> {
+        let Declaration { db, schedule, .. } = &self.declaration;
+        let plan = |stored: Option<&StoredOccurrence>, now: DateTime<Utc>| {
+            if mode == Mode::Store && stored.is_some_and(|stored| stored.is_due(now)) {
+                return Ok(None);
+            }
+            schedule.plan(stored, self.started_at, now).map_err(Failure::Declaration)
+        };
+        if plan(seen, now)?.is_none() {
+            let remaining = seen.and_then(|seen| (seen.occurrence.due_at - now).to_std().ok());
+            return Ok(remaining.unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL));
+        }
+        let Some(locked) = Box::pin(self.timer.lock(db)).await? else { return Ok(MAX_POLL_INTERVAL) };
+        // Another replica may have taken the step in the meantime.
+        let Some(step) = plan(locked.stored.as_ref(), locked.now)? else {
+            locked.tx.abort().await;
+            return Ok(Duration::ZERO);
+        };
+        let event = match step.append {
+            Some(due_at) => Some(self.declaration.event(due_at).await.map_err(Failure::Declaration)?),
+            None => None,
+        };
+        Box::pin(self.timer.commit(locked.tx, event, step.next)).await?;
+        signal::committed();
+        Ok(Duration::ZERO)
+    }
+}

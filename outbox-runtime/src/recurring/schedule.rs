@@ -1,0 +1,100 @@
+//! Decides which occurrence to append and which to store, without I/O.
+//!
+//! A process cannot tell whether another release is older or newer. It therefore replaces a stored occurrence only with
+//! an earlier one, so releases with different schedules cannot keep postponing each other.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use chrono::{DateTime, Datelike as _, SubsecRound as _, Utc};
+
+use crate::store::outbox::recurring::{Occurrence, StoredOccurrence};
+
+/// Bounds the time for which skipping missed occurrences locks the sequence.
+const MAX_SKIPPED: usize = 1_000;
+
+/// Which occurrences of a [recurring event](crate::ServiceBuilder::recurring) are appended if several are due, as after
+/// downtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Missed {
+    /// Every occurrence, oldest first. Suits work for a period, such as daily invoices.
+    All,
+    /// Only the latest occurrence. Suits work on the current state, such as a cleanup.
+    Last,
+}
+
+/// The changes of one transaction.
+pub(super) struct Step {
+    /// The due time of the event to append.
+    pub(super) append: Option<DateTime<Utc>>,
+    /// Replaces the stored occurrence. `None` if the schedule has ended.
+    pub(super) next: Option<Occurrence>,
+}
+
+type NextTime = dyn Fn(DateTime<Utc>) -> Option<DateTime<Utc>> + Send + Sync;
+
+pub(crate) struct Schedule {
+    missed: Missed,
+    next_time: Box<NextTime>,
+}
+
+impl Schedule {
+    pub(crate) fn new(missed: Missed, next_time: Box<NextTime>) -> Self {
+        Self { missed, next_time }
+    }
+
+    /// Returns the first occurrence after `after`. Times that a database cannot store end the schedule.
+    pub(super) fn next(&self, after: DateTime<Utc>) -> Result<Option<Occurrence>, String> {
+        let due_at = catch_panic("the schedule", || (self.next_time)(after))?;
+        match due_at.map(|time| time.trunc_subsecs(6)).filter(|time| time.year() <= 9_999) {
+            Some(due_at) if due_at <= after => {
+                Err(format!("the schedule returned {due_at} for {after}; it must return a later time"))
+            }
+            due_at => Ok(due_at.map(|due_at| Occurrence { after, due_at })),
+        }
+    }
+
+    /// Returns the next step of a process that has declared the schedule since `started_at`, if there is any work.
+    pub(super) fn plan(
+        &self,
+        stored: Option<&StoredOccurrence>,
+        started_at: DateTime<Utc>,
+        now: DateTime<Utc>,
+    ) -> Result<Option<Step>, String> {
+        let store = |next| Step { append: None, next: Some(next) };
+        let Some(stored) = stored else { return Ok(self.next(now)?.map(store)) };
+        let current = stored.occurrence;
+        if let Some(requested_at) = stored.requested_at() {
+            return Ok(Some(Step { append: Some(requested_at), next: Some(current) }));
+        }
+        // If another schedule has stored the occurrence, this one must not yield times from before its deployment.
+        let is_own = self.next(current.after)? == Some(current);
+        let not_before = if is_own { current.after } else { current.after.max(started_at) };
+        if current.due_at <= now {
+            // No release has served the time since an overdue occurrence, so its periods count as missed.
+            let not_before = if self.missed == Missed::All { current.due_at } else { not_before };
+            return self.fire(current, not_before, now).map(Some);
+        }
+        let earlier = self.next(not_before)?.filter(|own| own.due_at < current.due_at);
+        // Storing the same occurrence clears the error of a release that has been corrected.
+        Ok(earlier.or(stored.last_error.is_some().then_some(current)).map(store))
+    }
+
+    fn fire(&self, mut current: Occurrence, not_before: DateTime<Utc>, now: DateTime<Utc>) -> Result<Step, String> {
+        for _ in 0..MAX_SKIPPED {
+            match self.next(current.due_at.max(not_before))? {
+                Some(next) if self.missed == Missed::Last && next.due_at <= now => current = next,
+                next => return Ok(Step { append: Some(current.due_at), next }),
+            }
+        }
+        Ok(Step { append: None, next: Some(current) })
+    }
+}
+
+/// Calls a function of the application, and returns its panic as a message about `subject`.
+pub(super) fn catch_panic<T>(subject: &str, call: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+        let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+        format!("{subject} panicked: {}", text.unwrap_or("non-string panic payload"))
+    })
+}

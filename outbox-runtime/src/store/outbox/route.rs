@@ -1,0 +1,54 @@
+//! The two ways in which an event leaves the outbox.
+
+use crate::db::Dialect;
+
+/// Decides which events are pending for a reader, and whether it sees the repairs of the outbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// An event is pending until it is moved. Readers get the original.
+    Feed,
+    /// An event is pending until the broker has acknowledged it. Readers get its repair.
+    Relay,
+}
+
+impl Route {
+    /// Returns the condition that the event with the ID `id` awaits this route.
+    pub(crate) fn is_pending(self, id: &str) -> String {
+        let test = if self == Self::Feed { "IS FALSE" } else { "IS NOT NULL" };
+        format!("((SELECT queued.moved FROM outbox_pending queued WHERE queued.event_id = {id}) {test})")
+    }
+
+    /// Returns a table `p` and a `WHERE` clause that select the pending rows. An index orders the feed's by position.
+    pub(crate) fn queue(self, dialect: Dialect) -> String {
+        let filter = match (self, dialect) {
+            (Self::Relay, _) => "WHERE 1 = 1",
+            (Self::Feed, Dialect::Postgres) => "WHERE p.lane >= 0 AND NOT p.moved",
+            (Self::Feed, Dialect::MySql) => "FORCE INDEX (outbox_pending_moving) WHERE p.moved = 0",
+            (Self::Feed, Dialect::Sqlite) => {
+                "WHERE p.position > COALESCE((SELECT max(position) FROM outbox_pending
+                                              INDEXED BY outbox_pending_moved WHERE moved = 1), 0)"
+            }
+        };
+        format!("outbox_pending p {filter}")
+    }
+
+    /// Returns the condition that `r` is a repair of the event with the ID `id`, and applies to this route.
+    pub(super) fn repair_of(self, id: &str) -> String {
+        let applies = if self == Self::Feed { " AND 1 = 0" } else { "" };
+        format!("r.event_id = {id}{applies}")
+    }
+}
+
+/// Like [`Route::queue`], for the rows that await only the relay.
+pub(crate) fn moved_rows(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Postgres => "outbox_pending p WHERE p.lane >= 0 AND p.moved",
+        Dialect::MySql => "outbox_pending p FORCE INDEX (outbox_pending_moving) WHERE p.moved = 1",
+        Dialect::Sqlite => "outbox_pending p INDEXED BY outbox_pending_moved WHERE p.moved = 1",
+    }
+}
+
+/// Returns the condition that a relay may write the pending row `row`. Beside the feed, the others belong to movers.
+pub(super) fn is_writable(has_fanout: bool, row: &str) -> String {
+    if has_fanout { format!("{row}.moved") } else { "true".to_owned() }
+}

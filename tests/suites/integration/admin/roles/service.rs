@@ -1,0 +1,82 @@
+//! The privileges of recurring events and external indexes.
+
+use anyhow::Result;
+use outbox_runtime::{
+    __private::test_hooks::advance_clock,
+    consumer::{ExternalIndex, IndexWrite},
+    prelude::*,
+};
+use sea_orm::DatabaseConnection;
+
+use super::{grants, on_both_databases};
+use crate::{
+    fixtures::order::{Order, OrderEvent},
+    recurring::{Chore, due, interval},
+    testing::fixture::HOUR,
+};
+
+struct EmptyIndex;
+
+impl ExternalIndex for EmptyIndex {
+    type Event = OrderEvent;
+    type Id = i64;
+    type Document = String;
+
+    async fn affected(&self, _: OrderEvent, _: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+        Ok(vec![1])
+    }
+
+    async fn erased(&self, _: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+        Ok(Vec::new())
+    }
+
+    async fn load(&self, _: &[i64], _: &DatabaseConnection) -> Result<Vec<(i64, String)>> {
+        Ok(Vec::new())
+    }
+
+    async fn send(&self, _: Vec<IndexWrite<i64, String>>) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn consumer_privileges_are_sufficient_for_an_index() {
+    on_both_databases(true, async |fixture| {
+        let db = &fixture.db;
+        for heading in ["\n## Reading a log\n", "\n## Database transport\n"] {
+            for statement in grants::statements(heading, false) {
+                db.run(&fixture.prefix_roles(&statement)).await;
+            }
+        }
+        Order::place(1).save(&db.conn).await.unwrap();
+        let client = fixture.login_as(&["outbox_consumer"]).await.db;
+        let projection = Projection::builder(client.clone(), "search").index(EmptyIndex);
+        let instance = Box::pin(projection.start(DatabaseBus::new(client).source())).await.unwrap();
+        db.until("SELECT count(*) FROM consumer_processed", 1).await;
+        instance.stop().await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn writer_and_relay_privileges_are_sufficient_for_recurring_events() {
+    on_both_databases(false, async |fixture| {
+        let client = fixture.login_as(&["outbox_writer", "outbox_relay"]).await.db;
+        for appended in [0, 1] {
+            let service = Service::builder(client.clone(), DatabaseBus::new(client.clone())).recurring(
+                Chore,
+                "sweep",
+                Missed::All,
+                interval(1),
+                due,
+            );
+            let service = Box::pin(service.start()).await.unwrap();
+            fixture.db.until("SELECT count(*) FROM outbox_events", appended).await;
+            service.stop().await.unwrap();
+            advance_clock(&fixture.db.conn, HOUR).await.unwrap();
+        }
+    })
+    .await;
+}

@@ -1,0 +1,68 @@
+//! Erasing a root whose row predates the library, and therefore has no sequence.
+
+use outbox_runtime::prelude::*;
+
+use super::in_tx;
+use crate::{
+    fixtures::tally::{self, Tally},
+    support::TestDb,
+};
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Clear,
+    Delete,
+    Erase,
+}
+
+async fn insert_tally(db: &TestDb, id: i64) {
+    db.run(&format!("INSERT INTO tallies (id, total, paid) VALUES ({id}, 7, false)")).await;
+}
+
+/// Runs `steps` in one transaction.
+async fn run(db: &TestDb, id: i64, steps: &[Step]) {
+    let work = async |tx: &Tx| {
+        for step in steps {
+            match step {
+                Step::Clear => {
+                    let mut tally = Tally::load(tx, id).await?;
+                    tally.total = 0;
+                    tally.save(tx).await?;
+                }
+                Step::Delete => {
+                    Tally::load(tx, id).await?.delete(tx).await?;
+                }
+                // The row does not show its tenant, so it must not hide an erasure in the wrong one.
+                Step::Erase => assert!(!Tally::erase(tx, id).await?.is_known),
+            }
+        }
+        anyhow::Ok(())
+    };
+    in_tx(db, work).await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn root_without_events_gets_a_marker_in_any_order(db: TestDb) {
+    use Step::{Clear, Delete, Erase};
+
+    db.create_table(tally::Entity).await;
+    for (id, steps) in [(1, [Delete, Erase]), (3, [Erase, Delete]), (5, [Clear, Erase]), (7, [Erase, Clear])] {
+        insert_tally(&db, id).await;
+        run(&db, id, &steps).await;
+        insert_tally(&db, id + 1).await;
+        for step in steps {
+            run(&db, id + 1, &[step]).await;
+        }
+    }
+    let markers = "SELECT aggregate_id FROM outbox_events WHERE event_type = 'outbox.erased' ORDER BY 1";
+    assert_eq!(db.texts(markers).await, ["1", "2", "3", "4", "5", "6", "7", "8"]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn neither_a_save_without_events_nor_an_unknown_id_creates_a_sequence(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    insert_tally(&db, 1).await;
+    run(&db, 1, &[Step::Clear]).await;
+    run(&db, 2, &[Step::Erase]).await;
+    assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_events").await), (0, 0));
+}

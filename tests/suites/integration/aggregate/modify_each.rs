@@ -1,0 +1,364 @@
+//! `modify_each` calls a method on every matching root, in pages by key.
+
+use std::{
+    sync::Mutex,
+    time::{Duration, Instant},
+};
+
+use outbox_runtime::{
+    TxError,
+    aggregate::{LoadError, ModifyEach, ModifyEachError, Page, Progress, SaveError, find_cause},
+    prelude::*,
+    testing::fault::{Fault, FaultPoint, arm},
+};
+use sea_orm::{
+    ColumnTrait as _, Condition, ConnectionTrait as _, EntityTrait as _, QueryFilter as _, QueryOrder as _,
+    QuerySelect as _, sea_query::Expr,
+};
+use tokio::sync::Notify;
+
+use super::in_tx;
+use crate::{
+    consumer::fixture::within,
+    fixtures::{
+        self,
+        cart::{self, Cart, CartId},
+        guarded::{
+            Guarded as _,
+            plain::{self, Plain},
+        },
+        ledger::{self, Wallet},
+        seat::{self, Seat, SeatTaken},
+        tally::{self, Tally},
+    },
+    support::TestDb,
+};
+
+/// Inserts the tallies from 1 to `count` without events, and a checkpoint at 0.
+async fn insert_tallies(db: &TestDb, count: i64) {
+    db.create_table(tally::Entity).await;
+    let rows: Vec<_> = (1..=count).map(|id| format!("({id}, 0, false)")).collect();
+    db.run(&format!("INSERT INTO tallies (id, total, paid) VALUES {}", rows.join(", "))).await;
+    create_checkpoint(db).await;
+}
+
+async fn create_checkpoint(db: &TestDb) {
+    db.run("CREATE TABLE checkpoints (last_id BIGINT NOT NULL, rejected BIGINT NOT NULL)").await;
+    db.run("INSERT INTO checkpoints VALUES (0, 0)").await;
+}
+
+async fn store_key(page: Page<i64>, tx: &Tx) -> anyhow::Result<()> {
+    let sql = format!(
+        "UPDATE checkpoints SET last_id = {}, rejected = rejected + {} WHERE last_id = {}",
+        page.last_key,
+        page.rejections.len(),
+        page.previous_key.unwrap_or(0)
+    );
+    anyhow::ensure!(tx.execute_unprepared(&sql).await?.rows_affected() == 1, "the stored key has changed");
+    Ok(())
+}
+
+async fn stored_key(db: &TestDb) -> i64 {
+    db.count("SELECT last_id FROM checkpoints").await
+}
+
+/// Raises every tally by 1, in pages of two.
+fn raise_all(db: &TestDb) -> ModifyEach<'_, Tally> {
+    Tally::modify_each(&db.conn, tally::Entity::find(), |tally| tally.raise(1)).page_size(2)
+}
+
+async fn totals(db: &TestDb) -> Vec<i64> {
+    let tallies = Tally::read_all(&db.conn, tally::Entity::find()).await.unwrap();
+    tallies.iter().map(|tally| tally.total).collect()
+}
+
+async fn logged_ids(db: &TestDb) -> Vec<String> {
+    db.log().await.into_iter().map(|event| event.aggregate_id).collect()
+}
+
+fn rejected_keys(progress: &Progress<i64>) -> Vec<i64> {
+    progress.rejections.iter().map(|rejection| rejection.key).collect()
+}
+
+fn stopped_at(error: &ModifyEachError<i64>) -> Option<i64> {
+    let ModifyEachError::Stopped { progress, .. } = error else { panic!("{error:?}") };
+    assert_eq!(progress.rejected, 0);
+    progress.last_key
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn visits_each_match_once_although_the_method_changes_the_filtered_column(db: TestDb) {
+    insert_tallies(&db, 6).await;
+    db.run("UPDATE tallies SET paid = true WHERE id = 3").await;
+    let unpaid = tally::Entity::find().filter(tally::Column::Paid.eq(false));
+    let reports = Mutex::new(Vec::new());
+    let progress = Tally::modify_each(&db.conn, unpaid.clone(), Tally::pay)
+        .page_size(2)
+        .on_progress(|progress| reports.lock().unwrap().push((progress.accepted, progress.last_key)))
+        .await
+        .unwrap();
+    assert_eq!((progress.accepted, progress.rejected), (5, 0));
+    assert_eq!(*reports.lock().unwrap(), [(2, Some(2)), (4, Some(5)), (5, Some(6))]);
+    assert_eq!(logged_ids(&db).await, ["1", "2", "4", "5", "6"]);
+
+    let again = Tally::modify_each(&db.conn, unpaid, Tally::pay).await.unwrap();
+    assert_eq!((again.accepted, again.last_key), (0, None));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn or_filters_are_paged(db: TestDb) {
+    insert_tallies(&db, 3).await;
+    let any = Condition::any().add(tally::Column::Id.eq(1)).add(tally::Column::Id.eq(3));
+    for query in [tally::Entity::find().filter(any), tally::Entity::find().filter(Expr::cust("id = 1 OR id = 3"))] {
+        let progress = Tally::modify_each(&db.conn, query, |tally| tally.raise(1)).page_size(1).await.unwrap();
+        assert_eq!(progress.accepted, 2);
+    }
+    assert_eq!(totals(&db).await, [2, 0, 2]);
+}
+
+#[databases(postgres, mariadb)]
+async fn page_waits_for_live_changes_and_applies_the_filter_again(db: TestDb) {
+    insert_tallies(&db, 3).await;
+    let locked = Notify::new();
+    let live = in_tx(&db, async |tx: &Tx| {
+        Tally::modify(tx, 1, Tally::pay).await?;
+        Tally::modify(tx, 2, |tally| tally.raise(10)).await?;
+        locked.notify_one();
+        let waiting = db.by_kind(
+            "",
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'",
+            "SELECT count(*) FROM information_schema.innodb_trx t JOIN information_schema.processlist p \
+             ON p.id = t.trx_mysql_thread_id WHERE p.db = DATABASE() AND t.trx_state = 'LOCK WAIT'",
+        );
+        db.until(waiting, 1).await;
+        Ok(())
+    });
+    let bulk = async {
+        within(locked.notified()).await;
+        let unpaid = tally::Entity::find().filter(tally::Column::Paid.eq(false));
+        Tally::modify_each(&db.conn, unpaid, |tally| tally.raise(1)).page_size(2).await
+    };
+    let (changed, progress) = tokio::join!(live, bulk);
+    changed.unwrap();
+    assert_eq!(progress.unwrap().accepted, 2);
+    assert_eq!(totals(&db).await, [0, 11, 1]);
+    let events = db.log().await.into_iter().filter(|event| event.aggregate_id == "2");
+    assert_eq!(events.map(|event| event.payload["total"].as_i64().unwrap()).collect::<Vec<_>>(), [10, 11]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn stored_key_commits_with_its_page(db: TestDb) {
+    insert_tallies(&db, 5).await;
+    let failing = raise_all(&db).before_commit(async |page, tx| {
+        let last_key = page.last_key;
+        store_key(page, tx).await?;
+        anyhow::ensure!(last_key < 4, "interrupted");
+        Ok(())
+    });
+    let error = failing.await.unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "`modify_each` on aggregate `tally` stopped; if `before_commit` stores the key, read it again before resuming"
+    );
+    assert_eq!((stopped_at(&error), stored_key(&db).await), (Some(2), 2));
+    assert_eq!(totals(&db).await, [1, 1, 0, 0, 0]);
+
+    let resume = || raise_all(&db).resume_after(Some(2)).before_commit(store_key);
+    assert_eq!(resume().await.unwrap().accepted, 3);
+    // A second replica has read the same key.
+    assert_eq!(stopped_at(&resume().await.unwrap_err()), Some(2));
+    assert_eq!(totals(&db).await, [1; 5]);
+    assert_eq!(db.stored("tallies").await, [5; 4]);
+
+    let finished = raise_all(&db).resume_after(Some(5)).await.unwrap();
+    assert_eq!((finished.accepted, finished.last_key), (0, Some(5)));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+#[ignore = "arms a process-wide fault"]
+async fn unknown_commit_stops_the_call(db: TestDb) {
+    insert_tallies(&db, 3).await;
+    let _fault = arm(FaultPoint::AfterCommit, Fault::Error, 1);
+    let error = raise_all(&db).before_commit(store_key).await.unwrap_err();
+    assert!(matches!(find_cause::<TxError>(&error), Some(TxError::Commit(_))), "{error:?}");
+    assert_eq!((stopped_at(&error), stored_key(&db).await), (None, 2));
+    assert_eq!(totals(&db).await, [1, 1, 0]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn pause_holds_no_locks_and_can_be_cancelled(db: TestDb) {
+    insert_tallies(&db, 5).await;
+    let conn = db.conn.clone();
+    let task = tokio::spawn(async move {
+        let call = Tally::modify_each(&conn, tally::Entity::find(), |tally| tally.raise(1));
+        call.page_size(2).pause(Duration::MAX).before_commit(store_key).await
+    });
+    db.until("SELECT last_id FROM checkpoints", 2).await;
+    db.run("UPDATE tallies SET paid = true").await;
+    task.abort();
+    assert!(task.await.unwrap_err().is_cancelled());
+    assert_eq!(totals(&db).await, [1, 1, 0, 0, 0]);
+
+    let pause = Duration::from_millis(50);
+    let started = Instant::now();
+    assert_eq!(raise_all(&db).resume_after(Some(2)).pause(pause).await.unwrap().accepted, 3);
+    assert!(started.elapsed() >= pause);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn rows_inserted_at_the_end_do_not_prolong_the_call(db: TestDb) {
+    insert_tallies(&db, 3).await;
+    let call = raise_all(&db).before_commit(async |page, tx| {
+        Box::pin(Tally::open(page.last_key + 10, 0).save(tx)).await?;
+        Ok(())
+    });
+    assert_eq!(call.await.unwrap().last_key, Some(3));
+    assert_eq!(totals(&db).await, [1, 1, 1, 0, 0]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rejection_discards_only_the_changes_of_its_row(db: TestDb) {
+    insert_tallies(&db, 5).await;
+    let method = |tally: &mut Tally| {
+        tally.raise(1);
+        anyhow::ensure!(!(2..=4).contains(&tally.id), "not allowed");
+        Ok(())
+    };
+    let call = Tally::modify_each(&db.conn, tally::Entity::find(), method);
+    let progress = call.page_size(2).before_commit(store_key).await.unwrap();
+    assert_eq!((progress.accepted, rejected_keys(&progress)), (2, vec![2, 3, 4]));
+    assert_eq!(progress.rejections[0].error.to_string(), "not allowed");
+    assert_eq!(totals(&db).await, [1, 0, 0, 0, 1]);
+    assert_eq!(logged_ids(&db).await, ["1", "5"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn progress_lists_a_limited_number_of_rejections_and_the_hook_receives_all(db: TestDb) {
+    insert_tallies(&db, 150).await;
+    let call = Tally::modify_each(&db.conn, tally::Entity::find(), |_| Err::<(), _>("not allowed"));
+    let progress = call.before_commit(store_key).await.unwrap();
+    assert_eq!((progress.rejected, progress.rejections.len()), (150, 100));
+    assert_eq!(db.count("SELECT rejected FROM checkpoints").await, 150);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rows_that_fail_to_load_or_save_are_rejected(db: TestDb) {
+    db.run("CREATE TABLE tallies (id BIGINT PRIMARY KEY, total BIGINT CHECK (total < 10), paid BOOLEAN)").await;
+    db.run("INSERT INTO tallies VALUES (1, 0, true), (2, NULL, true), (3, 0, true), (4, 0, true), (5, 9, true)").await;
+    create_checkpoint(&db).await;
+    let progress = raise_all(&db).page_size(5).before_commit(store_key).await.unwrap();
+    assert_eq!((progress.accepted, rejected_keys(&progress)), (3, vec![2, 5]));
+    assert!(progress.rejections[0].error.is::<LoadError>());
+    assert!(progress.rejections[1].error.is::<SaveError>());
+    assert_eq!(logged_ids(&db).await, ["1", "3", "4"]);
+    assert_eq!(db.count("SELECT count(*) FROM tallies WHERE total = 1").await, 3);
+    assert_eq!(db.count("SELECT rejected FROM checkpoints WHERE last_id = 5").await, 2);
+}
+
+#[databases(sqlite, extended(postgres))]
+async fn deferred_constraint_rejects_its_row(db: TestDb) {
+    let total = "total BIGINT REFERENCES tallies (id) DEFERRABLE INITIALLY DEFERRED";
+    db.run(&format!("CREATE TABLE tallies (id BIGINT PRIMARY KEY, {total}, paid BOOLEAN)")).await;
+    db.run("INSERT INTO tallies VALUES (1, 3, true), (2, 1, true), (3, 1, true)").await;
+    assert_eq!(rejected_keys(&raise_all(&db).await.unwrap()), [1]);
+    assert_eq!(totals(&db).await, [3, 2, 2]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn entity_hook_rejects_its_row(db: TestDb) {
+    db.create_table(plain::Entity).await;
+    db.run("INSERT INTO guarded_plain VALUES (1, '', 1), (2, '', 1), (3, '', 1)").await;
+    let touch = |root: &mut Plain| {
+        let directive = if root.id == 2 { "after_save Custom" } else { "touched" };
+        root.touch(directive);
+    };
+    let progress = Plain::modify_each(&db.conn, plain::Entity::find(), touch).await.unwrap();
+    assert_eq!(rejected_keys(&progress), [2]);
+    assert_eq!(logged_ids(&db).await, ["1", "3"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failure_of_the_database_rejects_no_row(db: TestDb) {
+    insert_tallies(&db, 3).await;
+    db.run("ALTER TABLE outbox_sequences RENAME TO misplaced").await;
+    assert_eq!(stopped_at(&raise_all(&db).before_commit(store_key).await.unwrap_err()), None);
+    assert_eq!(stored_key(&db).await, 0);
+
+    let closed = db.connect().await;
+    closed.close_by_ref().await.unwrap();
+    let call = Tally::modify_each(&closed, tally::Entity::find(), Tally::pay).resume_after(Some(1));
+    let error = call.await.unwrap_err();
+    assert_eq!(stopped_at(&error), Some(1));
+    assert!(error.to_string().ends_with("continue with `resume_after(Some(1))`"), "{error}");
+}
+
+/// The databases sort these names in different orders.
+#[databases(sqlite, postgres, mariadb)]
+async fn composite_keys_are_visited_and_resumed_in_the_order_of_the_database(db: TestDb) {
+    db.create_table(seat::Entity).await;
+    db.run("INSERT INTO seats VALUES ('a', 2, ''), ('a', 10, ''), ('B', 1, ''), ('B', 9, ''), ('c/d', 1, '')").await;
+    let seats = Seat::read_all(&db.conn, seat::Entity::find()).await.unwrap();
+    let keys: Vec<_> = seats.iter().map(|seat| (seat.show.clone(), seat.number)).collect();
+    let visited = Mutex::new(Vec::new());
+    let take = |seat: &mut Seat| {
+        visited.lock().unwrap().push((seat.show.clone(), seat.number));
+        seat.emit(SeatTaken { by: "Ada".into() });
+    };
+    let call = Seat::modify_each(&db.conn, seat::Entity::find(), take);
+    let progress = call.page_size(2).resume_after(keys.first().cloned()).await.unwrap();
+    assert_eq!(progress.last_key.as_ref(), keys.last());
+    assert_eq!(*visited.lock().unwrap(), keys[1..]);
+    assert_eq!(db.rows("outbox_events").await, 4);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn root_that_a_join_repeats_is_modified_once_with_its_children(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    db.run("INSERT INTO carts VALUES ('a', ''), ('b', ''), ('c', '')").await;
+    db.run("INSERT INTO cart_lines (cart_id, sku) VALUES ('a', 'x'), ('a', 'y'), ('a', 'z'), ('c', 'x')").await;
+    let add_count = |cart: &mut Cart| {
+        let sku = cart.lines.len().to_string();
+        cart.add(&sku);
+    };
+    let with_lines = cart::Entity::find().inner_join(cart::line::Entity);
+    let progress = Cart::modify_each(&db.conn, with_lines, add_count).page_size(2).await.unwrap();
+    assert_eq!((progress.accepted, progress.last_key), (2, Some(CartId("c".into()))));
+    assert_eq!(db.texts("SELECT sku FROM cart_lines ORDER BY cart_id, id").await, ["x", "y", "z", "3", "x", "1"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn shared_sequence_has_no_gap_for_a_rejected_row(db: TestDb) {
+    db.run("CREATE TABLE wallets (id BIGINT PRIMARY KEY, cents BIGINT CHECK (cents < 10))").await;
+    db.run("INSERT INTO wallets VALUES (1, 0), (2, 9), (3, 0)").await;
+    let book = |wallet: &mut Wallet| {
+        wallet.book(1);
+    };
+    let progress = Wallet::modify_each(&db.conn, ledger::Entity::find(), book).await.unwrap();
+    assert_eq!(rejected_keys(&progress), [2]);
+    assert_eq!(db.log().await.iter().map(|event| event.sequence).collect::<Vec<_>>(), [1, 2]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn order_limit_offset_and_nested_calls_are_refused(db: TestDb) {
+    insert_tallies(&db, 2).await;
+    let all = tally::Entity::find;
+    for query in [all().order_by_asc(tally::Column::Total), all().limit(1), all().offset(1)] {
+        let error = Tally::modify_each(&db.conn, query, Tally::pay).await.unwrap_err();
+        assert!(error.to_string().contains("the query has an order, limit or offset"), "{error}");
+    }
+    let nested = in_tx(&db, async |_: &Tx| Ok(raise_all(&db).await)).await.unwrap();
+    assert!(matches!(nested, Err(ModifyEachError::Refused { .. })), "{nested:?}");
+    assert_eq!(db.rows("outbox_events").await, 0);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn page_in_which_every_row_fails_stops_the_call_unless_it_is_small(db: TestDb) {
+    db.run("CREATE TABLE tallies (id BIGINT PRIMARY KEY, total BIGINT CHECK (total < 1), paid BOOLEAN)").await;
+    let rows: Vec<_> = (1..=12).map(|id| format!("({id}, 0, false)")).collect();
+    db.run(&format!("INSERT INTO tallies VALUES {}", rows.join(", "))).await;
+    create_checkpoint(&db).await;
+    let error = raise_all(&db).page_size(10).before_commit(store_key).await.unwrap_err();
+    assert_eq!((stopped_at(&error), stored_key(&db).await), (None, 0));
+    let progress = raise_all(&db).page_size(9).before_commit(store_key).await.unwrap();
+    assert_eq!((progress.rejected, stored_key(&db).await), (12, 12));
+}

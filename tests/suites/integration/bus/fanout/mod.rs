@@ -1,0 +1,8 @@
+//! The feed beside a relay.
+
+mod adding;
+mod fixture;
+mod isolation;
+mod repairs;
+mod retiring;
+mod stale_leases;

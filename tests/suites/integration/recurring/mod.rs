@@ -1,0 +1,258 @@
+//! Recurring events. Most times are given in hours since [`at(0)`](at), which is midnight.
+
+mod cron;
+
+use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
+use chrono_tz::Europe::Berlin;
+use futures_util::future::join_all;
+use outbox_runtime::{
+    __private::test_hooks::advance_clock,
+    ServiceBuilder, ServiceError,
+    admin::{repair::Audit, timers},
+    aggregate::{NotCancelSafe, Timer, with_tenant},
+    prelude::*,
+    testing::{ProblemKind, TestService},
+};
+
+use self::cron::cron;
+use crate::{
+    cli::outbox::{outbox, outbox_ok},
+    support::TestDb,
+    testing::fixture::{DAY, HOUR, assert_problem, service},
+};
+
+const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
+
+type Time = DateTime<Utc>;
+type Release = ServiceBuilder<DatabaseBus>;
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "chore.due", version = 1)]
+pub struct ChoreDue {
+    due_at: DateTime<Utc>,
+}
+
+#[aggregate(name = "chore", key = String, events(ChoreDue))]
+pub struct Chore;
+
+#[aggregate(name = "tenant_chore", key = String, tenant, events(ChoreDue))]
+pub struct TenantChore;
+
+pub fn due(due_at: Time) -> ChoreDue {
+    ChoreDue { due_at }
+}
+
+fn at(hour: i64) -> Time {
+    "2080-01-01T00:00:00Z".parse::<Time>().unwrap() + TimeDelta::hours(hour)
+}
+
+/// Returns a schedule that counts from the previous occurrence.
+pub fn interval(hours: i64) -> impl Fn(Time) -> Option<Time> {
+    move |after| Some(after + TimeDelta::hours(hours))
+}
+
+/// Returns a schedule that counts from midnight.
+fn multiples_of(hours: i64) -> impl Fn(Time) -> Option<Time> {
+    let period = TimeDelta::hours(hours);
+    move |after| Some(after.duration_trunc(period).ok()? + period)
+}
+
+fn release(db: &TestDb, schedule: impl Fn(Time) -> Option<Time> + Send + Sync + 'static) -> Release {
+    service(db).recurring(Chore, "sweep", Missed::All, schedule, due)
+}
+
+/// Runs `releases` side by side from the hour `start` to the hour `end`.
+async fn run(releases: Vec<Release>, start: i64, end: i64) -> TestService {
+    let mut builder = TestService::builder().start_at(at(start));
+    for release in releases {
+        builder = builder.service(release);
+    }
+    let app = Box::pin(builder.start()).await.unwrap();
+    app.advance((at(end) - at(start)).to_std().unwrap()).await.unwrap();
+    app
+}
+
+async fn appended(db: &TestDb) -> Vec<Time> {
+    db.log().await.iter().map(|event| event.payload["due_at"].as_str().unwrap().parse().unwrap()).collect()
+}
+
+async fn timer(db: &TestDb) -> Timer {
+    let mut found = timers::list(&db.conn, None, None, 10).await.unwrap();
+    assert_eq!(found.len(), 1);
+    found.remove(0)
+}
+
+/// Leaves the timer of an hourly schedule that no process declares.
+pub async fn store_hourly_timer(db: &TestDb) -> Timer {
+    release(db, interval(1)).start().await.unwrap().stop().await.unwrap();
+    timer(db).await
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn aborted_replicas_append_each_occurrence_once(db: TestDb) {
+    let replicas = || join_all([(); 3].map(|()| release(&db, interval(1)).without_relay().start()));
+    for replica in replicas().await {
+        replica.unwrap().stop().await.unwrap();
+    }
+    advance_clock(&db.conn, 40 * HOUR).await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, 0, "only a declaring process may fire the timer");
+    let first = timer(&db).await.due_at;
+    for count in [5, 20, 40] {
+        let _running: Vec<_> = replicas().await.into_iter().map(Result::unwrap).collect();
+        db.until(&format!("SELECT count(*) FROM outbox_events WHERE aggregate_sequence = {count}"), 1).await;
+    }
+    assert_eq!(appended(&db).await, (0..40_u32).map(|hour| first + hour * HOUR).collect::<Vec<_>>());
+    assert_eq!(timer(&db).await.due_at, first + 40 * HOUR);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn restarts_neither_postpone_nor_overwrite_an_occurrence(db: TestDb) {
+    for (start, end) in [(0, 1), (2, 4), (10, 12)] {
+        drop(run(vec![release(&db, interval(3))], start, end).await);
+    }
+    assert_eq!(appended(&db).await, [3, 6, 9, 12].map(at));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn downtime_can_yield_only_the_last_occurrence(db: TestDb) {
+    for (start, end) in [(0, 4), (5_001, 5_002)] {
+        drop(run(vec![service(&db).recurring(Chore, "sweep", Missed::Last, interval(2), due)], start, end).await);
+    }
+    assert_eq!(appended(&db).await, [2, 4, 5_000, 5_002].map(at));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn changed_schedule_counts_from_its_deployment(db: TestDb) {
+    drop(run(vec![release(&db, interval(8_760))], 0, 1).await);
+    drop(run(vec![release(&db, multiples_of(2))], 101, 104).await);
+    assert_eq!(appended(&db).await, [102, 104].map(at));
+    // The stored occurrence is kept if it is earlier than the new schedule's, or overdue. Downtime loses no period.
+    drop(run(vec![release(&db, multiples_of(24))], 105, 121).await);
+    drop(run(vec![release(&db, multiples_of(1))], 147, 148).await);
+    assert_eq!(appended(&db).await, [102, 104, 106, 120, 144, 145, 146, 147, 148].map(at));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn two_releases_append_the_times_of_both_once(db: TestDb) {
+    drop(run(vec![release(&db, multiples_of(2)), release(&db, multiples_of(3)), service(&db)], 0, 6).await);
+    drop(run(vec![service(&db), release(&db, multiples_of(3)), release(&db, multiples_of(2))], 7, 14).await);
+    assert_eq!(appended(&db).await, [2, 3, 4, 6, 8, 9, 10, 12, 14].map(at));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn removed_schedule_stops_and_a_rollback_resumes_it(db: TestDb) {
+    drop(run(vec![release(&db, interval(2))], 0, 2).await);
+    drop(run(vec![service(&db)], 3, 6).await);
+    assert_eq!(appended(&db).await, [at(2)]);
+    drop(run(vec![release(&db, interval(2))], 7, 8).await);
+    assert_eq!(appended(&db).await, [2, 4, 6, 8].map(at));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn removed_schedule_is_reported_until_it_is_cancelled(db: TestDb) {
+    let id = store_hourly_timer(&db).await.timer_id.to_string();
+    advance_clock(&db.conn, DAY).await.unwrap();
+    assert!(outbox_ok(&db, &["timers", "list"]).await.stdout.contains("sweep (recurring)"));
+    assert_eq!(outbox_ok(&db, &["timers", "list", "--json"]).await.json()[0]["recurring"], true);
+    assert!(outbox(&db, &["doctor"]).await.stdout.contains("1 overdue timer"));
+    let fired = outbox_ok(&db, &["timers", "fire", &id, "--actor", "ada", "--reason", "late", "--yes"]).await;
+    assert!(fired.stdout.contains("only once a service that declares it is running"));
+    outbox_ok(&db, &["timers", "cancel", &id, "--actor", "ada", "--reason", "removed", "--yes"]).await;
+    assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["overdue_timers"], 0);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn firing_adds_an_occurrence_and_cancelling_restarts_the_schedule(db: TestDb) {
+    let app = run(vec![release(&db, interval(4))], 0, 1).await;
+    timers::fire(&db.conn, timer(&db).await.timer_id, AUDIT).await.unwrap();
+    app.advance(4 * HOUR).await.unwrap();
+    timers::cancel(&db.conn, timer(&db).await.timer_id, AUDIT).await.unwrap();
+    app.fire_next_timer().await.unwrap();
+    assert_eq!(appended(&db).await, [1, 4, 9].map(at));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn ended_schedule_leaves_no_timer_and_does_not_restart(db: TestDb) {
+    for (start, end) in [(0, 5), (6, 9)] {
+        drop(run(vec![release(&db, |after| (after < at(2)).then_some(after + HOUR))], start, end).await);
+    }
+    assert_eq!(appended(&db).await, [1, 2].map(at));
+    assert_eq!(db.rows("outbox_timers").await, 0);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn failed_occurrence_is_visible_and_a_corrected_release_appends_it(db: TestDb) {
+    let broken = service(&db).recurring(Chore, "sweep", Missed::All, interval(1), |due_at| {
+        assert!(due_at != at(2), "no broom");
+        due(due_at)
+    });
+    let app = run(vec![broken], 0, 1).await;
+    assert_problem(app.advance(HOUR).await, "sweep", ProblemKind::Failing, "no broom");
+    assert!(timer(&db).await.error.unwrap().contains("no broom"));
+    drop(app);
+    drop(run(vec![release(&db, interval(1))], 3, 4).await);
+    assert_eq!(appended(&db).await, [1, 2, 3, 4].map(at));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failing_handler_does_not_end_the_schedule(db: TestDb) {
+    async fn fail(_: ChoreDue, _: Delivery, _: &Tx) -> anyhow::Result<()> {
+        anyhow::bail!("no broom")
+    }
+    let app = run(vec![release(&db, interval(1)).consumer("cleaner", |consumer| consumer.on(fail))], 0, 0).await;
+    app.expect_problem("cleaner").advance(3 * HOUR).await.unwrap();
+    assert_eq!(appended(&db).await, [1, 2, 3].map(at));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn schedule_is_independent_of_the_callers_tenant_and_the_aggregates_timers(db: TestDb) {
+    drop(with_tenant("acme", Box::pin(run(vec![release(&db, interval(1))], 0, 1))).await);
+    assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["sweep"]);
+    let tx = db.begin().await;
+    assert!(!Chore::cancel_timer_for(&NotCancelSafe(&tx), "sweep".to_owned(), "sweep").await.unwrap());
+    tx.commit().await.unwrap();
+}
+
+#[databases(sqlite)]
+async fn invalid_declarations_prevent_the_start(db: TestDb) {
+    async fn assert_refused(start: impl Future<Output = Result<Service, ServiceError>>, part: &str) {
+        let error = start.await.unwrap_err();
+        assert!(matches!(&error, ServiceError::InvalidConfig(text) if text.contains(part)), "{error:?}");
+    }
+    let cases = vec![
+        (release(&db, Some), "must return a later time"),
+        (release(&db, |after| Some(after + TimeDelta::nanoseconds(1))), "must return a later time"),
+        (release(&db, |_| panic!("no calendar")), "the schedule panicked: no calendar"),
+        (release(&db, interval(1)).recurring(Chore, "sweep", Missed::Last, interval(2), due), "declared twice"),
+        (service(&db).recurring(Chore, "", Missed::All, interval(1), due), "name"),
+        (service(&db).recurring(TenantChore, "sweep", Missed::All, interval(1), due), "requires a tenant"),
+    ];
+    for (release, part) in cases {
+        assert_refused(Box::pin(release.start()), part).await;
+    }
+    assert_eq!(db.rows("outbox_timers").await, 0);
+}
+
+#[databases(sqlite)]
+async fn cron_recipe_follows_both_changes_of_daylight_saving_time(db: TestDb) {
+    for (expression, start, expected) in [
+        ("30 2 * * *", "2030-03-29T12", ["30 02:30 CET", "31 03:00 CEST", "01 02:30 CEST"]),
+        ("30 2 * * *", "2030-10-25T12", ["26 02:30 CEST", "27 02:30 CEST", "28 02:30 CET"]),
+        ("30 2,14 * * *", "2031-03-29T12", ["29 14:30 CET", "30 03:00 CEST", "30 14:30 CEST"]),
+        ("30 2,14 * * *", "2031-10-25T12", ["25 14:30 CEST", "26 02:30 CEST", "26 14:30 CET"]),
+        ("30 * * * *", "2032-03-28T00", ["28 01:30 CET", "28 03:30 CEST", "28 04:30 CEST"]),
+        ("30 * * * *", "2032-10-31T00", ["31 02:30 CEST", "31 02:30 CET", "31 03:30 CET"]),
+        // A start in the repeated hour does not repeat the day's occurrence.
+        ("30 2 * * *", "2033-10-30T01", ["31 02:30 CET", "01 02:30 CET", "02 02:30 CET"]),
+    ] {
+        let release = service(&db).recurring(Chore, start, Missed::All, cron(expression, Berlin).unwrap(), due);
+        let builder = TestService::builder().service(release).start_at(format!("{start}:00:00.5Z").parse().unwrap());
+        let app = Box::pin(builder.start()).await.unwrap();
+        for local in expected {
+            app.fire_next_timer().await.unwrap();
+            let due_at = appended(&db).await.pop().unwrap();
+            assert_eq!(due_at.with_timezone(&Berlin).format("%d %H:%M%.f %Z").to_string(), local, "{expression}");
+        }
+    }
+    assert!(cron("0 0 30 2 *", Berlin).is_err());
+}
