@@ -17,5 +17,5 @@ pub use crate::{
         effects::{EffectOutcome, Effects},
     },
     transact,
-    transport::{DatabaseBus, PublishError, Publisher, Source, StartFrom, Transport},
+    transport::{DatabaseBus, Destination, PublishError, Publisher, Source, StartFrom, Transport},
 };

@@ -20,7 +20,7 @@ use tokio_util::{
 };
 
 #[cfg(feature = "postgres")]
-use crate::store::outbox::producer;
+use crate::notify::Notifier;
 use crate::{
     admin::periodic::{self, Target},
     aggregate::Append,
@@ -30,13 +30,12 @@ use crate::{
     },
     db::StoreError,
     event::{BoxError, DuplicateEventError, EventOf, check_emitted_events},
-    notify::Notifier,
     recurring::{Declaration, Missed, Runner, Schedule, StartError},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
     retention::{CleanupConfig, LogRetention, Retention},
     store::{
         migrations::{check_outbox, pin_schemas},
-        outbox::{firing, mover, subscriptions::feed_state},
+        outbox::{firing, mover, producer, subscriptions::feed_state},
         stats::database,
     },
     telemetry::{Health, chain},
@@ -281,6 +280,10 @@ impl<T: Transport> ServiceBuilder<T> {
     ///
     /// The longest retention of any live service or relay applies. A service without a relay counts as live for up to
     /// 30 seconds after it has stopped.
+    ///
+    /// The service's consumers and projections that read this log keep their inbox rows equally long, and for at least
+    /// seven days. That excludes those with an [`inbox_retention`](ConsumerBuilder::inbox_retention), and those that
+    /// have ever been unordered or accepted foreign events.
     pub fn retention(self, retention: Retention) -> Self {
         self.set_retention(|settings| settings.policy = Some(retention))
     }
@@ -678,7 +681,7 @@ impl Components {
                 logs.extend(source.database());
                 self.verify_targets.push(Target { db, consumer: name, logs });
                 self.consumers.push(AddedConsumer {
-                    builder: consumer.move_after(self.feed_connected.clone()),
+                    builder: consumer.inherit_retention().move_after(self.feed_connected.clone()),
                     feed: source.database(),
                     into_task: Box::new(move |builder: ConsumerBuilder| builder.into_task(source)),
                 });

@@ -15,7 +15,7 @@ use std::{
 
 use outbox_runtime::{
     prelude::*,
-    transport::{Incoming, Lag, LagFuture, SourceError},
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, SourceError},
 };
 use tempfile::NamedTempFile;
 use tokio::{task::block_in_place, time::sleep};
@@ -73,6 +73,10 @@ impl Publisher for Spool {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         block_in_place(|| self.write(event)).map_err(PublishError::unavailable)
     }
+
+    fn destination(&self) -> Destination {
+        Destination::broker("spool", None)
+    }
 }
 
 /// Delivers the events of a [`Spool`] to a consumer.
@@ -128,5 +132,9 @@ impl Source for SpoolSource {
     /// Releases the lock and forgets the deliveries, so that the next reader receives the unacknowledged ones.
     async fn disconnect(&mut self) {
         *self = self.spool.source();
+    }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
     }
 }

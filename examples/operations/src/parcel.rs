@@ -58,6 +58,7 @@ pub async fn send(db: &DatabaseConnection, fault: Option<Fault>) {
 /// Connects and creates any missing tables.
 pub async fn open(url: &str) -> Result<DatabaseConnection, DbErr> {
     let mut options = ConnectOptions::new(url);
+    options.test_before_acquire_if_idle_for(Duration::from_secs(1));
     // SQLite allows only one writer at a time. With a single connection, writers queue fairly in the pool.
     options.max_connections(if url.starts_with("sqlite:") { 1 } else { 24 }).sqlx_logging(false);
     options.map_sqlx_sqlite_opts(|options| options.journal_mode(SqliteJournalMode::Wal));

@@ -1,6 +1,6 @@
 //! Setup shared by the services: database, NATS stream and shutdown signal.
 
-use std::env;
+use std::{env, time::Duration};
 
 use outbox_brokers::{
     NatsTransport,
@@ -15,6 +15,7 @@ pub async fn database(service: &str) -> anyhow::Result<DatabaseConnection> {
     // Identifiers cannot be bound as parameters, so quote the name and escape any quotes in it.
     let schema = format!("\"{}\"", service.replace('"', "\"\""));
     let mut options = ConnectOptions::new(url);
+    options.test_before_acquire_if_idle_for(Duration::from_secs(1));
     options.set_schema_search_path(&schema).max_connections(24).sqlx_logging(false);
     let db = Database::connect(options).await?;
     db.execute_unprepared(&format!("CREATE SCHEMA IF NOT EXISTS {schema}")).await?;

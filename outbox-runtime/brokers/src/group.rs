@@ -70,3 +70,9 @@ impl fmt::Display for Group {
         f.write_str(self.name())
     }
 }
+
+/// Returns `Now` only if the consumer's start has no time. Events may have been published since it started.
+#[cfg(any(feature = "kafka", feature = "nats", feature = "redis"))]
+pub(super) fn start_of(consumer: &ConsumerInfo) -> outbox_runtime::transport::StartFrom {
+    if consumer.started_at.is_some() { outbox_runtime::transport::StartFrom::Beginning } else { consumer.start_from }
+}

@@ -53,6 +53,8 @@ const MIN_KEY_BYTES: usize = 24;
 pub struct HttpPublisher {
     client: Client,
     url: Address,
+    /// A hash of the initial URL, whose path may contain a secret.
+    identity: u64,
     headers: HeaderMap,
     signer: Option<Arc<Webhook>>,
     format: CloudEvents,
@@ -89,14 +91,15 @@ impl HttpPublisher {
     }
 
     fn build(url: String, client: ClientBuilder) -> Result<Self, BrokerError> {
-        let _ = reqwest::Url::parse(&url).map_err(client_error)?;
+        let identity = identity_of(&reqwest::Url::parse(&url).map_err(client_error)?);
         ensure_crypto_provider();
         let client = client.timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
         let url = Address::Fixed(url.into());
-        Ok(Self { client, url, headers: HeaderMap::new(), signer: None, format: CloudEvents::default() })
+        Ok(Self { client, url, identity, headers: HeaderMap::new(), signer: None, format: CloudEvents::default() })
     }
 
     /// Sets a function that selects the URL by ordering key, replacing the URL passed to [`new`](Self::new).
+    /// That URL still identifies the receivers to a relay.
     pub fn url(mut self, url: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
         self.url = Address::per_key(url);
         self
@@ -173,13 +176,18 @@ impl Publisher for HttpPublisher {
         check_status(&response)
     }
 
-    fn client_timeout(&self) -> Option<Duration> {
-        Some(TIMEOUT)
-    }
-
     fn destination(&self) -> Destination {
+        let identity = self.identity;
         Destination::broker("HTTP", None)
+            .client_timeout(TIMEOUT)
+            .identified_by(move || std::future::ready(Ok(Some(format!("URL hash {identity:016x}")))))
     }
+}
+
+/// Hashes the host, port and path. Credentials and the query are omitted so that a token can be rotated.
+fn identity_of(url: &reqwest::Url) -> u64 {
+    let endpoint = format!("{}:{}{}", url.host_str().unwrap_or_default(), url.port().unwrap_or_default(), url.path());
+    xxhash_rust::xxh3::xxh3_64(endpoint.as_bytes())
 }
 
 fn check_status(response: &Response) -> Result<(), PublishError> {

@@ -21,7 +21,7 @@ Exit codes:
   2  Invalid arguments
   3  `doctor`, `verify`, `events check` or `schema check` found a problem
   4  Not confirmed; nothing was changed
-  5  `verify` cannot determine yet whether events are lost";
+  5  `verify` has no verdict yet, or `erasures` reports an unfinished erasure";
 
 /// Formats the example that ends a command's help.
 fn example(arguments: &str) -> String {
@@ -975,6 +975,9 @@ pub(super) struct RelayArgs {
     /// Name of the outbox; all of its relays must have the same one
     #[arg(long, value_name = "NAME", env = "OUTBOX_NAME", value_parser = NonEmptyStringValueParser::new())]
     pub(super) outbox_name: Option<String>,
+    /// Name to compare instead of the broker's identity; must differ between servers
+    #[arg(long, value_name = "NAME", env = "OUTBOX_BROKER_NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) broker_name: Option<String>,
     /// Wake up on PostgreSQL notifications, in addition to polling
     #[cfg(feature = "postgres")]
     #[arg(long, env = "OUTBOX_LISTEN")]

@@ -5,7 +5,7 @@ use std::{fmt::Write as _, time::Duration};
 use outbox_runtime::{
     admin::{
         self, AdminError, ConsumerHealth, ConsumerProgress, Schema,
-        unstable::{Finding, InboxPolicy, ResetPositions},
+        unstable::{Finding, InboxPolicy, ResetPositions, shell_word},
     },
     transport::StartFrom,
 };
@@ -204,9 +204,11 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
             let _ = write!(text, "\n\nVerification of `{name}` as of {}: {}", format_time(last.as_of), last.verdict);
         }
         if *has_lost_messages {
+            let quoted = shell_word(&name);
             let _ = write!(
                 text,
-                "\n\nThe broker has dropped messages that `{name}` had not read; run `outbox verify --consumer {name}`."
+                "\n\nThe broker has dropped messages that `{name}` had not read; run \
+                 `outbox verify --consumer {quoted}`."
             );
         }
     }

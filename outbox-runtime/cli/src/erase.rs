@@ -11,6 +11,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError, Schema,
         erasure::{self, EraseOptions, ErasureReport, ErasureState},
+        unstable::shell_word,
     },
     aggregate::{Erasure, with_tenant},
     event::EventDescriptor,
@@ -22,7 +23,7 @@ use serde_json::{Value, json};
 use super::{
     args::{EraseArgs, ErasuresArgs},
     databases::{self, DEFAULT_CONNECTIONS},
-    error::{CliError, EXIT_FAILURE, error_chain},
+    error::{CliError, EXIT_FAILURE, EXIT_UNKNOWN, error_chain},
     names,
     output::{Output, escape, format_aggregate, format_time, plural, table},
     prompt::confirm,
@@ -195,37 +196,28 @@ pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Resu
     if inboxes.is_empty() && admin::unstable::installed_schemas(db).await?.contains(&Schema::Inbox) {
         inboxes.push(db.clone());
     }
-    let reports = Box::pin(erasure::report(db, name, id, args.tenant.as_deref(), &inboxes)).await?;
-    if reports.is_empty() {
+    let reports = Box::pin(erasure::history(db, name, id, args.tenant.as_deref(), &inboxes)).await?;
+    let Some(newest) = reports.last() else {
         return Err(format!("{target} has not been erased in this outbox; check the ID and the tenant").into());
-    }
+    };
     let (sections, entries): (Vec<String>, Vec<Value>) =
         reports.iter().enumerate().map(|(index, report)| describe(report, index + 1 == reports.len())).unzip();
     let examined: Vec<String> = inboxes.iter().map(admin::unstable::database_name).collect();
-    let unexamined = Box::pin(unexamined_subscribers(db, &inboxes)).await?;
+    let unexamined = &newest.unexamined;
     let mut text = format!("Erasure of {target}\n\n{}\n\nInboxes examined: {}", sections.join("\n\n"), join(&examined));
-    if !unexamined.is_empty() {
-        let _ = write!(text, "\nConsumers not examined: {}; add --inbox with their databases", join(&unexamined));
+    if newest.entry.erasure.markers.is_empty() && !newest.is_finished() {
+        text.push_str("\nNothing was erased; check the ID, the tenant and the database");
+    } else if !unexamined.is_empty() {
+        let _ = write!(text, "\nConsumers not examined: {}; add --inbox with their databases", join(unexamined));
+    } else if newest.consumers.is_empty() && !newest.is_finished() {
+        text.push_str("\nNo consumer was examined; add --inbox with the databases of the consumers");
     }
     let _ = write!(text, "\nNot covered: {OUT_OF_REACH}");
     let json = json!({
         "aggregate_type": name, "aggregate_id": id, "tenant": args.tenant, "erasures": entries, "inboxes": examined,
-        "not_examined": unexamined, "not_covered": OUT_OF_REACH,
+        "not_examined": unexamined, "not_covered": OUT_OF_REACH, "is_finished": newest.is_finished(),
     });
-    Ok(Output::new(text, json))
-}
-
-/// Returns the consumers on the database transport that none of `inboxes` contains. A broker's consumers are unknown.
-async fn unexamined_subscribers(
-    db: &DatabaseConnection,
-    inboxes: &[DatabaseConnection],
-) -> Result<Vec<String>, CliError> {
-    let mut examined = BTreeSet::new();
-    for inbox in inboxes {
-        examined.extend(admin::unstable::consumers(inbox).await?);
-    }
-    let subscribers = admin::subscriptions(db).await?.into_iter().map(|subscription| subscription.consumer);
-    Ok(subscribers.filter(|name| !examined.contains(name)).collect())
+    Ok(Output { exit_code: if newest.is_finished() { 0 } else { EXIT_UNKNOWN }, ..Output::new(text, json) })
 }
 
 fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
@@ -251,6 +243,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
             Some(ErasureState::Unconfirmed) => "unconfirmed",
             Some(ErasureState::Scrubbing) => "scrubbing",
             Some(ErasureState::Finished) => "finished",
+            Some(_) => "unknown",
         };
         let shown = state.replace('_', " ");
         lines.push(format!("Consumer {} in {}: {shown}", found.consumer, found.database));
@@ -258,10 +251,10 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
             lines.push("  has no handler for outbox.erased, so its own tables are unchanged".to_owned());
         }
         if found.state == Some(ErasureState::Parked) {
-            let name = &found.consumer;
+            let quoted = shell_word(&found.consumer);
             lines.push(format!(
                 "  outbox.erased is parked, or waits behind the event at which a projection is stopped; run \
-                 `outbox quarantine list --consumer {name}` on that database"
+                 `outbox quarantine list --consumer {quoted}` on that database"
             ));
         }
         if matches!(found.state, Some(ErasureState::Unconfirmed | ErasureState::Skipped)) {

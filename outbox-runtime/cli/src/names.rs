@@ -1,4 +1,4 @@
-//! Rejects misspelled consumers, aggregate types and event types, which would otherwise silently match no events.
+//! Rejects misspelled consumers, tenants, aggregate types and event types, which would silently match no events.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use outbox_runtime::{
     admin::{
         self, Schema,
         repair::{self, RepairFilter, Target},
-        unstable::events::EventFilter,
+        unstable::{events::EventFilter, shell_word},
     },
     event::EventDescriptor,
 };
@@ -100,10 +100,31 @@ pub(super) async fn check_event_type(
         Target::Outbox => format!("the log has no events of type `{name}`; see `outbox events list`"),
         Target::Consumer(consumer) => format!(
             "consumer `{consumer}` has parked no events of type `{name}`; see \
-             `outbox quarantine groups --consumer {consumer}`"
+             `outbox quarantine groups --consumer {quoted}`",
+            quoted = shell_word(consumer)
         ),
     }
     .into())
+}
+
+/// Accepts a tenant that has an event in the quarantine of `target`, or an aggregate that this database has recorded.
+pub(super) async fn check_known_tenant(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    tenant: Option<&str>,
+) -> Result<(), CliError> {
+    let Some(name) = tenant else { return Ok(()) };
+    let mut quarantined = RepairFilter::default();
+    quarantined.tenant = tenant;
+    if !repair::search(db, target, &quarantined, None, 1).await?.is_empty() {
+        return Ok(());
+    }
+    for schema in admin::unstable::installed_schemas(db).await? {
+        if admin::unstable::has_tenant(db, schema, name).await? {
+            return Ok(());
+        }
+    }
+    Err(format!("unknown tenant `{name}`: this database has no record of its aggregates; check the spelling").into())
 }
 
 /// Refuses an ID without a tenant if its type requires one. It would select another aggregate, from before the tenants.

@@ -7,7 +7,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError,
         repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
-        unstable::{ParkedCount, redacted_error, tenant_of},
+        unstable::{ParkedCount, redacted_error, shell_word, tenant_of},
     },
     event::{Erased, EventDescriptor, Payload as _},
 };
@@ -61,6 +61,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
 
 async fn check_names(db: &DatabaseConnection, target: Target<'_>, filter: &RepairFilter<'_>) -> Result<(), CliError> {
     Box::pin(names::check_aggregate_type(db, target, filter.aggregate_type)).await?;
+    Box::pin(names::check_known_tenant(db, target, filter.tenant)).await?;
     Box::pin(names::check_event_type(db, target, filter.event_type)).await
 }
 
@@ -120,7 +121,8 @@ fn describe_parked(consumer: &str, parked: &[ParkedCount], subcommand: &str) -> 
         (_, others) => format!("{dead_letters} and {}", plural(others, "other parked event", "other parked events")),
     };
     let name = escape(consumer);
-    format!("Consumer `{name}` has {events}; run `outbox quarantine {subcommand} --consumer {name}`.")
+    let quoted = shell_word(&name);
+    format!("Consumer `{name}` has {events}; run `outbox quarantine {subcommand} --consumer {quoted}`.")
 }
 
 /// Redacts errors, each paired with its event type. Returns whether any was hidden.
@@ -274,9 +276,10 @@ async fn retry(
     let event = find(db, target, event_id).await?;
     if let (Reason::Gap, Target::Consumer(consumer)) = (&event.reason, target) {
         let cause = explain(&event).unwrap_or_default();
+        let quoted = shell_word(consumer);
         let remedy = format!(
-            "resend with `outbox verify --consumer {consumer} --repair --reason TEXT`, or run \
-             `outbox quarantine accept-gap {event_id} --consumer {consumer} --reason TEXT`; for a projection, \
+            "resend with `outbox verify --consumer {quoted} --repair --reason TEXT`, or run \
+             `outbox quarantine accept-gap {event_id} --consumer {quoted} --reason TEXT`; for a projection, \
              rebuild it instead"
         );
         return Err(format!("cannot retry event {event_id}: {cause}; {remedy}").into());

@@ -137,6 +137,9 @@ async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublishe
     if let Some(name) = &args.outbox_name {
         relay = relay.outbox_name(name);
     }
+    if let Some(name) = &args.broker_name {
+        relay = relay.broker_name(name);
+    }
     if let Some(retention) = args.retention {
         relay = relay.retention(retention);
     }

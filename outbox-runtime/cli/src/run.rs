@@ -86,7 +86,7 @@ fn hide_credentials(message: String, argument: &str) -> String {
 /// | 2 | Invalid arguments |
 /// | 3 | `doctor`, `verify` or `schema check` found a problem |
 /// | 4 | Not confirmed; nothing was changed |
-/// | 5 | `verify` cannot determine yet whether events are lost |
+/// | 5 | `verify` has no verdict yet, or `erasures` reports an unfinished erasure |
 pub async fn run(cli: Cli) -> ExitCode {
     run_to(cli, &mut io::stdout(), &mut io::stderr()).await
 }

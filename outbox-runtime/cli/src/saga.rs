@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use outbox_runtime::{
     admin::{
         sagas::{self, BufferedEvent, SagaFilter, SagaInstance, SagaSummary},
-        unstable::redacted_error,
+        unstable::{redacted_error, shell_word},
     },
     saga::{Phase, Repair},
 };
@@ -85,7 +85,8 @@ async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> R
     });
     let mut text = table(&["SAGA", "KEY", "AGE", "PHASE", "STEP", "STUCK"], rows);
     if instances.len() == limit as usize {
-        let _ = write!(text, "\n\nNext page: --after {}/{}", escape(&last.name), escape(&last.key));
+        let after = shell_word(&format!("{}/{}", last.name, last.key));
+        let _ = write!(text, "\n\nNext page: --after {}", escape(&after));
     }
     let json = instances.iter().map(|instance| {
         json!({

@@ -92,6 +92,9 @@ fn outbox_text(status: &Status) -> String {
     if status.only_consumes {
         return format!("{text}producer   {producer}\nrelay      not needed, because the outbox is unused");
     }
+    if status.lacks_transport {
+        return format!("{text}producer   {producer}\ntransport  none; start a consumer, or a relay for a broker");
+    }
     let retrying = backlog.retrying();
     let _ = writeln!(
         text,

@@ -12,8 +12,8 @@ use super::{
     prompt::confirm,
 };
 
-const AFTER_MOVE: &str = "A consumer that has finished moving to the broker loses no events, but the removal ends its \
-    plain rollback: a return to the feed then waits if any of its events have expired.";
+const AFTER_MOVE: &str = "A consumer that has finished moving to the broker loses no events. If you move it back to \
+    the feed after the removal, it waits if any of its events have expired.";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand) -> Result<Output, CliError> {
     let subscriptions = admin::subscriptions(db).await?;

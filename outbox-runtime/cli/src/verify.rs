@@ -26,6 +26,7 @@ use super::{
 
 /// Longer than the connect timeout, whose error is more specific.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_LISTED_IDS: usize = 10;
 
 /// `db` is the consumer's database.
 pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Output, CliError> {
@@ -173,6 +174,9 @@ fn explain(state: EventState, report: &Report) -> &'static str {
             "not in the log. Use --acknowledge --reason TEXT, or rebuild with `accept_partial_history(true)` after a \
              producer's restore"
         }
+        EventState::Unhandled | EventState::Skipped if report.affected(Action::RunMissed) == 0 => {
+            "not applied and no longer in the log, so they can only be dismissed. Use --dismiss --reason TEXT"
+        }
         EventState::Unhandled => {
             "passed without being applied. Use --run-missed --event EVENT_ID --reason TEXT, \
              --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
@@ -216,6 +220,16 @@ fn describe(consumer: &str, report: &Report) -> Output {
     for (state, count) in &report.events {
         let _ = write!(text, "\n{count} {state}: {}", explain(*state, report));
     }
+    let runnable = report.affected(Action::RunMissed);
+    let unlogged = report.affected(Action::Dismiss).saturating_sub(runnable);
+    if runnable > 0 && unlogged > 0 && !report.is_projection {
+        let events = plural(unlogged, "unhandled or skipped event is", "unhandled or skipped events are");
+        let _ = write!(text, "\n{events} no longer in the log, and can only be dismissed.");
+    }
+    let lost_ids: Vec<_> = report.lost_event_ids().take(MAX_LISTED_IDS).map(|id| id.to_string()).collect();
+    if !lost_ids.is_empty() {
+        let _ = write!(text, "\nFirst lost events:\n  {}", lost_ids.join("\n  "));
+    }
     if report.missing_before_relay > 0 {
         let events = plural(report.missing_before_relay, "missing event was", "missing events were");
         let _ = write!(text, "\n{events} recorded while no relay published, or before one was retired.");
@@ -252,6 +266,7 @@ fn describe(consumer: &str, report: &Report) -> Output {
         "as_of": report.as_of,
         "sequences": report.sequences,
         "events": events,
+        "first_lost_event_ids": lost_ids,
         "missing_before_relay": report.missing_before_relay,
         "ranges": ranges.collect::<Value>(),
         "unread_types": report.unread_types,

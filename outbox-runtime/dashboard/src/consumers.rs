@@ -8,7 +8,7 @@ use axum::{
 use maud::{Markup, html};
 use outbox_runtime::admin::{
     self, ConsumerHealth, ConsumerProgress, ConsumerState, Schema,
-    unstable::{Finding, InboxPolicy},
+    unstable::{Finding, InboxPolicy, shell_word},
     verify::Verdict,
 };
 use serde::Deserialize;
@@ -110,7 +110,7 @@ pub(super) async fn show(
         @if consumer.has_lost_messages {
             p.notice.warning {
                 "The broker has dropped unread messages. Find them with "
-                code { "outbox verify --consumer " (consumer.name) } "."
+                code { "outbox verify --consumer " (shell_word(&consumer.name)) } "."
             }
         }
         @if let Some(time) = consumer.paused_for { p.notice.warning { "Paused for " (duration(time)) "." } }
@@ -161,7 +161,7 @@ fn forms(consumer: &ConsumerHealth) -> Markup {
             @if consumer.paused_for.is_some() {
                 (card("resume", "Resume", "Continues with the events that arrived meanwhile.", None))
             } @else {
-                (card("pause", "Pause", "Events wait in the broker, even if the consumer restarts.", None))
+                (card("pause", "Pause", "Events wait until it is resumed, even if the consumer restarts.", None))
             }
             @if consumer.instances.is_empty() {
                 (card("remove", "Remove", "Also removes its subscription in this database. Its inbox remains.", Some("This consumer is no longer expected to run")))

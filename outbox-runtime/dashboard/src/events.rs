@@ -11,7 +11,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         self, Schema,
-        repair::{self, Target},
+        repair::{self, Reason, Target},
         unstable::events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
     },
 };
@@ -19,10 +19,10 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, event_table, event_url, quarantined_event_url, state_badge, tenant_suffix, time, url},
+    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, state_badge, tenant_suffix, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
-    trail::{ORIGIN_HEADERS, Trail, origin},
+    trail::{ORIGIN_HEADERS, Trail, event_table, origin},
 };
 
 /// The number of events that a timeline shows on each side of the current one.
@@ -80,7 +80,7 @@ impl Search {
             form.filters action="events" role="search" {
                 @for (name, label, value) in self.text_fields() { label { (label) input name=(name) value=(value); } }
                 label {
-                    "State"
+                    "State in the outbox"
                     select name="state" {
                         option value="" { "any" }
                         @for state in std::iter::once(UNPUBLISHED.to_owned()).chain(STATES.map(|state| state.to_string())) {
@@ -140,15 +140,24 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         let types = admin::unstable::tenant_types(&context.db).await?;
         page.events.iter().any(|event| types.contains(&event.aggregate_type))
     };
+    let list = event_table(&context, &page.events).await?;
+    let selects_failures =
+        matches!(filter.state, Some(EventState::Parked | EventState::Retrying | EventState::Quarantined));
     let body = html! {
         (search.form())
+        @if selects_failures {
+            p.notice.note {
+                "This state only applies to publishing to a broker. Events that a consumer cannot apply are in the "
+                a href="quarantine" { "quarantine" } "."
+            }
+        }
         @if lacks_tenant {
             p.notice.warning {
                 "This aggregate type has tenants, so these events may belong to another aggregate with the same ID. "
                 "Enter the tenant."
             }
         }
-        @if !page.events.is_empty() { (event_table(&page.events)) }
+        @if !page.events.is_empty() { (list) }
         @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
         @else if may_lack_tenant {
             (empty("No matching events", "If the aggregate belongs to a tenant, enter it. Cleanup may also have deleted its events."))
@@ -185,7 +194,7 @@ pub(super) async fn show(
             // The event may instead wait for an earlier one.
             let candidates =
                 if let Some(own) = own { vec![own] } else { repair::list(db, target, None, PAGE_SIZE).await? };
-            quarantined.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id)));
+            quarantined.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id, stuck.reason)));
         }
     }
     let found = if context.has(Schema::Outbox).await? { Box::pin(events::find(db, id)).await? } else { None };
@@ -219,7 +228,7 @@ pub(super) async fn show(
         }
         dl {
             dt { "ID" } dd { code { (id) } }
-            dt { "State" } dd { (state_badge(&event.state)) }
+            dt { "State in the outbox" } dd { (state_badge(&event.state)) }
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } (tenant_suffix(&event.sequence_id, &event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
             dt { "Recorded" } dd { (time(event.recorded_at)) }
             @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::event_error(&context, &event.event_type, error, visibility)) } }
@@ -255,11 +264,12 @@ fn raw_event(stored: &EventDetails, version: i32, payload: &serde_json::Value) -
 }
 
 /// `quarantined` lists consumers with events that they cannot apply.
-fn timeline_list(events: &[LoggedEvent], current: Uuid, quarantined: &[(String, Uuid)]) -> Markup {
+fn timeline_list(events: &[LoggedEvent], current: Uuid, quarantined: &[(String, Uuid, Reason)]) -> Markup {
     let is_held = |event: &&LoggedEvent| matches!(event.state, EventState::Retrying | EventState::Quarantined);
     let blocker = events.iter().find(is_held);
     let find = |id: &Uuid| events.iter().find(|event| event.event_id == *id);
-    let parked: Vec<_> = quarantined.iter().filter_map(|(consumer, id)| Some((consumer, find(id)?))).collect();
+    let parked: Vec<_> =
+        quarantined.iter().filter_map(|(consumer, id, reason)| Some((consumer, find(id)?, reason))).collect();
     html! {
         ol.timeline {
             @for event in events {
@@ -269,9 +279,9 @@ fn timeline_list(events: &[LoggedEvent], current: Uuid, quarantined: &[(String, 
                     @if let Some(blocker) = blocker.filter(|blocker| blocker.aggregate_sequence < event.aggregate_sequence) {
                         span { "parked behind " a href=(event_url(blocker.event_id)) { "#" (blocker.aggregate_sequence) } }
                     }
-                    @for (consumer, head) in parked.iter().filter(|(_, head)| head.aggregate_sequence <= event.aggregate_sequence) {
+                    @for (consumer, head, reason) in parked.iter().filter(|(_, head, _)| head.aggregate_sequence <= event.aggregate_sequence) {
                         a.badge.problem href=(quarantined_event_url(consumer, head.event_id)) {
-                            @if head.event_id == event.event_id { "quarantined" } @else { "parked behind #" (head.aggregate_sequence) }
+                            @if head.event_id == event.event_id { (reason) } @else { "parked behind #" (head.aggregate_sequence) }
                             " in " (consumer)
                         }
                     }

@@ -6,10 +6,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use maud::{Markup, PreEscaped, html};
 use outbox_runtime::admin::{
     repair::Target,
-    unstable::{
-        events::{EventState, LoggedEvent},
-        tenant_of,
-    },
+    unstable::{events::EventState, tenant_of},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use uuid::Uuid;
@@ -127,26 +124,4 @@ pub(super) fn submit(label: &str, reason: &str, confirmation: Option<&str>) -> M
 /// Returns the text that follows the ID of a tenant's aggregate, or an empty one.
 pub(super) fn tenant_suffix(sequence_id: &str, aggregate_id: &str) -> String {
     tenant_of(sequence_id, aggregate_id).map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default()
-}
-
-pub(super) fn event_table(events: &[LoggedEvent]) -> Markup {
-    let rows = html! {
-        @for event in events {
-            @let tenant = tenant_of(&event.sequence_id, &event.aggregate_id);
-            @let aggregate = [
-                ("aggregate_type", &*event.aggregate_type),
-                ("aggregate_id", &event.aggregate_id),
-                ("tenant", tenant.as_deref().unwrap_or_default()),
-            ];
-            tr {
-                td { a href=(event_url(event.event_id)) { (short_id(event.event_id)) } }
-                td { (state_badge(&event.state)) }
-                td { (event.event_type) span.muted { " v" (event.schema_version) } }
-                td { a href=(url("events", &aggregate)) { (event.aggregate_type) " " (event.aggregate_id) } (tenant_suffix(&event.sequence_id, &event.aggregate_id)) }
-                td { (event.aggregate_sequence) }
-                td { (time(event.recorded_at)) }
-            }
-        }
-    };
-    table(&["Event", "State", "Type", "Aggregate", "Sequence", "Recorded"], &rows)
 }

@@ -1,4 +1,4 @@
-//! The overview: problems first, then the backlog, throughput, relays, consumers and slots.
+//! The overview: consumers and problems first, then the backlog, throughput, relays and slots.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use outbox_runtime::{
     StoreError,
     admin::{
-        self, Schema,
+        self, Schema, SubscriptionInfo,
         repair::{Reason, Target},
         unstable::{Finding, Severity, SlotState, Status, Throughput},
     },
@@ -38,6 +38,7 @@ pub(super) struct Cache(Mutex<Option<(Instant, Arc<Snapshot>)>>);
 #[derive(Debug)]
 struct Snapshot {
     status: Status,
+    subscriptions: Vec<SubscriptionInfo>,
     findings: Vec<Finding>,
     consumers: Vec<String>,
     charts: Vec<(String, Throughput)>,
@@ -46,7 +47,14 @@ struct Snapshot {
 impl Snapshot {
     async fn take(context: &Context) -> Result<Self, StoreError> {
         let db = &context.db;
-        let (status, mut findings) = (admin::unstable::status(db).await?, admin::unstable::examine_quickly(db).await?);
+        let mut status = admin::unstable::status(db).await?;
+        let subscriptions = if status.uses_feed { admin::subscriptions(db).await? } else { Vec::new() };
+        // A subscription has a current backlog even if no instance is running to report it.
+        for consumer in status.consumers.iter_mut().filter(|consumer| !consumer.uses_broker) {
+            let subscription = subscriptions.iter().find(|subscription| subscription.consumer == consumer.name);
+            consumer.lag = subscription.map(|subscription| subscription.backlog).or(consumer.lag);
+        }
+        let mut findings = admin::unstable::examine_quickly(db).await?;
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         let mut charts = Vec::new();
         if status.producer_id.is_some() {
@@ -60,7 +68,7 @@ impl Snapshot {
             charts
                 .push((format!("Processed by {name}"), admin::unstable::throughput(db, Target::Consumer(name)).await?));
         }
-        Ok(Self { status, findings, consumers, charts })
+        Ok(Self { status, subscriptions, findings, consumers, charts })
     }
 }
 
@@ -88,7 +96,7 @@ pub(super) async fn show(
         Arc::clone(&cached.insert((Instant::now(), snapshot)).1)
     };
     drop(cached);
-    let Snapshot { status, findings, consumers, charts } = &*snapshot;
+    let Snapshot { status, subscriptions, findings, consumers, charts } = &*snapshot;
     let (issues, others): (Vec<_>, Vec<_>) = findings.iter().partition(|finding| finding.severity >= Severity::Warning);
     let body = html! {
         p.muted {
@@ -98,11 +106,14 @@ pub(super) async fn show(
             @if context.access.may_reveal() { " · " (visibility.link(&context, "overview")) }
         }
         @if issues.is_empty() { p.notice.good { strong { "Healthy." } " No problems were found." } }
+        @else { p.notice.warning { strong { "Needs attention." } " " a href="#findings" { "Show the findings (" (issues.len()) ")" } } }
+        @if !consumers.is_empty() { h2 #consumers { "Consumers" } (consumer_table(status, consumers)) }
+        (summary(status, subscriptions))
+        @if !issues.is_empty() { h2 #findings { "Findings" } }
         @for finding in issues { (issue(&context, finding, visibility)) }
-        (summary(status))
         h2 { "Throughput" }
         div.charts { @for (title, throughput) in charts { (chart(title, throughput)) } }
-        @if status.producer_id.is_some() && !status.uses_only_feed() {
+        @if status.uses_broker() {
             h2 #relays { "Relays" }
             @if status.has_relay_beside_feed {
                 p.muted {
@@ -112,7 +123,6 @@ pub(super) async fn show(
             }
             (relays(status))
         }
-        @if !consumers.is_empty() { h2 #consumers { "Consumers" } (consumer_table(status, consumers)) }
         @if status.debezium_slot.is_some() { h2 #slots { "Replication slot" } (slots(status)) }
         h2 #checks { "Other checks" }
         (table(&["Result", "Check", "Details"], &html! {
@@ -134,7 +144,7 @@ fn issue(context: &Context, finding: &Finding, visibility: Visibility) -> Markup
         if finding.severity == Severity::Problem { ("problem", "Problem") } else { ("warning", "Warning") };
     let link = match finding.subject {
         "quarantine" | "consumers" => Some(("quarantine", "Open the quarantine")),
-        "broker" => Some(("events?state=unpublished", "Show unpublished events")),
+        "broker" | "transport" => Some(("events?state=unpublished", "Show unpublished events")),
         "sagas" => Some(("sagas?phase=stuck", "Show stuck sagas")),
         "subscriptions" => Some(("subscriptions", "Show the subscriptions")),
         "relays" => Some(("#relays", "Show the relays")),
@@ -155,26 +165,36 @@ fn issue(context: &Context, finding: &Finding, visibility: Visibility) -> Markup
     }
 }
 
-fn summary(status: &Status) -> Markup {
+fn summary(status: &Status, subscriptions: &[SubscriptionInfo]) -> Markup {
     let tile = |label: &str, value: String, href: &str, is_problem: bool| {
         html! { a.tile.problem[is_problem] href=(href) { span.muted { (label) } strong { (value) } } }
     };
     let count = |label, count: u64, href| tile(label, number(count), href, count > 0);
     let backlog = &status.backlog;
-    let in_consumers = status
-        .parked
-        .iter()
-        .filter(|parked| matches!(parked.reason, Some(Reason::Quarantined | Reason::SequenceConflict)));
-    let quarantined = backlog.quarantined + in_consumers.map(|parked| parked.events).sum::<u64>();
+    let in_consumers = |reasons: &[Reason]| -> u64 {
+        let groups =
+            status.parked.iter().filter(|parked| parked.reason.as_ref().is_some_and(|reason| reasons.contains(reason)));
+        groups.map(|parked| parked.events).sum()
+    };
+    let quarantined = backlog.quarantined + in_consumers(&[Reason::Quarantined, Reason::SequenceConflict]);
+    let retried_by_consumers = in_consumers(&[Reason::Failing, Reason::Unavailable]);
+    let retrying_url =
+        if retried_by_consumers == 0 && backlog.retrying() > 0 { "events?state=retrying" } else { "quarantine" };
+    let largest_backlog = subscriptions.iter().map(|subscription| subscription.backlog).max().unwrap_or(0);
+    let oldest_unread = subscriptions.iter().filter_map(|subscription| subscription.oldest).max();
     let pending = format!("{}{}", if backlog.is_estimated { "≈ " } else { "" }, number(backlog.pending));
     let pending_label = if status.has_relay_beside_feed { "Pending for the broker" } else { "Pending events" };
     html! {
         div.tiles {
-            @if status.producer_id.is_some() {
+            @if status.uses_feed {
+                (tile("Largest backlog", number(largest_backlog), "subscriptions", false))
+                (tile("Oldest unread", oldest_unread.map_or("–".into(), duration), "subscriptions", false))
+            }
+            @if status.producer_id.is_some() && !status.uses_only_feed() && !status.only_consumes {
                 (tile(pending_label, pending, "events?state=unpublished", false))
                 (tile("Oldest pending", backlog.oldest.map_or("–".into(), duration), "events?state=unpublished", false))
-                (tile("Retrying", number(backlog.retrying()), "events?state=retrying", false))
             }
+            (count("Retrying", backlog.retrying() + retried_by_consumers, retrying_url))
             (count("Quarantined", quarantined, "quarantine"))
             (count("Parked by consumers", status.parked.iter().map(|parked| parked.events).sum(), "quarantine"))
             (count("Stuck sagas", status.sagas.iter().map(|saga| saga.stuck).sum(), "sagas?phase=stuck"))

@@ -136,11 +136,7 @@ pub(super) struct Selection {
 }
 
 async fn find(context: &Context, name: &str, key: &str) -> Result<SagaInstance, PageError> {
-    let found = if context.has(Schema::Inbox).await? && !key.is_empty() {
-        sagas::find(&context.db, name, key).await?
-    } else {
-        None
-    };
+    let found = if context.has(Schema::Inbox).await? { sagas::find(&context.db, name, key).await? } else { None };
     found.ok_or_else(|| PageError::NotFound(format!("Saga {name:?} has no instance with the key {key:?}.")))
 }
 

@@ -65,7 +65,7 @@ pub(super) async fn list(State(shards): State<Arc<Shards>>) -> Response {
     let body = html! {
         @for (href, name, cells) in &rows { tr { td { a href=(href) { (name) } } (cells) } }
     };
-    let content = table(&["Database", "State", "Pending", "Oldest ready", "Live relays"], &body);
+    let content = table(&["Database", "State", "Largest backlog", "Oldest ready", "Live relays"], &body);
     document("Databases", Some(REFRESH_SECONDS), &html! {}, &content).into_response()
 }
 
@@ -90,12 +90,16 @@ async fn summarize(db: &DatabaseConnection) -> Result<Markup, StoreError> {
         Some(Severity::Warning) => badge("warning", "warning"),
         _ => badge("good", "healthy"),
     };
+    let subscriptions = if status.uses_feed { admin::subscriptions(db).await? } else { Vec::new() };
+    let backlog = subscriptions.iter().map(|subscription| subscription.backlog).fold(status.backlog.pending, u64::max);
+    let oldest =
+        subscriptions.iter().filter_map(|subscription| subscription.oldest).chain(status.backlog.oldest_ready).max();
     let relays = status.relays.iter().filter(|relay| relay.is_live).count();
     Ok(html! {
         td { (state) }
-        td { (number(status.backlog.pending)) }
-        td { @if let Some(age) = status.backlog.oldest_ready { (duration(age)) } }
-        td { @if status.uses_only_feed() { "not needed" } @else { (relays) } }
+        td { (number(backlog)) }
+        td { @if let Some(age) = oldest { (duration(age)) } }
+        td { @if status.uses_broker() { (relays) } @else { "not used" } }
     })
 }
 

@@ -1,12 +1,15 @@
 //! The causes of an event, and the results of handling it.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use maud::{Markup, html};
 use outbox_runtime::{
     admin::{
         self, Consumption, Schema,
-        unstable::events::{self, LoggedEvent},
+        unstable::{
+            events::{self, LoggedEvent},
+            tenant_of,
+        },
     },
     event::{CAUSATION_HEADER, CORRELATION_HEADER},
 };
@@ -14,7 +17,10 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, badge, event_table, event_url, instance_name, quarantined_event_url, table, time, url},
+    html::{
+        PAGE_SIZE, badge, event_url, instance_name, quarantined_event_url, short_id, state_badge, table, tenant_suffix,
+        time, url,
+    },
     page::{Context, PageError},
     payload::{self, Visibility},
 };
@@ -71,6 +77,7 @@ pub(super) struct Trail {
     failures: Vec<Markup>,
     /// `None` without an outbox.
     caused: Option<Vec<LoggedEvent>>,
+    caused_table: Markup,
 }
 
 impl Trail {
@@ -85,7 +92,8 @@ impl Trail {
         }
         let caused =
             if context.has(Schema::Outbox).await? { Some(events::caused_by(db, id, PAGE_SIZE).await?) } else { None };
-        Ok(Self { id, consumers, failures, caused })
+        let caused_table = event_table(context, caused.as_deref().unwrap_or_default()).await?;
+        Ok(Self { id, consumers, failures, caused, caused_table })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -106,7 +114,7 @@ impl Trail {
             @for section in &self.failures { (section) }
             @if let Some(caused) = &self.caused {
                 h2 { "Events it caused" }
-                @if !caused.is_empty() { (event_table(caused)) }
+                @if !caused.is_empty() { (self.caused_table) }
                 p.muted {
                     (if caused.is_empty() { "None among the next 5,000 events. " } else { "Only the next 5,000 events were examined. " })
                     a href=(search) { "Search the log" }
@@ -133,4 +141,51 @@ impl Trail {
             }
         }
     }
+}
+
+/// Renders `events` with their states in the outbox and in this database's consumers.
+pub(super) async fn event_table(context: &Context, events: &[LoggedEvent]) -> Result<Markup, PageError> {
+    let states = if !events.is_empty() && context.has(Schema::Inbox).await? {
+        Box::pin(admin::unstable::consumptions(&context.db, events)).await?
+    } else {
+        BTreeMap::new()
+    };
+    let rows = html! {
+        @for event in events {
+            @let tenant = tenant_of(&event.sequence_id, &event.aggregate_id);
+            @let aggregate = [
+                ("aggregate_type", &*event.aggregate_type),
+                ("aggregate_id", &event.aggregate_id),
+                ("tenant", tenant.as_deref().unwrap_or_default()),
+            ];
+            tr {
+                td { a href=(event_url(event.event_id)) { (short_id(event.event_id)) } }
+                td { (state_badge(&event.state)) }
+                td {
+                    @if let Some(consumers) = states.get(&event.event_id) {
+                        @for (name, state) in consumers { (consumer_badge(name, event.event_id, state)) " " }
+                    } @else { span.muted { "none in this database" } }
+                }
+                td { (event.event_type) span.muted { " v" (event.schema_version) } }
+                td { a href=(url("events", &aggregate)) { (event.aggregate_type) " " (event.aggregate_id) } (tenant_suffix(&event.sequence_id, &event.aggregate_id)) }
+                td { (event.aggregate_sequence) }
+                td { (time(event.recorded_at)) }
+            }
+        }
+    };
+    Ok(table(&["Event", "Outbox", "Consumers", "Type", "Aggregate", "Sequence", "Recorded"], &rows))
+}
+
+fn consumer_badge(consumer: &str, id: Uuid, state: &Consumption) -> Markup {
+    let (tone, text) = match state {
+        Consumption::Applied => ("good", "applied"),
+        Consumption::Unhandled => ("warning", "unhandled"),
+        Consumption::Skipped => ("warning", "skipped"),
+        Consumption::Parked(None) => ("warning", "parked"),
+        Consumption::Parked(Some(reason)) => {
+            return html! { a.badge.problem href=(quarantined_event_url(consumer, id)) { (consumer) ": " (reason) } };
+        }
+        _ => ("note", "no record"),
+    };
+    badge(tone, format_args!("{consumer}: {text}"))
 }

@@ -1,6 +1,6 @@
 //! Waiting for a consumer to apply an event.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, sleep};
@@ -10,10 +10,13 @@ use super::repair::Reason;
 use crate::{
     backoff::Backoff,
     db::{ConnectionRef, StoreError, with_timeout},
-    store::inbox::{
-        lookup::{self, Recorded},
-        record::Stage,
-        registry, stops,
+    store::{
+        inbox::{
+            lookup::{self, Recorded},
+            record::Stage,
+            registry, stops,
+        },
+        outbox::log::LoggedEvent,
     },
     telemetry::quiet,
 };
@@ -56,6 +59,32 @@ impl From<Recorded> for Consumption {
             None => Self::TimedOut,
         }
     }
+}
+
+/// Returns, by event ID, the state of each event in the consumers of this database. Runs one query per consumer.
+///
+/// Omits a consumer that does not need the event, because it has no handler for its type or starts after it.
+///
+/// # Errors
+/// Returns [`StoreError`] if the inbox tables are missing or a query fails.
+pub async fn consumptions(
+    db: &DatabaseConnection,
+    events: &[LoggedEvent],
+) -> Result<BTreeMap<Uuid, Vec<(String, Consumption)>>, StoreError> {
+    let ids: Vec<_> = events.iter().map(|event| event.event_id).collect();
+    let mut states = BTreeMap::<Uuid, Vec<_>>::new();
+    for entry in registry::list(db).await? {
+        let mut recorded = lookup::find_all(db, &entry.name, &ids).await?;
+        for event in events {
+            let state = recorded.remove(&event.event_id).map_or(Consumption::TimedOut, Consumption::from);
+            let is_needed = entry.record.handles(&event.event_type)
+                && entry.record.start.is_none_or(|start| start <= event.recorded_at);
+            if is_needed || !matches!(state, Consumption::TimedOut | Consumption::Unhandled) {
+                states.entry(event.event_id).or_default().push((entry.name.clone(), state));
+            }
+        }
+    }
+    Ok(states)
 }
 
 /// Waits up to `timeout` for `consumer` to apply an event, so that a request can read its own writes. `db` is the

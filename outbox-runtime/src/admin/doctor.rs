@@ -24,7 +24,10 @@ use crate::{
             record::{ConsumerProgress, Verdict},
             registry,
         },
-        migrations::Schema,
+        migrations::{
+            Schema,
+            indexes::{self, Defect, Index},
+        },
         outbox::debezium,
         stats::{
             consumers::{self, ConsumerHealth, Inputs},
@@ -34,7 +37,7 @@ use crate::{
             subscriptions::{self, SubscriptionInfo},
         },
     },
-    telemetry,
+    telemetry::{self, shell_word},
 };
 
 /// A publishing delay that causes a warning. A healthy relay needs milliseconds.
@@ -48,12 +51,21 @@ const MAX_CONSUMER_LAG: u64 = 1_000;
 const MAX_PROJECTION_LAG: Duration = Duration::from_mins(5);
 /// A running consumer is reported once it has kept cleanup from deleting anything for this long.
 const MAX_LOG_PROTECTION: Duration = Duration::from_hours(24);
+/// The number of recent events whose sequences are compared with the log.
+const SEQUENCE_CHECK_EVENTS: u32 = 100_000;
+const MAX_LISTED_SEQUENCES: usize = 5;
 const REBUILD: &str = "rebuild the projection (for an external index, fill a new one under a new name)";
 /// The growing tables that no retention applies to.
-const PERMANENT_TABLES: [&str; 5] =
-    ["outbox_sequences", "outbox_audit", "consumer_positions", "consumer_repairs", "consumer_saga_keys"];
-const ENDS_ROLLBACK: &str = "The removal ends the plain rollback: a return to the feed then waits if any of its events \
-    have expired, even those that it has applied";
+const PERMANENT_TABLES: [&str; 6] = [
+    "outbox_sequences",
+    "outbox_audit",
+    "consumer_positions",
+    "consumer_repairs",
+    "consumer_erasures",
+    "consumer_saga_keys",
+];
+const AFTER_REMOVAL: &str = "If you move the consumer back to the feed after the removal, it waits if any of its \
+    events have expired, even those that it has applied";
 
 /// The severity of a [`Finding`], ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,9 +101,10 @@ impl Finding {
     /// Describes the event at which the projection `name` is stopped. Returns `None` for any other `progress`.
     pub fn for_stopped_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
         let ConsumerProgress::Stopped { event_id, reason, age, is_erasure } = progress else { return None };
-        let show = format!("`outbox quarantine show {event_id} --consumer {name} --reveal`");
-        let retry = format!("`outbox quarantine retry {event_id} --consumer {name}`");
-        let skip = format!("`outbox quarantine skip {event_id} --consumer {name} --reason TEXT`");
+        let quoted = shell_word(name);
+        let show = format!("`outbox quarantine show {event_id} --consumer {quoted} --reveal`");
+        let retry = format!("`outbox quarantine retry {event_id} --consumer {quoted}`");
+        let skip = format!("`outbox quarantine skip {event_id} --consumer {quoted} --reason TEXT`");
         let alternative = if *is_erasure {
             "Skipping this erasure can leave personal data in the read model until you erase the ID again".to_owned()
         } else {
@@ -100,7 +113,7 @@ impl Finding {
         let remedy = match reason {
             Reason::NewerVersion => format!(
                 "deploy a release that handles the event's type and version; see {show}. If the handler was removed \
-                 on purpose, run `outbox consumers drop-type {name} TYPE --reason TEXT`"
+                 on purpose, run `outbox consumers drop-type {quoted} TYPE --reason TEXT`"
             ),
             Reason::SequenceConflict => {
                 format!("check the event with {show}. If it is a duplicate, run {skip}. Otherwise {REBUILD}")
@@ -120,7 +133,7 @@ impl Finding {
     }
 }
 
-/// Checks the schema, server settings, relays, consumers and sagas. Changes no data.
+/// Checks the schema, indexes, privileges, sequences, server settings, relays, consumers and sagas. Changes no data.
 ///
 /// It also looks for aggregates that were renamed without `formerly`, which reads the whole log.
 /// Two notes report the disk use and the tables that retention never deletes from.
@@ -143,15 +156,31 @@ impl Finding {
 /// ```
 pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
     let (mut findings, tables) = run_bounded_checks(db).await?;
+    let mut schemas = Vec::new();
+    for schema in Schema::ALL {
+        // Another revision may have other indexes and columns, and is already a finding.
+        if tables.contains(schema.main_table()) && StoreError::unless_denied(Box::pin(schema.check(db)).await).is_ok() {
+            schemas.push(schema);
+        }
+    }
+    if !schemas.is_empty() {
+        findings.extend(Box::pin(check_indexes(db, &schemas)).await);
+        findings.extend(Box::pin(check_privileges(db, &schemas)).await);
+    }
     if tables.contains("outbox_pending") {
         findings.push(check_sequences(db).await);
+        let numbers = Box::pin(check_sequence_numbers(db)).await;
+        // Both checks can fail for the same reason.
+        if !findings.contains(&numbers) {
+            findings.push(numbers);
+        }
     }
     // If the sizes cannot be read, `status` has failed too, which is already a finding.
     findings.extend(Box::pin(check_disk(db)).await.unwrap_or_default());
     Ok(findings)
 }
 
-/// Like [`examine`], but omits the log and disk use. Its cost does not depend on the size of the log.
+/// Like [`examine`], but omits indexes, privileges, the log and disk use. Its cost is independent of the log's size.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the database cannot be queried.
@@ -269,7 +298,7 @@ fn find_unserved(status: &Status, inputs: &[Inputs]) -> Vec<String> {
 fn add_outbox_advice(findings: &mut [Finding], status: &Status, inputs: &[Inputs]) {
     let own_id = status.producer_id.as_ref().filter(|_| !status.only_consumes);
     for one in inputs.iter().filter(|one| own_id.is_none_or(|own| one.producers.iter().any(|id| id != own))) {
-        let commands = ['`', ' '].map(|end| format!("verify --consumer {}{end}", one.consumer));
+        let commands = ['`', ' '].map(|end| format!("verify --consumer {}{end}", shell_word(&one.consumer)));
         for finding in &mut *findings {
             if commands.iter().any(|command| finding.remedy.contains(command)) {
                 finding.remedy.push_str(". Pass each producer's database to `verify` with `--outbox URL`");
@@ -281,6 +310,7 @@ fn add_outbox_advice(findings: &mut [Finding], status: &Status, inputs: &[Inputs
 /// `health` is `None` if the consumer's inbox is in another database.
 fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerHealth>) -> Finding {
     let SubscriptionInfo { consumer, backlog, instances, protects_log_for, .. } = subscription;
+    let quoted = shell_word(consumer);
     let age = subscription.oldest.unwrap_or_default();
     let mut conditions = Vec::new();
     if *backlog > 0 {
@@ -297,15 +327,15 @@ fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerH
     if *instances == 0 && health.is_some_and(ConsumerHealth::has_left_feed) {
         let found = format!("consumer `{consumer}` has moved to a broker, but still has a subscription to the feed");
         let remedy = format!(
-            "once you no longer need to roll back, run `outbox subscriptions remove {consumer} --reason TEXT`. \
-             Until then, cleanup keeps all events since the move, regardless of the retention. {ENDS_ROLLBACK}"
+            "once you no longer need to roll back, run `outbox subscriptions remove {quoted} --reason TEXT`. \
+             Until then, cleanup keeps all events since the move, regardless of the retention. {AFTER_REMOVAL}"
         );
         finding("subscriptions", Severity::Warning, found, &remedy)
     } else if *instances == 0 && !health.is_some_and(is_running_unconnected) && !conditions.is_empty() {
         let severity = if age.max(protection) > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
         let remedy = format!(
-            "start it, or run `outbox subscriptions remove {consumer} --reason TEXT` if it is obsolete or has \
-             caught up on a broker. {ENDS_ROLLBACK}. {retention}"
+            "start it, or run `outbox subscriptions remove {quoted} --reason TEXT` if it is obsolete or has \
+             caught up on a broker. {AFTER_REMOVAL}. {retention}"
         );
         finding("subscriptions", severity, format!("consumer `{consumer}` is not running and {condition}"), &remedy)
     } else if age > STUCK_THRESHOLD || protection > MAX_LOG_PROTECTION {
@@ -389,12 +419,73 @@ async fn check_sequences(db: &DatabaseConnection) -> Finding {
                 startup. Events under different original names are not ordered, and are reported while in the log";
             finding("sequences", Severity::Problem, found, remedy)
         }
-        // A missing privilege or a timeout on a large log must not hide the other findings.
-        Err(error) => {
-            let found = format!("not checked: {}", telemetry::chain(&error));
-            finding("sequences", Severity::Note, found, "check again as `outbox_operator`, without a statement timeout")
+        Err(error) => not_checked("sequences", &error),
+    }
+}
+
+/// A missing privilege or a timeout on a large log must not hide the other findings.
+fn not_checked(subject: &'static str, error: &StoreError) -> Finding {
+    let found = format!("not checked: {}", telemetry::chain(error));
+    finding(subject, Severity::Note, found, "check again as `outbox_operator`, without a statement timeout")
+}
+
+async fn check_sequence_numbers(db: &DatabaseConnection) -> Finding {
+    let behind = match doctor::sequences_behind(db, SEQUENCE_CHECK_EVENTS).await {
+        Ok(behind) => behind,
+        Err(error) => return not_checked("sequences", &error),
+    };
+    if behind.is_empty() {
+        return passed("sequences", format!("none is behind the newest {SEQUENCE_CHECK_EVENTS} events of the log"));
+    }
+    let names: Vec<_> = behind.iter().take(MAX_LISTED_SEQUENCES).map(|(name, id)| format!("{name}/{id}")).collect();
+    let found =
+        format!("found {} behind the log, including {}", count(behind.len() as u64, "sequence"), names.join(", "));
+    let remedy = "saves of these aggregates fail or reuse numbers. In outbox_sequences, raise `last_sequence` to the \
+        sequence's highest `aggregate_sequence` in outbox_events, or insert a missing row with that event's \
+        `producer_id`. Restore these tables only together, and never insert into outbox_events directly";
+    finding("sequences", Severity::Problem, found, remedy)
+}
+
+async fn check_indexes(db: &DatabaseConnection, schemas: &[Schema]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for &schema in schemas {
+        match indexes::defects(db, schema).await {
+            Ok(defects) => findings.extend(defects.iter().map(|(index, defect)| describe_index(index, *defect))),
+            Err(error) => findings.push(not_checked("indexes", &error)),
         }
     }
+    if findings.is_empty() {
+        findings.push(passed("indexes", "none is missing from this role's tables"));
+    }
+    findings
+}
+
+fn describe_index(Index { table, name, create }: &Index, defect: Defect) -> Finding {
+    let (state, remedy) = match defect {
+        Defect::Missing => ("missing", format!("as the table's owner, run `{create}`")),
+        Defect::Invalid => (
+            "invalid",
+            format!("unless it is still being built, run `REINDEX INDEX CONCURRENTLY {name}` as the table's owner"),
+        ),
+    };
+    finding("indexes", Severity::Problem, format!("index {name} of {table} is {state}"), &remedy)
+}
+
+/// Missing privileges are only a note, because each role should have just those that it needs.
+async fn check_privileges(db: &DatabaseConnection, schemas: &[Schema]) -> Option<Finding> {
+    if db.get_database_backend() == DbBackend::Sqlite {
+        return None;
+    }
+    let mut denied = Vec::new();
+    for schema in schemas {
+        denied.extend(match schema {
+            Schema::Outbox => doctor::denied_outbox_activities(db).await,
+            Schema::Inbox => doctor::denied_inbox_activities(db).await,
+        });
+    }
+    let found = format!("this role cannot: {}", denied.join(", "));
+    let remedy = "if it needs to, add the grants from \"Database privileges\" in the guide";
+    (!denied.is_empty()).then(|| finding("role", Severity::Note, found, remedy))
 }
 
 async fn check_disk(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
@@ -472,8 +563,10 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut f
             let found = "synchronous_standby_names contains `*`, which also matches logical replication clients";
             let remedy = "list the standbys by name; otherwise commits can wait for Debezium";
             report_if(accepts_any && equals("wal_level", "logical"), Severity::Warning, found, remedy);
-            let found = "the server is a replica or is configured as read-only";
-            report_if(equals("transaction_read_only", "on"), Severity::Problem, found, "use the URL of the primary");
+            let found = "the server is a replica, or the connection is configured as read-only";
+            let remedy = "if this is a replica, use the URL of the primary. Otherwise, use a role and a database for \
+                which default_transaction_read_only is off";
+            report_if(equals("transaction_read_only", "on"), Severity::Problem, found, remedy);
         }
         DbBackend::MySql => {
             let defers_flush = settings.get("innodb_flush_log_at_trx_commit").is_some_and(|value| value != "1");
@@ -539,8 +632,14 @@ fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.push(if live == 0 {
         let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Note };
-        let found = format!("no relay is running, with {} pending", count(status.backlog.pending, "event"));
-        if status.has_relay_beside_feed {
+        let pending = count(status.backlog.pending, "event");
+        let found = format!("no relay is running, with {pending} pending");
+        if status.lacks_transport {
+            let found = format!("no consumer has subscribed to this outbox, with {pending} pending");
+            let remedy = "start a consumer of the database transport; if one has exited, check its logs. To publish \
+                to a broker instead, start a relay";
+            finding("transport", severity, found, remedy)
+        } else if status.has_relay_beside_feed {
             let found = format!("{found} for the broker; consumers of the feed are not affected");
             let remedy = "start a relay, or a service with `publish_to`. Cleanup keeps these events until then. If the \
                 broker is no longer needed, run `outbox retire relay --discard-backlog --reason TEXT`";
@@ -641,15 +740,17 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     let mut report = |severity, found: String, remedy: &str| {
         findings.push(finding("consumer health", severity, format!("consumer `{name}` {found}"), remedy));
     };
+    let quoted = shell_word(name);
     let check_logs = "check its last error with `outbox consumers list`, and its logs";
     if let Some(stopped_for) = consumer.stopped_for {
         // A deployment may stop the old instance before it starts the new one.
         let severity = if stopped_for < HEARTBEAT_TIMEOUT { Severity::Note } else { Severity::Problem };
-        let remedy = format!("start it. If it is no longer needed, run `outbox consumers remove {name} --reason TEXT`");
+        let remedy =
+            format!("start it. If it is no longer needed, run `outbox consumers remove {quoted} --reason TEXT`");
         report(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
     }
     if let Some(paused_for) = consumer.paused_for {
-        let remedy = format!("run `outbox consumers resume {name} --reason TEXT` before a broker's retention ends");
+        let remedy = format!("run `outbox consumers resume {quoted} --reason TEXT` before a broker's retention ends");
         report(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy);
     }
     let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
@@ -676,7 +777,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     }
     if consumer.has_lost_messages {
         let remedy = format!(
-            "recover the events with `outbox verify --consumer {name} --repair --reason TEXT`, and raise the \
+            "recover the events with `outbox verify --consumer {quoted} --repair --reason TEXT`, and raise the \
              broker's retention. This warning ends after an hour"
         );
         report(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), &remedy);
@@ -690,7 +791,8 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
 
 fn check_verification(consumer: &ConsumerHealth) -> Finding {
     let name = &consumer.name;
-    let remedy = format!("run `outbox verify --consumer {name}`");
+    let quoted = shell_word(name);
+    let remedy = format!("run `outbox verify --consumer {quoted}`");
     let Some((last, age)) = consumer.verification.as_ref().zip(consumer.verification_age) else {
         let remedy = format!("{remedy}, or set `verify_every` on its service");
         return finding("verification", Severity::Note, format!("consumer `{name}` has not been verified"), &remedy);
@@ -726,10 +828,11 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     };
     let age = format_age(parked.oldest);
     let found = format!("consumer `{consumer}` {condition}; the oldest has waited for {age}");
-    let mut remedy = format!("run `outbox quarantine list --consumer {consumer}`");
+    let quoted = shell_word(consumer);
+    let mut remedy = format!("run `outbox quarantine list --consumer {quoted}`");
     if matches!(reason, Reason::Gap) {
         remedy = format!(
-            "if they do not arrive, replay them or run `outbox verify --consumer {consumer} --repair --reason TEXT`. \
+            "if they do not arrive, replay them or run `outbox verify --consumer {quoted} --repair --reason TEXT`. \
              To see the gaps, {remedy}"
         );
     }
@@ -741,7 +844,8 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
 fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     let ConsumerHealth { name, progress, .. } = consumer;
     let mut found = format!("`{name}`: {progress}");
-    let verify = format!("check it with `outbox verify --consumer {name}`");
+    let quoted = shell_word(name);
+    let verify = format!("check it with `outbox verify --consumer {quoted}`");
     let (severity, remedy) = match progress {
         ConsumerProgress::Stopped { .. } => return Finding::for_stopped_projection(name, progress),
         ConsumerProgress::Waiting { .. } => (Severity::Problem, "resolve this, because it processes nothing meanwhile"),
@@ -762,10 +866,11 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
 
 async fn check_omissions(db: &DatabaseConnection, name: &str) -> Result<Option<Finding>, StoreError> {
     let Some(Some(event_id)) = StoreError::unless_denied(doubtful_omission(db, name).await)? else { return Ok(None) };
+    let quoted = shell_word(name);
     let found = format!("projection `{name}` has omitted the erased event {event_id}, on which its handler failed");
     let remedy = format!(
         "if that error was temporary or later events need the event's rows, fix the cause and {REBUILD}. \
-         Otherwise run `outbox verify --consumer {name} --dismiss --event {event_id} --reason TEXT`"
+         Otherwise run `outbox verify --consumer {quoted} --dismiss --event {event_id} --reason TEXT`"
     );
     Ok(Some(finding("consumers", Severity::Problem, found, &remedy)))
 }
@@ -773,9 +878,10 @@ async fn check_omissions(db: &DatabaseConnection, name: &str) -> Result<Option<F
 fn check_projection_lag(consumer: &ConsumerHealth) -> Option<Finding> {
     let ConsumerProgress::Live { lag: Some(lag), .. } = consumer.progress else { return None };
     let name = &consumer.name;
+    let quoted = shell_word(name);
     let found = format!("projection `{name}` may lack the events of the last {}", format_age(lag));
     let remedy = format!(
-        "find parked events with `outbox quarantine list --consumer {name}`, and unpublished ones with \
+        "find parked events with `outbox quarantine list --consumer {quoted}`, and unpublished ones with \
          `outbox status` on the producer's database. If there are none and the projection is running, speed up its \
          handlers or use batches"
     );
@@ -784,8 +890,9 @@ fn check_projection_lag(consumer: &ConsumerHealth) -> Option<Finding> {
 }
 
 fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iterator<Item = Finding> {
+    let quoted = shell_word(name);
     let problems = [
-        (*stuck, "stuck", format!("run `outbox saga list --name {name} --stuck`")),
+        (*stuck, "stuck", format!("run `outbox saga list --name {quoted} --stuck`")),
         (*overdue, "overdue", "check that a ready consumer runs this saga, and see `outbox saga buffered`".to_owned()),
     ];
     problems.into_iter().filter(|(number, ..)| *number > 0).map(move |(number, state, remedy)| {

@@ -1,4 +1,4 @@
-//! Erasures of personal data and their reports, for `outbox-cli`. These items can change in any release.
+//! Reports on the progress of erasures of personal data.
 //!
 //! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
 
@@ -6,26 +6,26 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::{error::AdminError, migrations::installed_schemas, repair::Audit};
-pub use crate::store::{inbox::erasure::ErasureState, outbox::erasure::ErasedAggregate};
+pub use crate::store::{
+    inbox::erasure::{ErasureState, Omission},
+    outbox::erasure::ErasedAggregate,
+};
 use crate::{
     aggregate::{EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{StoreError, Tx, read_committed},
     event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     store::{
-        inbox::{
-            erasure::{Omission, progress},
-            registry,
-            sagas::Sagas,
-        },
+        inbox::{erasure::progress, registry, sagas::Sagas},
         migrations::Schema,
         outbox::{append::intern, erasure, log::is_pending, names, route::Route},
-        stats::database::database_name,
+        stats::{self, database::database_name},
     },
     telemetry::propagation,
 };
 
 /// The options of [`erase`]. Both are off by default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct EraseOptions {
     /// Erases only the events of the current [tenant](crate::aggregate::with_tenant), or those without one, even if
     /// the ID has others. Use it for events from before the aggregate was declared with `tenant`, and to repeat the
@@ -46,6 +46,24 @@ pub struct ErasureReport {
     pub unpublished: Vec<Uuid>,
     /// The consumers of the examined inboxes. Empty if the erasure has no marker.
     pub consumers: Vec<ConsumerErasure>,
+    /// The consumers on the database transport that no examined inbox contains. A broker's consumers are unknown.
+    pub unexamined: Vec<String>,
+}
+
+impl ErasureReport {
+    /// Returns whether every marker is published, and every consumer has finished or does not read the aggregate.
+    ///
+    /// Returns `false` if a consumer is [unexamined](Self::unexamined), or if none was examined. An erasure without
+    /// markers notifies no consumer and is finished only if the ID was [known](Erasure::is_known).
+    pub fn is_finished(&self) -> bool {
+        if self.entry.erasure.markers.is_empty() {
+            return self.entry.erasure.is_known;
+        }
+        self.unpublished.is_empty()
+            && self.unexamined.is_empty()
+            && !self.consumers.is_empty()
+            && self.consumers.iter().all(|found| matches!(found.state, None | Some(ErasureState::Finished)))
+    }
 }
 
 /// The progress of an erasure in one consumer.
@@ -76,6 +94,7 @@ pub struct ConsumerErasure {
 /// # Errors
 /// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::SagaRunning`],
 /// [`AdminError::SagaTenant`], [`AdminError::Erase`] or [`AdminError::Store`].
+#[doc(hidden)]
 pub async fn erase(
     db: &DatabaseConnection,
     aggregate_type: &str,
@@ -92,8 +111,8 @@ pub async fn erase(
     let (audit, is_partial) = ([audit.actor.to_owned(), audit.reason.to_owned()], options.partial);
     let tx = Box::pin(Tx::open(db, read_committed(db))).await.map_err(StoreError::from)?;
     let work = Box::pin(async {
-        // Deliveries also lock the instance before its sequence. The empty key is that of the registration.
-        if let Some(store) = saga.as_ref().filter(|_| !id.is_empty()) {
+        // Deliveries also lock the instance before its sequence.
+        if let Some(store) = &saga {
             erase_instance(&tx, store, aggregate, id, is_partial).await?;
         }
         let aggregate_id = Ok(id.to_owned());
@@ -113,15 +132,43 @@ pub async fn erase(
 ///
 /// # Errors
 /// Returns [`StoreError`] if the outbox tables are missing or the query fails.
+#[doc(hidden)]
 pub async fn list(db: &DatabaseConnection) -> Result<Vec<ErasedAggregate>, StoreError> {
     erasure::list(db, None).await
+}
+
+/// Returns the newest erasure of an aggregate with its progress, or `None` if the outbox in `db` has not erased it.
+///
+/// `id` is the ID as stored in the log. `inboxes` are the databases of the consumers, including `db` if it has any.
+/// Changes no data, and needs the privileges of `outbox_operator`.
+///
+/// # Errors
+/// Returns [`StoreError`] if `db` lacks the outbox tables, one of `inboxes` lacks the inbox tables, or a query fails.
+///
+/// ```
+/// use outbox_runtime::{StoreError, admin::erasure};
+///
+/// async fn is_forgotten(db: &sea_orm::DatabaseConnection, id: &str) -> Result<bool, StoreError> {
+///     let report = erasure::report(db, "customer", id, None, std::slice::from_ref(db)).await?;
+///     Ok(report.is_some_and(|report| report.is_finished()))
+/// }
+/// ```
+pub async fn report(
+    db: &DatabaseConnection,
+    aggregate_type: &str,
+    id: &str,
+    tenant: Option<&str>,
+    inboxes: &[DatabaseConnection],
+) -> Result<Option<ErasureReport>, StoreError> {
+    Ok(Box::pin(history(db, aggregate_type, id, tenant, inboxes)).await?.pop())
 }
 
 /// Returns the erasures of one aggregate, oldest first, with their progress in each consumer of `inboxes`.
 ///
 /// # Errors
 /// Returns [`StoreError`] if `db` lacks the outbox tables, one of `inboxes` lacks the inbox tables, or a query fails.
-pub async fn report(
+#[doc(hidden)]
+pub async fn history(
     db: &DatabaseConnection,
     aggregate_type: &str,
     id: &str,
@@ -130,6 +177,12 @@ pub async fn report(
 ) -> Result<Vec<ErasureReport>, StoreError> {
     let mut entries = erasure::list(db, Some([aggregate_type, id])).await?;
     entries.retain(|entry| entry.tenant.as_deref() == tenant);
+    let subscriptions = Box::pin(stats::subscriptions::list(db)).await?;
+    let mut unexamined: Vec<String> = subscriptions.into_iter().map(|subscription| subscription.consumer).collect();
+    for inbox in inboxes {
+        let examined = stats::names::consumers(inbox).await?;
+        unexamined.retain(|name| !examined.contains(name));
+    }
     let mut reports = Vec::new();
     for entry in entries {
         let (mut unpublished, mut consumers) = (Vec::new(), Vec::new());
@@ -141,7 +194,7 @@ pub async fn report(
         for inbox in inboxes {
             consumers.extend(Box::pin(examine(inbox, &entry.erasure)).await?);
         }
-        reports.push(ErasureReport { entry, unpublished, consumers });
+        reports.push(ErasureReport { entry, unpublished, consumers, unexamined: unexamined.clone() });
     }
     Ok(reports)
 }

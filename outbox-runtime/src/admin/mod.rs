@@ -10,7 +10,6 @@ mod copy;
 pub mod debezium;
 mod decoding;
 mod doctor;
-#[doc(hidden)]
 pub mod erasure;
 mod error;
 mod idempotency;

@@ -1,4 +1,4 @@
-//! Lists the aggregate types in a database.
+//! Lists the aggregate types in a database, and looks up tenants.
 
 use std::collections::BTreeSet;
 
@@ -6,6 +6,7 @@ use sea_orm::DatabaseConnection;
 
 use crate::{
     db::StoreError,
+    event::headers::tenant_prefix,
     store::{migrations::Schema, outbox::names as outbox_names, stats::names},
 };
 
@@ -37,4 +38,23 @@ pub async fn aggregate_types(db: &DatabaseConnection, schema: Schema) -> Result<
 /// Returns [`StoreError`] if the outbox tables are missing or the query fails.
 pub async fn tenant_types(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
     Ok(StoreError::unless_denied(outbox_names::declarations(db).await)?.unwrap_or_default().tenant_types)
+}
+
+/// Returns whether `tenant` has a sequence in the outbox, or a position in the inbox. Neither expires.
+///
+/// The cost depends on the number of aggregate types and consumers.
+///
+/// # Errors
+/// Returns [`StoreError`] if the tables of `schema` are missing or a query fails.
+pub async fn has_tenant(db: &DatabaseConnection, schema: Schema, tenant: &str) -> Result<bool, StoreError> {
+    let prefix = tenant_prefix(tenant);
+    if schema == Schema::Inbox {
+        return names::has_position(db, &prefix).await;
+    }
+    for name in outbox_names::sequence_names(db).await? {
+        if names::has_sequence(db, &name, &prefix).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

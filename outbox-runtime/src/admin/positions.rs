@@ -73,7 +73,11 @@ pub async fn reset_positions(
 /// What the logs have under one number of a sequence.
 #[derive(Clone, Copy)]
 enum Found {
-    Event(Uuid, DateTime<Utc>),
+    Event {
+        id: Uuid,
+        recorded_at: DateTime<Utc>,
+        occurred_at: DateTime<Utc>,
+    },
     /// The sequence ends at this lower number.
     EndsAt(i64),
     /// The event has expired or belongs to another log.
@@ -82,8 +86,11 @@ enum Found {
 
 impl Found {
     fn new(number: i64, traces: &[Trace]) -> Self {
-        if let Some((id, recorded_at)) = traces.iter().find_map(|trace| trace.event_id.zip(trace.recorded_at)) {
-            return Self::Event(id, recorded_at);
+        let event = |trace: &Trace| {
+            Some(Self::Event { id: trace.event_id?, recorded_at: trace.recorded_at?, occurred_at: trace.occurred_at? })
+        };
+        if let Some(found) = traces.iter().find_map(event) {
+            return found;
         }
         let moved_after = traces.iter().filter_map(|trace| trace.moved_after).max();
         let last = traces.iter().filter(|trace| trace.moved_after.is_none()).map(|trace| trace.last_sequence).max();
@@ -138,7 +145,7 @@ impl Sequences<'_> {
             let events: Vec<Numbered> = chunk.iter().map(|(event, _)| event.clone()).collect();
             let found = self.look_up(&events).await?;
             for (((key, _), event_id), found) in chunk.iter().zip(found) {
-                if matches!(found, Found::EndsAt(_)) || matches!(found, Found::Event(id, _) if id != *event_id) {
+                if matches!(found, Found::EndsAt(_)) || matches!(found, Found::Event { id, .. } if id != *event_id) {
                     lost.entry(key.clone()).or_default().push(*event_id);
                 }
             }
@@ -153,16 +160,23 @@ impl Sequences<'_> {
             let found = self.look_up(&open).await?;
             let ids: Vec<Uuid> = found
                 .iter()
-                .filter_map(|found| if let Found::Event(id, _) = found { Some(*id) } else { None })
+                .filter_map(|found| if let Found::Event { id, .. } = found { Some(*id) } else { None })
                 .collect();
             let processed = store::processed(self.db, self.consumer, &ids).await?;
             let expired_before = store::expired_before(self.db, self.consumer).await?;
             let spans = store::spans(self.db, self.consumer, &open).await?;
-            for (((key, number), found), span) in std::mem::take(&mut open).into_iter().zip(found).zip(spans) {
+            let stored = spans.into_iter().zip(store::latest_events(self.db, self.consumer, &open).await?);
+            for (((key, number), found), (span, latest)) in std::mem::take(&mut open).into_iter().zip(found).zip(stored)
+            {
                 let is_needed = span.is_some_and(|(first, _)| number >= first);
                 let (target, unapplied) = match found {
                     Found::EndsAt(last) => (last, None),
-                    Found::Event(id, at) if is_needed && !processed.contains(&id) && expired_before <= Some(at) => {
+                    Found::Event { id, recorded_at, occurred_at }
+                        if is_needed
+                            && !processed.contains(&id)
+                            && (expired_before <= Some(recorded_at)
+                                || latest < Some(occurred_at.timestamp_micros())) =>
+                    {
                         (number - 1, Some(id))
                     }
                     _ => continue,

@@ -7,7 +7,7 @@ use crate::{
     db::StoreError,
     store::{
         inbox::sagas::{self, SagaProblems},
-        outbox::{debezium, producer, subscriptions::feed_state},
+        outbox::{debezium, owner, producer, subscriptions::feed_state},
         stats::{
             backlog::{Backlog, measure},
             consumers::{self, ConsumerHealth},
@@ -20,6 +20,7 @@ use crate::{
 /// The state of the outbox and consumers of one database, as returned by [`status()`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(clippy::struct_excessive_bools, reason = "each flag reports a separate check")]
 pub struct Status {
     /// The [producer ID](crate::admin::producer_id), or `None` if the database has only the inbox tables.
     pub producer_id: Option<String>,
@@ -31,6 +32,8 @@ pub struct Status {
     pub has_relay_beside_feed: bool,
     /// Whether the database has consumers, and an outbox that has no relay or subscription and has never had an event.
     pub only_consumes: bool,
+    /// Whether the outbox has no subscription, and neither a relay nor Debezium has claimed it.
+    pub lacks_transport: bool,
     /// If the relay was added to a feed: it publishes every event that was recorded since this time.
     pub relay_since: Option<DateTime<Utc>>,
     /// The size and age of the backlog. With a relay beside the feed, this is the relay's backlog, and each
@@ -52,6 +55,11 @@ impl Status {
     /// Returns whether the feed alone delivers the events. No relay runs then, and the lanes are unused.
     pub fn uses_only_feed(&self) -> bool {
         self.uses_feed && !self.has_relay_beside_feed
+    }
+
+    /// Returns whether a relay or Debezium is expected to publish the outbox.
+    pub fn uses_broker(&self) -> bool {
+        self.producer_id.is_some() && !self.uses_only_feed() && !self.only_consumes && !self.lacks_transport
     }
 }
 
@@ -94,6 +102,9 @@ pub(super) async fn read(db: &DatabaseConnection, has_table: impl Fn(&str) -> bo
         status.uses_feed || status.has_relay_beside_feed || status.debezium_slot.is_some() || !status.relays.is_empty();
     if status.producer_id.is_some() && !has_delivery && status.backlog.pending == 0 && !status.consumers.is_empty() {
         status.only_consumes = StoreError::unless_denied(producer::is_unused(db).await)?.unwrap_or(false);
+    }
+    if status.producer_id.is_some() && !has_delivery && status.backlog.parked == 0 {
+        status.lacks_transport = StoreError::unless_denied(owner::is_claimed(db).await)? == Some(false);
     }
     if has_table("consumer_sagas") {
         status.sagas = StoreError::unless_denied(sagas::problems(db).await)?.unwrap_or_default();

@@ -12,6 +12,7 @@ use crate::{
             subscriptions::{SubscriptionInfo, list},
         },
     },
+    telemetry::shell_word,
 };
 
 /// Lists the subscriptions to the [database transport](crate::transport::DatabaseBus), ordered by consumer.
@@ -60,9 +61,10 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
         let producer_id = producer::id(db).await?;
         let inputs = Box::pin(consumers::inputs(db)).await?;
         if let Some(name) = inputs.iter().find(|one| one.needs_relay_of(&producer_id)).map(|one| &one.consumer) {
+            let quoted = shell_word(name);
             return Err(AdminError::NotRetired(format!(
                 "consumer `{name}` reads this outbox through the broker; move it to the feed, or stop it and run \
-                 `outbox consumers remove {name} --reason TEXT`"
+                 `outbox consumers remove {quoted} --reason TEXT`"
             )));
         }
     }

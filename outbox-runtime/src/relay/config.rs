@@ -11,6 +11,7 @@ const MAX_FETCH_SIZE: usize = 1_000_000;
 pub(super) struct RelayConfig {
     pub(super) relay_id: Option<String>,
     pub(super) outbox_name: Option<String>,
+    pub(super) broker_name: Option<String>,
     pub(super) is_beside_feed: bool,
     pub(super) lease: Duration,
     pub(super) publish_timeout: Duration,
@@ -34,6 +35,7 @@ impl Default for RelayConfig {
         Self {
             relay_id: None,
             outbox_name: None,
+            broker_name: None,
             is_beside_feed: false,
             lease: Duration::from_secs(15),
             publish_timeout: Duration::from_secs(10),

@@ -145,7 +145,8 @@ impl Executor {
                 run_query(timeout, self.renew(&leases, report).boxed()).instrument(span::claim(relay_id)).await,
             ),
             Operation::Claim { limit, except } => {
-                let claim = self.lanes.claim(limit, &except, self.read_fanout()).boxed();
+                let count_expired = |leases: u64| metrics::count(self.database(), metrics::EXPIRED_LEASES, &[], leases);
+                let claim = self.lanes.claim(limit, &except, count_expired, self.read_fanout()).boxed();
                 Input::Claimed(run_query(timeout, claim).instrument(span::claim(relay_id)).await)
             }
             Operation::ReleaseLanes(leases) => {

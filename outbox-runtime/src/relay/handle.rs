@@ -196,6 +196,7 @@ impl<P: Publisher> RelayBuilder<P> {
             [
                 relay_id,
                 outbox_name,
+                broker_name,
                 lease,
                 publish_timeout,
                 shutdown_timeout,
@@ -228,13 +229,20 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Names the outbox after its service and environment, such as `shop-staging`. Defaults to none.
     ///
     /// The first relay records its name and destination in `outbox_owner`. Another relay starts only if it has the
-    /// same name and destination. A Kafka or Redis broker must also have the recorded identity, or it
-    /// counts as unavailable. NATS, RabbitMQ and webhooks have no stable identity, so read the name from the same
-    /// configuration as their address.
+    /// same name and destination. Its broker must also have the recorded identity, or it counts as unavailable.
     ///
     /// To change the name or the broker, use [`reset_owner`](crate::admin::reset_owner).
     pub fn outbox_name(mut self, name: impl Into<String>) -> Self {
         self.config.outbox_name = Some(name.into());
+        self
+    }
+
+    /// Names the broker, such as `production`. The relay records and compares this name instead of querying the
+    /// broker's identity, so every server needs a different name. Unset by default.
+    ///
+    /// Use this if the broker's permissions prevent that query, or if one webhook receiver has several URLs.
+    pub fn broker_name(mut self, name: impl Into<String>) -> Self {
+        self.config.broker_name = Some(name.into());
         self
     }
 
@@ -266,7 +274,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Sets the time after which an unacknowledged publish is cancelled and treated as unavailable. Defaults to 10
     /// seconds.
     ///
-    /// It must be longer than [`Publisher::client_timeout`] and shorter than four fifths of the [lease](Self::lease).
+    /// It must be longer than the [client's timeout](crate::transport::Destination::client_timeout) and
+    /// shorter than four fifths of the [lease](Self::lease).
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
         self.config.publish_timeout = timeout;
         self
@@ -425,9 +434,14 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Runs the startup checks that need no I/O.
     pub(crate) fn validate(&self) -> Result<(), RelayError> {
         check_emitted_events()?;
-        self.config.validate(self.publisher.client_timeout())?;
-        if self.publisher.destination().is_database() {
+        let destination = self.publisher.destination();
+        self.config.validate(destination.client_timeout)?;
+        if destination.includes_database() {
             let problem = "the database transport needs no relay; start only its consumers";
+            return Err(RelayError::InvalidConfig(problem.into()));
+        }
+        if self.config.broker_name.is_some() && destination.label.is_none() {
+            let problem = "`broker_name` requires a publisher that returns `Destination::broker`";
             return Err(RelayError::InvalidConfig(problem.into()));
         }
         Ok(())
@@ -445,7 +459,10 @@ impl<P: Publisher> RelayBuilder<P> {
         let RelayPool { db, single, in_use, closed: pool_closed } = RelayPool::new(&self.db);
         let lanes = Box::pin(check_outbox(&db)).await?;
         let schemas = Box::pin(quiet(pin_schemas(&db))).await?;
-        let destination = publisher.destination();
+        let mut destination = publisher.destination();
+        if let Some(name) = config.broker_name.clone() {
+            destination = destination.identified_by(move || std::future::ready(Ok(Some(name.clone()))));
+        }
         copy::check_transport(destination.is_broker())?;
         let identity = Arc::new(IdentityCheck::new(db.clone(), config.outbox_name.clone(), destination));
         Box::pin(claim_outbox(&db, &identity, config.is_beside_feed)).await?;

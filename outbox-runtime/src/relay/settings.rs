@@ -30,6 +30,7 @@ use crate::{
 pub struct RelaySettings {
     pub(super) relay_id: Option<String>,
     pub(super) outbox_name: Option<String>,
+    pub(super) broker_name: Option<String>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) lease: Option<Duration>,
     #[serde(deserialize_with = "optional_duration")]

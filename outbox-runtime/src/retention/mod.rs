@@ -5,6 +5,7 @@
 
 mod config;
 pub(crate) mod error;
+mod inherited;
 mod log;
 mod pass;
 pub(crate) mod policy;

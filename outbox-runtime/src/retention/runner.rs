@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     config::CleanupConfig,
     error::CleanupError,
-    pass,
-    policy::is_forever,
+    inherited, pass,
+    policy::{Retention, is_forever},
     status::{CleanupReport, CleanupStatus, StatusReporter},
 };
 use crate::{
@@ -21,11 +21,16 @@ use crate::{
 /// Keeps cleanup from competing with a relay's first queries.
 const RELAY_STARTUP_DELAY: Duration = Duration::from_secs(1);
 
+/// Lets the processes of a deployment advertise their retentions before an inbox inherits the longest.
+const INHERITANCE_DELAY: Duration = Duration::from_mins(1);
+
 /// Cleans the event log or the inbox of one consumer.
 #[derive(Debug)]
 pub(crate) struct CleanupRunner {
     task: CleanupTask,
     retention_ms: i64,
+    /// Whether each periodic pass uses the log's current retention instead of `retention_ms`.
+    inherits: bool,
     config: CleanupConfig,
     /// The value of the `database` label on the metrics for periodic cleanup of the event log.
     pub(super) database: Arc<str>,
@@ -33,7 +38,12 @@ pub(crate) struct CleanupRunner {
 
 impl CleanupRunner {
     pub(crate) fn new(task: CleanupTask, retention_ms: i64, config: CleanupConfig) -> Self {
-        Self { task, retention_ms, config, database: Arc::default() }
+        Self { task, retention_ms, inherits: false, config, database: Arc::default() }
+    }
+
+    /// Returns a runner for an inbox that has no retention of its own.
+    pub(crate) fn inheriting(task: CleanupTask, config: CleanupConfig) -> Self {
+        Self { inherits: true, ..Self::new(task, Retention::Forever.retention_ms(), config) }
     }
 
     /// Reads the task's state, and fails if a manual pass may delete nothing.
@@ -79,8 +89,9 @@ impl CleanupRunner {
     /// Failures are logged and retried after the configured interval.
     pub(crate) async fn run(self, shutdown: CancellationToken, on_status: impl FnMut(&CleanupStatus) + Send + 'static) {
         let mut reporter = StatusReporter::new(on_status);
-        if self.task.is_log()
-            && timeout(RELAY_STARTUP_DELAY.min(self.config.interval), shutdown.cancelled()).await.is_ok()
+        let startup_delay = if self.inherits { INHERITANCE_DELAY } else { RELAY_STARTUP_DELAY };
+        if (self.task.is_log() || self.inherits)
+            && timeout(startup_delay.min(self.config.interval), shutdown.cancelled()).await.is_ok()
         {
             return;
         }
@@ -107,6 +118,12 @@ impl CleanupRunner {
         shutdown: &CancellationToken,
         reporter: &mut StatusReporter,
     ) -> Result<Duration, StoreError> {
+        let retention_ms = if self.inherits {
+            quiet(Box::pin(inherited::retention_ms(self.task.db(), self.task.name()))).await?
+        } else {
+            Some(self.retention_ms)
+        };
+        let Some(retention_ms) = retention_ms else { return Ok(self.config.interval) };
         let state = quiet(self.task.load_or_create()).await?;
         let retained_forever = is_forever(state.longest_retention_ms);
         reporter.update(|status| status.retained_forever = retained_forever);
@@ -115,13 +132,19 @@ impl CleanupRunner {
             return Ok(available_in);
         }
         if !retained_forever && let Some(lease) = quiet(self.task.claim(&state)).await? {
-            self.run_pass(lease, shutdown, reporter).await;
+            self.run_pass(lease, retention_ms, shutdown, reporter).await;
         }
         Ok(self.config.interval)
     }
 
     /// Runs a periodic pass, releases the lease and reports the outcome.
-    async fn run_pass(&self, lease: CleanupLease<'_>, shutdown: &CancellationToken, reporter: &mut StatusReporter) {
+    async fn run_pass(
+        &self,
+        lease: CleanupLease<'_>,
+        retention_ms: i64,
+        shutdown: &CancellationToken,
+        reporter: &mut StatusReporter,
+    ) {
         let mut counted = 0_u64;
         let on_batch = |report: CleanupReport| {
             let deleted = report.deleted - counted;
@@ -135,7 +158,7 @@ impl CleanupRunner {
                 status.kept = report.kept;
             });
         };
-        let result = pass::run(&lease, self.retention_ms, self.config, shutdown, on_batch).await;
+        let result = pass::run(&lease, retention_ms, self.config, shutdown, on_batch).await;
 
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             // An interrupted pass stays due, so that another process can continue immediately.

@@ -76,6 +76,9 @@ define_metrics! {
     CLAIMED_LANES: Counter("outbox_claimed_lanes_total", ["database"]),
         "Lanes claimed by the relay.";
 
+    EXPIRED_LEASES: Counter("outbox_expired_leases_total", ["database"]),
+        "Expired lane leases that the relay took over, for example after a crash.";
+
     LOST_LANES: Counter("outbox_lost_lanes_total", ["database"]),
         "Lanes lost to another relay.";
 

@@ -6,10 +6,12 @@ mod health;
 pub mod metrics;
 pub(crate) mod propagation;
 mod quiet;
+mod shell;
 pub(crate) mod span;
 
 pub use health::Health;
 pub use propagation::{correlated, in_reply_to, with_headers};
 pub(crate) use quiet::quiet;
+pub use shell::shell_word;
 
 pub(crate) use crate::event::chain;

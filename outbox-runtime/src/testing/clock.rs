@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 15] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 16] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_fanout", &["relay_since"]),
     ("outbox_feed", &["oldest_at"]),
@@ -26,8 +26,9 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 15] = [
     ("outbox_idempotency_keys", &["recorded_at"]),
     ("consumer_processed", &["processed_at"]),
     ("consumer_parked", &["retry_at", "since"]),
-    ("consumer_effects", &["started_at", "ended_at", "expires_at"]),
-    ("consumer_repairs", &["scrub_at"]),
+    ("consumer_effects", &["started_at", "ended_at"]),
+    ("consumer_attempts", &["failed_at", "expires_at"]),
+    ("consumer_erasures", &["received_at", "scrub_at"]),
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
     ("consumer_saga_buffer", &["deadline", "retry_at"]),
 ];

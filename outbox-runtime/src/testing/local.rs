@@ -7,7 +7,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
     event::{BoxError, Envelope},
-    transport::{Incoming, PublishError, Publisher, Source, SourceError, Transport},
+    transport::{
+        ConsumerInfo, Destination, Incoming, LagFuture, PublishError, Publisher, Source, SourceError, Transport,
+    },
 };
 
 /// Number of messages buffered per consumer.
@@ -166,6 +168,10 @@ impl Publisher for LocalBus {
         .await
         .map(drop)
     }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
+    }
 }
 
 /// One consumer's subscription to a [`LocalBus`], created by [`LocalBus::source`].
@@ -193,6 +199,16 @@ impl Source for LocalSource {
         }
         Ok(None)
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 impl Drop for LocalSource {

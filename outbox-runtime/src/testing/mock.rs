@@ -73,8 +73,7 @@ type Row = BTreeMap<&'static str, Value>;
 /// The positions of the event ID, sequence name, aggregate type, aggregate ID, event type, version, payload and headers
 /// among the values that `store::outbox::append` binds for an event.
 type Layout = [usize; 8];
-const POSTGRES_SINGLE: Layout = [2, 0, 3, 1, 4, 5, 6, 7];
-const POSTGRES_BATCH: Layout = [0, 1, 2, 3, 5, 6, 7, 8];
+const POSTGRES: Layout = [0, 1, 2, 3, 5, 6, 7, 8];
 const JSON_LIST: Layout = [0, 9, 1, 2, 4, 5, 6, 7];
 
 /// Parts of the statements with which `AtomicSection` begins and ends a save.
@@ -155,10 +154,12 @@ impl Driver {
         }
         if statement.db_backend == DbBackend::Postgres {
             let Some(Json::Array(ids)) = values.first() else {
-                return Ok(vec![self.record(&values, POSTGRES_SINGLE)?]);
+                return Ok(vec![self.record(&values, POSTGRES)?]);
             };
-            let event = |nth: usize| values.iter().filter_map(|list| list.get(nth).cloned()).collect::<Vec<_>>();
-            return (0..ids.len()).map(|nth| self.record(&event(nth), POSTGRES_BATCH)).collect();
+            // A value that is not a list applies to every event.
+            let event =
+                |nth: usize| values.iter().map(|value| value.get(nth).unwrap_or(value).clone()).collect::<Vec<_>>();
+            return (0..ids.len()).map(|nth| self.record(&event(nth), POSTGRES)).collect();
         }
         let mut advanced = BTreeMap::<(String, String), i64>::new();
         for key in read_json::<Vec<(String, String)>>(values.first())? {

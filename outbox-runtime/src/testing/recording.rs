@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::{
     event::Envelope,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 
 /// A publisher that records events in the order it receives them. Clones share the same log.
@@ -83,5 +83,9 @@ impl Publisher for RecordingPublisher {
         }
         self.record(event);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }

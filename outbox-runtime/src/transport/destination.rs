@@ -1,33 +1,53 @@
 //! Describes where a publisher sends events.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, TryFutureExt as _, try_join};
 
 use super::error::PublishError;
 
 type IdentifyFn = dyn Fn() -> BoxFuture<'static, Result<Option<String>, PublishError>> + Send + Sync;
 
-/// The broker and topic of a publisher. See [`Publisher::destination`](crate::transport::Publisher::destination).
+/// The broker, topic and client timeout of a publisher, which a relay checks before it publishes.
 ///
-/// The default value describes an unknown destination.
-#[derive(Clone, Default, derive_more::Debug)]
+/// See [`Publisher::destination`](crate::transport::Publisher::destination).
+#[derive(Clone, derive_more::Debug)]
 pub struct Destination {
-    /// `None` for the database transport, and for an unknown destination.
+    /// `None` for the database transport, and for an unchecked destination.
     pub(crate) label: Option<String>,
     #[debug(skip)]
     pub(crate) identify: Option<Arc<IdentifyFn>>,
-    is_database: bool,
+    pub(crate) client_timeout: Option<Duration>,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Broker,
+    Database,
+    /// Combines the database transport with another destination.
+    PartlyDatabase,
+    /// Includes a webhook or an unchecked destination.
+    Other,
 }
 
 impl Destination {
+    /// Describes a publisher without a broker, such as one that prints events or records them for a test.
+    ///
+    /// A relay with this destination is refused if a broker's [identity](Self::identified_by) is recorded for its
+    /// outbox. Otherwise, it shares the outbox with any other relay.
+    pub fn unchecked() -> Self {
+        Self { label: None, identify: None, client_timeout: None, kind: Kind::Other }
+    }
+
     /// Describes a broker, so that a relay can refuse to share its outbox with one that publishes elsewhere.
     ///
     /// `kind` is the broker's product, such as `Kafka`. `name` is its topic, stream or exchange, if all events use the
     /// same one. Both are stored in the database, and must not contain an address or credentials.
     pub fn broker(kind: &str, name: Option<&str>) -> Self {
         let label = name.map_or_else(|| kind.to_owned(), |name| format!("`{name}` on {kind}"));
-        Self { label: Some(label), ..Self::default() }
+        let kind = if kind == "HTTP" { Kind::Other } else { Kind::Broker };
+        Self { label: Some(label), kind, ..Self::unchecked() }
     }
 
     /// Sets the function that asks the [broker](Self::broker) for its identity, such as a cluster ID. It returns `None`
@@ -43,16 +63,85 @@ impl Destination {
         self
     }
 
+    /// Sets the client's own timeout for a publish. Defaults to none.
+    ///
+    /// A relay fails to start unless this is shorter than its publish timeout, which must in turn be shorter than its
+    /// lease.
+    #[must_use]
+    pub fn client_timeout(mut self, timeout: Duration) -> Self {
+        self.client_timeout = Some(timeout);
+        self
+    }
+
+    /// Combines the destinations of a publisher that sends each event to one of two others.
+    ///
+    /// A relay checks both names and identities, in this order, and the longer timeout. It fails to start if either
+    /// destination is the database transport. If either broker cannot tell its identity, only the names are compared.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        let kind = if self.kind == other.kind {
+            self.kind
+        } else if self.includes_database() || other.includes_database() {
+            Kind::PartlyDatabase
+        } else {
+            Kind::Other
+        };
+        let label = self.label.into_iter().chain(other.label).reduce(|first, second| format!("{first} and {second}"));
+        let client_timeout = self.client_timeout.max(other.client_timeout);
+        let combined = Self { label, identify: None, client_timeout, kind };
+        match (self.identify, other.identify) {
+            (Some(first), Some(second)) => combined.identified_by(move || {
+                try_join(first(), second())
+                    .map_ok(|(first, second)| first.zip(second).map(|(first, second)| format!("{first}, {second}")))
+            }),
+            (first, second) => Self { identify: first.or(second), ..combined },
+        }
+    }
+
     pub(crate) fn database() -> Self {
-        Self { is_database: true, ..Self::default() }
+        Self { kind: Kind::Database, ..Self::unchecked() }
     }
 
     pub(crate) fn is_database(&self) -> bool {
-        self.is_database
+        self.kind == Kind::Database
     }
 
-    /// Returns whether the destination is known, and is not a webhook.
+    pub(crate) fn includes_database(&self) -> bool {
+        matches!(self.kind, Kind::Database | Kind::PartlyDatabase)
+    }
+
+    /// Returns whether the destination is known, and includes no webhook.
     pub(crate) fn is_broker(&self) -> bool {
-        self.label.as_ref().is_some_and(|label| label != "HTTP")
+        self.kind == Kind::Broker
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn broker(kind: &'static str, seconds: u64) -> Destination {
+        Destination::broker(kind, None)
+            .client_timeout(Duration::from_secs(seconds))
+            .identified_by(move || std::future::ready(Ok(Some(kind.to_lowercase()))))
+    }
+
+    #[test]
+    fn combined_destination_keeps_every_check() {
+        let combined = broker("NATS", 6).and(broker("HTTP", 8)).and(Destination::unchecked());
+        assert_eq!(combined.label.as_deref(), Some("NATS and HTTP"));
+        assert_eq!(combined.client_timeout, Some(Duration::from_secs(8)));
+        let identity = combined.identify.and_then(|identify| identify().now_or_never()?.ok()?);
+        assert_eq!(identity.as_deref(), Some("nats, http"));
+    }
+
+    #[test]
+    fn broker_does_not_hide_a_webhook_or_the_database() {
+        assert!(broker("NATS", 1).and(broker("Kafka", 1)).is_broker());
+        assert!(!broker("NATS", 1).and(broker("HTTP", 1)).is_broker());
+        let mixed = broker("NATS", 1).and(Destination::database());
+        assert!(mixed.includes_database() && !mixed.is_database());
     }
 }

@@ -1,6 +1,6 @@
 //! The interface between a relay and a broker.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc};
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 
@@ -23,7 +23,7 @@ use crate::event::Envelope;
 /// ```
 /// use outbox_runtime::{
 ///     Envelope,
-///     transport::{PublishError, Publisher},
+///     transport::{Destination, PublishError, Publisher},
 /// };
 ///
 /// /// Writes to a log file that another program reads.
@@ -35,6 +35,10 @@ use crate::event::Envelope;
 ///         let line = serde_json::to_string(event).map_err(PublishError::rejected)?;
 ///         let mut file = self.0.lock().await;
 ///         writeln!(file, "{line}").and_then(|()| file.sync_data()).map_err(PublishError::unavailable)
+///     }
+///
+///     fn destination(&self) -> Destination {
+///         Destination::broker("file", None)
 ///     }
 /// }
 /// ```
@@ -79,22 +83,11 @@ pub trait Publisher: Send + Sync + 'static {
         1
     }
 
-    /// Describes where the events go. Defaults to an unknown destination. An adapter should use
-    /// [`Destination::broker`].
+    /// Describes where the events go, so that a relay can check the broker's identity and the client's timeout.
     ///
-    /// A wrapper should forward this. A wrapper of the database transport must forward it, or a service takes it for a
-    /// broker and starts a relay.
-    fn destination(&self) -> Destination {
-        Destination::default()
-    }
-
-    /// Returns the client's own timeout for a publish, if it has one.
-    ///
-    /// A relay fails to start unless this is shorter than its publish timeout, which must in turn be shorter than its
-    /// lease.
-    fn client_timeout(&self) -> Option<Duration> {
-        None
-    }
+    /// An adapter returns [`Destination::broker`]. A wrapper returns the destination of the publisher that it wraps,
+    /// and combines several with [`Destination::and`].
+    fn destination(&self) -> Destination;
 
     /// Returns a limit on concurrent publishes. Defaults to `None`, which leaves the limit to the relay.
     ///
@@ -110,8 +103,8 @@ pub trait Publisher: Send + Sync + 'static {
         Self: Sized,
     {
         let (max_batch_size, max_in_flight) = (self.max_batch_size(), self.max_in_flight());
-        let (destination, client_timeout) = (self.destination(), self.client_timeout());
-        BoxPublisher { inner: Arc::new(self), max_batch_size, destination, client_timeout, max_in_flight }
+        let destination = self.destination();
+        BoxPublisher { inner: Arc::new(self), max_batch_size, destination, max_in_flight }
     }
 }
 
@@ -130,7 +123,6 @@ pub struct BoxPublisher {
     inner: Arc<dyn DynPublisher>,
     max_batch_size: usize,
     destination: Destination,
-    client_timeout: Option<Duration>,
     max_in_flight: Option<usize>,
 }
 
@@ -162,9 +154,6 @@ impl Publisher for BoxPublisher {
     fn destination(&self) -> Destination {
         self.destination.clone()
     }
-    fn client_timeout(&self) -> Option<Duration> {
-        self.client_timeout
-    }
     fn max_in_flight(&self) -> Option<usize> {
         self.max_in_flight
     }
@@ -185,9 +174,6 @@ impl<P: Publisher> Publisher for Arc<P> {
     }
     fn destination(&self) -> Destination {
         P::destination(self)
-    }
-    fn client_timeout(&self) -> Option<Duration> {
-        P::client_timeout(self)
     }
     fn max_in_flight(&self) -> Option<usize> {
         P::max_in_flight(self)

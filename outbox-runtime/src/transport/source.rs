@@ -26,20 +26,31 @@ pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Sen
 /// - Acknowledgements run concurrently, and start in order only within an aggregate. If the broker tracks a single
 ///   offset, it must not advance past an unacknowledged delivery.
 ///
+/// A wrapper must forward every method. To deliver events from memory, use an [`mpsc::Receiver`], which is a source.
+///
 /// # Examples
 ///
 /// ```
-/// use outbox_runtime::{
-///     Envelope,
-///     transport::{Incoming, Source, SourceError},
-/// };
+/// use outbox_runtime::transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError};
 ///
-/// /// A batch in memory, for a one-off import.
-/// struct Batch(std::vec::IntoIter<Envelope>);
+/// /// Prints the deliveries of a broker.
+/// struct Printing<S>(S);
 ///
-/// impl Source for Batch {
+/// impl<S: Source> Source for Printing<S> {
+///     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+///         self.0.connect(consumer).await
+///     }
+///
+///     fn lag(&self) -> Option<LagFuture> {
+///         self.0.lag()
+///     }
+///
 ///     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-///         Ok(self.0.next().map(|envelope| Incoming::new(envelope, async || Ok(()))))
+///         Ok(self.0.next().await?.inspect(|incoming| println!("{incoming:?}")))
+///     }
+///
+///     async fn disconnect(&mut self) {
+///         self.0.disconnect().await;
 ///     }
 /// }
 /// ```
@@ -63,26 +74,20 @@ pub trait Source: Send {
     /// A source should name its group after the consumer, and fail if the group belongs to another consumer.
     ///
     /// A consumer calls this before its first read. Until it succeeds, the consumer is not ready and the relays of its
-    /// [`Service`](crate::Service) do not publish. The default does nothing, so a wrapper must forward the call.
-    /// [`next`](Self::next) is responsible for reconnecting.
+    /// [`Service`](crate::Service) do not publish. [`next`](Self::next) is responsible for reconnecting.
     ///
     /// # Errors
     /// Fails like [`next`](Self::next).
-    fn connect(&mut self, consumer: &ConsumerInfo) -> impl Future<Output = Result<(), SourceError>> + Send {
-        let _ = consumer;
-        std::future::ready(Ok(()))
-    }
+    fn connect(&mut self, consumer: &ConsumerInfo) -> impl Future<Output = Result<(), SourceError>> + Send;
 
     /// Returns a future that measures the lag of the whole consumer, or `None` if the source cannot do so at present.
     ///
     /// A consumer awaits one measurement before its first read, which could hide that messages were dropped. It then
     /// measures every 10 seconds while it reads. It cancels a measurement after 5 seconds, and treats an error as an
-    /// unknown lag. The default returns `None`, so a wrapper must forward the call.
+    /// unknown lag.
     ///
     /// A new consumer without a start measures right after connecting, and waits if older events exist.
-    fn lag(&self) -> Option<LagFuture> {
-        None
-    }
+    fn lag(&self) -> Option<LagFuture>;
 
     /// Waits for the next delivery. Returns `None` once the source is closed and drained.
     ///
@@ -95,10 +100,7 @@ pub trait Source: Send {
     /// A consumer calls this when it stops, and waits a few seconds at most. A projection also calls it to stand by,
     /// and may then [`connect`](Self::connect) again. A source that keeps its share delays those events until then.
     /// A stopping or stalled instance does not wait for its running handlers, and acknowledges their events afterwards.
-    /// The default does nothing, so a wrapper must forward the call.
-    fn disconnect(&mut self) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
-    }
+    fn disconnect(&mut self) -> impl Future<Output = ()> + Send;
 }
 
 /// How far a consumer is behind its broker. See [`Source::lag`].
@@ -155,8 +157,8 @@ pub struct ConsumerInfo {
     pub start_from: StartFrom,
     /// The time before which the consumer needs no events, because they precede its start or come from its logs.
     ///
-    /// With [`StartFrom::Beginning`], a source that creates or recreates the subscription should start at the first
-    /// event published since this time. The consumer omits earlier events, but would have to read them.
+    /// A source that creates or recreates the subscription should start at the first event published since this time,
+    /// even with [`StartFrom::Now`]. The consumer omits earlier events, but would have to read them.
     pub started_at: Option<DateTime<Utc>>,
     /// Set by the database transport. Unlike a method of [`Source`], this passes through every wrapper.
     #[cfg(feature = "_database")]
@@ -244,6 +246,16 @@ impl Source for mpsc::Receiver<Incoming> {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         Ok(self.recv().await)
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 /// A handle that acknowledges one delivery. Dropping it leaves the delivery unacknowledged.

@@ -7,7 +7,7 @@ use chrono::Utc;
 use outbox_runtime::{
     Envelope, Relay,
     retention::{CleanupConfig, Retention},
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::{ConnectionTrait, DatabaseConnection, Schema, Statement};
 use tokio::{task::JoinSet, time::MissedTickBehavior};
@@ -42,6 +42,10 @@ struct NoopPublisher;
 impl Publisher for NoopPublisher {
     async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

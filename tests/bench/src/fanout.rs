@@ -53,6 +53,10 @@ impl Publisher for Broker {
             Self::Down => Err(PublishError::unavailable("the broker is down")),
         }
     }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
+    }
 }
 
 pub(crate) async fn run(arguments: &FanoutArguments) -> Result<()> {

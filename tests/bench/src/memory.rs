@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
     Consumer, Envelope, Relay,
     replay::{Replay, Selection},
-    transport::{Incoming, PublishError, Publisher},
+    transport::{Destination, Incoming, PublishError, Publisher},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, sqlx};
 use tokio::sync::mpsc;
@@ -84,6 +84,10 @@ impl Publisher for SlowBroker {
         tokio::time::sleep(self.delay).await;
         self.published.fetch_add(u32::from(message.len() > PAYLOAD_BYTES), Ordering::Relaxed);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use outbox_runtime::{
     Envelope, Relay,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::{ConnectionTrait as _, DbBackend, Schema};
 use tokio::{sync::watch, time::sleep};
@@ -47,6 +47,10 @@ impl Publisher for CountingPublisher {
             self.0.send_modify(|count| *count += 1);
         }
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -90,7 +90,7 @@ pub(crate) async fn run(SagaArguments { sagas, waiting, options }: &SagaArgument
     let copy = format!(
         "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at, deadline)
          SELECT saga_name, gen_random_uuid(), phase, step, record, revision, started_at, deadline
-         FROM consumer_sagas, generate_series(2, {waiting}) WHERE saga_key <> ''"
+         FROM consumer_sagas, generate_series(2, {waiting})"
     );
     crowded.conn.execute_unprepared(&copy).await?;
     crowded.checkpoint((*waiting).into()).await?;

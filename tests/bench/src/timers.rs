@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use outbox_runtime::{
     Envelope, Payload as _, Relay,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Schema};
 use tokio::{
@@ -54,6 +54,10 @@ impl Publisher for CountingPublisher {
             self.fired.send_modify(|count| *count += 1);
         }
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -15,7 +15,7 @@
 pub mod entity;
 mod updates;
 
-use std::env;
+use std::{env, time::Duration};
 
 use anyhow::Context as _;
 use axum::{
@@ -25,7 +25,7 @@ use axum::{
     routing::{get, post},
 };
 use outbox_runtime::prelude::*;
-use sea_orm::{ActiveModelTrait, ConnectionTrait, Database, DatabaseConnection, EntityTrait, Set};
+use sea_orm::{ActiveModelTrait, ConnectOptions, ConnectionTrait, Database, DatabaseConnection, EntityTrait, Set};
 use tokio::net::TcpListener;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -73,7 +73,9 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let url = env::var("DATABASE_URL").context("set DATABASE_URL to a PostgreSQL database")?;
     let listener = TcpListener::bind(env::args().nth(1).context("pass an address such as 127.0.0.1:3001")?).await?;
-    let db = Database::connect(&url).await?;
+    let mut options = ConnectOptions::new(&url);
+    options.test_before_acquire_if_idle_for(Duration::from_secs(1));
+    let db = Database::connect(options).await?;
     db.execute_unprepared(SCHEMA).await?;
     outbox_runtime::migrate(&db).await?;
     let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()));

@@ -32,6 +32,7 @@ pub async fn open(url: &str, fresh: bool) -> Result<DatabaseConnection> {
 
 async fn connect(url: &str) -> Result<DatabaseConnection, DbErr> {
     let mut options = ConnectOptions::new(url);
+    options.test_before_acquire_if_idle_for(Duration::from_secs(1));
     // SQLite allows only one writer at a time. With a single connection, writers queue fairly in the pool instead of
     // polling the file lock.
     options.max_connections(if url.starts_with("sqlite:") { 1 } else { 16 });

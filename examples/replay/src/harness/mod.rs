@@ -169,6 +169,7 @@ async fn create_tables(db: &DatabaseConnection) -> Result<()> {
 /// Connects with the quickstart's settings. In WAL mode, one process can read while another writes.
 async fn connect(url: &str) -> Result<DatabaseConnection> {
     let mut options = ConnectOptions::new(url);
+    options.test_before_acquire_if_idle_for(Duration::from_secs(1));
     options.max_connections(if url.starts_with("sqlite:") { 1 } else { 16 }).sqlx_logging(false);
     options.map_sqlx_sqlite_opts(|options| {
         options

@@ -182,12 +182,10 @@ impl Publisher for AwsPublisher {
         }
     }
 
-    fn client_timeout(&self) -> Option<Duration> {
-        Some(TIMEOUT)
-    }
-
     fn destination(&self) -> Destination {
+        // The ARN includes the region and the account, so it identifies the broker.
         Destination::broker(if self.resource.is_topic() { "SNS" } else { "SQS" }, Some(&self.resource.to_string()))
+            .client_timeout(TIMEOUT)
     }
 }
 

@@ -242,13 +242,11 @@ impl Publisher for KafkaPublisher {
         })
     }
 
-    fn client_timeout(&self) -> Option<Duration> {
-        Some(self.timeout)
-    }
-
     fn destination(&self) -> Destination {
         let (producer, timeout) = (Arc::clone(&self.batching), self.timeout / 2);
-        Destination::broker("Kafka", self.topic.fixed_name()).identified_by(move || cluster_id(producer.get(), timeout))
+        Destination::broker("Kafka", self.topic.fixed_name())
+            .client_timeout(self.timeout)
+            .identified_by(move || cluster_id(producer.get(), timeout))
     }
 }
 

@@ -90,10 +90,8 @@ impl Selection {
 impl KafkaSource {
     /// Creates a source that subscribes to `topics`. A new group starts at the consumer's [`StartFrom`].
     ///
-    /// With [`StartFrom::Now`], the source is unavailable until a topic exists, because it must commit its starting
-    /// offsets. Partitions that are added later are read from their oldest event. If the offsets are missing at a
-    /// later start or after a pause, the group resumes at [`ConsumerInfo::started_at`], or at the oldest message if
-    /// the broker cannot look up timestamps.
+    /// Partitions that are added later are read from their oldest event. A group without offsets begins at
+    /// [`ConsumerInfo::started_at`], or at the oldest message if the broker cannot look up timestamps.
     ///
     /// If a topic is a pattern, the lag counts only partitions with a committed offset. A new consumer then cannot
     /// detect older events, so give it a start.
@@ -613,7 +611,7 @@ impl Source for KafkaSource {
     /// creates.
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.group.set_consumer(consumer);
-        self.start_from = consumer.start_from;
+        self.start_from = crate::group::start_of(consumer);
         while !self.is_subscribed {
             self.poll().await?;
         }

@@ -2,6 +2,7 @@
 
 mod connection;
 mod history;
+mod identity;
 mod members;
 mod publisher;
 mod source;

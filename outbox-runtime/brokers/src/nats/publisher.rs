@@ -18,7 +18,10 @@ use outbox_runtime::{
     transport::{Destination, PublishError, Publisher},
 };
 
-use super::stream::{CREATE_TIMEOUT, LazyStream};
+use super::{
+    identity::identify,
+    stream::{CREATE_TIMEOUT, LazyStream},
+};
 use crate::{address::Address, partition::partition_of, percent};
 
 /// Applies separately to the send and the acknowledgement. The sum must be shorter than the relay's default publish
@@ -121,12 +124,13 @@ impl Publisher for NatsPublisher {
         Ok(())
     }
 
-    fn client_timeout(&self) -> Option<Duration> {
-        Some(2 * TIMEOUT + if self.lazy_stream.is_some() { CREATE_TIMEOUT } else { Duration::ZERO })
-    }
-
     fn destination(&self) -> Destination {
+        let client = self.client.clone();
+        let context = self.context.clone();
+        let cache = super::identity::Cache::default();
         Destination::broker("NATS", self.subject.fixed_name())
+            .client_timeout(2 * TIMEOUT + if self.lazy_stream.is_some() { CREATE_TIMEOUT } else { Duration::ZERO })
+            .identified_by(move || identify(client.clone(), context.clone(), cache.clone()))
     }
 }
 

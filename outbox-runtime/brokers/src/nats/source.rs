@@ -404,7 +404,7 @@ impl Source for NatsSource {
         }
         self.config.group.set_consumer(consumer);
         self.config.allows_reordering = consumer.allows_reordering;
-        self.config.start_from = consumer.start_from;
+        self.config.start_from = crate::group::start_of(consumer);
         self.ensure_subscribed().await
     }
 

@@ -1,6 +1,7 @@
 //! The RabbitMQ adapter.
 
 mod connection;
+mod identity;
 mod publisher;
 mod source;
 mod transport;

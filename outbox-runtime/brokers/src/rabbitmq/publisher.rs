@@ -18,8 +18,12 @@ use outbox_runtime::{
     event::{CloudEventMessage, CloudEvents, OrderingKey},
     transport::{Destination, PublishError, Publisher},
 };
+use tokio::sync::OnceCell;
 
-use super::connection::{RabbitConnector, is_precondition_failed};
+use super::{
+    connection::{RabbitConnector, is_precondition_failed},
+    identity,
+};
 use crate::{address::Address, partition::partition_of};
 
 /// The AMQP delivery mode that makes durable queues write a message to disk.
@@ -45,14 +49,14 @@ const MAX_CHANNELS: usize = 256;
 ///
 /// let publisher = RabbitPublisher::new(RabbitConnector::new("amqp://127.0.0.1:5672"));
 /// ```
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[doc(alias("AMQP", "RabbitMQ"))]
 pub struct RabbitPublisher {
     connector: RabbitConnector,
     exchange: Address,
     format: CloudEvents,
     max_message_size: usize,
-    pool: tokio::sync::Mutex<Option<Arc<ChannelPool>>>,
+    pool: Arc<tokio::sync::Mutex<Option<Arc<ChannelPool>>>>,
 }
 
 /// A connection and its idle channels.
@@ -62,6 +66,8 @@ pub struct RabbitPublisher {
 #[derive(Debug)]
 struct ChannelPool {
     connection: Connection,
+    /// Queried once per connection, because the server logs each query as a channel error.
+    identity: OnceCell<String>,
     idle: Mutex<Vec<Channel>>,
     declared_exchanges: Mutex<HashSet<String>>,
     /// Set when a publish is cancelled. The connection is then replaced to discard any message that it still buffers.
@@ -109,9 +115,9 @@ impl Drop for PublishGuard<'_> {
 }
 
 impl RabbitPublisher {
-    /// Creates a publisher. Connects on the first publish.
+    /// Creates a publisher. Connects on first use.
     pub fn new(connector: RabbitConnector) -> Self {
-        let (exchange, format, pool) = (Address::default(), CloudEvents::default(), tokio::sync::Mutex::default());
+        let (exchange, format, pool) = (Address::default(), CloudEvents::default(), Arc::default());
         Self { connector, exchange, format, max_message_size: DEFAULT_MAX_MESSAGE_SIZE, pool }
     }
 
@@ -160,12 +166,21 @@ impl RabbitPublisher {
         *current = None;
         let pool = Arc::new(ChannelPool {
             connection: self.connector.connect().await?,
+            identity: OnceCell::new(),
             idle: Mutex::default(),
             declared_exchanges: Mutex::default(),
             is_poisoned: AtomicBool::new(false),
         });
         *current = Some(Arc::clone(&pool));
         Ok(pool)
+    }
+
+    async fn identify(self) -> Result<Option<String>, PublishError> {
+        let pool = self.pool().await.map_err(PublishError::unavailable)?;
+        let mut guard = PublishGuard { pool: &pool, is_finished: false };
+        let result = pool.identity.get_or_try_init(|| identity::find_or_create(&pool.connection)).await.cloned();
+        guard.is_finished = true;
+        result.map(Some)
     }
 
     /// Builds the message properties. Fails if the event exceeds a size limit.
@@ -236,7 +251,8 @@ impl Publisher for RabbitPublisher {
     }
 
     fn destination(&self) -> Destination {
-        Destination::broker("RabbitMQ", self.exchange.fixed_name())
+        let publisher = self.clone();
+        Destination::broker("RabbitMQ", self.exchange.fixed_name()).identified_by(move || publisher.clone().identify())
     }
 }
 

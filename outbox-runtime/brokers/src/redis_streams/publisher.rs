@@ -278,10 +278,6 @@ impl Publisher for RedisPublisher {
         MAX_BATCH_SIZE
     }
 
-    fn client_timeout(&self) -> Option<Duration> {
-        Some(2 * TIMEOUT)
-    }
-
     /// Limits concurrency when waiting for replicas, because each `WAIT` blocks the shared connection.
     fn max_in_flight(&self) -> Option<usize> {
         (self.min_replicas > 0).then_some(16)
@@ -289,7 +285,9 @@ impl Publisher for RedisPublisher {
 
     fn destination(&self) -> Destination {
         let publisher = self.clone();
-        Destination::broker("Redis", self.stream.fixed_name()).identified_by(move || publisher.clone().identify())
+        Destination::broker("Redis", self.stream.fixed_name())
+            .client_timeout(2 * TIMEOUT)
+            .identified_by(move || publisher.clone().identify())
     }
 }
 

@@ -135,7 +135,7 @@ impl RedisSource {
 impl Source for RedisSource {
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.keys.group.set_consumer(consumer);
-        self.start_from = consumer.start_from;
+        self.start_from = crate::group::start_of(consumer);
         self.ensure_joined().await
     }
 

@@ -7,9 +7,10 @@ pub mod events;
 pub use super::{
     activity::{audit_log, throughput},
     consumers::{InboxPolicy, remove_consumer},
+    consumption::consumptions,
     doctor::{Finding, Severity, examine, examine_quickly},
     migrations::installed_schemas,
-    names::{aggregate_types, tenant_types},
+    names::{aggregate_types, has_tenant, tenant_types},
     positions::{ResetPositions, reset_positions},
     status::{Status, status},
 };
@@ -28,4 +29,5 @@ pub use crate::{
             slots::{SlotInfo, SlotState},
         },
     },
+    telemetry::shell_word,
 };

@@ -8,7 +8,8 @@ use super::sides::Prefix;
 use crate::{
     event::ANY_EVENT_TYPE,
     store::{
-        inbox::record::{BEGINNING, Record},
+        inbox::record::{BEGINNING, Record, Verdict},
+        outbox::route::Route,
         stats::verify::Logged,
     },
 };
@@ -78,6 +79,15 @@ impl<'a> Reader<'a> {
         self.record.policy.joined_at.is_some() || self.added_at.is_some()
     }
 
+    /// Returns whether a loss has been found that may concern the first events of an aggregate. Their expiry must not
+    /// clear it. The feed loses none, because cleanup keeps unread events.
+    fn may_lack_first_events(&self) -> bool {
+        let Record { verification, lost_messages_at, .. } = self.record;
+        let has_loss =
+            lost_messages_at.is_some() || verification.as_ref().is_some_and(|last| last.verdict == Verdict::Lost);
+        has_loss && (self.record.route() == Route::Relay || self.added_at.is_some())
+    }
+
     /// Returns the time up to which a log may have deleted handled events, or `None` if it has recorded no deletion.
     pub(super) fn log_cutoff(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> Option<DateTime<Utc>> {
         expired.iter().map(|(name, until)| if self.record.handles(name) { *until } else { BEGINNING }).max()
@@ -98,7 +108,10 @@ impl<'a> Reader<'a> {
         }
         let excused_until = self.record.start.max(self.joined_at).max(self.settled).unwrap_or(BEGINNING);
         let Some(event) = logged else {
-            return if log_cutoff.map_or(self.settled.is_some(), |cutoff| cutoff <= excused_until) {
+            // The consumer has joined the sequence after this event, or has yet to join it.
+            let precedes_join = is_ordered && self.may_join() && (sequence < first || first == 1);
+            let is_history = precedes_join && !self.may_lack_first_events();
+            return if log_cutoff.map_or(self.settled.is_some(), |cutoff| is_history || cutoff <= excused_until) {
                 None
             } else if is_passed {
                 Some(Finding::Expired)

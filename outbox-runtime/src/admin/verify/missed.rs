@@ -11,7 +11,10 @@ use super::{
 use crate::{
     db::StoreError,
     store::{
-        inbox::missed::{self, Missed},
+        inbox::{
+            missed::{self, Missed},
+            registry::Registry,
+        },
         stats::verify as store,
     },
 };
@@ -52,6 +55,13 @@ pub(super) async fn collect(
                 report.candidates.unlogged.push((row.event_id, row.processed_at));
             }
         }
+    }
+    // Cleanup counts rows before it deletes them, so the record is read again after the pages.
+    let current = Registry::of(db, name)?.load(db).await?.record;
+    for (event_type, events) in current.expired_with_handler().filter(|(_, events)| subject.selects(events.until)) {
+        report.add_count(EventState::Unknown, events.count);
+        report.candidates.expired += events.count;
+        report.candidates.expired_unhandled.insert(event_type.clone(), *events);
     }
     report.add_count(EventState::Pending, late.max(store::count_late(db, name).await?));
     Ok(())

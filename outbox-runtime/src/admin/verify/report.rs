@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::store::{
-    inbox::record::{ConsumerProgress, Verdict},
+    inbox::record::{ConsumerProgress, ExpiredEvents, Verdict},
     stats::verify::Located,
 };
 
@@ -104,6 +104,8 @@ pub(super) struct Candidates {
     pub(super) gaps: Vec<EventRange>,
     /// The number of events whose evidence has expired.
     pub(super) expired: u64,
+    /// The entries of `Record::expired_unhandled` that this number includes.
+    pub(super) expired_unhandled: BTreeMap<String, ExpiredEvents>,
     /// The entries of `Record::settled` that excuse those events, or that cover all events of a complete run.
     pub(super) clocks: BTreeMap<String, DateTime<Utc>>,
 }
@@ -183,6 +185,15 @@ impl Report {
             Action::Dismiss => (found.missed.len() + found.unlogged.len()) as u64,
             Action::Acknowledge => found.expired + found.gaps.iter().map(EventRange::count).sum::<u64>(),
         }
+    }
+
+    /// Returns the IDs of the missing events, and then those of the unhandled and skipped ones. The ID of an
+    /// unrecoverable event is not known.
+    #[doc(hidden)]
+    pub fn lost_event_ids(&self) -> impl Iterator<Item = Uuid> {
+        let found = &self.candidates;
+        let logged = found.missing.iter().chain(&found.missed).map(|event| event.event_id);
+        logged.chain(found.unlogged.iter().map(|(id, _)| *id))
     }
 
     /// Limits [`Action::RunMissed`] and [`Action::Dismiss`] to these events.

@@ -92,7 +92,14 @@ async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, Store
             acknowledged += gap.count();
         }
     }
-    let (registry, settle) = (Registry::of(db, name)?, |entry: &mut Entry| entry.record.settle(&found.clocks));
+    let registry = Registry::of(db, name)?;
+    let settle = |entry: &mut Entry| {
+        entry.record.settle(&found.clocks);
+        entry
+            .record
+            .expired_unhandled
+            .retain(|event_type, events| found.expired_unhandled.get(event_type) != Some(&*events));
+    };
     if found.expired > 0 {
         registry.update(db, &settle).await?;
     }

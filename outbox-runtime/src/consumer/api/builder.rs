@@ -568,6 +568,11 @@ impl<K: 'static> ConsumerBuilder<K> {
         &self.name
     }
 
+    pub(crate) fn inherit_retention(mut self) -> Self {
+        self.config.retention.inherits = true;
+        self
+    }
+
     pub(crate) fn in_service(mut self) -> Self {
         self.config.is_in_service = true;
         self
@@ -842,13 +847,16 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Sets how long the IDs of processed events are kept, by the database clock. By default they are kept forever.
+    /// Sets how long the IDs of processed events are kept, by the database clock.
+    ///
+    /// By default they are kept forever, unless the consumer inherits its
+    /// [service's retention](crate::ServiceBuilder::retention). `Duration::MAX` keeps them in that case too.
     /// Choose a time after which no duplicate can arrive, through redelivery or a replay. It should exceed the broker's
     /// retention.
     ///
     /// One instance at a time deletes expired rows, using one pooled connection. Positions and the rows of parked
-    /// events never expire, so an ordered consumer does not apply a late duplicate again. However, it parks the
-    /// duplicate as a [sequence conflict](ConsumerStatus::conflicts), which blocks the aggregate until it is repaired.
+    /// events never expire, so an ordered consumer still drops a late duplicate. An unordered consumer applies it
+    /// again, as any consumer does with a foreign event.
     #[doc(alias("deduplication window", "redelivery window"))]
     pub fn inbox_retention(mut self, retention: Duration) -> Self {
         self.config.retention.duration = Some(retention);

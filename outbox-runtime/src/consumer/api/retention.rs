@@ -16,8 +16,10 @@ use crate::{
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct InboxRetention {
-    /// How long inbox rows are kept. `None` disables cleanup.
+    /// How long inbox rows are kept.
     pub(crate) duration: Option<Duration>,
+    /// Whether the retention of the log in the same database can apply if there is no `duration`.
+    pub(crate) inherits: bool,
     pub(crate) cleanup: CleanupConfig,
 }
 
@@ -36,13 +38,17 @@ impl InboxRetention {
         reporter: StatusReporter,
         shutdown: CancellationToken,
     ) -> Result<Option<BoxFuture<'static, ()>>, ConsumerError> {
-        let Some(retention_ms) = self.duration.map(retention_millis) else { return Ok(None) };
         let task = CleanupTask::inbox(db, consumer).map_err(ConsumerError::Tables)?;
+        let runner = match self.duration {
+            Some(duration) => CleanupRunner::new(task, retention_millis(duration), self.cleanup),
+            None if self.inherits => CleanupRunner::inheriting(task, self.cleanup),
+            None => return Ok(None),
+        };
         let mut previous = 0_u64;
         let on_status = move |status: &CleanupStatus| {
             reporter.record_cleanup(status.deleted - previous);
             previous = status.deleted;
         };
-        Ok(Some(CleanupRunner::new(task, retention_ms, self.cleanup).run(shutdown, on_status).boxed()))
+        Ok(Some(runner.run(shutdown, on_status).boxed()))
     }
 }

@@ -6,7 +6,11 @@
 //! A consumer cannot tell a late first event from one that predates its subscription, so joining mid-stream is an
 //! explicit way to resolve a gap. Unhandled events wait too: the missing event's type is unknown. A join stores the
 //! first number that the consumer owes, so that replays of earlier events are omitted and block nothing.
-//! An accepted gap is not a join: its events were expected, so a live copy is still a conflict.
+//! An accepted gap is not a join: its events were expected, so a live copy is a conflict until the inbox rows of its
+//! time have expired.
+//!
+//! Once its inbox row has expired, a duplicate is recognized by the position. A restored producer's event with a reused
+//! number can be just as old, but it occurred after every event that the consumer has applied in that sequence.
 
 use uuid::Uuid;
 
@@ -157,13 +161,14 @@ pub(crate) fn decide(arrival: &Arrival) -> DeliveryDecision {
     if arrival.precedes_first() {
         return DeliveryDecision::Omit;
     }
-    let may_be_forgotten = sequence <= position && evidence.may_have_expired;
+    let may_be_forgotten = sequence <= position && evidence.may_have_expired && !(is_ordered && evidence.is_newer);
     match route {
         // A second catch-up repeats the whole log, which must not fill the quarantine.
         Route::CatchUp if may_be_forgotten => return DeliveryDecision::Duplicate,
         Route::Repeated if may_be_forgotten && is_ordered => return DeliveryDecision::Omit,
         Route::Repeated if may_be_forgotten => return DeliveryDecision::MayHaveExpired,
         _ if !is_ordered => return DeliveryDecision::Apply,
+        Route::Live if may_be_forgotten && first <= Some(sequence) => return DeliveryDecision::Duplicate,
         _ => {}
     }
     match on_delivery(position, head, event_id, sequence) {
@@ -253,11 +258,20 @@ mod tests {
     }
 
     #[test]
-    fn expired_inbox_row_excuses_only_a_repetition() {
+    fn reused_number_is_a_conflict_however_old() {
+        let evidence = Evidence { may_have_expired: true, is_newer: true, ..Evidence::default() };
+        for route in [Route::Live, Route::Repeated, Route::CatchUp] {
+            let reused = Arrival { route, evidence, ..arrival(7, None, 3, Joining::Never) };
+            assert_eq!(decide(&reused), DeliveryDecision::Conflict);
+        }
+    }
+
+    #[test]
+    fn position_replaces_an_expired_inbox_row() {
         let evidence = Evidence { may_have_expired: true, ..Evidence::default() };
         let decision =
             |route, is_ordered| decide(&Arrival { is_ordered, route, evidence, ..arrival(7, None, 3, Joining::Never) });
-        assert_eq!(decision(Route::Live, true), DeliveryDecision::Conflict);
+        assert_eq!(decision(Route::Live, true), DeliveryDecision::Duplicate);
         assert_eq!(decision(Route::Repeated, true), DeliveryDecision::Omit);
         assert_eq!(decision(Route::Repeated, false), DeliveryDecision::MayHaveExpired);
         assert_eq!(decision(Route::CatchUp, false), DeliveryDecision::Duplicate);

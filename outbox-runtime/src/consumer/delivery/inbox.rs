@@ -33,7 +33,7 @@ use crate::{
     event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{
-        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange,
+        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange, missed_type,
     },
     telemetry::chain,
 };
@@ -61,6 +61,8 @@ pub(crate) struct ReadyEvent {
     /// The aggregate's position before this event.
     position: i64,
     via: ReadyVia,
+    /// Whether its row is inserted as missed.
+    pub(crate) is_missed: bool,
 }
 
 impl ReadyEvent {
@@ -126,17 +128,23 @@ impl<'a> InboxTx<'a> {
     /// Locks the item's aggregate and decides how to proceed.
     ///
     /// A failure in `prior` is recorded in place of a new attempt, unless the event has been resolved in the meantime.
+    /// `is_missed` tells that the item is a delivery without a handler.
     pub(crate) fn plan(
         mut self,
         item: &'a WorkItem,
         prior: &'a PriorAttempt,
+        is_missed: bool,
     ) -> BoxFuture<'a, Result<Plan, AttemptError>> {
         self.turn = self.instance.turn_for(item.ordering_key());
         Box::pin(async move {
             self.check_generation(matches!(item, WorkItem::Parked(_))).await?;
             let plan = match item {
-                WorkItem::Delivery(event) => Box::pin(self.plan_delivery(event, prior.failed(), false)).await?,
-                WorkItem::Postponed(event) => Box::pin(self.plan_delivery(event, prior.failed(), true)).await?,
+                WorkItem::Delivery(event) => {
+                    Box::pin(self.plan_delivery(event, prior.failed(), false, is_missed)).await?
+                }
+                WorkItem::Postponed(event) => {
+                    Box::pin(self.plan_delivery(event, prior.failed(), true, is_missed)).await?
+                }
                 WorkItem::Parked(key) => Box::pin(self.plan_parked(key, prior.failed())).await?,
             };
             // No lock was held since the attempt was planned, so another instance may have applied an erasure.
@@ -160,15 +168,16 @@ impl<'a> InboxTx<'a> {
             let Self { instance, store, tx, .. } = self;
             let (key, event_id, sequence) = identify(&ready.event);
             let is_marker = ready.event.event_type == SKIPPED_EVENT;
+            let missed = missed_type(&ready.event.event_type).filter(|_| ready.is_missed);
             let is_new = if ready.via == ReadyVia::Late {
                 self.retry_if_duplicate(store.processed.resolve(tx, event_id, is_marker).await)?
             } else if is_mutated(Mutation::SeparateInboxCommit) {
                 let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
-                let is_new = store.processed.insert(&separate, event_id, is_marker).await?;
+                let is_new = store.processed.insert(&separate, event_id, is_marker, missed).await?;
                 separate.finish().await?;
                 is_new
             } else {
-                self.retry_if_duplicate(store.processed.insert(tx, event_id, is_marker).await)?
+                self.retry_if_duplicate(store.processed.insert(tx, event_id, is_marker, missed).await)?
             };
             if matches!(ready.via, ReadyVia::Parked | ReadyVia::Late) {
                 if is_marker && is_new {
@@ -185,7 +194,7 @@ impl<'a> InboxTx<'a> {
                 && (is_new || !ready.event.context.is_foreign())
                 && (ready.via != ReadyVia::Late || ready.continuity(instance) == Continuity::Next);
             if advances {
-                store.positions.advance(tx, &key, sequence).await?;
+                store.positions.advance_to(tx, &key, &ready.event.context).await?;
             }
 
             let more_due = match ready.via {
@@ -208,7 +217,7 @@ impl<'a> InboxTx<'a> {
             && self.has_repair(event_id, "skip").await?
             && !self.has_repair(event_id, "dismiss").await?
         {
-            self.store.processed.mark_unhandled(self.tx, event_type, &[event_id]).await?;
+            self.store.processed.mark_unhandled(self.tx, event_type, event_id).await?;
         }
         Ok(())
     }
@@ -232,7 +241,7 @@ impl<'a> InboxTx<'a> {
                 && !self.has_repair(event_id, "dismiss").await?
             {
                 // The error may have been transient, so an operator must run or dismiss the event.
-                self.store.processed.mark_unhandled(self.tx, &ready.event.event_type, &[event_id]).await?;
+                self.store.processed.mark_unhandled(self.tx, &ready.event.event_type, event_id).await?;
             }
             let only_effects = rejection.is_none();
             tracing::warn!(consumer, %event_id, only_effects, "omitting an event of an erased aggregate");
@@ -288,19 +297,26 @@ impl<'a> InboxTx<'a> {
 
     /// Records each group whose events continue their sequences as processed, and clears the other groups. Roll back if
     /// that leaves none, because the single group of a serial projection may have been recorded in part.
-    pub(crate) fn record_batch(self, groups: &'a mut [Vec<Arc<Envelope>>]) -> BoxFuture<'a, Result<(), AttemptError>> {
+    pub(crate) fn record_batch(
+        self,
+        groups: &'a mut [Vec<Arc<Envelope>>],
+        missed: &HashSet<Uuid>,
+    ) -> BoxFuture<'a, Result<(), AttemptError>> {
         let mut ranges = BTreeMap::new();
         for (index, events) in groups.iter_mut().enumerate() {
             let is_consecutive = |event: &&Arc<Envelope>| {
                 let (key, event_id, sequence) = identify(event);
                 let after = sequence.saturating_sub(1);
-                let new =
-                    |key: &String| (index, EventRange { key: key.clone(), after, last: after, event_ids: vec![] });
+                let new = |key: &String| {
+                    (index, EventRange { key: key.clone(), after, last: after, latest_micros: 0, events: vec![] })
+                };
                 let (_, range) = ranges.entry(key).or_insert_with_key(new);
                 let is_next = arrival::is_next(range.last, sequence);
                 if is_next {
                     range.last = sequence;
-                    range.event_ids.push(event_id);
+                    range.latest_micros = range.latest_micros.max(event.context.occurred_at.timestamp_micros());
+                    let event_type = missed_type(&event.event_type).filter(|_| missed.contains(&event_id));
+                    range.events.push((event_id, event_type.unwrap_or_default().to_owned()));
                 }
                 is_next
             };
@@ -327,6 +343,7 @@ impl<'a> InboxTx<'a> {
         event: &Arc<Envelope>,
         failed: Option<&FailedAttempt>,
         is_postponed: bool,
+        is_missed: bool,
     ) -> Result<Plan, AttemptError> {
         let is_ordered = self.instance.config.is_ordered() && !event.context.is_foreign();
         if is_ordered
@@ -335,7 +352,7 @@ impl<'a> InboxTx<'a> {
             && !self.turn.precedes_start(event)
             && event.event_type != SKIPPED_EVENT
             && !is_mutated(Mutation::SeparateInboxCommit)
-            && let Some(plan) = self.try_fast_path(event).await?
+            && let Some(plan) = self.try_fast_path(event, is_missed).await?
         {
             return Ok(plan);
         }
@@ -351,7 +368,7 @@ impl<'a> InboxTx<'a> {
         let copy = erased.map_or_else(|| Arc::clone(event), Arc::new);
         // The original's failure says nothing about an erased payload.
         let failed = failed.filter(|failed| failed.info.event().is_none_or(|tried| tried.payload == copy.payload));
-        let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via };
+        let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via, is_missed };
         let (reason, error) = match decision {
             DeliveryDecision::Apply if is_postponed && failed.is_none() => {
                 let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
@@ -384,15 +401,23 @@ impl<'a> InboxTx<'a> {
         Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after: None, error }).await?))
     }
 
-    async fn try_fast_path(self, event: &Arc<Envelope>) -> Result<Option<Plan>, DbErr> {
-        let (key, event_id, sequence) = identify(event);
-        let plan = match self.store.positions.try_fast_path(self.tx, &key, sequence, event_id, self.turn.server).await?
-        {
+    async fn try_fast_path(self, event: &Arc<Envelope>, is_missed: bool) -> Result<Option<Plan>, DbErr> {
+        let (key, _, sequence) = identify(event);
+        let missed = missed_type(&event.event_type).filter(|_| is_missed);
+        let result =
+            self.store.positions.try_fast_path(self.tx, &key, &event.context, missed, self.turn.server).await?;
+        let plan = match result {
             FastPath::NotTaken => return Ok(None),
             FastPath::Duplicate => Plan::Commit(Outcome::DUPLICATE),
             FastPath::Recorded => {
                 let position = sequence.saturating_sub(1);
-                Plan::Apply(ReadyEvent { event: Arc::clone(event), attempt: 1, position, via: ReadyVia::FastPath })
+                Plan::Apply(ReadyEvent {
+                    event: Arc::clone(event),
+                    attempt: 1,
+                    position,
+                    via: ReadyVia::FastPath,
+                    is_missed,
+                })
             }
         };
         Ok(Some(plan))
@@ -424,8 +449,19 @@ impl<'a> InboxTx<'a> {
             arrival::is_next(position, sequence) || (event.context.is_foreign() && arrival.route == Route::Live);
         if !is_next || head.is_some() || (!is_ordered && failed.is_some()) {
             arrival.evidence = Box::pin(store.positions.evidence(tx, &key, &event.context)).await?;
-            arrival.evidence.may_have_expired |=
-                self.instance.config.retention.may_have_expired(event.context.occurred_at);
+            let retention = self.instance.config.retention;
+            // Age alone must not make an ordered consumer drop an event that has waited for it in the transport.
+            if !is_ordered || arrival.route == Route::CatchUp {
+                arrival.evidence.may_have_expired |= retention.may_have_expired(event.context.occurred_at);
+            }
+            // Rows may have expired by inheritance while the consumer was still ordered.
+            if !is_ordered
+                && !event.context.is_foreign()
+                && retention.duration.is_none()
+                && arrival.route == Route::Live
+            {
+                arrival.route = Route::Repeated;
+            }
         }
         Ok(arrival)
     }
@@ -621,7 +657,7 @@ impl<'a> InboxTx<'a> {
         };
         let via = if entry.is_late { ReadyVia::Late } else { ReadyVia::Parked };
         let size = envelope.memory_size();
-        let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via };
+        let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via, is_missed: false };
         let retry = ParkedRetry {
             ready,
             info,

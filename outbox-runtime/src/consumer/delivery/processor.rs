@@ -16,11 +16,7 @@
 //!
 //! An interrupted handler's connection is closed, because a rollback does not release session locks.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    pin::pin,
-    sync::Arc,
-};
+use std::{collections::HashSet, pin::pin, sync::Arc};
 
 use futures_util::FutureExt as _;
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
@@ -309,7 +305,9 @@ impl Processor {
                 return Err(Aborted { reason: Rollback::Error(error.into()), is_transient });
             }
         };
-        let plan = InboxTx::new(&self.instance, &tx).plan(item, prior).await;
+        let is_missed = matches!(item, WorkItem::Delivery(event)
+            if matches!(prior, PriorAttempt::None) && self.interest(event) == Interest::Ignored);
+        let plan = InboxTx::new(&self.instance, &tx).plan(item, prior, is_missed).await;
         let result = match plan {
             Ok(Plan::Commit(outcome)) => Ok(outcome),
             Ok(Plan::ReadLog(event)) => Err(Rollback::ReadLog(event)),
@@ -424,7 +422,9 @@ impl Processor {
                     }
                 }
                 SpecialCase::Unhandled => {
-                    Box::pin(store.processed.mark_unhandled(tx, &event.event_type, &[event_id])).await?;
+                    if !ready.is_missed {
+                        Box::pin(store.processed.mark_unhandled(tx, &event.event_type, event_id)).await?;
+                    }
                 }
                 SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
                 SpecialCase::Effects => effects = Box::pin(self.effect_outcomes(tx, &delivery, prior)).await?,
@@ -691,16 +691,9 @@ impl Processor {
         for events in groups {
             prefixes.push(self.batchable_prefix(tx, events, &mut record, &mut missed).await?);
         }
-        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes).await.map_err(|_| BatchError::Failed)?;
+        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes, &missed).await.map_err(|_| BatchError::Failed)?;
         if prefixes.iter().all(Vec::is_empty) {
             return Err(BatchError::Failed);
-        }
-        let mut unhandled = BTreeMap::<&str, Vec<_>>::new();
-        for event in prefixes.iter().flatten().filter(|event| missed.contains(&event.context.event_id)) {
-            unhandled.entry(event.event_type.as_str()).or_default().push(event.context.event_id);
-        }
-        for (event_type, ids) in unhandled {
-            Box::pin(self.instance.store.processed.mark_unhandled(tx, event_type, &ids)).await?;
         }
         let session = Session::of(tx).await?;
         let size: usize = prefixes.iter().map(Vec::len).sum();

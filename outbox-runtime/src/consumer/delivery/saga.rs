@@ -50,7 +50,7 @@ use crate::{
         outbox::append::{NewEvent, append},
         quarantine::redacted_error,
     },
-    telemetry::{chain, metrics, propagation, quiet},
+    telemetry::{chain, metrics, propagation, quiet, shell_word},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,6 +98,7 @@ impl SagaRunner {
 
     /// Registers the saga. The inner error means that it conflicts with the saga of another consumer.
     pub(crate) async fn initialize(&self, db: &DatabaseConnection) -> Result<Result<(), ConsumerError>, StoreError> {
+        self.store.check_privileges(db).await?;
         self.store.create_registration(db).await?;
         let tx = Tx::open(db, read_committed(db)).await?;
         let mut registration = self.store.registration(&tx, true).await?;
@@ -149,10 +150,11 @@ impl SagaRunner {
         if self.saga.has_waits() {
             let owner = registration.outside_consumer.get_or_insert_with(|| self.consumer.clone());
             if *owner != self.consumer {
+                let quoted = shell_word(owner);
                 return Err(ConsumerError::InvalidConfig(format!(
                     "saga `{}` receives its outside events through consumer `{owner}`, and a second consumer would \
                      repeat them; use `renamed_from`, or stop the saga there and run `outbox consumers drop-type \
-                     {owner} TYPE --reason TEXT` for `{}`, or `outbox consumers remove {owner} --delete-inbox \
+                     {quoted} TYPE --reason TEXT` for `{}`, or `outbox consumers remove {quoted} --delete-inbox \
                      --reason TEXT`",
                     self.saga.name(),
                     registration.outside_types.join("`, `")

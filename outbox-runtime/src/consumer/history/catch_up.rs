@@ -25,7 +25,7 @@ use crate::{
         },
         outbox::history::{self, LogRow},
     },
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
 
 /// How many pages may overtake a slow delivery.
@@ -43,6 +43,16 @@ impl Source for LogSource {
         }
         Ok(self.page.next())
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 /// A page that has been passed to the source.

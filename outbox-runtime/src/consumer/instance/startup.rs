@@ -30,7 +30,7 @@ use crate::{
         },
         stats::{database, doctor},
     },
-    telemetry::chain,
+    telemetry::{chain, shell_word},
 };
 
 /// Checks the schema, settings and privileges. Returns the inbox ID.
@@ -92,10 +92,11 @@ pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result
     if conflict.is_none() {
         Box::pin(notify_former_owners(instance)).await?;
     }
+    let quoted = shell_word(name);
     Ok(conflict.map(|conflict| match conflict {
         Conflict::Owned { table, owner } if is_first => format!(
             "table `{table}` belongs to projection `{owner}`; if this is a rename, deploy `renamed_from(\"{owner}\")` \
-             and then run `outbox consumers remove {name} --reason TEXT` to remove this waiting entry. Otherwise \
+             and then run `outbox consumers remove {quoted} --reason TEXT` to remove this waiting entry. Otherwise \
              use another table, or release this one by removing `{owner}` or rebuilding it without the table"
         ),
         Conflict::Owned { table, owner } => {
@@ -236,6 +237,7 @@ fn merge(config: &Config, unfilled: &BTreeSet<String>, entry: &mut Entry) {
     record.accepts_partial_history |= config.accept_partial_history || is_joining;
     let policy = &mut record.policy;
     policy.is_unordered |= !config.is_ordered();
+    policy.accepts_foreign_events |= config.accept_foreign_events;
     policy.joined_at = policy.joined_at.or(is_joining.then_some(now));
 }
 

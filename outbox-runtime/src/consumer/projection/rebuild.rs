@@ -363,6 +363,7 @@ fn restart(instance: &Instance, logs: &Logs, entry: &mut Entry) {
     entry.record.add_aggregates(instance.config.aggregates.as_ref(), entry.now);
     entry.record.merge_aggregates();
     entry.record.added_types.clear();
+    entry.record.expired_unhandled.clear();
     entry.record.needs_rebuild.clear();
     entry.record.policy.joined_at = None;
     if instance.config.accept_partial_history {

@@ -68,6 +68,8 @@ impl Source for Subscribed {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         Ok(None)
     }
+
+    async fn disconnect(&mut self) {}
 }
 
 pub(crate) struct Stepper {

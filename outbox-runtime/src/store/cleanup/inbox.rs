@@ -1,9 +1,10 @@
-//! Deletes a consumer's expired inbox rows, together with their recorded effects.
+//! Deletes a consumer's expired inbox rows, together with their recorded effects and failed attempts.
 //!
 //! In every statement `$1` is the consumer, which also names the cleanup task, and `$2` the retention in milliseconds.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{ConnectionTrait as _, Value};
 use uuid::Uuid;
 
@@ -12,18 +13,29 @@ use super::{
     scan::{Cursor, ExpiredBatch},
 };
 use crate::{
-    db::{Decode as _, Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
-    store::inbox::registry::Registry,
+    db::{Decode as _, Dialect, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
+    store::inbox::registry::{Entry, Registry},
 };
 
 /// Does not lock the row, which a waiting deletion would keep from the consumer's instances and from a rebuild.
 const HAS_LEASE: &str =
     "EXISTS (SELECT 1 FROM consumer_registry d WHERE d.consumer_name = $1 AND d.owner = $4 AND d.fence = $5)";
 
+/// The tables whose rows are deleted with their event's inbox row.
+const DEPENDENT_TABLES: [&str; 2] = ["consumer_effects", "consumer_attempts"];
+
 const NOT_PARKED: &str =
     "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id)";
 
-/// Reads up to `limit` expired rows after `cursor`. Missed events stay while their type has a handler.
+/// The report of an erasure depends on its inbox row, and a handler that is added later must be able to run it.
+const NOT_ERASURE: &str =
+    "(SELECT 1 FROM consumer_erasures x WHERE x.consumer_name = $1 AND x.event_id = e.event_id) IS NULL";
+
+/// How far a producer's clock may be ahead, so that an event appears to be newer than its inbox row.
+const CLOCK_MARGIN_MS: i64 = 60_000;
+
+/// Reads up to `limit` expired rows after `cursor`, and records their expiry in the registry. Missed events stay while
+/// their type has a handler.
 pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
     retention_ms: i64,
@@ -45,7 +57,8 @@ pub(crate) async fn scan(
         format!("{rows} {cutoff}")
     };
     let sql = format!(
-        "SELECT e.event_id, e.missed_type, e.processed_at AS stored_at, e.tiebreaker, {NOT_PARKED} AS deletable
+        "SELECT e.event_id, e.missed_type, e.processed_at AS stored_at, e.tiebreaker,
+           ({NOT_PARKED} AND {NOT_ERASURE}) AS deletable
          FROM (SELECT {columns}, {tiebreaker} AS tiebreaker {oldest} ORDER BY processed_at, {tiebreaker} LIMIT $5) e
          ORDER BY e.processed_at, e.tiebreaker"
     );
@@ -55,13 +68,43 @@ pub(crate) async fn scan(
     let statement = dialect.statement(sql, values);
     let rows = autocommit::query_all(lease.db(), || statement.clone()).await?;
     let mut batch = ExpiredBatch::decode(dialect, &rows, limit)?;
-    let types = rows.decode::<(Uuid, Option<String>)>()?;
-    let missed: HashMap<_, _> = types.into_iter().filter_map(|(id, event_type)| Some((id, event_type?))).collect();
+    let mut missed = Vec::new();
+    for row in &rows {
+        if let Some(event_type) = row.get::<Option<String>>("missed_type")?
+            && row.get::<bool>("deletable")?
+        {
+            missed.push((row.get::<Uuid>("event_id")?, event_type, Cursor::decode(dialect, row)?));
+        }
+    }
     if !missed.is_empty() {
-        let record = Registry::of(lease.db(), lease.task.name())?.load(lease.db()).await?.record;
-        batch.deletable.retain(|id| missed.get(id).is_none_or(|event_type| !record.handles(event_type)));
+        let kept = Box::pin(expire_unhandled(lease, &missed)).await?;
+        batch.deletable.retain(|id| !kept.contains(id));
+    }
+    if let Some(last) = rows.last().filter(|_| !batch.deletable.is_empty()) {
+        let processed_at = Cursor::decode(dialect, last)?.timestamp;
+        record_expiry(lease, retention_ms, processed_at).await?;
     }
     Ok(batch)
+}
+
+/// Counts the `missed` events without a handler in the consumer's record, and returns the IDs of the others.
+///
+/// A release adds its handlers under the same lock, so a verification finds either the row or the count.
+async fn expire_unhandled(
+    lease: &CleanupLease<'_>,
+    missed: &[(Uuid, String, Cursor)],
+) -> Result<HashSet<Uuid>, StoreError> {
+    let registry = Registry::of(lease.db(), lease.task.name())?;
+    let mut record = registry.load(lease.db()).await?.record;
+    if missed.iter().any(|(_, event_type, _)| !record.handles(event_type)) {
+        let count = |entry: &mut Entry| {
+            for (_, event_type, row) in missed {
+                entry.record.expire_unhandled(event_type, row.timestamp, (row.event_id, row.rowid));
+            }
+        };
+        record = registry.update(lease.db(), &count).await?.record;
+    }
+    Ok(missed.iter().filter(|(_, event_type, _)| record.handles(event_type)).map(|(id, ..)| *id).collect())
 }
 
 /// Deletes the rows in `ids` that are still deletable and returns their number.
@@ -69,7 +112,6 @@ pub(crate) async fn scan(
 /// Deletes nothing if the lease has been lost.
 pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
     let (db, dialect) = (lease.db(), lease.dialect());
-    record_expiry(lease, retention_ms).await?;
     if dialect == Dialect::MySql {
         return delete_mysql(lease, retention_ms, ids).await;
     }
@@ -82,24 +124,28 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
     let [consumer, owner, fence] = lease.values();
     let values: [Value; 5] = [consumer, retention_ms.into(), dialect.uuids(ids), owner, fence];
     // After a crash between the statements, these rows could not be found without their inbox row.
-    let sql = format!(
-        "DELETE FROM consumer_effects
-         WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM consumer_processed e WHERE {deletable})"
-    );
-    autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
+    for table in DEPENDENT_TABLES {
+        let sql = format!(
+            "DELETE FROM {table}
+             WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM consumer_processed e WHERE {deletable})"
+        );
+        autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
+    }
     let sql = format!("DELETE FROM consumer_processed AS e WHERE {deletable}");
     autocommit::execute(db, &dialect.statement(sql, values)).await
 }
 
 /// Records how far the inbox is about to become incomplete, so that a missing row is not mistaken for a new event.
-async fn record_expiry(lease: &CleanupLease<'_>, retention_ms: i64) -> Result<(), StoreError> {
-    let cutoff = lease.dialect().ago("$2");
-    let sql = format!(
-        "UPDATE consumer_registry SET expired_before = {cutoff}
-         WHERE consumer_name = $1 AND (expired_before IS NULL OR expired_before < {cutoff})"
-    );
-    let values: [Value; 2] = [lease.task.name().into(), retention_ms.into()];
-    autocommit::execute(lease.db(), &lease.dialect().statement(sql, values)).await.map(drop)
+///
+/// The time is that of the `last` row instead of the retention's cutoff, so it excludes the events that occurred while
+/// the consumer was stopped.
+async fn record_expiry(lease: &CleanupLease<'_>, retention_ms: i64, last: DateTime<Utc>) -> Result<(), StoreError> {
+    let dialect = lease.dialect();
+    let margin = TimeDelta::milliseconds((retention_ms / 2).clamp(1, CLOCK_MARGIN_MS));
+    let sql = "UPDATE consumer_registry SET expired_before = $2
+               WHERE consumer_name = $1 AND (expired_before IS NULL OR expired_before < $2)";
+    let values: [Value; 2] = [lease.task.name().into(), dialect.timestamp(last + margin)];
+    autocommit::execute(lease.db(), &dialect.statement(sql, values)).await.map(drop)
 }
 
 async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
@@ -125,7 +171,9 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
             );
             statement(sql, &confirmed)
         };
-        tx.execute_raw(delete_from("consumer_effects", "")).await?;
+        for table in DEPENDENT_TABLES {
+            tx.execute_raw(delete_from(table, "")).await?;
+        }
         // Check the age again: a rebuild may have replaced the row since the read.
         let is_expired = format!("WHERE e.processed_at < {cutoff}");
         deleted = tx.execute_raw(delete_from("consumer_processed", &is_expired)).await?.rows_affected();

@@ -1,4 +1,5 @@
-//! Leases that let one process at a time run cleanup. Expiry and scheduling use the database clock.
+//! Leases that let one process at a time run cleanup, and the retentions that it observes (`outbox_retentions`). Expiry
+//! and scheduling use the database clock.
 //!
 //! Every claim increments a fencing token, so a process that stalled and lost its lease cannot change anything.
 
@@ -20,17 +21,23 @@ const LOG_TASK: &str = "cleanup";
 
 /// Returns SQL for the longest retention of any live relay or service in milliseconds, or 0 if there is none.
 pub(crate) fn longest_retention(dialect: Dialect) -> String {
-    let (now, services, greatest) = (dialect.now(), service_retentions(dialect), dialect.greatest());
+    let now = dialect.now();
+    let greatest = dialect.greatest();
     // Not a union, because MariaDB only uses cheap subqueries as the bound of an index scan.
     format!(
         "{greatest}((SELECT COALESCE(max(retention_ms), 0) FROM outbox_relays WHERE heartbeat_until > {now}),
-           (SELECT COALESCE(max(retention_ms), 0) {services}))"
+           (SELECT COALESCE(max(retention_ms), 0) FROM outbox_retentions WHERE heartbeat_until > {now}))"
     )
 }
 
-/// Returns the `FROM` and `WHERE` clauses that select the `retention_ms` of live services without a relay.
-pub(crate) fn service_retentions(dialect: Dialect) -> String {
-    format!("FROM {LOG_TABLE} WHERE lease_until > {}", dialect.now())
+/// Returns the [`longest_retention`], which is also 0 if `db` has no outbox.
+pub(crate) async fn log_retention_ms(db: &DatabaseConnection) -> Result<i64, StoreError> {
+    let dialect = Dialect::of(db)?;
+    if autocommit::query_one(db, &dialect.table_exists("outbox_retentions")).await?.is_none() {
+        return Ok(0);
+    }
+    let select = dialect.statement(format!("SELECT {}", longest_retention(dialect)), []);
+    autocommit::fetch_one(db, &select).await
 }
 
 /// Makes a retention apply to every process for `ttl`. Services with the same one share a row, so none releases it.
@@ -40,12 +47,12 @@ pub(crate) async fn advertise_retention(
     ttl: Duration,
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let until = dialect.after("$3");
+    let until = dialect.after("$2");
     let sql = format!(
-        "INSERT INTO {LOG_TABLE} (task, retention_ms, lease_until) VALUES ($1, $2, {until}) {}",
-        dialect.upsert("task", &["lease_until"])
+        "INSERT INTO outbox_retentions (retention_ms, heartbeat_until) VALUES ($1, {until}) {}",
+        dialect.upsert("retention_ms", &["heartbeat_until"])
     );
-    let values: [Value; 3] = [format!("retention:{retention_ms}").into(), retention_ms.into(), millis(ttl).into()];
+    let values: [Value; 2] = [retention_ms.into(), millis(ttl).into()];
     autocommit::execute(db, &dialect.statement(sql, values)).await.map(drop)
 }
 
@@ -98,6 +105,10 @@ impl CleanupTask {
     /// Returns the column that contains the task's name.
     fn key(&self) -> &'static str {
         if self.is_log() { "task" } else { "consumer_name" }
+    }
+
+    pub(crate) fn db(&self) -> &DatabaseConnection {
+        &self.db
     }
 
     pub(crate) fn name(&self) -> &str {

@@ -1,4 +1,4 @@
-//! The latest failed attempts of each event. They are rows of `consumer_effects`, so erasure and cleanup reach them.
+//! The latest failed attempts of each event (`consumer_attempts`).
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     event::Envelope,
 };
 
-const KEPT_PER_EVENT: u32 = 5;
+const KEPT_PER_EVENT: i32 = 5;
 const RETENTION: Duration = Duration::from_hours(7 * 24);
 const DELETE_BATCH: u64 = 1_000;
 
@@ -24,13 +24,12 @@ const DELETE_BATCH: u64 = 1_000;
 #[non_exhaustive]
 pub struct Attempt {
     /// The number of the attempt. Retries during an outage share one, and a repair restarts the count.
-    #[row("attempt_count")]
+    #[row("attempt_number")]
     pub number: u32,
     /// When the failure was recorded, by the database clock.
-    #[row("ended_at")]
+    #[row("failed_at")]
     pub at: DateTime<Utc>,
     /// The [instance](crate::admin::ConsumerInstance) that made the attempt.
-    #[row("call_id")]
     pub instance_id: Uuid,
     /// The [host and version](crate::admin::ConsumerInstance::label) of that instance, even after it has stopped.
     #[row("instance_label")]
@@ -40,7 +39,6 @@ pub struct Attempt {
     /// The full text, which may quote the payload. Show it through
     /// [`redacted_error`](crate::admin::unstable::redacted_error).
     #[debug(skip)]
-    #[row("last_error")]
     pub error: String,
 }
 
@@ -52,8 +50,8 @@ pub struct Attempt {
 /// Fails if the database cannot be read.
 pub async fn attempts(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<Vec<Attempt>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
-    let sql = "SELECT attempt_count, ended_at, call_id, instance_label, event_type, last_error FROM consumer_effects
-               WHERE consumer_name = $1 AND event_id = $2 AND state = 'attempt' ORDER BY ended_at, attempt_count";
+    let sql = "SELECT attempt_number, failed_at, instance_id, instance_label, event_type, error FROM consumer_attempts
+               WHERE consumer_name = $1 AND event_id = $2 ORDER BY failed_at, attempt_number";
     autocommit::fetch_all(db, &scope.event_statement(sql, event_id, [])).await
 }
 
@@ -70,39 +68,37 @@ impl Attempts {
 
     /// Stores a failure. The transaction must hold the position lock.
     pub(crate) async fn record(&self, tx: &Tx, event: &Envelope, attempt: u32, error: &str) -> Result<(), DbErr> {
-        let (dialect, context) = (self.scope.dialect(), &event.context);
-        let step = self.next_step(tx, context.event_id).await?;
-        let row = self.scope.event_row("consumer_effects", context.event_id);
+        let dialect = self.scope.dialect();
+        let context = &event.context;
+        let slot = self.next_slot(tx, context.event_id).await?;
+        let row = self.scope.event_row("consumer_attempts", context.event_id);
         let upsert = row
-            .value("step", step)
-            .expr("state", "'attempt'")
-            .expr("busy_until", dialect.now())
+            .value("slot", slot)
             .value("aggregate_key", storable(&aggregate_key_of(context), 640))
             .value("aggregate_sequence", context.aggregate_sequence)
-            .value("call_id", dialect.uuid(self.instance_id))
-            .value("attempt_count", i32::try_from(attempt).unwrap_or(i32::MAX))
+            .value("instance_id", dialect.uuid(self.instance_id))
+            .value("attempt_number", i32::try_from(attempt).unwrap_or(i32::MAX))
             .value("event_type", storable(&event.event_type, 255))
-            .value("last_error", error)
+            .value("error", error)
             .value("instance_label", LABEL.clone())
-            .expr("ended_at", dialect.now())
+            .expr("failed_at", dialect.now())
             .after("expires_at", Some(RETENTION))
-            .upsert(&["consumer_name", "event_id", "step"]);
+            .upsert(&["consumer_name", "event_id", "slot"]);
         tx.execute_raw(upsert).await.map(drop)
     }
 
-    /// Returns an unused step name, or else that of the oldest attempt. Attempt numbers repeat after a repair.
-    async fn next_step(&self, tx: &Tx, event_id: Uuid) -> Result<String, DbErr> {
-        let sql = "SELECT step FROM consumer_effects
-                   WHERE consumer_name = $1 AND event_id = $2 AND state = 'attempt' ORDER BY ended_at, attempt_count";
-        let used = tx.query_all_raw(self.scope.event_statement(sql, event_id, [])).await?.decode::<String>()?;
-        // No step of an effect can have such a name.
-        let unused = (0..KEPT_PER_EVENT).map(|slot| format!("#{slot}")).find(|step| !used.contains(step));
+    /// Returns an unused slot, or else that of the oldest attempt. Attempt numbers repeat after a repair.
+    async fn next_slot(&self, tx: &Tx, event_id: Uuid) -> Result<i32, DbErr> {
+        let sql = "SELECT slot FROM consumer_attempts
+                   WHERE consumer_name = $1 AND event_id = $2 ORDER BY failed_at, attempt_number";
+        let used = tx.query_all_raw(self.scope.event_statement(sql, event_id, [])).await?.decode::<i32>()?;
+        let unused = (0..KEPT_PER_EVENT).find(|slot| !used.contains(slot));
         Ok(unused.or_else(|| used.into_iter().next()).unwrap_or_default())
     }
 
     /// Deletes the expired attempts in batches. Takes no lock if there are none.
     pub(crate) async fn expire(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        const ROWS: &str = "FROM consumer_effects WHERE consumer_name = $1 AND expires_at <=";
+        const ROWS: &str = "FROM consumer_attempts WHERE consumer_name = $1 AND expires_at <=";
 
         let dialect = self.scope.dialect();
         let sql = format!("SELECT expires_at {ROWS} (SELECT {}) ORDER BY 1 LIMIT {DELETE_BATCH}", dialect.now());

@@ -9,7 +9,10 @@ use uuid::Uuid;
 use super::scope::{ConsumerScope, parked_for};
 use crate::db::{
     Decode as _, Dialect, Params,
-    dialect::{json_list, mysql::BINARY},
+    dialect::{
+        json_list,
+        mysql::{BINARY, UUID},
+    },
 };
 
 /// Consecutive events of one aggregate.
@@ -20,7 +23,10 @@ pub(crate) struct EventRange {
     pub(crate) after: i64,
     /// The sequence of the last event.
     pub(crate) last: i64,
-    pub(crate) event_ids: Vec<Uuid>,
+    /// The latest `occurred_at` of the events, as Unix time.
+    pub(crate) latest_micros: i64,
+    /// Each event's ID and `missed_type`. That of a handled event is empty, since a bound array cannot hold nulls.
+    pub(crate) events: Vec<(Uuid, String)>,
 }
 
 /// The batch queries of one consumer.
@@ -53,17 +59,29 @@ impl Batches {
         if ranges.is_empty() {
             return Ok(HashSet::new());
         }
-        self.upsert_positions(tx, &ranges, |_| 0, "consumer_positions.last_sequence").await?;
+        self.upsert_positions(tx, &ranges, |_| (0, 0), "consumer_positions.last_sequence").await?;
         // Only a new statement sees the changes committed during the lock wait.
         let ranges = self.retain_next(tx, ranges).await?;
 
         let dialect = self.scope.dialect();
-        let ids = dialect.uuid_table("$2");
-        let sql =
-            format!("INSERT INTO consumer_processed (consumer_name, event_id) SELECT $1, j.event_id FROM {ids} j");
-        let event_ids = dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().copied()));
-        tx.execute_raw(self.scope.statement(sql, [event_ids])).await?;
-        self.upsert_positions(tx, &ranges, |range| range.last, &dialect.excluded("last_sequence")).await?;
+        let rows = if dialect == Dialect::MySql {
+            format!(
+                "j.event_id, NULLIF(j.missed_type, '') FROM JSON_TABLE($2, '$[*]' COLUMNS (
+                   event_id {UUID} PATH '$[0]', missed_type varchar(128) {BINARY} PATH '$[1]')) j"
+            )
+        } else {
+            "value ->> 0, NULLIF(value ->> 1, '') FROM json_each($2)".to_owned()
+        };
+        let sql = format!("INSERT INTO consumer_processed (consumer_name, event_id, missed_type) SELECT $1, {rows}");
+        let events = json_list(ranges.iter().flat_map(|range| &range.events).map(|event| json!(event)));
+        tx.execute_raw(self.scope.statement(sql, [events])).await?;
+        self.upsert_positions(
+            tx,
+            &ranges,
+            |range| (range.last, range.latest_micros),
+            &dialect.excluded("last_sequence"),
+        )
+        .await?;
         Ok(ranges.into_iter().map(|range| range.key.clone()).collect())
     }
 
@@ -79,8 +97,10 @@ impl Batches {
         let keys = params.bind(dialect.list(ranges.iter().map(|range| range.key.clone())));
         let afters = params.bind(dialect.list(ranges.iter().map(|range| range.after)));
         let lasts = params.bind(dialect.list(ranges.iter().map(|range| range.last)));
-        let events = || ranges.iter().flat_map(|range| range.event_ids.iter().map(|id| (*id, &range.key)));
-        let event_ids = params.bind(dialect.list(events().map(|(id, _)| id)));
+        let times = params.bind(dialect.list(ranges.iter().map(|range| range.latest_micros)));
+        let events = || ranges.iter().flat_map(|range| range.events.iter().map(|event| (event, &range.key)));
+        let event_ids = params.bind(dialect.list(events().map(|((id, _), _)| *id)));
+        let missed_types = params.bind(dialect.list(events().map(|((_, missed_type), _)| missed_type.clone())));
         let event_keys = params.bind(dialect.list(events().map(|(_, key)| key.clone())));
         let timeouts = self.scope.timeouts_on(&params.bind(server));
         let parked = parked_for(dialect, "r.key");
@@ -93,9 +113,9 @@ impl Batches {
         // Event IDs mostly increase with time. Inserting them in order fills the pages of the primary key.
         let sql = format!(
             "WITH timeouts AS MATERIALIZED ({timeouts}), ready AS MATERIALIZED (
-               SELECT r.key, r.last, b.ctid AS seen_ctid, b.xmin AS seen_xmin
-               FROM unnest((SELECT {keys}::text[]), (SELECT {afters}::bigint[]), (SELECT {lasts}::bigint[]))
-                 WITH ORDINALITY AS r (key, after, last, ord)
+               SELECT r.key, r.last, r.latest, b.ctid AS seen_ctid, b.xmin AS seen_xmin
+               FROM unnest((SELECT {keys}::text[]), (SELECT {afters}::bigint[]), (SELECT {lasts}::bigint[]),
+                 (SELECT {times}::bigint[])) WITH ORDINALITY AS r (key, after, last, latest, ord)
                LEFT JOIN LATERAL (SELECT ctid, xmin, last_sequence FROM consumer_positions
                  WHERE consumer_name = $1 AND ordering_key = r.key LIMIT 1) b ON true
                WHERE EXISTS (SELECT 1 FROM timeouts)
@@ -103,18 +123,20 @@ impl Batches {
                  AND r.after = COALESCE(b.last_sequence, 0)
                ORDER BY r.ord
              ), inserted AS (
-               INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
-               SELECT $1, r.key, r.last FROM ready r WHERE r.seen_ctid IS NULL
+               INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
+               SELECT $1, r.key, r.last, r.latest FROM ready r WHERE r.seen_ctid IS NULL
                ON CONFLICT DO NOTHING RETURNING ordering_key
              ), updated AS (
-               UPDATE consumer_positions p SET last_sequence = r.last FROM ready r
+               UPDATE consumer_positions p
+               SET last_sequence = r.last, latest_event_micros = GREATEST(p.latest_event_micros, r.latest) FROM ready r
                WHERE p.ctid = r.seen_ctid AND p.xmin = r.seen_xmin RETURNING p.ordering_key
              ), advanced AS (
                SELECT ordering_key FROM inserted UNION ALL SELECT ordering_key FROM updated
              ), recorded AS (
-               INSERT INTO consumer_processed (consumer_name, event_id)
-               SELECT $1, e.event_id
-               FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[])) AS e (event_id, key)
+               INSERT INTO consumer_processed (consumer_name, event_id, missed_type)
+               SELECT $1, e.event_id, NULLIF(e.missed_type, '')
+               FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[]), (SELECT {missed_types}::text[]))
+                 AS e (event_id, key, missed_type)
                WHERE (e.key IN (SELECT ordering_key FROM advanced)) IS TRUE ORDER BY e.event_id
              )
              SELECT ordering_key FROM advanced"
@@ -122,25 +144,29 @@ impl Batches {
         Ok(tx.query_all_raw(dialect.statement(sql, params.0)).await?.decode::<String>()?.into_iter().collect())
     }
 
-    /// Locks the positions. Creates missing ones at `sequence` and sets the others to the SQL expression `updated`.
+    /// Locks the positions. Creates missing ones with the number and time that `values` returns, and sets the number of
+    /// the others to the SQL expression `updated`.
     async fn upsert_positions(
         &self,
         tx: &impl ConnectionTrait,
         ranges: &[&EventRange],
-        sequence: fn(&EventRange) -> i64,
+        values: fn(&EventRange) -> (i64, i64),
         updated: &str,
     ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let list = PositionList::new(dialect);
         let on_conflict = dialect.upsert("consumer_name, ordering_key", &[]);
+        let greatest = dialect.greatest();
+        let latest = dialect.excluded("latest_event_micros");
         // SQLite asks for a `WHERE` clause in an upsert's `SELECT`, so that `ON` is not parsed as a join condition.
         let sql = format!(
-            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
-             SELECT $1, {}, {} FROM {} WHERE 1 = 1 ORDER BY {}
-             {on_conflict} last_sequence = {updated}",
-            list.key, list.sequence, list.table, list.index
+            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
+             SELECT $1, {}, {}, {} FROM {} WHERE 1 = 1 ORDER BY {}
+             {on_conflict} last_sequence = {updated},
+               latest_event_micros = {greatest}(consumer_positions.latest_event_micros, {latest})",
+            list.key, list.sequence, list.latest, list.table, list.index
         );
-        tx.execute_raw(self.scope.statement(sql, [PositionList::encode(ranges, sequence)])).await.map(drop)
+        tx.execute_raw(self.scope.statement(sql, [PositionList::encode(ranges, values)])).await.map(drop)
     }
 
     /// Returns the ranges that follow the position of their aggregate, unless it has parked events.
@@ -160,7 +186,7 @@ impl Batches {
                (SELECT q.event_id FROM consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked
              FROM {table} ORDER BY {index}"
         );
-        let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(&ranges, |_| 0)])).await?;
+        let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(&ranges, |_| (0, 0))])).await?;
         let found = ranges.into_iter().zip(rows.decode::<(Option<i64>, bool)>()?);
         let next = found.filter(|(range, (position, has_parked))| position.unwrap_or(0) == range.after && !has_parked);
         Ok(next.map(|(range, _)| range).collect())
@@ -173,23 +199,30 @@ struct PositionList {
     index: &'static str,
     key: &'static str,
     sequence: &'static str,
+    latest: &'static str,
 }
 
 impl PositionList {
     fn new(dialect: Dialect) -> Self {
         if dialect != Dialect::MySql {
             let table = "json_each($2) j".into();
-            return Self { table, index: "j.key", key: "(j.value ->> 0)", sequence: "(j.value ->> 1)" };
+            return Self {
+                table,
+                index: "j.key",
+                key: "(j.value ->> 0)",
+                sequence: "(j.value ->> 1)",
+                latest: "(j.value ->> 2)",
+            };
         }
         let table = format!(
             "JSON_TABLE($2, '$[*]' COLUMNS (ord FOR ORDINALITY,
                ordering_key varchar(385) {BINARY} PATH '$[0]',
-               aggregate_sequence bigint PATH '$[1]')) j"
+               aggregate_sequence bigint PATH '$[1]', latest bigint PATH '$[2]')) j"
         );
-        Self { table, index: "j.ord", key: "j.ordering_key", sequence: "j.aggregate_sequence" }
+        Self { table, index: "j.ord", key: "j.ordering_key", sequence: "j.aggregate_sequence", latest: "j.latest" }
     }
 
-    fn encode(ranges: &[&EventRange], sequence: fn(&EventRange) -> i64) -> Value {
-        json_list(ranges.iter().map(|range| json!([range.key, sequence(range)])))
+    fn encode(ranges: &[&EventRange], values: fn(&EventRange) -> (i64, i64)) -> Value {
+        json_list(ranges.iter().map(|range| json!([range.key, values(range).0, values(range).1])))
     }
 }

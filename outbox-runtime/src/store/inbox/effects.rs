@@ -180,7 +180,7 @@ impl EffectJournal {
     /// Returns whether every step that has started has succeeded.
     pub(crate) async fn is_complete(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
         let sql = "SELECT 1 FROM consumer_effects
-                   WHERE consumer_name = $1 AND event_id = $2 AND state NOT IN ('succeeded', 'attempt')";
+                   WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";
         Ok(autocommit::query_one(db, &self.scope.event_statement(sql, self.event_id, [])).await?.is_none())
     }
 
@@ -188,7 +188,7 @@ impl EffectJournal {
     pub(crate) async fn erased_steps(&self, tx: &impl ConnectionTrait) -> Result<Vec<String>, DbErr> {
         let sql = format!(
             "SELECT step FROM consumer_effects
-             WHERE consumer_name = $1 AND event_id = $2 AND state <> 'attempt' AND last_error = '{ERASED_TEXT}'"
+             WHERE consumer_name = $1 AND event_id = $2 AND last_error = '{ERASED_TEXT}'"
         );
         tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?.decode()
     }

@@ -1,4 +1,4 @@
-//! The storage format of envelopes in `consumer_parked`, `consumer_saga_buffer` and `consumer_repairs`.
+//! The storage format of envelopes in the inbox tables, such as `consumer_parked`.
 
 use std::collections::BTreeMap;
 

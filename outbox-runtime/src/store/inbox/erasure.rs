@@ -1,6 +1,6 @@
 //! Clears a consumer's copies of an erased aggregate's events.
 //!
-//! Each erasure is also kept in `consumer_repairs`, so that it applies to an original that arrives later. A
+//! Each erasure is also kept in `consumer_erasures`, so that it applies to an original that arrives later. A
 //! running attempt can still store a response or an error, so the scrub is repeated at that row's `scrub_at`.
 
 use chrono::{DateTime, Utc};
@@ -43,6 +43,7 @@ pub struct Omission {
 /// How far a consumer has processed an erasure. Ordered from least to most advanced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum ErasureState {
     /// The [`Erased`] event has not arrived.
     NotReceived,
@@ -84,12 +85,12 @@ pub(crate) async fn progress(
     let erasures = Erasures::new(ConsumerScope::new(db, consumer)?);
     let event = "WHERE consumer_name = $1 AND event_id = $2";
     let sql = format!(
-        "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing, repaired_at AS received_at,
-           (SELECT processed_at FROM consumer_processed {event}) AS processed_at, original AS envelope,
+        "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing, received_at,
+           (SELECT processed_at FROM consumer_processed {event}) AS processed_at, envelope,
                 EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
            COALESCE((SELECT skipped FROM consumer_processed {event}),
              EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard'))) AS is_skipped
-         FROM consumer_repairs {event} AND kind = 'erase'"
+         FROM consumer_erasures {event}"
     );
     let statement = erasures.scope.event_statement(sql, marker, []);
     let Some(row) = autocommit::fetch_optional::<ProgressRow>(db, &statement).await? else {
@@ -142,7 +143,8 @@ impl Erasures {
     }
 
     pub(crate) async fn is_recorded(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
-        Ok(self.find(tx, marker, "erase").await?.is_some())
+        let sql = "SELECT 1 FROM consumer_erasures WHERE consumer_name = $1 AND event_id = $2";
+        Ok(tx.query_one_raw(self.scope.event_statement(sql, marker.context.event_id, [])).await?.is_some())
     }
 
     async fn has_reached(&self, db: &DatabaseConnection, marker: &Envelope) -> Result<bool, StoreError> {
@@ -162,11 +164,8 @@ impl Erasures {
             self.of_aggregate(),
             self.scope.dialect().now()
         );
-        if !has_parked
-            && tx.query_one_raw(self.aggregate_statement(calls, marker, [])).await?.is_none()
-            && let Some(repair_id) = self.find(tx, marker, "erase").await?
-        {
-            self.schedule(tx, repair_id, "NULL").await?;
+        if !has_parked && tx.query_one_raw(self.aggregate_statement(calls, marker, [])).await?.is_none() {
+            self.schedule(tx, marker.context.event_id, "NULL").await?;
         }
         Ok(())
     }
@@ -174,13 +173,9 @@ impl Erasures {
     /// Returns whether an earlier event is parked.
     async fn scrub(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
         let erased = Erased::load(marker).unwrap_or_default();
-        let recorded = self.find(tx, marker, "erase").await?;
-        let repair_id = match recorded {
-            Some(repair_id) => repair_id,
-            None => self.insert(tx, marker, "erase", envelope::encode(marker)?).await?,
-        };
-        self.schedule(tx, repair_id, &self.next_scrub()).await?;
-        let (has_parked, intact) = self.erase_parked(tx, marker, &erased, recorded.is_none()).await?;
+        let is_new = !self.is_recorded(tx, marker).await?;
+        self.record(tx, marker).await?;
+        let (has_parked, intact) = self.erase_parked(tx, marker, &erased, is_new).await?;
         self.erase_repairs(tx, marker, &erased).await?;
         self.erase_buffered(tx, marker, &erased).await?;
         // The effects of an intact event still run, and need the responses of their earlier steps.
@@ -195,26 +190,45 @@ impl Erasures {
             self.of_aggregate()
         );
         tx.execute_raw(self.aggregate_statement(sql, marker, [Value::from(ERASED_TEXT)])).await?;
+        let sql = format!(
+            "UPDATE consumer_attempts SET error = $4 WHERE {} AND aggregate_sequence < $3",
+            self.of_aggregate()
+        );
+        tx.execute_raw(self.aggregate_statement(sql, marker, [Value::from(ERASED_TEXT)])).await?;
         Ok(has_parked)
+    }
+
+    /// Stores the marker unless it is known, and schedules its next scrub, which locks its row.
+    async fn record(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let row = self.scope.event_row("consumer_erasures", marker.context.event_id);
+        let upsert = row
+            .value("aggregate_key", aggregate_key_of(&marker.context))
+            .value("aggregate_sequence", marker.context.aggregate_sequence)
+            .value("envelope", envelope::encode(marker)?)
+            .expr("received_at", dialect.now())
+            .expr("scrub_at", &self.next_scrub())
+            .build(&dialect.upsert("consumer_name, event_id", &["scrub_at"]));
+        tx.execute_raw(upsert).await.map(drop)
     }
 
     /// Returns the IDs of the markers whose scrub is due.
     pub(crate) async fn due(&self, db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
         let now = self.scope.dialect().now();
-        let sql = format!("SELECT event_id FROM consumer_repairs WHERE consumer_name = $1 AND scrub_at <= {now}");
+        let sql = format!("SELECT event_id FROM consumer_erasures WHERE consumer_name = $1 AND scrub_at <= {now}");
         autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
     }
 
     /// Returns a marker if its scrub is due.
     pub(crate) async fn due_marker(&self, tx: &Tx, event_id: Uuid) -> Result<Option<Envelope>, StoreError> {
         let sql = format!(
-            "SELECT original AS envelope FROM consumer_repairs
+            "SELECT envelope FROM consumer_erasures
              WHERE consumer_name = $1 AND event_id = $2 AND scrub_at <= {}",
             self.scope.dialect().now()
         );
         let row = tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?;
         let marker = row.as_ref().map(envelope::from_row).transpose();
-        marker.map_err(|found| StoreError::Corrupt { table: "consumer_repairs", found })
+        marker.map_err(|found| StoreError::Corrupt { table: "consumer_erasures", found })
     }
 
     /// Returns an erased copy of `event` if it precedes a recorded erasure of its aggregate. In that case it also
@@ -224,14 +238,14 @@ impl Erasures {
             return Ok(None);
         }
         let sql = format!(
-            "SELECT repair_id, original AS envelope FROM consumer_repairs
-             WHERE {} AND aggregate_sequence > $3 AND kind = 'erase' ORDER BY aggregate_sequence LIMIT 1",
+            "SELECT event_id, envelope FROM consumer_erasures
+             WHERE {} AND aggregate_sequence > $3 ORDER BY aggregate_sequence LIMIT 1",
             self.of_aggregate()
         );
         let Some(row) = tx.query_one_raw(self.aggregate_statement(sql, event, [])).await? else { return Ok(None) };
         // Unlike a filter, `COALESCE` waits for a concurrent last scrub.
         let time = format!("COALESCE(scrub_at, {})", self.next_scrub());
-        self.schedule(tx, row.get("repair_id")?, &time).await?;
+        self.schedule(tx, row.get("event_id")?, &time).await?;
         let erased = envelope::from_row(&row).ok().and_then(|marker| Erased::load(&marker).ok()).unwrap_or_default();
         let mut copy = event.clone();
         erase_copy(&mut copy, &erased);
@@ -241,7 +255,7 @@ impl Erasures {
     /// Returns whether a later event of the same aggregate is a known erasure.
     pub(crate) async fn follows(&self, tx: &Tx, event: &Envelope) -> Result<bool, DbErr> {
         let sql = format!(
-            "SELECT 1 FROM consumer_repairs WHERE {} AND aggregate_sequence > $3 AND kind = 'erase' LIMIT 1",
+            "SELECT 1 FROM consumer_erasures WHERE {} AND aggregate_sequence > $3 LIMIT 1",
             self.of_aggregate()
         );
         Ok(tx.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
@@ -256,7 +270,7 @@ impl Erasures {
         let own = self.of_aggregate();
         let sql = format!(
             "{OMISSIONS} AND {own} AND kind = 'omit' AND aggregate_sequence < $3 AND EXISTS (
-               SELECT 1 FROM consumer_repairs WHERE {own} AND kind = 'erase' AND aggregate_sequence > $3) LIMIT 1"
+               SELECT 1 FROM consumer_erasures WHERE {own} AND aggregate_sequence > $3) LIMIT 1"
         );
         Ok(event.is_erased() || db.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
     }
@@ -264,14 +278,21 @@ impl Erasures {
     /// Records an [`Omission`]. Requires the position lock.
     pub(crate) async fn omit(&self, tx: &Tx, event: &Envelope, only_effects: bool) -> Result<(), DbErr> {
         let kind = if only_effects { "omit_effects" } else { "omit" };
-        if self.find(tx, event, kind).await?.is_some() {
+        let context = &event.context;
+        let sql = format!("{OMISSIONS} AND consumer_name = $1 AND event_id = $2 AND kind = $3");
+        if tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [kind.into()])).await?.is_some() {
             return Ok(());
         }
         let sql = "SELECT 1 FROM consumer_effects
                    WHERE consumer_name = $1 AND event_id = $2 AND state IN ('started', 'unknown') LIMIT 1";
-        let in_doubt = tx.query_one_raw(self.scope.event_statement(sql, event.context.event_id, [])).await?.is_some();
+        let in_doubt = tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [])).await?.is_some();
         let details = json!({ "event_type": event.event_type, "in_doubt": in_doubt });
-        self.insert(tx, event, kind, details).await.map(drop)
+        let fields = [kind, "producer", "erased"];
+        let entry = audit_entry(self.scope.dialect(), self.scope.consumer(), context.event_id, Uuid::now_v7(), fields)
+            .value("aggregate_key", aggregate_key_of(context))
+            .value("aggregate_sequence", context.aggregate_sequence)
+            .value("original", details);
+        tx.execute_raw(entry.build("")).await.map(drop)
     }
 
     /// Marks a projection's omissions as undone. The rows stay, because no role may delete from the audit log.
@@ -305,10 +326,9 @@ impl Erasures {
     }
 
     /// Sets a marker's `scrub_at` to an SQL expression, which locks its row.
-    async fn schedule(&self, tx: &Tx, repair_id: Uuid, time: &str) -> Result<(), DbErr> {
-        let dialect = self.scope.dialect();
-        let sql = format!("UPDATE consumer_repairs SET scrub_at = {time} WHERE repair_id = $1");
-        tx.execute_raw(dialect.statement(sql, [dialect.uuid(repair_id)])).await.map(drop)
+    async fn schedule(&self, tx: &Tx, marker: Uuid, time: &str) -> Result<(), DbErr> {
+        let sql = format!("UPDATE consumer_erasures SET scrub_at = {time} WHERE consumer_name = $1 AND event_id = $2");
+        tx.execute_raw(self.scope.event_statement(sql, marker, [])).await.map(drop)
     }
 
     /// Binds the event's aggregate key to `$2`, its sequence to `$3`, and `values` from `$4` onwards.
@@ -320,22 +340,6 @@ impl Erasures {
     /// Returns the condition for the aggregate key `$2`. On PostgreSQL, the collation excludes the other indexes.
     fn of_aggregate(&self) -> String {
         format!("consumer_name = $1{} AND aggregate_key = $2", self.scope.dialect().bytewise())
-    }
-
-    async fn find(&self, tx: &Tx, event: &Envelope, kind: &str) -> Result<Option<Uuid>, DbErr> {
-        let sql = "SELECT repair_id FROM consumer_repairs
-                   WHERE consumer_name = $1 AND event_id = $2 AND kind = $3 AND reason = 'erased'";
-        tx.query_one_raw(self.scope.event_statement(sql, event.context.event_id, [kind.into()])).await?.decode()
-    }
-
-    async fn insert(&self, tx: &Tx, event: &Envelope, kind: &str, original: serde_json::Value) -> Result<Uuid, DbErr> {
-        let (context, repair_id, fields) = (&event.context, Uuid::now_v7(), [kind, "producer", "erased"]);
-        let entry = audit_entry(self.scope.dialect(), self.scope.consumer(), context.event_id, repair_id, fields)
-            .value("aggregate_key", aggregate_key_of(context))
-            .value("aggregate_sequence", context.aggregate_sequence)
-            .value("original", original);
-        tx.execute_raw(entry.build("")).await?;
-        Ok(repair_id)
     }
 
     /// Erases the parked events that precede `marker`. If it `is_new`, failed events that can be omitted become due.
@@ -419,7 +423,7 @@ impl Erasures {
         let dialect = self.scope.dialect();
         let select = format!(
             "SELECT repair_id, original, replacement FROM consumer_repairs
-             WHERE {} AND aggregate_sequence < $3 AND kind NOT IN ('erase', 'omit', 'omit_effects')",
+             WHERE {} AND aggregate_sequence < $3 AND kind NOT IN ('omit', 'omit_effects')",
             self.of_aggregate()
         );
         let update = "UPDATE consumer_repairs SET original = $2, replacement = $3, reason = $4 WHERE repair_id = $1";

@@ -1,10 +1,12 @@
-//! Looks up the state of one event in a consumer's inbox.
+//! Looks up the state of events in a consumer's inbox.
+
+use std::collections::BTreeMap;
 
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::record::Record;
-use crate::db::{Dialect, FromRow, StoreError, autocommit};
+use crate::db::{Dialect, FromRow, Row as _, StoreError, autocommit};
 
 #[derive(Debug, FromRow)]
 pub(crate) struct Recorded {
@@ -15,18 +17,40 @@ pub(crate) struct Recorded {
     pub(crate) is_missed: bool,
 }
 
+/// Returns the columns of [`Recorded`] for consumer `$1` and the SQL expression `event_id`.
+///
+/// The subqueries are scalar, because a planner may answer a correlated `EXISTS` by reading the whole inbox.
+fn columns(event_id: &str) -> String {
+    let event = format!("t WHERE t.consumer_name = $1 AND t.event_id = {event_id}");
+    format!(
+        "(SELECT reason FROM consumer_parked {event}) AS parked,
+         (SELECT 1 FROM consumer_processed {event}) IS NOT NULL AS is_processed,
+         (SELECT missed_type FROM consumer_processed {event}) IS NOT NULL AS is_missed,
+         ((SELECT 1 FROM consumer_parked {event} AND late) IS NULL
+           AND COALESCE((SELECT skipped FROM consumer_processed {event}),
+             (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip' LIMIT 1) IS NOT NULL)) AS is_skipped"
+    )
+}
+
 pub(crate) async fn find(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<Recorded, StoreError> {
     let dialect = Dialect::of(db)?;
-    let event = "WHERE consumer_name = $1 AND event_id = $2";
-    let sql = format!(
-        "SELECT (SELECT reason FROM consumer_parked {event}) AS parked,
-           EXISTS (SELECT 1 FROM consumer_processed {event}) AS is_processed,
-           (SELECT missed_type FROM consumer_processed {event}) IS NOT NULL AS is_missed,
-           (NOT EXISTS (SELECT 1 FROM consumer_parked {event} AND late)
-             AND COALESCE((SELECT skipped FROM consumer_processed {event}),
-               EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip'))) AS is_skipped"
-    );
+    let sql = format!("SELECT {}", columns("$2"));
     autocommit::fetch_one(db, &dialect.statement(sql, [consumer.into(), dialect.uuid(event_id)])).await
+}
+
+pub(crate) async fn find_all(
+    db: &DatabaseConnection,
+    consumer: &str,
+    ids: &[Uuid],
+) -> Result<BTreeMap<Uuid, Recorded>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!("SELECT j.event_id, {} FROM {} j", columns("j.event_id"), dialect.uuid_table("$2"));
+    let statement = dialect.statement(sql, [consumer.into(), dialect.uuids(ids)]);
+    let mut found = BTreeMap::new();
+    for row in autocommit::query_all(db, || statement.clone()).await? {
+        found.insert(row.get::<Uuid>("event_id")?, Recorded::from_row(&row)?);
+    }
+    Ok(found)
 }
 
 /// Returns whether the consumer omits the event. That is only known if `db` has a readable log with the event.

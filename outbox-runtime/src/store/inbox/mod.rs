@@ -39,6 +39,7 @@ use self::{
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
     positions::{Evidence, FastPath},
+    processed::missed_type,
     scope::{after_name, aggregate_key_of, parse_key},
 };
 use crate::db::StoreError;

@@ -4,7 +4,6 @@
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
-use uuid::Uuid;
 
 use super::scope::{ConsumerScope, parked_for};
 use crate::{
@@ -34,6 +33,8 @@ pub(crate) struct Evidence {
     pub(crate) is_processed: bool,
     /// Whether cleanup has deleted inbox rows that were newer than the event.
     pub(crate) may_have_expired: bool,
+    /// Whether the event occurred after all that have advanced the position, and so is not a copy of one of them.
+    pub(crate) is_newer: bool,
 }
 
 /// The positions of one consumer.
@@ -93,6 +94,22 @@ impl Positions {
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
+    /// Like [`advance`](Self::advance), for an event that the consumer has received.
+    pub(crate) async fn advance_to(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        event: &EventContext,
+    ) -> Result<(), DbErr> {
+        let sql = format!(
+            "UPDATE consumer_positions SET last_sequence = $3, latest_event_micros = {}(latest_event_micros, $4)
+             WHERE consumer_name = $1 AND ordering_key = $2",
+            self.scope.dialect().greatest()
+        );
+        let values = [event.aggregate_sequence.into(), event.occurred_at.timestamp_micros().into()];
+        tx.execute_raw(self.scope.key_statement(sql, key, values)).await.map(drop)
+    }
+
     /// Stores the first number that the consumer owes in a [locked](Self::lock) sequence.
     pub(crate) async fn join(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
         let sql = "UPDATE consumer_positions SET first_sequence = $3
@@ -134,6 +151,8 @@ impl Positions {
         let dialect = self.scope.dialect();
         let sql = format!(
             "SELECT ({SELECT_FIRST}) AS first_sequence,
+               (SELECT latest_event_micros FROM consumer_positions
+                WHERE consumer_name = $1 AND ordering_key = $2) AS latest_event_micros,
                EXISTS (SELECT 1 FROM consumer_processed WHERE consumer_name = $1 AND event_id = $3) AS is_processed,
                (SELECT expired_before FROM consumer_registry WHERE consumer_name = $1) AS expired_before"
         );
@@ -143,6 +162,7 @@ impl Positions {
             first_sequence: row.get("first_sequence")?,
             is_processed: row.get("is_processed")?,
             may_have_expired: row.get::<Option<DateTime<Utc>>>("expired_before")? > Some(event.occurred_at),
+            is_newer: row.get::<Option<i64>>("latest_event_micros")? < Some(event.occurred_at.timestamp_micros()),
         })
     }
 
@@ -169,8 +189,8 @@ impl Positions {
         &self,
         tx: &impl ConnectionTrait,
         key: &str,
-        sequence: i64,
-        event_id: Uuid,
+        event: &EventContext,
+        missed_type: Option<&str>,
         server: Option<i64>,
     ) -> Result<FastPath, DbErr> {
         if !self.has_fast_path() {
@@ -180,11 +200,11 @@ impl Positions {
         let timeouts = self.scope.timeouts_on("$5");
         // All checks use the snapshot from the start of the statement, which is stale after a lock wait. So the
         // statement skips a position whose `xmin` has changed, because parking an event writes the position first.
-        let advance = if sequence == 1 {
-            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
-             SELECT $1, $2, $3 FROM ready ON CONFLICT DO NOTHING"
+        let advance = if event.aggregate_sequence == 1 {
+            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
+             SELECT $1, $2, $3, $6 FROM ready ON CONFLICT DO NOTHING"
         } else {
-            "UPDATE consumer_positions p SET last_sequence = $3
+            "UPDATE consumer_positions p SET last_sequence = $3, latest_event_micros = GREATEST(latest_event_micros, $6)
              WHERE EXISTS (SELECT FROM ready) AND consumer_name = $1 AND ordering_key = $2 AND last_sequence = $3 - 1
                AND p.xmin = (SELECT b.xmin FROM consumer_positions b WHERE b.consumer_name = $1 AND b.ordering_key = $2)"
         };
@@ -195,12 +215,19 @@ impl Positions {
                {advance}
                RETURNING consumer_name
              ), recorded AS (
-               INSERT INTO consumer_processed (consumer_name, event_id) SELECT consumer_name, $4 FROM advanced
+               INSERT INTO consumer_processed (consumer_name, event_id, missed_type)
+               SELECT consumer_name, $4, $7 FROM advanced
                ON CONFLICT DO NOTHING RETURNING event_id
              )
              SELECT EXISTS (SELECT 1 FROM recorded) AS is_new FROM advanced"
         );
-        let values = [sequence.into(), self.scope.dialect().uuid(event_id), server.into()];
+        let values = [
+            event.aggregate_sequence.into(),
+            self.scope.dialect().uuid(event.event_id),
+            server.into(),
+            event.occurred_at.timestamp_micros().into(),
+            missed_type.map(str::to_owned).into(),
+        ];
         let row = tx.query_one_raw(self.scope.key_statement(sql, key, values)).await?;
         let Some(row) = row else { return Ok(FastPath::NotTaken) };
         Ok(if row.get::<bool>("is_new")? { FastPath::Recorded } else { FastPath::Duplicate })

@@ -8,7 +8,12 @@ use sea_orm::{ConnectionTrait, DbErr};
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::{db::Dialect, event::MAX_EVENT_TYPE};
+use crate::event::MAX_EVENT_TYPE;
+
+/// Returns the `missed_type` of an unhandled event, or `None` if no event can be declared with its type.
+pub(crate) fn missed_type(event_type: &str) -> Option<&str> {
+    (!event_type.is_empty() && event_type.len() <= MAX_EVENT_TYPE && !event_type.contains('\0')).then_some(event_type)
+}
 
 /// The events that a consumer has processed within its retention period.
 #[derive(Debug)]
@@ -32,8 +37,10 @@ impl ProcessedEvents {
         tx: &impl ConnectionTrait,
         event_id: Uuid,
         is_skipped: bool,
+        missed_type: Option<&str>,
     ) -> Result<bool, DbErr> {
         let row = self.scope.event_row("consumer_processed", event_id).value("skipped", is_skipped);
+        let row = row.value("missed_type", missed_type.map(str::to_owned));
         Ok(tx.execute_raw(row.unless_present(&["consumer_name", "event_id"])).await?.rows_affected() == 1)
     }
 
@@ -51,32 +58,20 @@ impl ProcessedEvents {
             self.scope.dialect().now()
         );
         let updated = tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?;
-        Ok(updated.rows_affected() == 1 || self.insert(tx, event_id, is_skipped).await?)
+        Ok(updated.rows_affected() == 1 || self.insert(tx, event_id, is_skipped, None).await?)
     }
 
-    /// Marks events that `tx` has recorded as missed, because their type has no handler.
+    /// Marks an event that `tx` has recorded as missed. This writes the row and its index entries a second time, so
+    /// ordinary deliveries insert the type with the row instead.
     pub(crate) async fn mark_unhandled(
         &self,
         tx: &impl ConnectionTrait,
         event_type: &str,
-        ids: &[Uuid],
+        event_id: Uuid,
     ) -> Result<(), DbErr> {
-        // No event can be declared with such a type.
-        if event_type.is_empty() || event_type.len() > MAX_EVENT_TYPE || event_type.contains('\0') {
-            return Ok(());
-        }
-        let dialect = self.scope.dialect();
-        let sql = if dialect == Dialect::MySql {
-            format!(
-                "UPDATE {} j STRAIGHT_JOIN consumer_processed p FORCE INDEX (PRIMARY)
-                   ON p.consumer_name = $1 AND p.event_id = j.event_id SET p.missed_type = $3",
-                dialect.uuid_table("$2")
-            )
-        } else {
-            let is_listed = dialect.in_list("event_id", "$2");
-            format!("UPDATE consumer_processed SET missed_type = $3 WHERE consumer_name = $1 AND {is_listed}")
-        };
-        tx.execute_raw(self.scope.statement(sql, [dialect.uuids(ids), event_type.into()])).await.map(drop)
+        let Some(event_type) = missed_type(event_type) else { return Ok(()) };
+        let sql = "UPDATE consumer_processed SET missed_type = $3 WHERE consumer_name = $1 AND event_id = $2";
+        tx.execute_raw(self.scope.event_statement(sql, event_id, [event_type.into()])).await.map(drop)
     }
 
     /// Marks a skipped event as missed. It must still be parked, because that row keeps its original type.

@@ -33,6 +33,9 @@ pub(crate) const ANY_AGGREGATE: &str = "*";
 /// The key in [`Record::needs_rebuild`] for a lost order. No event type or producer ID contains a space.
 const FEED_ORDER: &str = "feed order";
 
+/// Limits [`Record::expired_unhandled`], because a foreign producer can send any number of types.
+const MAX_EXPIRED_TYPES: usize = 500;
+
 /// How far a consumer or projection has processed its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -143,8 +146,20 @@ pub(crate) struct CatchUp {
 #[serde(default)]
 pub(crate) struct Policy {
     pub(crate) is_unordered: bool,
+    pub(crate) accepts_foreign_events: bool,
     /// Events before this time may have been passed by joining mid-stream.
     pub(crate) joined_at: Option<DateTime<Utc>>,
+}
+
+/// The events of one type that had no handler when cleanup deleted their inbox rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ExpiredEvents {
+    pub(crate) count: u64,
+    /// When the last of them was processed.
+    pub(crate) until: DateTime<Utc>,
+    /// The event ID and row ID that order the rows of that time, so that a repeated pass counts no row twice.
+    tiebreaker: (Uuid, i64),
 }
 
 /// The summary of a [verification](crate::admin::verify).
@@ -198,6 +213,9 @@ pub(crate) struct Record {
     pub(crate) catch_up: CatchUp,
     /// Each handled type, and since when it is handled.
     pub(crate) event_types: BTreeMap<String, DateTime<Utc>>,
+    /// By type, the unhandled events whose inbox rows have expired, until an operator acknowledges them. The types
+    /// beyond [`MAX_EXPIRED_TYPES`] share the key [`ANY_EVENT_TYPE`].
+    pub(crate) expired_unhandled: BTreeMap<String, ExpiredEvents>,
     /// The types that a projection has gained, until its logs have been searched for their earlier events.
     pub(crate) added_types: BTreeSet<String>,
     /// The sequence names that it has read from its start, or `None` for all. It omits the events of others.
@@ -286,6 +304,28 @@ impl Record {
 
     pub(crate) fn handles_since(&self, event_type: &str) -> Option<DateTime<Utc>> {
         [event_type, ANY_EVENT_TYPE].into_iter().filter_map(|name| self.event_types.get(name)).min().copied()
+    }
+
+    /// Counts the inbox row of a missed event as expired, unless its type has a handler. Call this in cleanup's order.
+    pub(crate) fn expire_unhandled(&mut self, event_type: &str, processed_at: DateTime<Utc>, tiebreaker: (Uuid, i64)) {
+        if self.handles(event_type) {
+            return;
+        }
+        let types = &mut self.expired_unhandled;
+        let key =
+            if types.len() < MAX_EXPIRED_TYPES || types.contains_key(event_type) { event_type } else { ANY_EVENT_TYPE };
+        let events = types.entry(key.to_owned()).or_default();
+        if (processed_at, tiebreaker) > (events.until, events.tiebreaker) {
+            *events = ExpiredEvents { count: events.count.saturating_add(1), until: processed_at, tiebreaker };
+        }
+    }
+
+    /// Returns the entries of [`expired_unhandled`](Self::expired_unhandled) that may have a handler now.
+    pub(crate) fn expired_with_handler(&self) -> impl Iterator<Item = (&String, &ExpiredEvents)> {
+        let last_added = self.event_types.values().max().copied();
+        self.expired_unhandled.iter().filter(move |(name, events)| {
+            self.handles(name) || (name.as_str() == ANY_EVENT_TYPE && last_added > Some(events.until))
+        })
     }
 
     pub(crate) fn has_always_read(&self, sequence_name: &str) -> bool {
@@ -508,6 +548,18 @@ fn prefix_of(key: OrderingKey<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_cleanup_counts_each_unhandled_event_once() {
+        let mut record = Record::default();
+        for rowid in [1, 2, 1, 2, 3] {
+            record.expire_unhandled("paid", BEGINNING, (Uuid::nil(), rowid));
+        }
+        assert_eq!(record.expired_with_handler().count(), 0);
+        record.add_event_type("paid", BEGINNING);
+        record.expire_unhandled("paid", BEGINNING, (Uuid::nil(), 4));
+        assert_eq!(record.expired_with_handler().map(|(_, events)| events.count).sum::<u64>(), 3);
+    }
 
     #[test]
     fn only_a_later_complete_verification_clears_a_loss() {

@@ -155,10 +155,10 @@ pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> 
     ParkedEvents::new(ConsumerScope::new(db, consumer)?, RetryOrder::Sequence).reschedule_on_startup(db, false).await
 }
 
-/// Returns the statements that remove a stopped consumer.
+/// Returns the statements that remove a stopped consumer. Its repairs and erasures always stay.
 pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> Vec<Statement> {
     let tables: &[&str] = if deletes_inbox {
-        &["generations", "positions", "parked", "processed", "effects", "tables", "instances", "registry"]
+        &["generations", "positions", "parked", "processed", "attempts", "effects", "tables", "instances", "registry"]
     } else {
         &["tables", "instances"]
     };

@@ -1,7 +1,7 @@
 //! Saga instances (`consumer_sagas`). The row lock serializes the replies, deadlines and repairs of an instance.
 //!
-//! Instances belong to a saga's name, not to a consumer. The row with an empty key stores the saga's
-//! [`Registration`].
+//! Instances belong to a saga's name, not to a consumer. So does the saga's [`Registration`], which is in
+//! `consumer_saga_definitions`.
 
 use std::time::Duration;
 
@@ -128,29 +128,36 @@ impl Sagas {
         Ok(Self { scope: ConsumerScope::new(db, name)? })
     }
 
+    /// Fails unless the role can read, insert and update instances. Changes nothing.
+    pub(crate) async fn check_privileges(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        for sql in [
+            "INSERT INTO consumer_sagas SELECT * FROM consumer_sagas WHERE 1 = 0",
+            "UPDATE consumer_sagas SET record = record WHERE 1 = 0",
+        ] {
+            autocommit::execute(db, &self.scope.dialect().statement(sql, [])).await?;
+        }
+        Ok(())
+    }
+
     /// Creates an empty registration, unless the saga has one.
     pub(crate) async fn create_registration(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let dialect = self.scope.dialect();
-        let sql = format!(
-            "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
-             VALUES ($1, '', 'registration', '', '', 1, {}) {}",
-            dialect.now(),
-            dialect.keep_existing("phase")
-        );
+        let on_conflict = self.scope.dialect().keep_existing("record");
+        let sql =
+            format!("INSERT INTO consumer_saga_definitions (saga_name, record) VALUES ($1, '{{}}') {on_conflict}");
         autocommit::execute(db, &self.scope.statement(sql, [])).await.map(drop)
     }
 
     /// Returns the registration, which is empty at first. With `lock`, also locks it.
     pub(crate) async fn registration(&self, tx: &impl ConnectionTrait, lock: bool) -> Result<Registration, DbErr> {
         let lock = if lock { self.scope.dialect().for_update() } else { "" };
-        let sql = format!("SELECT record FROM consumer_sagas WHERE saga_name = $1 AND saga_key = '' {lock}");
+        let sql = format!("SELECT record FROM consumer_saga_definitions WHERE saga_name = $1 {lock}");
         let record = tx.query_one_raw(self.scope.statement(sql, [])).await?.decode::<String>()?;
         Ok(record.and_then(|record| serde_json::from_str(&record).ok()).unwrap_or_default())
     }
 
     pub(crate) async fn register(&self, tx: &impl ConnectionTrait, registration: &Registration) -> Result<(), DbErr> {
         let record = serde_json::to_string(registration).map_err(|error| DbErr::Json(error.to_string()))?;
-        let sql = "UPDATE consumer_sagas SET record = $2 WHERE saga_name = $1 AND saga_key = ''";
+        let sql = "UPDATE consumer_saga_definitions SET record = $2 WHERE saga_name = $1";
         tx.execute_raw(self.scope.statement(sql, [record.into()])).await.map(drop)
     }
 
@@ -249,7 +256,7 @@ impl Sagas {
 
     /// Returns an instance without locking it.
     pub(crate) async fn find(&self, db: &DatabaseConnection, key: &str) -> Result<Option<SagaInstance>, StoreError> {
-        let sql = format!("SELECT {COLUMNS} FROM consumer_sagas WHERE saga_name = $1 AND saga_key = $2 AND $2 <> ''");
+        let sql = format!("SELECT {COLUMNS} FROM consumer_sagas WHERE saga_name = $1 AND saga_key = $2");
         autocommit::fetch_optional(db, &self.scope.key_statement(sql, key, [])).await
     }
 
@@ -404,7 +411,7 @@ pub(crate) async fn list(
     let limit = params.bind(i64::from(limit));
     let sql = format!(
         "SELECT saga_name, saga_key, phase, step, substr(stuck_reason, 1, 2000) AS stuck_reason, started_at, deadline
-         FROM consumer_sagas WHERE saga_key <> '' AND (saga_name, saga_key) > ({after_name}, {after_key})
+         FROM consumer_sagas WHERE (saga_name, saga_key) > ({after_name}, {after_key})
            {name}{phase}{stuck} ORDER BY saga_name, saga_key LIMIT {limit}"
     );
     autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await

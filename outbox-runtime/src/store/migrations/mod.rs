@@ -8,6 +8,7 @@
 pub(crate) mod apply;
 #[cfg(feature = "testing")]
 pub(crate) mod clear;
+pub(crate) mod indexes;
 pub(crate) mod script;
 
 use std::sync::Arc;
@@ -43,6 +44,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_published",
     "outbox_expired",
     "outbox_cleanup_leases",
+    "outbox_retentions",
     "outbox_subscriptions",
     "outbox_subscribers",
     "outbox_feed",
@@ -60,7 +62,10 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_tables",
     "consumer_repairs",
     "consumer_instances",
+    "consumer_erasures",
+    "consumer_attempts",
     "consumer_effects",
+    "consumer_saga_definitions",
     "consumer_sagas",
     "consumer_saga_keys",
     "consumer_saga_buffer",

@@ -203,9 +203,15 @@ CREATE TABLE outbox_cleanup_leases (
   owner varchar(255),
   lease_until datetime(6),
   next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  fence bigint NOT NULL DEFAULT 0,
-  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms bigint
+  fence bigint NOT NULL DEFAULT 0
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The log retentions of services without a relay. Services with the same retention renew the same row.
+CREATE TABLE outbox_retentions (
+  retention_ms bigint PRIMARY KEY NOT NULL,
+  -- The retention applies to every process until this time.
+  heartbeat_until datetime(6) NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

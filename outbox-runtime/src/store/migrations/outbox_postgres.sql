@@ -189,9 +189,14 @@ CREATE TABLE outbox_cleanup_leases (
   owner text,
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
-  fence bigint NOT NULL DEFAULT 0,
-  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms bigint
+  fence bigint NOT NULL DEFAULT 0
+);
+
+-- The log retentions of services without a relay. Services with the same retention renew the same row.
+CREATE TABLE outbox_retentions (
+  retention_ms bigint PRIMARY KEY NOT NULL,
+  -- The retention applies to every process until this time.
+  heartbeat_until timestamptz NOT NULL
 );
 
 -- The consumers of the database transport.

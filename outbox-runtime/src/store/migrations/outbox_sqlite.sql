@@ -185,9 +185,14 @@ CREATE TABLE outbox_cleanup_leases (
   owner TEXT,
   lease_until INTEGER,
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  fence INTEGER NOT NULL DEFAULT 0,
-  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms INTEGER
+  fence INTEGER NOT NULL DEFAULT 0
+);
+
+-- The log retentions of services without a relay. Services with the same retention renew the same row.
+CREATE TABLE outbox_retentions (
+  retention_ms INTEGER PRIMARY KEY NOT NULL,
+  -- The retention applies to every process until this time.
+  heartbeat_until INTEGER NOT NULL
 );
 
 -- The consumers of the database transport.

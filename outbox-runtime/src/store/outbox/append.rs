@@ -11,12 +11,14 @@
 use std::{
     borrow::Cow,
     collections::{BTreeSet, HashMap},
+    io,
     sync::{LazyLock, Mutex, PoisonError},
 };
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DbBackend, DbErr, Value};
-use serde_json::json;
+use sea_orm::{ConnectionTrait, DbBackend, DbErr, Statement, Value};
+use serde::Serialize;
+use serde_json::{Serializer, json, ser::Formatter};
 use uuid::Uuid;
 
 use super::lanes::lane_hash;
@@ -67,6 +69,10 @@ impl NewEvent {
     /// Depends only on the sequence, so that a renamed aggregate stays in its lane and a shared sequence has one lane.
     fn lane_hash(&self) -> i64 {
         lane_hash(self.sequence_name, &self.sequence_id())
+    }
+
+    fn has_same_sequence(&self, other: &Self) -> bool {
+        self.sequence_name == other.sequence_name && self.sequence_id() == other.sequence_id()
     }
 
     fn missing_sequence(&self) -> DbErr {
@@ -154,13 +160,39 @@ pub(crate) fn is_duplicate_event(backend: DbBackend, error: &DbErr) -> bool {
     }
 }
 
-/// Returns the CTEs that append a single event, in three quarters of the server time of [`append_sql`].
+/// Puts a space after each comma and colon, as PostgreSQL does when it prints `jsonb`.
+struct JsonbFormatter;
+
+impl Formatter for JsonbFormatter {
+    fn begin_array_value<W: ?Sized + io::Write>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
+        if first { Ok(()) } else { writer.write_all(b", ") }
+    }
+
+    fn begin_object_key<W: ?Sized + io::Write>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
+        self.begin_array_value(writer, first)
+    }
+
+    fn begin_object_value<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
+        writer.write_all(b": ")
+    }
+}
+
+/// Returns JSON text whose length serves as `size_bytes`, so that the server need not print the value to measure it.
+///
+/// The length equals that of PostgreSQL's output, except for numbers with an exponent, which PostgreSQL expands.
+fn jsonb_text(value: &impl Serialize) -> Result<String, DbErr> {
+    let mut serializer = Serializer::with_formatter(Vec::with_capacity(128), JsonbFormatter);
+    value.serialize(&mut serializer).map_err(|error| DbErr::Json(error.to_string()))?;
+    String::from_utf8(serializer.into_inner()).map_err(|error| DbErr::Json(error.to_string()))
+}
+
+/// Returns the CTEs that append a single event. All three PostgreSQL statements have the same order of parameters.
 ///
 /// The sequence row is locked before a position is drawn, so an aggregate's positions follow its sequence. If
 /// `outbox_meta` is empty, the statement fails on a null value. The log is written before the queue because
 /// [`is_duplicate_event`] recognizes the log's constraint.
 fn append_one_sql() -> String {
-    let [name, aggregate_id, id, aggregate, event_type, version, payload, headers, time, hash, sequence_id] =
+    let [id, name, aggregate, aggregate_id, hash, event_type, version, payload, headers, time, sequence_id] =
         std::array::from_fn(|index| format!("${}", index + 1));
     format!(
         "\
@@ -173,8 +205,8 @@ seq AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id, size_bytes)
   SELECT {id}::uuid, {aggregate}, {aggregate_id}, seq.last_sequence, {event_type}, {version}::integer,
-         {payload}::jsonb, {headers}::jsonb, {time}::timestamptz, seq.producer_id, {name}, {sequence_id},
-         octet_length({payload}::jsonb::text) + octet_length({headers}::jsonb::text) FROM seq
+         {payload}::text::jsonb, {headers}::text::jsonb, {time}::timestamptz, seq.producer_id, {name}, {sequence_id},
+         octet_length({payload}) + octet_length({headers}) FROM seq
   RETURNING event_id
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id)
@@ -183,29 +215,57 @@ seq AS (
     )
 }
 
-fn append_one_values(event: &NewEvent) -> [Value; 11] {
-    [
-        event.sequence_name.into(),
-        (&event.aggregate_id).into(),
+fn append_one_values(event: &NewEvent) -> Result<[Value; 11], DbErr> {
+    Ok([
         event.event_id.into(),
+        event.sequence_name.into(),
         event.aggregate_type.into(),
+        (&event.aggregate_id).into(),
+        event.lane_hash().into(),
         event.event_type.into(),
         i32::from(event.schema_version).into(),
-        event.payload.clone().into(),
-        json!(event.headers).into(),
+        jsonb_text(&event.payload)?.into(),
+        jsonb_text(&event.headers)?.into(),
         event.occurred_at.into(),
-        event.lane_hash().into(),
         event.sequence_id().into_owned().into(),
-    ]
+    ])
 }
 
 async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Result<i64, DbErr> {
     static SQL: LazyLock<String> = LazyLock::new(|| format!("WITH {} SELECT last_sequence FROM seq", append_one_sql()));
-    let row = tx.query_one_raw(Dialect::Postgres.statement(SQL.as_str(), append_one_values(event))).await?;
+    let row = tx.query_one_raw(Dialect::Postgres.statement(SQL.as_str(), append_one_values(event)?)).await?;
     row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence").map_err(unexpected_result)
 }
 
-/// Like [`append_one_sql`], for any number of events. Locks the sequence rows in key order to avoid deadlocks.
+/// Like [`append_one_sql`], for several events of one sequence. Avoids the grouping and joins of [`append_sql`].
+fn append_to_sequence_sql() -> String {
+    let [id, name, aggregate, aggregate_id, hash, event_type, version, payload, headers, time, sequence_id] =
+        std::array::from_fn(|index| format!("${}", index + 1));
+    format!(
+        "\
+seq AS (
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence, producer_id)
+  SELECT {name}, {sequence_id}, cardinality({id}::uuid[]), {OWN_ID}
+  ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + excluded.last_sequence
+  RETURNING s.last_sequence - cardinality({id}) AS previous, s.producer_id
+), log AS (
+  INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id, size_bytes)
+  SELECT n.event_id, n.aggregate_type, n.aggregate_id, seq.previous + n.ord, n.event_type, n.schema_version,
+         n.payload::jsonb, n.headers::jsonb, n.occurred_at, seq.producer_id, {name}, {sequence_id},
+         octet_length(n.payload) + octet_length(n.headers)
+  FROM seq, unnest({id}, {aggregate}::text[], {aggregate_id}::text[], {event_type}::text[], {version}::integer[],
+                   {payload}::text[], {headers}::text[], {time}::timestamptz[]) WITH ORDINALITY
+    AS n (event_id, aggregate_type, aggregate_id, event_type, schema_version, payload, headers, occurred_at, ord)
+  RETURNING event_id, aggregate_sequence
+), queue AS (
+  INSERT INTO outbox_pending (lane, event_id)
+  SELECT ({hash}::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id FROM log ORDER BY aggregate_sequence
+)"
+    )
+}
+
+/// Like [`append_one_sql`], for any number of sequences. Locks the sequence rows in key order to avoid deadlocks.
 fn append_sql() -> String {
     let [id, name, aggregate, aggregate_id, hash, event_type, version, payload, headers, time, sequence_id] =
         std::array::from_fn(|index| format!("${}", index + 1));
@@ -213,7 +273,7 @@ fn append_sql() -> String {
         "\
 input AS (
   SELECT * FROM unnest({id}::uuid[], {name}::text[], {aggregate}::text[], {aggregate_id}::text[], {hash}::bigint[],
-                       {event_type}::text[], {version}::integer[], {payload}::jsonb[], {headers}::jsonb[],
+                       {event_type}::text[], {version}::integer[], {payload}::text[], {headers}::text[],
                        {time}::timestamptz[], {sequence_id}::text[])
   WITH ORDINALITY AS t (event_id, sequence_name, aggregate_type, aggregate_id, lane_hash, event_type, schema_version,
                         payload, headers, occurred_at, sequence_id, ord)
@@ -230,8 +290,8 @@ input AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id, size_bytes)
   SELECT n.event_id, n.aggregate_type, n.aggregate_id, seq.last_sequence - n.of + n.nth, n.event_type,
-         n.schema_version, n.payload, n.headers, n.occurred_at, seq.producer_id, seq.sequence_name, seq.sequence_id,
-         octet_length(n.payload::text) + octet_length(n.headers::text)
+         n.schema_version, n.payload::jsonb, n.headers::jsonb, n.occurred_at, seq.producer_id, seq.sequence_name,
+         seq.sequence_id, octet_length(n.payload) + octet_length(n.headers)
   FROM numbered n JOIN seq ON seq.sequence_name = n.sequence_name AND seq.sequence_id = n.sequence_id ORDER BY n.ord
   RETURNING event_id, aggregate_sequence
 ), queue AS (
@@ -242,28 +302,44 @@ input AS (
     )
 }
 
-fn append_values(events: &[NewEvent]) -> [Value; 11] {
+fn append_statement(events: &[NewEvent]) -> Result<Statement, DbErr> {
+    const SELECT: &str = "SELECT event_id, aggregate_sequence FROM log";
+    static ONE_SEQUENCE: LazyLock<String> = LazyLock::new(|| format!("WITH {} {SELECT}", append_to_sequence_sql()));
+    static ANY_SEQUENCES: LazyLock<String> = LazyLock::new(|| format!("WITH {} {SELECT}", append_sql()));
     let dialect = Dialect::Postgres;
-    [
+    let (sql, name, hash, sequence_id) = match events {
+        [first, rest @ ..] if rest.iter().all(|event| event.has_same_sequence(first)) => (
+            ONE_SEQUENCE.as_str(),
+            Value::from(first.sequence_name),
+            Value::from(first.lane_hash()),
+            Value::from(first.sequence_id().into_owned()),
+        ),
+        _ => (
+            ANY_SEQUENCES.as_str(),
+            dialect.list(events.iter().map(|event| event.sequence_name.to_owned())),
+            dialect.list(events.iter().map(NewEvent::lane_hash)),
+            dialect.list(events.iter().map(|event| event.sequence_id().into_owned())),
+        ),
+    };
+    let values = [
         dialect.list(events.iter().map(|event| event.event_id)),
-        dialect.list(events.iter().map(|event| event.sequence_name.to_owned())),
+        name,
         dialect.list(events.iter().map(|event| event.aggregate_type.to_owned())),
         dialect.list(events.iter().map(|event| event.aggregate_id.clone())),
-        dialect.list(events.iter().map(NewEvent::lane_hash)),
+        hash,
         dialect.list(events.iter().map(|event| event.event_type.to_owned())),
         dialect.list(events.iter().map(|event| i32::from(event.schema_version))),
-        dialect.list(events.iter().map(|event| event.payload.clone())),
-        dialect.list(events.iter().map(|event| json!(event.headers))),
+        dialect.list(events.iter().map(|event| jsonb_text(&event.payload)).collect::<Result<Vec<_>, _>>()?),
+        dialect.list(events.iter().map(|event| jsonb_text(&event.headers)).collect::<Result<Vec<_>, _>>()?),
         dialect.list(events.iter().map(|event| event.occurred_at)),
-        dialect.list(events.iter().map(|event| event.sequence_id().into_owned())),
-    ]
+        sequence_id,
+    ];
+    Ok(dialect.statement(sql, values))
 }
 
 async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
-    static SQL: LazyLock<String> =
-        LazyLock::new(|| format!("WITH {} SELECT event_id, aggregate_sequence FROM log", append_sql()));
     let mut sequences = HashMap::<Uuid, i64>::with_capacity(events.len());
-    for row in tx.query_all_raw(Dialect::Postgres.statement(SQL.as_str(), append_values(events))).await? {
+    for row in tx.query_all_raw(append_statement(events)?).await? {
         let event_id = row.try_get("", "event_id").map_err(unexpected_result)?;
         sequences.insert(event_id, row.try_get("", "aggregate_sequence").map_err(unexpected_result)?);
     }
@@ -281,9 +357,7 @@ async fn advance_sequences(
 ) -> Result<LastSequences, DbErr> {
     // MySQL has no `RETURNING`, but `LAST_INSERT_ID` returns the number of a single aggregate without another query.
     if let (Dialect::MySql, [first, rest @ ..]) = (dialect, events)
-        && rest
-            .iter()
-            .all(|event| event.sequence_name == first.sequence_name && event.sequence_id() == first.sequence_id())
+        && rest.iter().all(|event| event.has_same_sequence(first))
     {
         let sql = format!(
             "{INSERT_SEQUENCE} VALUES ($1, $2, LAST_INSERT_ID($3), {OWN_ID})
@@ -418,5 +492,16 @@ fn json_timestamp(dialect: Dialect, at: DateTime<Utc>) -> serde_json::Value {
     match dialect {
         Dialect::MySql => at.format("%Y-%m-%d %H:%M:%S%.6f").to_string().into(),
         _ => at.timestamp_micros().into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_has_the_spacing_of_postgres() {
+        let value = json!({ "a": [1, 0.5, { "b": null }, []], "c": "ä,:\n" });
+        assert_eq!(jsonb_text(&value).as_deref(), Ok(r#"{"a": [1, 0.5, {"b": null}, []], "c": "ä,:\n"}"#));
     }
 }

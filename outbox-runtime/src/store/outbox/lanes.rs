@@ -51,6 +51,20 @@ pub(crate) struct Lease {
     pub(crate) fence: i64,
 }
 
+#[derive(FromRow)]
+struct ClaimRow {
+    lane: i16,
+    fence: i64,
+    /// Whether the previous lease ended without a release.
+    was_expired: bool,
+}
+
+impl ClaimRow {
+    fn lease(&self) -> Lease {
+        Lease { lane: self.lane, fence: self.fence }
+    }
+}
+
 /// The state that a relay reports with its heartbeat.
 #[derive(Debug)]
 pub(crate) struct RelayReport {
@@ -148,14 +162,18 @@ impl Lanes {
     /// not do so otherwise, because a predecessor with the same ID may still be publishing.
     ///
     /// If it has claimed any lanes, it awaits `confirm`. An error from that counts as an unknown outcome.
+    /// `count_expired` first receives the number of expired leases that were replaced, which a retry would not find.
     pub(crate) async fn claim(
         &self,
         limit: usize,
         except: &[i16],
+        count_expired: impl FnOnce(u64),
         confirm: impl Future<Output = Result<(), StoreError>>,
     ) -> Result<Vec<Lease>, StoreError> {
         reach(FaultPoint::BeforeClaim).await?;
-        let leases = self.try_claim(limit, except).await?;
+        let rows = self.try_claim(limit, except).await?;
+        count_expired(rows.iter().filter(|row| row.was_expired).count() as u64);
+        let leases: Vec<Lease> = rows.iter().map(ClaimRow::lease).collect();
         reach(FaultPoint::AfterClaim).await?;
         if !leases.is_empty() {
             confirm.await?;
@@ -164,27 +182,31 @@ impl Lanes {
         Ok(leases)
     }
 
-    async fn try_claim(&self, limit: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
+    async fn try_claim(&self, limit: usize, except: &[i16]) -> Result<Vec<ClaimRow>, StoreError> {
         let Self { db, dialect, relay_id, .. } = self;
         let (now, until, excluded) = (dialect.now(), dialect.after("$4"), dialect.in_list("lane", "$2"));
         let free = format!(
             "WHERE (claimed_by IS NULL OR claim_until < {now} OR ($5 AND claimed_by = $1)) AND NOT {excluded}
              ORDER BY lane LIMIT $3"
         );
+        let expired = format!("(claimed_by IS NOT NULL AND claim_until < {now}) IS TRUE AS was_expired");
         let assign = format!("SET claimed_by = $1, claim_until = {until}");
         let sql = match dialect {
             // `MATERIALIZED` stops the planner from running the locking subquery twice.
             Dialect::Postgres => format!(
-                "WITH free AS MATERIALIZED (SELECT lane FROM outbox_lanes {free} FOR UPDATE SKIP LOCKED)
+                "WITH free AS MATERIALIZED (SELECT lane, {expired} FROM outbox_lanes {free} FOR UPDATE SKIP LOCKED)
                  UPDATE outbox_lanes l {assign}, fence = l.fence + 1
-                 FROM free WHERE l.lane = free.lane RETURNING l.lane, l.fence"
+                 FROM free WHERE l.lane = free.lane RETURNING l.lane, l.fence, free.was_expired"
             ),
+            // Here, `MATERIALIZED` preserves the state before the update.
             Dialect::Sqlite => format!(
-                "UPDATE outbox_lanes {assign}, fence = fence + 1
-                 WHERE lane IN (SELECT lane FROM outbox_lanes {free}) RETURNING lane, fence"
+                "WITH free AS MATERIALIZED (SELECT lane, {expired} FROM outbox_lanes {free})
+                 UPDATE outbox_lanes {assign}, fence = fence + 1 WHERE lane IN (SELECT lane FROM free)
+                 RETURNING lane, fence, lane IN (SELECT lane FROM free WHERE was_expired) AS was_expired"
             ),
             Dialect::MySql => format!(
-                "SELECT lane, fence + 1 AS fence FROM outbox_lanes FORCE INDEX (PRIMARY) {free} FOR UPDATE SKIP LOCKED"
+                "SELECT lane, fence + 1 AS fence, {expired}
+                 FROM outbox_lanes FORCE INDEX (PRIMARY) {free} FOR UPDATE SKIP LOCKED"
             ),
         };
         let statement = || {
@@ -198,14 +220,15 @@ impl Lanes {
 
         // MySQL has no `RETURNING`, so lock the lanes first and then update them.
         let tx = begin(db, read_committed(db)).await?;
-        let leases = tx.query_all_raw(statement()).await?.decode::<Lease>()?;
+        let rows = tx.query_all_raw(statement()).await?.decode::<ClaimRow>()?;
+        let leases: Vec<Lease> = rows.iter().map(ClaimRow::lease).collect();
         if !leases.is_empty() {
             let sql = format!("UPDATE {MYSQL_JOIN} {assign}, l.fence = mine.fence");
             let values = lease_values(*dialect, relay_id, &leases).chain([millis(self.ttl).into()]);
             tx.execute_raw(dialect.statement(sql, values)).await?;
         }
         tx.commit().await.map_err(TxError::from_commit)?;
-        Ok(leases)
+        Ok(rows)
     }
 
     /// Extends `leases` and returns the lanes that this relay still owns.

@@ -19,7 +19,7 @@ const MAX_CLAIM_ATTEMPTS: usize = 5;
 #[serde(default)]
 pub(crate) struct Profile {
     pub(crate) outbox_name: Option<String>,
-    /// The destination's label. A publisher that does not describe its destination matches any.
+    /// The destination's label. An unchecked destination has none, and matches any owner without an identity.
     pub(crate) destination: Option<String>,
     /// The broker's identity, if that is known.
     pub(crate) identity: Option<String>,
@@ -69,7 +69,11 @@ impl Profile {
         if self.outbox_name != owner.outbox_name {
             return Some(other_name(owner.outbox_name.as_deref(), self.outbox_name.as_deref()));
         }
-        let (recorded, ours) = owner.destination.as_ref().zip(self.destination.as_ref())?;
+        let recorded = owner.destination.as_ref()?;
+        let Some(ours) = self.destination.as_ref() else {
+            let problem = format!("this outbox is published to {recorded}, not to `Destination::unchecked()`");
+            return owner.identity.is_some().then_some(problem);
+        };
         if recorded != ours {
             return Some(format!("this outbox is published to {recorded}, not to {ours}"));
         }
@@ -92,6 +96,12 @@ async fn read_owner(db: &DatabaseConnection) -> Result<Option<(Profile, String)>
     let owner: Profile = serde_json::from_str(&stored)
         .map_err(|error| StoreError::Corrupt { table: "outbox_owner", found: error.to_string() })?;
     Ok(Some((owner, stored)))
+}
+
+/// Returns whether a relay has claimed the outbox, even if it has stopped since.
+pub(crate) async fn is_claimed(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    let select = Dialect::of(db)?.statement("SELECT 1 FROM outbox_owner", []);
+    Ok(autocommit::query_one(db, &select).await?.is_some())
 }
 
 /// Returns the label of the recorded destination.

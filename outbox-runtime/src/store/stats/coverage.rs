@@ -19,6 +19,7 @@ pub(crate) struct Trace {
     pub(crate) moved_after: Option<i64>,
     pub(crate) event_id: Option<Uuid>,
     pub(crate) recorded_at: Option<DateTime<Utc>>,
+    pub(crate) occurred_at: Option<DateTime<Utc>>,
     /// The number of events up to this one, or 0 if they were not counted.
     #[row("event_count", default)]
     pub(crate) count: i64,
@@ -37,6 +38,7 @@ pub(crate) async fn traces(
         if counts { &format!("(SELECT count(*) FROM {EVENTS} AND e.aggregate_sequence <= j.s)") } else { "NULL" };
     let columns = format!(
         "(SELECT e.recorded_at FROM {EVENTS} AND e.aggregate_sequence = j.s) AS recorded_at,
+         (SELECT e.occurred_at FROM {EVENTS} AND e.aggregate_sequence = j.s) AS occurred_at,
          COALESCE((SELECT s.producer_id FROM {SEQUENCE}), (SELECT e.producer_id FROM {EVENTS} LIMIT 1), m.producer_id)
            AS producer_id,
          (SELECT s.last_sequence FROM {SEQUENCE}) AS last_sequence,

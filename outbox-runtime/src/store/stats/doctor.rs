@@ -90,6 +90,27 @@ async fn fetch_names(db: &DatabaseConnection, sql: &str) -> Result<BTreeSet<Stri
     Ok(fetch::<String>(db, sql, &[]).await?.into_iter().collect())
 }
 
+/// Returns the name and ID of each sequence that has not assigned the number of one of the newest `events` events.
+///
+/// Omits moved sequences, which assign no more numbers.
+pub(crate) async fn sequences_behind(
+    db: &DatabaseConnection,
+    events: u32,
+) -> Result<Vec<(String, String)>, StoreError> {
+    let join = Dialect::of(db)?.ordered_join();
+    // The subquery reads only an index. With more columns, MySQL could sort the whole log instead.
+    let sql = format!(
+        "SELECT DISTINCT e.sequence_name, e.sequence_id
+         FROM (SELECT event_id FROM outbox_events WHERE recorded_at IS NOT NULL
+               ORDER BY recorded_at DESC LIMIT {events}) newest
+         {join} outbox_events e ON e.event_id = newest.event_id
+         LEFT JOIN outbox_sequences s ON s.sequence_name = e.sequence_name AND s.sequence_id = e.sequence_id
+         WHERE e.aggregate_sequence > COALESCE(s.last_sequence, 0) AND s.moved_after IS NULL
+         ORDER BY e.sequence_name, e.sequence_id"
+    );
+    fetch(db, &sql, &[]).await
+}
+
 /// Returns the aggregate types that have several original names in the declarations and the log. Reads the whole log.
 ///
 /// Joining or leaving a shared sequence also starts a new sequence, but deliberately.
@@ -109,11 +130,6 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
     if Dialect::of(db)? == Dialect::Sqlite {
         return Ok(());
     }
-    // MariaDB requires all columns without a default, even if no row is inserted.
-    let insert = |table: &str, columns: &str| {
-        let nulls = vec!["NULL"; columns.split(',').count()].join(", ");
-        format!("INSERT INTO {table} ({columns}) SELECT {nulls} FROM (SELECT 1 AS one) none")
-    };
     let event = "event_id, aggregate_type, aggregate_id, aggregate_sequence";
     let statements = [
         insert("consumer_processed", "consumer_name, event_id"),
@@ -124,7 +140,19 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
         insert("consumer_positions", "consumer_name, ordering_key, last_sequence"),
         "UPDATE consumer_positions SET last_sequence = 0".into(),
         insert("consumer_repairs", "repair_id, consumer_name, event_id, kind, original, actor, reason"),
-        "UPDATE consumer_repairs SET original = original, scrub_at = scrub_at".into(),
+        "UPDATE consumer_repairs SET original = original".into(),
+        insert(
+            "consumer_erasures",
+            "consumer_name, event_id, aggregate_key, aggregate_sequence, envelope, received_at",
+        ),
+        "UPDATE consumer_erasures SET scrub_at = scrub_at".into(),
+        insert(
+            "consumer_attempts",
+            "consumer_name, event_id, slot, aggregate_key, aggregate_sequence, event_type, attempt_number, error, \
+             instance_id, failed_at, expires_at",
+        ),
+        "UPDATE consumer_attempts SET error = error".into(),
+        "DELETE FROM consumer_attempts".into(),
         insert("consumer_effects", "consumer_name, event_id, step, state, call_id, busy_until"),
         "UPDATE consumer_effects SET response = response".into(),
         "DELETE FROM consumer_effects".into(),
@@ -132,6 +160,77 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
         insert("consumer_registry", "consumer_name, record"),
         "UPDATE consumer_registry SET record = record".into(),
     ];
+    probe(db, &statements).await
+}
+
+/// Returns the activities on the outbox for which the role lacks a privilege. Tests only their main statements.
+pub(crate) async fn denied_outbox_activities(db: &DatabaseConnection) -> Vec<&'static str> {
+    let event = "event_id, aggregate_type, aggregate_id, aggregate_sequence, producer_id, sequence_name, sequence_id, \
+        event_type, schema_version, payload, occurred_at";
+    let writer = vec![
+        insert("outbox_events", event),
+        insert("outbox_pending", "lane, event_id"),
+        insert("outbox_sequences", "sequence_name, sequence_id, last_sequence, producer_id"),
+        "UPDATE outbox_sequences SET last_sequence = last_sequence".into(),
+        "DELETE FROM outbox_timers".into(),
+    ];
+    let relay = vec![
+        "SELECT payload FROM outbox_events".into(),
+        "UPDATE outbox_lanes SET claim_until = claim_until".into(),
+        "UPDATE outbox_pending SET held = held".into(),
+        "DELETE FROM outbox_pending".into(),
+        "UPDATE outbox_holds SET retry_at = retry_at".into(),
+        "DELETE FROM outbox_holds".into(),
+        insert("outbox_published", "event_id"),
+        insert("outbox_relays", "relay_id, heartbeat_until"),
+        "UPDATE outbox_relays SET heartbeat_until = heartbeat_until".into(),
+    ];
+    let operator = vec![
+        "UPDATE outbox_holds SET retry_at = retry_at".into(),
+        insert("outbox_repairs", "event_id, kind, actor, reason"),
+        insert("outbox_audit", "audit_id, event_id, kind, actor, reason"),
+    ];
+    let activities = [
+        ("save events", writer),
+        ("run a relay", relay),
+        ("repair the outbox", operator),
+        ("delete expired events", vec!["DELETE FROM outbox_events".into()]),
+        ("erase personal data", vec!["UPDATE outbox_events SET payload = payload".into()]),
+    ];
+    let mut denied = Vec::new();
+    for (activity, statements) in activities {
+        if probe(db, &statements).await.is_err() {
+            denied.push(activity);
+        }
+    }
+    denied
+}
+
+/// Like [`denied_outbox_activities`], for the inbox.
+pub(crate) async fn denied_inbox_activities(db: &DatabaseConnection) -> Vec<&'static str> {
+    let operator = [
+        "UPDATE consumer_parked SET retry_at = retry_at".into(),
+        "DELETE FROM consumer_parked".into(),
+        insert("consumer_repairs", "repair_id, consumer_name, event_id, kind, original, actor, reason"),
+    ];
+    let mut denied = Vec::new();
+    if check_consumer_privileges(db).await.is_err() {
+        denied.push("run a consumer");
+    }
+    if probe(db, &operator).await.is_err() {
+        denied.push("repair parked events");
+    }
+    denied
+}
+
+/// MariaDB requires all columns without a default, even if no row is inserted.
+fn insert(table: &str, columns: &str) -> String {
+    let nulls = vec!["NULL"; columns.split(',').count()].join(", ");
+    format!("INSERT INTO {table} ({columns}) SELECT {nulls} FROM (SELECT 1 AS one) none")
+}
+
+/// Runs `statements` on no rows. Fails only for a missing privilege.
+async fn probe(db: &DatabaseConnection, statements: &[String]) -> Result<(), StoreError> {
     for sql in statements {
         if let Err(error) = ConnectionRef::pool(db).execute_unprepared(&format!("{sql} WHERE 1 = 0")).await {
             return if is_permission_denied(&error) { Err(error.into()) } else { Ok(()) };

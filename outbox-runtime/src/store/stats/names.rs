@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use sea_orm::{DatabaseConnection, Value};
 
 use super::{query::fetch, verify::received_names};
-use crate::db::StoreError;
+use crate::{db::StoreError, event::OrderingKey};
 
 /// Returns the names of all consumers that have an inbox in this database, even if they received no events.
 ///
@@ -28,4 +28,28 @@ pub(crate) async fn inbox_aggregate_types(db: &DatabaseConnection) -> Result<BTr
         types.extend(fetch::<String>(db, sql, &[Value::from(consumer)]).await?);
     }
     Ok(types)
+}
+
+/// Returns whether the ID of a sequence called `name` starts with `prefix`.
+pub(crate) async fn has_sequence(db: &DatabaseConnection, name: &str, prefix: &str) -> Result<bool, StoreError> {
+    let sql = "SELECT sequence_id FROM outbox_sequences WHERE sequence_name = $1 AND sequence_id >= $2
+               ORDER BY sequence_id LIMIT 1";
+    let next = fetch::<String>(db, sql, &[name.into(), prefix.into()]).await?;
+    Ok(next.iter().any(|id| id.starts_with(prefix)))
+}
+
+/// Returns whether any consumer has a position in a sequence whose ID starts with `prefix`.
+pub(crate) async fn has_position(db: &DatabaseConnection, prefix: &str) -> Result<bool, StoreError> {
+    let sql = "SELECT ordering_key FROM consumer_positions WHERE consumer_name = $1 AND ordering_key >= $2
+               ORDER BY ordering_key LIMIT 1";
+    for consumer in consumers(db).await? {
+        for (producer_id, name) in received_names(db, &consumer).await? {
+            let start = OrderingKey { producer_id: &producer_id, name: &name, id: prefix }.to_string();
+            let next = fetch::<String>(db, sql, &[consumer.as_str().into(), start.as_str().into()]).await?;
+            if next.iter().any(|key| key.starts_with(&start)) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }

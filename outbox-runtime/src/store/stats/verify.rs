@@ -259,6 +259,16 @@ pub(crate) async fn spans(
     look_up(db, consumer, keys, "COALESCE(c.first_sequence, 1), c.last_sequence", join).await
 }
 
+/// Returns when the latest event that has advanced each position occurred, in microseconds of Unix time.
+pub(crate) async fn latest_events(
+    db: &DatabaseConnection,
+    consumer: &str,
+    keys: &[Numbered],
+) -> Result<Vec<Option<i64>>, StoreError> {
+    let join = "consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
+    look_up(db, consumer, keys, "c.latest_event_micros", join).await
+}
+
 /// Returns, for each event that is parked, whether it is late.
 pub(crate) async fn parked(
     db: &DatabaseConnection,

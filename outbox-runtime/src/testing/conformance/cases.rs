@@ -227,7 +227,8 @@ pub(super) async fn outage<B: Broker>(broker: &B) -> Result<(), BoxError> {
         subscription.close().await;
         return Ok(());
     }
-    let limit = session.publisher().client_timeout().unwrap_or(Duration::from_secs(10)) + Duration::from_secs(5);
+    let limit =
+        session.publisher().destination().client_timeout.unwrap_or(Duration::from_secs(10)) + Duration::from_secs(5);
     let lost = session.event("lost", 1);
     let started_at = Instant::now();
     let result = timeout(limit, session.publisher().publish(&lost)).await;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use outbox_brokers::{RedisPublisher, redis};
 use outbox_runtime::{
     Envelope, Relay,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 
 use super::{BrokersArguments, server::Server};
@@ -24,6 +24,10 @@ struct OneByOne(RedisPublisher);
 impl Publisher for OneByOne {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.0.publish(event).await
+    }
+
+    fn destination(&self) -> Destination {
+        self.0.destination()
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::future::select_all;
 use outbox_runtime::{
     Envelope, Relay,
     relay::RelayStatus,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::DatabaseConnection;
 use tokio::sync::watch;
@@ -36,6 +36,10 @@ impl Publisher for TimestampPublisher {
         self.first_publish.get_or_init(Instant::now);
         std::hint::black_box(event);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use chrono::Utc;
 use outbox_runtime::{
     Envelope, Relay,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::{ConnectionTrait, IsolationLevel, TransactionTrait as _};
 use tokio::{task::JoinSet, time::MissedTickBehavior};
@@ -133,5 +133,9 @@ impl Publisher for LatencyPublisher {
         #[allow(clippy::cast_precision_loss, reason = "latencies are far below 2^52 µs")]
         self.latencies.lock().map_err(|_| PublishError::unavailable("poisoned"))?.push(micros as f64 / 1_000.0);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }

@@ -11,7 +11,7 @@ use outbox_runtime::{
     Envelope, Relay,
     notify::{Notifications, Notifier},
     relay::DEFAULT_LANES,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::DatabaseConnection;
 use tokio::{
@@ -30,6 +30,10 @@ impl Publisher for StdoutPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         println!("{} {}", event.context.event_id, now().map_err(PublishError::unavailable)?);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

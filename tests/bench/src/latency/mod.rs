@@ -13,7 +13,7 @@ use anyhow::Result;
 use clap::ValueEnum;
 use outbox_runtime::{
     Envelope, Relay,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use rand::Rng as _;
 use sea_orm::DatabaseConnection;
@@ -167,6 +167,10 @@ impl Publisher for TimestampPublisher {
         let now = Instant::now();
         self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(event.context.event_id).or_insert(now);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

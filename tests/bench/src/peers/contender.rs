@@ -112,7 +112,7 @@ impl Contender {
 
     async fn check(self, database: &BenchDatabase, settings: &Settings, events: i64) -> Result<()> {
         let pool = database.conn.get_postgres_connection_pool();
-        if matches!(settings.workload, Workload::Save { .. }) {
+        if matches!(settings.workload, Workload::Save { .. } | Workload::Modify { .. }) {
             let saved: i64 = sqlx::query_scalar(self.count_saved_events()).fetch_one(pool).await?;
             ensure!(saved == events, "the outbox has {saved} of {events} events");
         }

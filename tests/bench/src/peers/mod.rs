@@ -23,11 +23,17 @@ use crate::report::{Case, Goal, IS_SET, Measurement, RunOptions, Side};
 
 const SUITE: &str = "peers";
 const MAX_WRITING_COMMITS: f64 = 1.2;
+/// Makes a payload of 1 kB.
+const ORDER_LINES: u8 = 13;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum PeerCase {
     /// Saves a new row with one event, on 8 and 32 connections.
     Save,
+    /// Saves a new row whose event is a 1 kB order with lines, on 8 connections.
+    Order,
+    /// Locks, reads and updates a row with the same event, on 8 connections.
+    Modify,
     /// Drains a backlog with one transaction per event.
     Drain,
     /// Drains a backlog in batches.
@@ -90,7 +96,7 @@ impl PeerCase {
         let &PeersArguments { backlog, events, millis, batch_size, .. } = arguments;
         let base = Settings {
             url: String::new(),
-            workload: Workload::Save { millis },
+            workload: Workload::Save { millis, lines: 0 },
             writers: 1,
             consumers: 1,
             batch_size,
@@ -101,6 +107,10 @@ impl PeerCase {
         let save = |name: &str, writers: u32| {
             let settings = Settings { writers, consumers: 0, ..base.clone() };
             Comparison::new(format!("{name}, {writers} connections"), settings)
+        };
+        let order = |name: &str, workload: Workload| {
+            let settings = Settings { workload, writers: 8, consumers: 0, ..base.clone() };
+            vec![Comparison::new(format!("{name} of a 1 kB order, 8 connections"), settings).report_peers()]
         };
         let drain = |name: &str, settings: Settings| {
             let aggregates = backlog.div_ceil(25);
@@ -114,6 +124,8 @@ impl PeerCase {
         let batches = format!("batches of {batch_size}");
         match self {
             Self::Save => Vec::from([8, 32].map(|writers| save("default save", writers).against_peers(0.95, 0.9))),
+            Self::Order => order("default save", Workload::Save { millis, lines: ORDER_LINES }),
+            Self::Modify => order("modify", Workload::Modify { millis, lines: ORDER_LINES }),
             Self::Drain => {
                 let settings = Settings { batch_size: 1, ..base.clone() };
                 vec![drain("default settings", settings).against(Contender::Obix, Goal::AtLeast(1.0))]
@@ -211,7 +223,7 @@ impl Comparison {
 
     fn print(&self, ours: Contender, runs: &[(Contender, Measurement)], options: &RunOptions) {
         let unit = match self.settings.workload {
-            Workload::Save { .. } => "saves/s",
+            Workload::Save { .. } | Workload::Modify { .. } => "saves/s",
             Workload::Drain { .. } | Workload::Pipeline { .. } => "events/s",
             Workload::Latency { .. } => "µs",
         };

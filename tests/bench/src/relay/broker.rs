@@ -10,7 +10,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 
 #[derive(Clone, Debug)]
@@ -46,5 +46,9 @@ impl Publisher for FakeBroker {
             tokio::time::sleep(self.ack_delay).await;
         }
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }

@@ -203,9 +203,15 @@ CREATE TABLE outbox_cleanup_leases (
   owner varchar(255),
   lease_until datetime(6),
   next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  fence bigint NOT NULL DEFAULT 0,
-  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms bigint
+  fence bigint NOT NULL DEFAULT 0
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The log retentions of services without a relay. Services with the same retention renew the same row.
+CREATE TABLE outbox_retentions (
+  retention_ms bigint PRIMARY KEY NOT NULL,
+  -- The retention applies to every process until this time.
+  heartbeat_until datetime(6) NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -356,6 +362,8 @@ CREATE TABLE consumer_positions (
   last_sequence bigint NOT NULL,
   -- The first number that the consumer owes, once it has decided where to join the sequence.
   first_sequence bigint,
+  -- The latest occurred_at of the events that advanced the position, as Unix time. A reused number has a later one.
+  latest_event_micros bigint NOT NULL DEFAULT 0,
   PRIMARY KEY (consumer_name, ordering_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -447,12 +455,9 @@ CREATE TABLE consumer_repairs (
   actor longtext NOT NULL,
   reason longtext NOT NULL,
   repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  -- When an erasure next clears late writes. NULL once it has finished.
-  scrub_at datetime(6),
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement longtext,
   PRIMARY KEY (repair_id),
-  KEY consumer_repairs_scrub (consumer_name, scrub_at),
   KEY consumer_repairs_event (consumer_name, event_id),
   KEY consumer_repairs_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
@@ -489,6 +494,45 @@ CREATE TABLE consumer_instances (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The erasures that each consumer has received. A row stays, so that it applies to an original that arrives later.
+CREATE TABLE consumer_erasures (
+  consumer_name varchar(255) NOT NULL,
+  -- The event `outbox.erased`.
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  aggregate_key varchar(640) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  envelope longtext NOT NULL,
+  received_at datetime(6) NOT NULL,
+  -- When the erasure next clears late writes. NULL once it has finished.
+  scrub_at datetime(6),
+  PRIMARY KEY (consumer_name, event_id),
+  KEY consumer_erasures_aggregate (aggregate_key),
+  KEY consumer_erasures_scrub (consumer_name, scrub_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The latest failed attempts of each event.
+CREATE TABLE consumer_attempts (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- Once all slots of an event are used, an attempt overwrites the oldest one.
+  slot integer NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key varchar(640) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  event_type varchar(255) NOT NULL,
+  attempt_number integer NOT NULL,
+  error longtext NOT NULL,
+  instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  instance_label text,
+  failed_at datetime(6) NOT NULL,
+  expires_at datetime(6) NOT NULL,
+  PRIMARY KEY (consumer_name, event_id, slot),
+  KEY consumer_attempts_aggregate (aggregate_key),
+  KEY consumer_attempts_expiry (consumer_name, expires_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- Journal of external calls, with one row per step of an event.
 CREATE TABLE consumer_effects (
   consumer_name varchar(255) NOT NULL,
@@ -497,7 +541,7 @@ CREATE TABLE consumer_effects (
   aggregate_key varchar(640),
   aggregate_sequence bigint,
   step varchar(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-  state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown', 'attempt')),
+  state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.
   call_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   busy_until datetime(6) NOT NULL,
@@ -509,22 +553,24 @@ CREATE TABLE consumer_effects (
   last_error longtext,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   ended_at datetime(6),
-  -- Only in state `attempt`, which records a failure of the event. Its `call_id` is the instance.
-  event_type varchar(255),
-  expires_at datetime(6),
-  instance_label text,
   PRIMARY KEY (consumer_name, event_id, step),
-  KEY consumer_effects_expiry (consumer_name, expires_at),
   KEY consumer_effects_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Saga instances. The row with an empty key registers the saga.
+-- One row per saga. A starting consumer locks it to compare and update the definition.
+CREATE TABLE consumer_saga_definitions (
+  saga_name varchar(64) PRIMARY KEY NOT NULL,
+  -- JSON text with the consumers, start types, steps, outside event types and shortest retention.
+  record longtext NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Saga instances.
 CREATE TABLE consumer_sagas (
   saga_name varchar(64) NOT NULL,
   saga_key varchar(255) NOT NULL,
-  phase varchar(16) NOT NULL CHECK (phase IN
-    ('running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
+  phase varchar(16) NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'abandoned')),
   step varchar(64) NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record longtext NOT NULL,

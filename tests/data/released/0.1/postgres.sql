@@ -189,9 +189,14 @@ CREATE TABLE outbox_cleanup_leases (
   owner text,
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
-  fence bigint NOT NULL DEFAULT 0,
-  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms bigint
+  fence bigint NOT NULL DEFAULT 0
+);
+
+-- The log retentions of services without a relay. Services with the same retention renew the same row.
+CREATE TABLE outbox_retentions (
+  retention_ms bigint PRIMARY KEY NOT NULL,
+  -- The retention applies to every process until this time.
+  heartbeat_until timestamptz NOT NULL
 );
 
 -- The consumers of the database transport.
@@ -625,6 +630,8 @@ CREATE TABLE consumer_positions (
   last_sequence bigint NOT NULL,
   -- The first number that the consumer owes, once it has decided where to join the sequence.
   first_sequence bigint,
+  -- The latest occurred_at of the events that advanced the position, as Unix time. A reused number has a later one.
+  latest_event_micros bigint NOT NULL DEFAULT 0,
   PRIMARY KEY (consumer_name, ordering_key)
 ) WITH (fillfactor = 70);
 
@@ -713,13 +720,10 @@ CREATE TABLE consumer_repairs (
   actor text NOT NULL,
   reason text NOT NULL,
   repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  -- When an erasure next clears late writes. NULL once it has finished.
-  scrub_at timestamptz,
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement jsonb
 );
 CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
-CREATE INDEX consumer_repairs_scrub ON consumer_repairs (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
@@ -752,6 +756,44 @@ CREATE TABLE consumer_instances (
   PRIMARY KEY (consumer_name, instance_id)
 );
 
+-- The erasures that each consumer has received. A row stays, so that it applies to an original that arrives later.
+CREATE TABLE consumer_erasures (
+  consumer_name text NOT NULL,
+  -- The event `outbox.erased`.
+  event_id uuid NOT NULL,
+  aggregate_key text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  envelope jsonb NOT NULL,
+  received_at timestamptz NOT NULL,
+  -- When the erasure next clears late writes. NULL once it has finished.
+  scrub_at timestamptz,
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
+CREATE INDEX consumer_erasures_scrub ON consumer_erasures (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
+
+-- The latest failed attempts of each event.
+CREATE TABLE consumer_attempts (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- Once all slots of an event are used, an attempt overwrites the oldest one.
+  slot integer NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  event_type text NOT NULL,
+  attempt_number integer NOT NULL,
+  error text NOT NULL,
+  instance_id uuid NOT NULL,
+  instance_label text,
+  failed_at timestamptz NOT NULL,
+  expires_at timestamptz NOT NULL,
+  PRIMARY KEY (consumer_name, event_id, slot)
+);
+CREATE INDEX consumer_attempts_aggregate ON consumer_attempts (aggregate_key);
+-- The predicate is always true, but it makes this index inapplicable to other lookups.
+CREATE INDEX consumer_attempts_expiry ON consumer_attempts (consumer_name, expires_at) WHERE expires_at IS NOT NULL;
+
 -- Journal of external calls, with one row per step of an event.
 CREATE TABLE consumer_effects (
   consumer_name text NOT NULL,
@@ -760,7 +802,7 @@ CREATE TABLE consumer_effects (
   aggregate_key text,
   aggregate_sequence bigint,
   step text NOT NULL,
-  state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown', 'attempt')),
+  state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.
   call_id uuid NOT NULL,
   busy_until timestamptz NOT NULL,
@@ -772,21 +814,22 @@ CREATE TABLE consumer_effects (
   last_error text,
   started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   ended_at timestamptz,
-  -- Only in state `attempt`, which records a failure of the event. Its `call_id` is the instance.
-  event_type text,
-  expires_at timestamptz,
-  instance_label text,
   PRIMARY KEY (consumer_name, event_id, step)
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
-CREATE INDEX consumer_effects_expiry ON consumer_effects (consumer_name, expires_at) WHERE expires_at IS NOT NULL;
 
--- Saga instances. The row with an empty key registers the saga.
+-- One row per saga. A starting consumer locks it to compare and update the definition.
+CREATE TABLE consumer_saga_definitions (
+  saga_name text COLLATE "C" PRIMARY KEY NOT NULL,
+  -- JSON text with the consumers, start types, steps, outside event types and shortest retention.
+  record text NOT NULL
+);
+
+-- Saga instances.
 CREATE TABLE consumer_sagas (
   saga_name text COLLATE "C" NOT NULL,
   saga_key text COLLATE "C" NOT NULL,
-  phase text NOT NULL CHECK (phase IN
-    ('running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
+  phase text NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'abandoned')),
   step text NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record text NOT NULL,
@@ -840,6 +883,8 @@ CREATE INDEX consumer_saga_buffer_aggregate ON consumer_saga_buffer (aggregate_k
 
 ALTER TABLE consumer_parked SET (vacuum_truncate = false);
 ALTER TABLE consumer_positions SET (vacuum_truncate = false);
+ALTER TABLE consumer_erasures SET (vacuum_truncate = false);
+ALTER TABLE consumer_attempts SET (vacuum_truncate = false);
 ALTER TABLE consumer_effects SET (vacuum_truncate = false);
 ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
 ALTER TABLE consumer_saga_keys SET (vacuum_truncate = false);
@@ -853,6 +898,13 @@ INSERT INTO consumer_parked
 SELECT '', gen_random_uuid(), '', '', '', n, '{}', 'gap', repeat(' ', 1850) FROM generate_series(1, 100) n;
 INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
 SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
+INSERT INTO consumer_erasures (consumer_name, event_id, aggregate_key, aggregate_sequence, envelope, received_at)
+SELECT '', gen_random_uuid(), '', 0, to_jsonb(repeat(' ', 1850)), clock_timestamp() FROM generate_series(1, 100);
+INSERT INTO consumer_attempts
+  (consumer_name, event_id, slot, aggregate_key, aggregate_sequence, event_type, attempt_number, error, instance_id,
+   failed_at, expires_at)
+SELECT '', gen_random_uuid(), 0, '', 0, '', 0, repeat(' ', 1850), gen_random_uuid(), now(), now()
+FROM generate_series(1, 100);
 INSERT INTO consumer_effects (consumer_name, event_id, step, state, call_id, busy_until, last_error)
 SELECT '', gen_random_uuid(), '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);

@@ -185,9 +185,14 @@ CREATE TABLE outbox_cleanup_leases (
   owner TEXT,
   lease_until INTEGER,
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  fence INTEGER NOT NULL DEFAULT 0,
-  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms INTEGER
+  fence INTEGER NOT NULL DEFAULT 0
+);
+
+-- The log retentions of services without a relay. Services with the same retention renew the same row.
+CREATE TABLE outbox_retentions (
+  retention_ms INTEGER PRIMARY KEY NOT NULL,
+  -- The retention applies to every process until this time.
+  heartbeat_until INTEGER NOT NULL
 );
 
 -- The consumers of the database transport.
@@ -324,6 +329,8 @@ CREATE TABLE consumer_positions (
   last_sequence INTEGER NOT NULL,
   -- The first number that the consumer owes, once it has decided where to join the sequence.
   first_sequence INTEGER,
+  -- The latest occurred_at of the events that advanced the position, as Unix time. A reused number has a later one.
+  latest_event_micros INTEGER NOT NULL DEFAULT 0,
   PRIMARY KEY (consumer_name, ordering_key)
 );
 
@@ -412,13 +419,10 @@ CREATE TABLE consumer_repairs (
   actor TEXT NOT NULL,
   reason TEXT NOT NULL,
   repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  -- When an erasure next clears late writes. NULL once it has finished.
-  scrub_at INTEGER,
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement TEXT
 );
 CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
-CREATE INDEX consumer_repairs_scrub ON consumer_repairs (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
@@ -451,6 +455,44 @@ CREATE TABLE consumer_instances (
   PRIMARY KEY (consumer_name, instance_id)
 );
 
+-- The erasures that each consumer has received. A row stays, so that it applies to an original that arrives later.
+CREATE TABLE consumer_erasures (
+  consumer_name TEXT NOT NULL,
+  -- The event `outbox.erased`.
+  event_id TEXT NOT NULL,
+  aggregate_key TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  envelope TEXT NOT NULL,
+  received_at INTEGER NOT NULL,
+  -- When the erasure next clears late writes. NULL once it has finished.
+  scrub_at INTEGER,
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
+CREATE INDEX consumer_erasures_scrub ON consumer_erasures (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
+
+-- The latest failed attempts of each event.
+CREATE TABLE consumer_attempts (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- Once all slots of an event are used, an attempt overwrites the oldest one.
+  slot INTEGER NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  event_type TEXT NOT NULL,
+  attempt_number INTEGER NOT NULL,
+  error TEXT NOT NULL,
+  instance_id TEXT NOT NULL,
+  instance_label TEXT,
+  failed_at INTEGER NOT NULL,
+  expires_at INTEGER NOT NULL,
+  PRIMARY KEY (consumer_name, event_id, slot)
+);
+-- The second column makes the planner prefer this index to the next one.
+CREATE INDEX consumer_attempts_aggregate ON consumer_attempts (aggregate_key, consumer_name);
+CREATE INDEX consumer_attempts_expiry ON consumer_attempts (consumer_name, expires_at);
+
 -- Journal of external calls, with one row per step of an event.
 CREATE TABLE consumer_effects (
   consumer_name TEXT NOT NULL,
@@ -459,7 +501,7 @@ CREATE TABLE consumer_effects (
   aggregate_key TEXT,
   aggregate_sequence INTEGER,
   step TEXT NOT NULL,
-  state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown', 'attempt')),
+  state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.
   call_id TEXT NOT NULL,
   busy_until INTEGER NOT NULL,
@@ -471,21 +513,22 @@ CREATE TABLE consumer_effects (
   last_error TEXT,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   ended_at INTEGER,
-  -- Only in state `attempt`, which records a failure of the event. Its `call_id` is the instance.
-  event_type TEXT,
-  expires_at INTEGER,
-  instance_label TEXT,
   PRIMARY KEY (consumer_name, event_id, step)
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
-CREATE INDEX consumer_effects_expiry ON consumer_effects (consumer_name, expires_at) WHERE expires_at IS NOT NULL;
 
--- Saga instances. The row with an empty key registers the saga.
+-- One row per saga. A starting consumer locks it to compare and update the definition.
+CREATE TABLE consumer_saga_definitions (
+  saga_name TEXT PRIMARY KEY NOT NULL,
+  -- JSON text with the consumers, start types, steps, outside event types and shortest retention.
+  record TEXT NOT NULL
+);
+
+-- Saga instances.
 CREATE TABLE consumer_sagas (
   saga_name TEXT NOT NULL,
   saga_key TEXT NOT NULL,
-  phase TEXT NOT NULL CHECK (phase IN
-    ('running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
+  phase TEXT NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'abandoned')),
   step TEXT NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record TEXT NOT NULL,

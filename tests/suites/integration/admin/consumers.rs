@@ -70,7 +70,7 @@ async fn saga_consumer_applies_reused_numbers_after_a_reset(db: TestDb) {
     for event in &events {
         broker.settle(event).await;
     }
-    let started = "SELECT saga_key FROM consumer_sagas WHERE saga_key <> '' ORDER BY saga_key";
+    let started = "SELECT saga_key FROM consumer_sagas ORDER BY saga_key";
     assert_eq!(db.texts(started).await, ["12", "13"]);
 
     assert_eq!(reset(&db, &producer).await, (1, 2));
@@ -93,7 +93,7 @@ async fn reset_keeps_expired_and_moved_events_and_other_producers(db: TestDb) {
     let (ids, mut events) = shop(&db, 3, 3).await;
     events.push(event("other", 1));
     run_and_stop(billing(&db), &events).await;
-    outbox_runtime::__private::test_hooks::advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    crate::relay::age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
     expire_inbox(&db, HOUR).await;
     lose_events_after(&db, 2).await;
     db.run(&format!("DELETE FROM outbox_events WHERE sequence_id = '{}'", ids[1])).await;

@@ -10,7 +10,7 @@ use outbox_runtime::{
     admin::{self, AdminError, repair::Audit},
     prelude::*,
     replay::{Replay, Selection},
-    transport::{ConsumerInfo, Destination, Incoming, SourceError},
+    transport::{ConsumerInfo, Destination, Incoming, LagFuture, SourceError},
 };
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, Statement};
 use tokio::{process::Command, time::sleep};
@@ -48,6 +48,12 @@ impl Source for Remote {
     fn next(&mut self) -> impl Future<Output = Result<Option<Incoming>, SourceError>> + Send {
         ready(Ok(None))
     }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 fn billing(consumer: ConsumerBuilder) -> ConsumerBuilder {

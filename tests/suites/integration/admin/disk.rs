@@ -16,7 +16,7 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-async fn findings(db: &TestDb, subject: &str) -> Vec<Finding> {
+pub(super) async fn findings(db: &TestDb, subject: &str) -> Vec<Finding> {
     let all = Box::pin(admin::unstable::examine(&db.conn)).await.unwrap();
     all.into_iter().filter(|finding| finding.subject == subject).collect()
 }
@@ -26,10 +26,17 @@ async fn doctor_notes_the_size_and_the_permanent_tables(db: TestDb) {
     let [size, permanent]: [Finding; 2] = findings(&db, "disk").await.try_into().unwrap();
     assert_eq!((size.severity, permanent.severity), (Severity::Note, Severity::Note));
     let sizes = (size.found.matches(" MB").count(), permanent.found.matches(" MB").count());
-    assert_eq!(sizes, if db.kind == Kind::Sqlite { (1, 0) } else { (4, 5) }, "{size:?} {permanent:?}");
+    assert_eq!(sizes, if db.kind == Kind::Sqlite { (1, 0) } else { (4, 6) }, "{size:?} {permanent:?}");
     assert!(!size.found.contains(" 0.0 MB") && !size.found.contains(" under "), "{size:?}");
     assert!(!permanent.found.contains("(0.0 MB"), "{permanent:?}");
-    for table in ["outbox_sequences", "outbox_audit", "consumer_positions", "consumer_repairs", "consumer_saga_keys"] {
+    for table in [
+        "outbox_sequences",
+        "outbox_audit",
+        "consumer_positions",
+        "consumer_repairs",
+        "consumer_erasures",
+        "consumer_saga_keys",
+    ] {
         assert!(permanent.found.contains(table), "{permanent:?}");
     }
     assert!(outbox_ok(&db, &["doctor"]).await.stdout.contains("retention never deletes"));

@@ -26,7 +26,7 @@ use tokio::sync::Barrier;
 
 use crate::{
     bus::fixture::{bus, connect, move_all, next, subscribe},
-    cli::outbox::{outbox, outbox_ok},
+    cli::outbox::{outbox, outbox_ok, outbox_unfinished},
     consumer::{
         concurrency::wait_until_blocked,
         fixture::{Broker, fast_retries, parked, within},
@@ -243,7 +243,7 @@ impl Clinic {
     }
 
     async fn steps(&self) -> i64 {
-        self.db.count("SELECT count(*) FROM consumer_effects WHERE state <> 'attempt'").await
+        self.db.count("SELECT count(*) FROM consumer_effects").await
     }
 
     async fn omissions(&self) -> Vec<String> {
@@ -513,7 +513,7 @@ async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
     assert!(original.envelope().is_erased());
     original.acknowledge().await.unwrap();
     assert_eq!(next(&mut source).await.envelope().event_type, Erased::TYPE);
-    assert_eq!(erasure::report(&db.conn, "patient", "1", None, &[]).await.unwrap()[0].unpublished.len(), 1);
+    assert_eq!(erasure::report(&db.conn, "patient", "1", None, &[]).await.unwrap().unwrap().unpublished.len(), 1);
     let published = super::fanout::run_relay(&db).await;
     assert_eq!([&*published[0].event_type, &*published[1].event_type], ["outbox.skipped", Erased::TYPE]);
 }
@@ -541,7 +541,10 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
         clinic.repair(&events[2], change).await;
         clinic.consume(&[], &blocked[..2]).await;
     }
-    assert_eq!(leaks(&clinic.db).await, ["consumer_effects", "consumer_parked", "consumer_repairs", "contacts"]);
+    assert_eq!(
+        leaks(&clinic.db).await,
+        ["consumer_attempts", "consumer_effects", "consumer_parked", "consumer_repairs", "contacts"]
+    );
 
     erase(&db.conn, 1).await.unwrap();
     Box::pin(clinic.run(clinic.stuck(), &publish(&db, 1).await, &blocked)).await;
@@ -606,6 +609,10 @@ impl outbox_runtime::transport::Publisher for Quoting {
         self.0.publish(event).await?;
         let is_rejected = event.event_type == Admitted::TYPE;
         if is_rejected { Err(PublishError::rejected(format!("invalid: {}", event.payload))) } else { Ok(()) }
+    }
+
+    fn destination(&self) -> Destination {
+        self.0.destination()
     }
 }
 
@@ -799,9 +806,9 @@ async fn report_names_the_subscribers_whose_inboxes_it_has_not_examined(kind: Ki
     drop(broker);
     within(Box::pin(consumer.run(source))).await.unwrap();
 
-    let report = outbox_ok(&db, &["erasures", "patient", "1"]).await.stdout;
+    let report = outbox_unfinished(&db, &["erasures", "patient", "1"]).await.stdout;
     assert!(report.contains("Consumers not examined: remote;"), "{report}");
-    let report = outbox_ok(&db, &["erasures", "patient", "1", "--inbox", &other.url, "--json"]).await.json();
+    let report = outbox_unfinished(&db, &["erasures", "patient", "1", "--inbox", &other.url, "--json"]).await.json();
     assert_eq!(report["not_examined"], json!([]));
 }
 
@@ -926,7 +933,7 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
         erase(&db.conn, 1).await.unwrap();
         events.extend(publish(&db, 1).await);
         Box::pin(clinic.run(consumer(), &events, expected)).await;
-        let called_once = "SELECT count(*) FROM consumer_effects WHERE attempt_count = 1 AND state <> 'attempt'";
+        let called_once = "SELECT count(*) FROM consumer_effects WHERE attempt_count = 1";
         assert_eq!(clinic.db.count(called_once).await, 2);
     }
 }
@@ -956,7 +963,7 @@ async fn attempt_that_an_erasure_overtakes_is_scrubbed(kind: Kind) {
             within(barrier.wait()).await;
             Box::pin(clinic.run(consumer(), marker, &[])).await;
             // The end of the attempt must schedule a scrub even if the last one has passed.
-            clinic.db.run("UPDATE consumer_repairs SET scrub_at = NULL").await;
+            clinic.db.run("UPDATE consumer_erasures SET scrub_at = NULL").await;
             within(barrier.wait()).await;
         };
         tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), overtaking);
@@ -1049,7 +1056,7 @@ async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_mark
     Box::pin(clinic.run(consumer, &[marker, original], &[])).await;
     assert_eq!(clinic.steps().await, 1);
     Box::pin(clinic.assert_scrubbed()).await;
-    assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_repairs").await, 0);
+    assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_erasures").await, 0);
 }
 
 /// In ward 1, a step fails. In ward 2, the handler does.
@@ -1078,7 +1085,7 @@ async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_aft
         Box::pin(clinic.run(consumer, &[marker, original], &[quarantined.as_str()])).await;
         assert_eq!(clinic.steps().await, 2);
         Box::pin(clinic.assert_scrubbed()).await;
-        assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_repairs").await, 1);
+        assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_erasures").await, 1);
     }
 }
 
@@ -1230,7 +1237,7 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
         // The report on the earlier events must not pass for one on a tenant's aggregate.
         let refused = outbox(&db, &["erasures", aggregate, "1"]).await;
         assert!(refused.stdout.is_empty() && refused.stderr.contains("add --tenant"), "{refused:?}");
-        outbox_ok(&db, &["erasures", aggregate, "1", "--no-tenant"]).await;
+        outbox_unfinished(&db, &["erasures", aggregate, "1", "--no-tenant"]).await;
     }
 
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -1521,8 +1528,8 @@ async fn intact_event_blocks_the_marker_and_keeps_its_response_until_it_is_repai
         Err(permanent(found))
     });
     Box::pin(clinic.run(consumer, &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
-    let stored = clinic.db.texts("SELECT COALESCE(response, last_error) FROM consumer_effects ORDER BY state").await;
-    assert_eq!(stored, ["[erased]".to_owned(), json!(SECRET).to_string()]);
+    assert_eq!(clinic.db.texts("SELECT error FROM consumer_attempts").await, ["[erased]"]);
+    assert_eq!(clinic.db.texts("SELECT response FROM consumer_effects").await, [json!(SECRET).to_string()]);
     clinic.repair(&events[0], Change::Skip).await;
     clinic.consume(&[], &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);

@@ -22,7 +22,7 @@ use super::{
     verify::{run_and_stop, run_parked},
 };
 use crate::{
-    cli::outbox::{outbox, outbox_ok},
+    cli::outbox::{outbox, outbox_ok, outbox_unfinished},
     consumer::fixture::{Broker, within},
     saga::fixture::{HOUR, Orchestrator, envelope},
     support::{Failed, Kind, TestDb},
@@ -110,6 +110,8 @@ async fn unknown_id_is_reported_and_fails_only_an_unforced_command(db: TestDb) {
         assert!(output.stdout.contains("Unknown to this outbox: patient 042"), "{output:?}");
     }
     assert_eq!(db.rows("outbox_audit").await, 2);
+    let report = outbox_unfinished(&db, &["erasures", "patient", "042", "--no-tenant"]).await.stdout;
+    assert!(report.contains("Nothing was erased"), "{report}");
 
     let erased = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
         assert!(!Donor::erase(tx, 1_i64).await?.is_known);
@@ -174,7 +176,7 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     enrol(&db).await;
     assert_eq!(outbox(&db, &command).await.code, ExitCode::FAILURE);
     outbox_ok(&db, &erase_command(&["donor", "1"])).await;
-    let report = outbox_ok(&db, &command).await.json();
+    let report = outbox_unfinished(&db, &command).await.json();
     assert_eq!(report["erasures"][0]["unpublished"], json!([db.log().await[3].event_id]));
 
     let events = publish(&db, 4).await;
@@ -182,7 +184,7 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     let running = tokio::spawn(consumer().run(source));
     for (event, state) in events.iter().zip(["not_received", "not_received", "not_received", "scrubbing"]) {
         broker.settle(event).await;
-        assert_eq!(outbox_ok(&db, &command).await.json()["erasures"][0]["consumers"][0]["state"], state);
+        assert_eq!(outbox_unfinished(&db, &command).await.json()["erasures"][0]["consumers"][0]["state"], state);
     }
     drop(broker);
     within(running).await.unwrap().unwrap();
@@ -190,7 +192,7 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     advance_clock(&inbox.conn, HOUR).await.unwrap();
     let (broker, source) = Broker::new();
     let running = tokio::spawn(consumer().run(source));
-    inbox.until("SELECT count(scrub_at) FROM consumer_repairs", 0).await;
+    inbox.until("SELECT count(scrub_at) FROM consumer_erasures", 0).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 
@@ -202,6 +204,14 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
         assert!(text.contains(part), "{text}");
     }
     assert!(!text.contains("Not yet published"), "{text}");
+
+    let inboxes = [inbox.conn.clone()];
+    assert!(erasure::report(&db.conn, "donor", "1", None, &inboxes).await.unwrap().unwrap().is_finished());
+    assert!(!erasure::report(&db.conn, "donor", "1", None, &[]).await.unwrap().unwrap().is_finished());
+    assert_eq!(erasure::report(&db.conn, "donor", "2", None, &inboxes).await.unwrap(), None);
+    db.run("INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) VALUES ('remote', 1, 0)")
+        .await;
+    assert_eq!(outbox_unfinished(&db, &command).await.json()["is_finished"], false);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -209,7 +219,7 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     let old = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));
     let new = || old().on(async |_: Erased, _: Delivery, _: &Tx| Ok(()));
     let states = async || {
-        let report = outbox_ok(&db, &["erasures", "donor", "1", "--json"]).await.json();
+        let report = outbox_unfinished(&db, &["erasures", "donor", "1", "--json"]).await.json();
         let erasures = report["erasures"].as_array().unwrap();
         erasures.iter().map(|erasure| erasure["consumers"][0]["state"].clone()).collect::<Vec<_>>()
     };
@@ -220,7 +230,8 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     assert_eq!(states().await, ["scrubbing"]);
     run_and_stop(new(), &events).await;
     assert_eq!(states().await, ["unconfirmed"]);
-    let asks_to_repeat = async || outbox_ok(&db, &["erasures", "donor", "1"]).await.stdout.contains("the ID again");
+    let asks_to_repeat =
+        async || outbox_unfinished(&db, &["erasures", "donor", "1"]).await.stdout.contains("the ID again");
     assert!(asks_to_repeat().await);
 
     outbox_ok(&db, &erase_command(&["donor", "1"])).await;
@@ -267,7 +278,7 @@ async fn verification_finds_erasures_whose_handler_has_not_run(db: TestDb) {
     run_parked(&db, new()).await;
     assert_eq!(db.rows("forgotten").await, 2);
     assert_eq!(run("verify --wait 0s").await["verdict"], "complete");
-    let report = outbox_ok(&db, &["erasures", "donor", "1", "--json"]).await.json();
+    let report = outbox_unfinished(&db, &["erasures", "donor", "1", "--json"]).await.json();
     let states = [0, 1, 2].map(|index| report["erasures"][index]["consumers"][0]["state"].clone());
     assert_eq!(states, ["skipped", "scrubbing", "scrubbing"]);
 }

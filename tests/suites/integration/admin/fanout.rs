@@ -234,7 +234,7 @@ async fn consumer_of_another_producer_needs_no_relay(db: TestDb) {
     assert!(gap.contains("--repair") && gap.contains("--outbox"), "{gap}");
 
     let _ = open(&db, 1, 1).await;
-    assert!(finding(&db, "no relay is running").await.is_some());
+    assert!(finding(&db, "no consumer has subscribed").await.is_some());
     assert!(finding(&db, "has not been verified").await.unwrap().remedy.contains("--outbox"));
     run_relay(&db).await;
     admin::retire_relay(&db.conn, false, AUDIT).await.unwrap();

@@ -5,6 +5,7 @@ mod copy;
 mod debezium;
 mod decoding;
 mod disk;
+mod doctor;
 pub mod erasure;
 mod erasure_report;
 pub mod fanout;

@@ -104,3 +104,27 @@ async fn errors_report_missing_privileges() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn doctor_reports_what_a_role_cannot_do() {
+    on_both_databases(false, async |fixture| {
+        assert_eq!(super::disk::findings(&fixture.db, "role").await, []);
+        let cases: [(&[&str], &str); 2] = [
+            (
+                &["outbox_operator"],
+                "save events, run a relay, delete expired events, erase personal data, run a consumer",
+            ),
+            (&["outbox_relay", "outbox_consumer"], "repair the outbox, delete expired events, erase personal data"),
+        ];
+        for (roles, denied) in cases {
+            let client = fixture.login_as(roles).await;
+            let findings = Box::pin(outbox_runtime::admin::unstable::examine(&client.db)).await.unwrap();
+            let found =
+                |subject: &str| findings.iter().find(|finding| finding.subject == subject).unwrap().found.clone();
+            assert_eq!(found("role"), format!("this role cannot: {denied}"));
+            assert_eq!(found("indexes"), "none is missing from this role's tables");
+        }
+    })
+    .await;
+}

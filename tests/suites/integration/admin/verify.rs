@@ -33,7 +33,7 @@ use crate::{
     fixtures::{
         self,
         ledger::{self, Booked, Wallet},
-        order::OrderEvent,
+        order::{OrderEvent, OrderPlaced},
     },
     relay::save_orders,
     support::{Kind, TestDb},
@@ -330,6 +330,51 @@ async fn joined_consumer_is_verified_after_its_inbox_has_expired(db: TestDb) {
     raise(&db.conn, ids[0], 1).await;
     run_and_stop(consumer(), &publish(&db).await).await;
     expire(&db, consumer()).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(db: TestDb) {
+    // One aggregate continues after the start, and the other has no further event.
+    let (ids, _) = shop(&db, 2, 2).await;
+    let start = Utc::now() - TimeDelta::hours(24);
+    for column in ["occurred_at", "recorded_at"] {
+        crate::relay::age(&db, "outbox_events", column, 48, "1 = 1").await;
+    }
+    let consumer = || billing(&db).start_from(StartFrom::At(start));
+    raise(&db.conn, ids[0], 1).await;
+    run_and_stop(consumer(), &publish(&db).await).await;
+    expire(&db, consumer()).await;
+    assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 5);
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    save_orders(&db, 1, 1).await;
+    publish(&db).await;
+    assert_report(&verify(&db).await, Verdict::Lost, &["1 missing"]);
+    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 1);
+    for _ in 0..2 {
+        assert_eq!(verify(&db).await.verdict(), Verdict::Unknown);
+    }
+    acknowledge(&db).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn handler_added_after_its_events_have_expired_is_unknown_until_acknowledged(db: TestDb) {
+    let (_, live) = shop(&db, 2, 11).await;
+    let old = || Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()));
+    run_and_stop(old(), &live).await;
+    expire(&db, old()).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+
+    run_and_stop(billing(&db), &[]).await;
+    let check = verification(&db).outbox(db.conn.clone()).since(Utc::now() - TimeDelta::days(1));
+    let (report, queued) = resolve(&check, Action::RunMissed).await;
+    assert_eq!((report.affected(Action::RunMissed), queued), (0, 0));
+    assert_report(&verify(&db).await, Verdict::Unknown, &["20 unknown"]);
+    assert_eq!(acknowledge(&db).await, 20);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 

@@ -14,7 +14,7 @@ use outbox_runtime::{
         LocalBus, LocalSource,
         conformance::{Broker, Case, check},
     },
-    transport::{DatabaseBus, DatabaseSource, PublishError, Publisher},
+    transport::{DatabaseBus, DatabaseSource, Destination, PublishError, Publisher},
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
@@ -115,6 +115,10 @@ impl Publisher for LogPublisher {
     fn max_batch_size(&self) -> usize {
         10
     }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
+    }
 }
 
 /// The database transport, behind a proxy that can cut its connections. SQLite has no outages.
@@ -203,6 +207,10 @@ impl Publisher for FlakyBatchPublisher {
 
     fn max_batch_size(&self) -> usize {
         10
+    }
+
+    fn destination(&self) -> Destination {
+        self.bus.destination()
     }
 }
 

@@ -294,3 +294,34 @@ async fn start_from_now_skips_only_older_events_on_rabbitmq() {
     assert_start_from_now_skips_only_older_events(&rabbit).await;
     rabbit.clean().await;
 }
+
+/// The broker may be unreachable when a consumer first starts.
+async fn assert_late_subscription_begins_at_the_start(broker: &impl Broker) {
+    let mut info = ConsumerInfo::new("mail");
+    info.start_from = StartFrom::Now;
+    info.started_at = Some(Utc::now() - TimeDelta::seconds(1));
+    let published = event("a", 1);
+    broker.publisher().await.unwrap().publish(&published).await.unwrap();
+    let mut source = broker.source("mail").await.unwrap();
+    within(async { while source.connect(&info).await.is_err() {} }).await;
+    let received = within(source.next()).await.unwrap().unwrap();
+    assert_eq!(received.envelope().context.event_id, published.context.event_id);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn late_subscription_begins_at_the_start_on_nats() {
+    assert_late_subscription_begins_at_the_start(&Nats::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn late_subscription_begins_at_the_start_on_redis() {
+    assert_late_subscription_begins_at_the_start(&Redis::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn late_subscription_begins_at_the_start_on_kafka() {
+    assert_late_subscription_begins_at_the_start(&Kafka::start().await).await;
+}

@@ -2,20 +2,23 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use outbox_brokers::{RedisPublisher, redis};
+use outbox_brokers::{HttpPublisher, RedisPublisher, async_nats::jetstream, redis};
 use outbox_runtime::{
     Relay,
     admin::{self, repair::Audit},
     testing::conformance::Broker,
-    transport::Source as _,
+    transport::{ConsumerInfo, Publisher, Source as _},
 };
 
-use super::adapters::{Kafka, Redis};
+use super::{
+    adapters::{Kafka, Nats, Rabbit, Redis},
+    http::Receiver,
+};
 use crate::{
     consumer::fixture::within,
     fixtures,
     relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{Kind, TestDb, broker_server::Server},
+    support::{Kind, TestDb, broker_server::Server, publisher::Recorder},
 };
 
 const PENDING: &str = "SELECT count(*) FROM outbox_pending";
@@ -45,6 +48,20 @@ async fn until_refused(relay: &Relay) {
         !health.ready && health.reason.is_some_and(|reason| names_remedy(&reason))
     });
     drop(within(refused).await.unwrap());
+}
+
+async fn assert_accepted(db: &TestDb, publisher: impl Publisher) {
+    let relay = Box::pin(long_lease_relay(&db.conn, publisher).start()).await.unwrap();
+    publish_one(db).await;
+    relay.stop().await.unwrap();
+}
+
+async fn assert_refused(db: &TestDb, publisher: impl Publisher) {
+    save_orders(db, 20, 1).await;
+    let relay = Box::pin(long_lease_relay(&db.conn, publisher).start()).await.unwrap();
+    until_refused(&relay).await;
+    relay.stop().await.unwrap();
+    assert_eq!(pending(db).await, 20);
 }
 
 /// Reads the broker from its beginning until `count` distinct events have arrived.
@@ -171,4 +188,78 @@ async fn redis_user_without_get_or_set_still_publishes() {
         redis::cmd("ACL").arg("SETUSER").arg("default").arg("+@all").exec_async(&mut connection).await.unwrap();
         receive(&redis, 1).await;
     }
+}
+
+#[stage(extended)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn relays_with_different_nats_servers_do_not_split_the_events() {
+    let recorded = Nats::start().await;
+    let other = Nats::start().await;
+    Box::pin(assert_events_are_not_split(&recorded, &other)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn nats_is_recognized_after_restarts_and_another_server_is_refused() {
+    let db = outbox().await;
+    let nats = Nats::start().await;
+    assert_accepted(&db, nats.publisher().await.unwrap()).await;
+    // An update between two restarts changes the stream's creation time.
+    for max_messages in [1_000, 2_000] {
+        nats.interrupt().await.unwrap();
+        nats.restore().await.unwrap();
+        let context = jetstream::new(nats.client().await);
+        let mut config = context.get_stream("outbox").await.unwrap().cached_info().config.clone();
+        config.max_messages = max_messages;
+        context.update_stream(config).await.unwrap();
+    }
+    assert_accepted(&db, nats.publisher().await.unwrap()).await;
+    let other = Nats::start().await;
+    assert_refused(&db, other.publisher().await.unwrap()).await;
+}
+
+#[stage(drills)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn rabbitmq_is_recognized_on_a_new_connection_and_another_server_is_refused() {
+    let db = outbox().await;
+    let rabbit = Rabbit::private(false).await;
+    let mut source = rabbit.source("billing").await.unwrap();
+    Box::pin(source.connect(&ConsumerInfo::new("billing"))).await.unwrap();
+    assert_accepted(&db, rabbit.publisher().await.unwrap()).await;
+    let other = Rabbit::private(false).await;
+    assert_accepted(&db, rabbit.publisher().await.unwrap()).await;
+    assert_refused(&db, other.publisher().await.unwrap()).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn webhook_may_change_its_token_but_not_its_receiver(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let recorded = Receiver::start().await;
+    assert_accepted(&db, HttpPublisher::new(recorded.url()).unwrap()).await;
+    assert_accepted(&db, HttpPublisher::new(recorded.url().replace("secret", "rotated")).unwrap()).await;
+    let other = Receiver::start().await;
+    assert_refused(&db, HttpPublisher::new(other.url()).unwrap()).await;
+    assert!(other.requests().is_empty());
+    let unchecked = Box::pin(long_lease_relay(&db.conn, Recorder::new()).start()).await.unwrap_err().to_string();
+    assert!(unchecked.contains("not to `Destination::unchecked()`"), "{unchecked}");
+}
+
+#[tokio::test]
+async fn broker_name_replaces_the_identity() {
+    let db = outbox().await;
+    let start = async |name: &str| {
+        let publisher = HttpPublisher::new(Receiver::start().await.url()).unwrap();
+        long_lease_relay(&db.conn, publisher).broker_name(name).start().await.unwrap()
+    };
+    for _ in 0..2 {
+        let relay = start("production").await;
+        publish_one(&db).await;
+        relay.stop().await.unwrap();
+    }
+    save_orders(&db, 20, 1).await;
+    let relay = start("staging").await;
+    until_refused(&relay).await;
+    relay.stop().await.unwrap();
 }

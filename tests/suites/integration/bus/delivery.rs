@@ -11,7 +11,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{self, Cleanup},
-    transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, Publisher as _, Source, SourceError},
+    transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, LagFuture, Publisher as _, Source, SourceError},
 };
 use tokio::sync::{Notify, Semaphore};
 
@@ -317,4 +317,10 @@ impl Source for OneDelivery {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         Ok(self.delivery.take())
     }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }

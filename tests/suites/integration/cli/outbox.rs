@@ -51,6 +51,13 @@ pub async fn outbox_ok(db: &TestDb, args: &[&str]) -> CliOutput {
     output
 }
 
+/// Runs the CLI against `db` and asserts that it reports an unfinished erasure.
+pub async fn outbox_unfinished(db: &TestDb, args: &[&str]) -> CliOutput {
+    let output = outbox(db, args).await;
+    assert_eq!(output.code, ExitCode::from(5), "{args:?}: {output:?}");
+    output
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn poison_event_is_reported_and_skipped(db: TestDb) {
     fixtures::create_tables(&db).await;
@@ -143,8 +150,21 @@ async fn event_awaiting_retry_can_be_skipped(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn outbox_without_a_transport_does_not_require_a_relay(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 3, 1).await;
+    let doctor = outbox(&db, &["doctor"]).await;
+    assert!(doctor.stdout.contains("no consumer has subscribed to this outbox, with 3 events pending"), "{doctor:?}");
+    assert!(!doctor.stdout.contains("no relay"), "{doctor:?}");
+    assert_eq!(doctor.code, ExitCode::from(3));
+    let status = outbox_ok(&db, &["status"]).await;
+    assert!(status.stdout.contains("transport  none") && !status.stdout.contains("No relay"), "{status:?}");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn missing_relay_is_reported(db: TestDb) {
     fixtures::create_tables(&db).await;
+    db.run("INSERT INTO outbox_owner (only_row, profile) VALUES (true, '{}')").await;
     let doctor = outbox(&db, &["doctor"]).await;
     assert!(doctor.stdout.contains("no relay is running, with 0 events pending"), "{doctor:?}");
     save_orders(&db, 3, 1).await;

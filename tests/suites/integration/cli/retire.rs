@@ -45,7 +45,7 @@ async fn feed_is_retired_after_its_last_consumer_has_moved(db: TestDb) {
     let replay = outbox_ok(&db, &["replay", "--to=database", "--consumer=billing", "--dry-run"]).await;
     assert!(replay.stderr.contains("has moved to a broker"), "{replay:?}");
     let leftover = finding(&db, "`billing` has moved to a broker").await.unwrap();
-    assert!(leftover.remedy.contains("ends the plain rollback"), "{leftover:?}");
+    assert!(leftover.remedy.contains("back to the feed after the removal"), "{leftover:?}");
     let removed = follow(&db, &leftover.remedy, "subscriptions remove").await;
     assert!(removed.contains("loses no events") && !removed.contains("discarded"), "{removed}");
     let refusal = retire(&db, "relay --discard-backlog --yes").await;

@@ -43,10 +43,10 @@ fn read_code(path: &Path, code: &mut String) {
     }
 }
 
-/// Replaces a placeholder with a sample value.
+/// Replaces a placeholder with a sample value. A message must insert a name as `{quoted}`, the result of `shell_word`.
 fn fill(word: &str) -> &str {
     match word {
-        "NAME" | "{name}" | "{consumer}" | "{owner}" => "billing",
+        "NAME" | "{quoted}" => "billing",
         "EVENT_ID" | "TIMER_ID" | "{event_id}" => "01a28724-b7e8-703b-8da1-aec946b7bcb9",
         "TYPE" | "{aggregate}" => "order",
         "FILE" | "ID" | "KEY" | "TENANT" | "TEXT" => "1",
@@ -66,7 +66,8 @@ fn fill(word: &str) -> &str {
 async fn run_binary(db: &TestDb, command: &str) -> Output {
     let directory = tempfile::tempdir().unwrap();
     let mut process = tokio::process::Command::new(env!("CARGO_BIN_EXE_outbox-cli"));
-    process.args(command.split_whitespace().map(fill)).env("DATABASE_URL", &db.url).env("USER", "ada");
+    let words = shell_words::split(command).unwrap();
+    process.args(words.iter().map(String::as_str).map(fill)).env("DATABASE_URL", &db.url).env("USER", "ada");
     process.current_dir(directory.path()).stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap()
 }
 
@@ -77,7 +78,7 @@ async fn every_suggested_command_has_valid_arguments(db: TestDb) {
         read_code(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(source), &mut code);
     }
     // Join continued string literals, and move the name that a template inserts into its literal.
-    let code = code.replace("\\\n", "").replace("\" (consumer.name)", "NAME\"");
+    let code = code.replace("\\\n", "").replace("\" (shell_word(&consumer.name))", "NAME\"");
     let mut commands: BTreeSet<_> = suggestions(&code).into_iter().collect();
     // A verification suggests flags to add to its own command.
     let flags = Regex::new(r#"--(?:repair|run-missed|dismiss|acknowledge)\b[^,"`]*"#).unwrap();
@@ -143,6 +144,19 @@ async fn doctor_remedies_list_a_dead_letter_and_end_a_pause(db: TestDb) {
 }
 
 #[databases(sqlite)]
+async fn suggestions_quote_names_for_the_shell(db: TestDb) {
+    let name = "ada's $billing; eu";
+    park(&db, name, &[event("a", 1)]).await;
+    outbox_ok(&db, &["consumers", "pause", name, "--actor=ada", "--reason=test", "-y"]).await;
+    let report = outbox(&db, &["doctor"]).await.stdout;
+    let list = outbox_ok(&db, &["quarantine", "list"]).await.stdout;
+    for message in [&report, &list] {
+        assert!(follow(&db, message, "quarantine list").await.contains("ledger.added"));
+    }
+    follow(&db, &report, "consumers resume").await;
+}
+
+#[databases(sqlite)]
 async fn suggested_command_accepts_a_gap(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
@@ -201,5 +215,8 @@ async fn revealed_errors_include_their_cause(db: TestDb) {
 async fn suggestions_include_the_tenant(db: TestDb) {
     Box::pin(outbox_runtime::aggregate::with_tenant("acme", crate::admin::erasure::admit(&db, 1, &[1]))).await;
     let erased = outbox_ok(&db, &["erase", "patient", "1", "--tenant=acme", "--actor=ada", "--reason=x", "-y"]).await;
-    follow(&db, &erased.stdout.replace("TYPE", "patient").replace("TENANT", "acme"), "erasures").await;
+    let command = suggestions(&erased.stdout.replace("TYPE", "patient").replace("TENANT", "acme")).remove(0);
+    let report = run_binary(&db, &command).await;
+    assert_eq!(report.status.code(), Some(5), "{command}: {report:?}");
+    assert!(report.stdout.starts_with(b"Erasure of patient 1 of tenant acme"), "{report:?}");
 }

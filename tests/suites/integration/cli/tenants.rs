@@ -1,5 +1,7 @@
 //! Every command selects a tenant's aggregate by its own ID and `--tenant`.
 
+use std::process::ExitCode;
+
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
@@ -175,6 +177,22 @@ async fn repair_by_tenant(db: &TestDb, target: &str, cause: &str) {
     run(db, &format!("quarantine skip --all {target} --tenant patient --actor ada --reason test --yes")).await;
     let left = listed(db, &format!("quarantine list {target} --cause {cause}"), "sequence_id").await;
     assert_eq!(left, json!(["ACME/1", "acme~1~0é/1", "2"]));
+
+    // The tenant remains known without quarantined events. A consumer may have no access to the producer's sequences.
+    if !target.is_empty() {
+        db.run("DELETE FROM outbox_sequences").await;
+    }
+    assert_eq!(
+        listed(db, &format!("quarantine list {target} --tenant patient --cause {cause}"), "event_id").await,
+        json!([])
+    );
+    for action in ["list", "groups", "retry --all --actor ada", "skip --all --actor ada --reason test --yes"] {
+        for tenant in ["acm", "Acme"] {
+            let command = format!("quarantine {action} {target} --tenant {tenant}");
+            let output = outbox(db, &command.split_whitespace().collect::<Vec<_>>()).await;
+            assert!(output.code == ExitCode::FAILURE && output.stderr.contains("unknown tenant"), "{output:?}");
+        }
+    }
 }
 
 #[databases(sqlite, postgres, mariadb)]

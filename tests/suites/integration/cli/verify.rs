@@ -51,6 +51,10 @@ async fn each_result_has_an_exit_code_a_finding_and_a_gauge(inbox: TestDb) {
 
     let found = run("--assume-drained").await;
     assert_eq!((found.code, &found.json()["events"]), (ExitCode::from(3), &json!({ "missing": 2 })));
+    let lost = [1, 2].map(|index: usize| live[index].context.event_id.to_string());
+    assert_eq!(found.json()["first_lost_event_ids"], json!(lost));
+    let text = outbox(&inbox, &["verify", "--consumer=billing", "--assume-drained", "--outbox", &db.url]).await.stdout;
+    assert!(lost.iter().all(|id| text.contains(id)), "{text}");
     Box::pin(assert_shown(&inbox, Some("lost"), Severity::Problem, "2")).await;
 
     assert_eq!(run("--assume-drained --repair").await.code, ExitCode::from(4));

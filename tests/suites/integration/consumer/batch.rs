@@ -560,3 +560,70 @@ async fn batch_handler_is_refused_with_middleware_a_saga_or_another_handler() {
         assert!(matches!(&error, ConsumerError::InvalidConfig(problem) if problem.contains(expected)), "{error}");
     }
 }
+
+/// Consumes `events` with a handler for `ledger.added` that writes nothing.
+async fn consume_without_writes(pool: sea_orm::DatabaseConnection, events: &[Envelope]) {
+    let source = prefilled_source(events, &Log::default()).await;
+    let consumer = Consumer::builder(pool, "billing").concurrency(1).batch_size(50);
+    within(consumer.on(async |_: Added, _: Delivery, _: &Tx| Ok(())).run(source)).await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn row_of_an_ignored_event_is_written_once(db: TestDb) {
+    db.run("CREATE TABLE updates (one integer)").await;
+    let body = "BEGIN INSERT INTO updates VALUES (1);";
+    let action = if db.kind == Kind::Postgres {
+        db.run(&format!("CREATE FUNCTION observe() RETURNS trigger LANGUAGE plpgsql AS $$ {body} RETURN NEW; END $$"))
+            .await;
+        "EXECUTE FUNCTION observe()".to_owned()
+    } else {
+        format!("{body} END")
+    };
+    db.run(&format!("CREATE TRIGGER observe AFTER UPDATE ON consumer_processed FOR EACH ROW {action}")).await;
+    let batch = [event("a", 1), event_of("ledger.noted", 1, "a", 2), event_of("ledger.read", 1, "a", 3), event("a", 4)];
+    consume_without_writes(db.conn.clone(), &batch).await;
+    consume_without_writes(db.conn.clone(), &[event_of("ledger.shut", 1, "a", 5)]).await;
+    for event_type in ["ledger.noted", "ledger.read", "ledger.shut"] {
+        let sql = format!("SELECT count(*) FROM consumer_processed WHERE missed_type = '{event_type}'");
+        assert_eq!(db.count(&sql).await, 1, "{event_type}");
+    }
+    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE missed_type IS NULL").await, 2);
+    assert_eq!(db.rows("updates").await, 0);
+    db.run("UPDATE consumer_processed SET missed_type = 'other'").await;
+    assert_eq!(db.rows("updates").await, 5);
+}
+
+/// Returns the WAL bytes per event of the consumer's transactions, without full-page images.
+async fn wal_per_event(event_type: &str) -> i64 {
+    let mut db = with_patient_batches(TestDb::new(Kind::Postgres).await).await;
+    let pool = db.conn.clone();
+    consume_without_writes(db.conn.clone(), &[event("first", 1)]).await;
+    db.conn = db.connect_with(1).await;
+    // The checkpoints of other tests could otherwise remove the WAL. The slot ends with this connection.
+    db.run("SELECT pg_create_physical_replication_slot('wal_' || pg_backend_pid(), true, true)").await;
+    let start = db.texts("SELECT pg_current_wal_insert_lsn()::text").await.remove(0);
+    let ids = (0..200).map(|n| format!("{n:036}"));
+    let events: Vec<_> = ids.flat_map(|id| [1, 2].map(|sequence| event_of(event_type, 1, &id, sequence))).collect();
+    consume_without_writes(pool, &events).await;
+    assert_eq!(inbox_rows(&db.conn).await, 401);
+    // This commit also flushes the WAL.
+    db.run("SET synchronous_commit = on; CREATE EXTENSION pg_walinspect").await;
+    db.count(&format!(
+        "SELECT sum(record_length - fpi_length) / 400
+         FROM pg_get_wal_records_info('{start}', pg_current_wal_flush_lsn())
+         WHERE xid IN (SELECT xmin FROM consumer_processed)"
+    ))
+    .await
+}
+
+#[databases(postgres)]
+async fn ignored_event_writes_little_more_wal_than_a_handled_one(db: TestDb) {
+    assert!(
+        db.count("SELECT current_setting('server_version_num')::bigint").await >= 150_000,
+        "requires `pg_walinspect`"
+    );
+    let handled = Box::pin(wal_per_event("ledger.added")).await;
+    let ignored = Box::pin(wal_per_event("ledger.noted")).await;
+    crate::drill::report(&format!("{ignored} WAL bytes per ignored event, {handled} per handled event"));
+    assert!(ignored * 10 <= handled * 13, "{ignored} bytes per ignored event, {handled} per handled event");
+}

@@ -93,7 +93,7 @@ pub fn billing(
 }
 
 pub async fn states(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT state FROM consumer_effects WHERE state <> 'attempt' ORDER BY event_id, step").await
+    db.texts("SELECT state FROM consumer_effects ORDER BY event_id, step").await
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -144,10 +144,7 @@ async fn lost_response_is_retried_with_same_key(db: TestDb) {
     broker.settle(&one).await;
     db.until("SELECT count(*) FROM ledger", 1).await;
     assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (2, 0)));
-    assert_eq!(
-        db.count("SELECT CAST(attempt_count AS bigint) FROM consumer_effects WHERE state <> 'attempt'").await,
-        2
-    );
+    assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM consumer_effects").await, 2);
 }
 
 #[databases(sqlite, postgres, mariadb)]

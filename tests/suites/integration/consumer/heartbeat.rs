@@ -9,7 +9,7 @@ use outbox_runtime::{
         repair::Audit,
         unstable::{InboxPolicy, Severity},
     },
-    transport::{Incoming, Lag, LagFuture, Source, SourceError, StartFrom},
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom},
 };
 use tokio::sync::mpsc;
 
@@ -57,6 +57,12 @@ impl Source for Lagging {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         Ok(self.0.recv().await)
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -147,6 +153,16 @@ impl Source for Forbidden {
     fn next(&mut self) -> impl Future<Output = Result<Option<Incoming>, SourceError>> + Send {
         ready(Err(SourceError::fatal("access denied")))
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database};
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -189,6 +189,16 @@ impl Source for LargeEvents {
             Ok(())
         })))
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 /// The events that follow the gap exceed the budget, which must not keep the missing event from being read.

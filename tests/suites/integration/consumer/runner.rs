@@ -8,7 +8,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::ConsumerError,
-    transport::{Source, SourceError},
+    transport::{ConsumerInfo, LagFuture, Source, SourceError},
 };
 use sea_orm::ConnectionTrait;
 use tokio::{
@@ -214,6 +214,16 @@ impl Source for FailingSource {
         self.0 += 1;
         if self.0 < 3 { Err(SourceError::unavailable("temporary")) } else { Err(SourceError::fatal("permanent")) }
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -41,7 +41,7 @@ async fn undeclared_split_is_quarantined_before_any_call(db: TestDb) {
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
     let errors = last_errors(&db.conn, "a").await;
     assert!(errors[0].contains("stored event"), "{errors:?}");
-    assert_eq!(db.count("SELECT count(*) FROM consumer_effects WHERE state <> 'attempt'").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_effects").await, 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -3,7 +3,7 @@
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::ConsumerError,
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
 
 use super::fixture::*;
@@ -171,6 +171,16 @@ impl Source for FailOnClose {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         self.0.next().await?.map(Some).ok_or_else(|| SourceError::fatal("the partition is corrupt"))
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 /// Rejected writes are otherwise retried forever.

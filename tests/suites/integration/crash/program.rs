@@ -211,10 +211,6 @@ impl Publisher for FlakyPublisher {
         self.publisher.destination()
     }
 
-    fn client_timeout(&self) -> Option<Duration> {
-        self.publisher.client_timeout()
-    }
-
     fn max_in_flight(&self) -> Option<usize> {
         self.publisher.max_in_flight()
     }

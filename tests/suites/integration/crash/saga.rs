@@ -83,7 +83,7 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
     };
     let mut children = [0, 1, 2, 3].map(start);
 
-    let settled = "SELECT count(*) FROM consumer_sagas WHERE saga_key <> '' AND deadline IS NULL";
+    let settled = "SELECT count(*) FROM consumer_sagas WHERE deadline IS NULL";
     let (mut kills, mut victims, mut last_kill) = (0, Vec::new(), Instant::now());
     for order in 1..=orders {
         // A longer backlog would make every step time out.

@@ -62,7 +62,10 @@ async fn errors_survive_a_successful_retry_until_they_are_erased(db: TestDb) {
     let mut marker = event_of("outbox.erased", 1, "a", 2);
     marker.payload = json!({});
     broker.settle(&marker).await;
-    db.until("SELECT count(*) FROM consumer_effects WHERE last_error = '[erased]'", 5).await;
+    db.until("SELECT count(*) FROM consumer_attempts WHERE error = '[erased]'", 5).await;
+    for (table, rows) in [("consumer_effects", 0), ("consumer_repairs", 0), ("consumer_erasures", 1)] {
+        assert_eq!(db.rows(table).await, rows, "{table}");
+    }
     db.run("DELETE FROM consumer_instances").await;
     let erased = admin::unstable::attempts(&db.conn, "billing", event.context.event_id).await.unwrap();
     assert_eq!(erased[0].label, attempts[0].label);
@@ -73,7 +76,7 @@ async fn history_is_redacted_and_labels_are_escaped(db: TestDb) {
     let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
     db.until("SELECT count(*) FROM consumer_instances", 1).await;
-    for table in ["consumer_instances", "consumer_effects"] {
+    for table in ["consumer_instances", "consumer_attempts"] {
         db.run(&format!("UPDATE {table} SET instance_label = '<web> 1.4\u{1b}'")).await;
     }
     let (site, parked) = (Site::start(&db.conn).await, format!("quarantined-event?consumer=billing&id={id}"));
@@ -98,7 +101,7 @@ async fn attempts_expire_after_seven_days(db: TestDb) {
     }
     // An instance looks for expired attempts once a minute.
     let deletion = async {
-        while db.rows("consumer_effects").await == 2 {
+        while db.rows("consumer_attempts").await == 2 {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
@@ -109,6 +112,22 @@ async fn attempts_expire_after_seven_days(db: TestDb) {
         assert_eq!((page.status, page.body.contains("Failed attempts")), (200, is_kept), "{page:?}");
         assert_eq!(page.body.contains("expire after seven days"), !is_kept, "{page:?}");
     }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn attempts_are_deleted_with_their_inbox_row(db: TestDb) {
+    let (mut broker, source) = Broker::new();
+    let consumer = flaky(&db, 1).start(source).await.unwrap();
+    broker.settle(&charge("a", 1, 5)).await;
+    until(&mut consumer.status(), |status| status.applied == 1).await;
+    consumer.stop().await.unwrap();
+    assert_eq!(db.rows("consumer_attempts").await, 1);
+
+    advance_clock(&db.conn, Duration::from_hours(3)).await.unwrap();
+    let (_broker, source) = Broker::new();
+    let consumer = flaky(&db, 0).inbox_retention(Duration::from_hours(2)).start(source).await.unwrap();
+    until(&mut consumer.status(), |status| status.cleaned == 1).await;
+    assert_eq!(db.rows("consumer_attempts").await, 0);
 }
 
 #[databases(sqlite, postgres, mariadb)]

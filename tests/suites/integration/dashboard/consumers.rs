@@ -118,3 +118,28 @@ async fn catalogue_lists_the_handlers_of_each_event() {
     page.assert(200, "No consumer in this database handles it.");
     billing.stop().await;
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn overview_starts_with_the_consumers_and_counts_their_retries(db: TestDb) {
+    let mut billing = Billing::start(&db);
+    billing.poison("1").await;
+    billing.stop().await;
+    db.run("UPDATE consumer_parked SET reason = 'failing' WHERE reason = 'quarantined'").await;
+    let overview = Site::start(&db.conn).await.get("reader", "overview").await;
+    overview.assert(200, "Retrying</span><strong>1<");
+    let sections = [">Consumers</h2>", "Retrying</span>", "is retrying 1 event", ">Throughput</h2>"];
+    assert!(sections.map(|text| overview.body.find(text).unwrap()).is_sorted(), "{overview:?}");
+    assert!(!overview.body.contains("relay is running"), "{overview:?}");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn event_list_shows_whether_each_event_was_applied(db: TestDb) {
+    let (_, live) = shop(&db, 1, 3).await;
+    run_and_stop(verify::billing(&db), &live[..1]).await;
+    let page = Site::start(&db.conn).await.get("reader", "events").await;
+    for (event, state) in live.iter().zip(["applied", "no record", "no record"]) {
+        let id = event.context.event_id.to_string();
+        let row = page.body.split("<tr>").find(|row| row.contains(&id)).unwrap();
+        assert!(row.contains(&format!("billing: {state}")), "{row}");
+    }
+}

@@ -17,6 +17,7 @@ async fn stopped_subscription_is_listed_and_removed() {
     assert!(!page.body.contains("<form"), "{page:?}");
     assert_eq!(site.get("operator", "subscriptions").await.input("consumer"), "retired");
     let overview = site.get("reader", "overview").await;
+    overview.assert(200, "Largest backlog</span><strong>3<");
     overview.assert(200, "not needed with the database transport");
     assert!(!overview.body.contains("relay is running"), "{overview:?}");
 

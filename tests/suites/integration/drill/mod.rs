@@ -22,12 +22,11 @@ mod sqlite;
 
 use std::{collections::HashMap, time::Duration};
 
+pub use clock_skew::faketime_env;
 use outbox_runtime::{
     Envelope,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
-
-pub use clock_skew::faketime_env;
 pub use program::notify_parent;
 
 use crate::support::{Kind, TestDb, mysql_series, publisher::Recorder};
@@ -172,6 +171,10 @@ where
         }
         self.recorder.record(event);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -4,7 +4,7 @@ use std::{env, future::poll_fn, path::PathBuf, task::Poll, time::Duration};
 
 use outbox_runtime::{
     Envelope, Relay,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::{ConnectOptions, Database, sqlx::sqlite::SqliteJournalMode};
 
@@ -33,6 +33,10 @@ impl Publisher for PrintingPublisher {
         }
         notify_parent(&format!("sent {name}"));
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

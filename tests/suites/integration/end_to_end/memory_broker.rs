@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use outbox_runtime::{
     Envelope,
-    transport::{ConsumerInfo, Incoming, PublishError, Publisher, Source, SourceError, StartFrom},
+    transport::{
+        ConsumerInfo, Destination, Incoming, LagFuture, PublishError, Publisher, Source, SourceError, StartFrom,
+    },
 };
 use tokio::sync::watch;
 
@@ -49,6 +51,10 @@ impl Publisher for MemoryBroker {
         });
         Ok(())
     }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
+    }
 }
 
 pub struct MemorySource {
@@ -91,4 +97,10 @@ impl Source for MemorySource {
             changes.changed().await.unwrap();
         }
     }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }

@@ -8,7 +8,7 @@ use outbox_runtime::{
     prelude::*,
     relay::RelayError,
     testing::LocalBus,
-    transport::{Incoming, SourceError},
+    transport::{ConsumerInfo, Incoming, LagFuture, SourceError},
 };
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -42,6 +42,10 @@ impl Publisher for GatedBus {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.0.publish(event).await?;
         self.1.publish(event).await
+    }
+
+    fn destination(&self) -> Destination {
+        self.1.destination()
     }
 }
 
@@ -86,6 +90,16 @@ impl Source for EndingSource {
         self.0.cancelled().await;
         (self.1)()
     }
+
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 #[tokio::test]
@@ -127,6 +141,12 @@ async fn refused_subscription_ends_the_service_before_it_publishes() {
         async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
             pending().await
         }
+
+        fn lag(&self) -> Option<LagFuture> {
+            None
+        }
+
+        async fn disconnect(&mut self) {}
     }
     let (db, trigger) = (TestDb::new(Kind::Sqlite).await, CancellationToken::new());
     db.create_table(order::Entity).await;
@@ -168,6 +188,10 @@ async fn relay_startup_error_or_panic_is_returned() {
         }
         async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
             Ok(())
+        }
+
+        fn destination(&self) -> Destination {
+            Destination::unchecked()
         }
     }
     let db = TestDb::empty(Kind::Sqlite).await;
@@ -220,6 +244,12 @@ impl Source for LateSource {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         pending().await
     }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -11,7 +11,7 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, Relay, RetryPolicy, Tx, correlated,
     event::{CAUSATION_HEADER, CORRELATION_HEADER},
     testing::LocalBus,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use tracing::{Instrument as _, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
@@ -32,6 +32,10 @@ impl Publisher for RejectOnce {
             return Err(PublishError::rejected_retryable("first attempt fails"));
         }
         self.0.publish(event).await
+    }
+
+    fn destination(&self) -> Destination {
+        self.0.destination()
     }
 }
 

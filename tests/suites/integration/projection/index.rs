@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, future::pending, ops::RangeInclusive, time::Dur
 
 use anyhow::Result;
 use outbox_runtime::{
-    admin::repair::{Change, Reason},
+    admin::{
+        ConsumerProgress,
+        repair::{Change, Reason},
+    },
     consumer::{ConsumerError, ExternalIndex, IndexWrite, RebuildError, permanent},
     prelude::*,
     testing::TestService,
@@ -437,7 +440,13 @@ async fn erasure_deletes_a_rejected_document_and_writes_the_others(db: TestDb) {
     until_current(&db).await;
     db.run("UPDATE people SET name = CASE id WHEN 2 THEN 'invalid' ELSE 'erased' END").await;
     erase(&db, 9).await;
-    let event = until_stopped(&db, 9, Reason::Quarantined).await.to_string();
+    let marker = "SELECT CAST(event_id AS char(36)) FROM outbox_events WHERE event_type = 'outbox.erased'";
+    let event = db.texts(marker).await.remove(0);
+    until_progress(&db, |now| match now {
+        ConsumerProgress::Stopped { event_id, reason: Reason::Quarantined, .. } => event_id.to_string() == event,
+        _ => false,
+    })
+    .await;
     assert_eq!(search.names(), ["erased"; 7]);
     let errors = db.texts("SELECT last_error FROM consumer_parked").await;
     assert!(errors[0].contains("1 of 9 documents rejected and deleted instead, starting with [2]"), "{errors:?}");

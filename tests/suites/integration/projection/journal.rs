@@ -8,7 +8,7 @@ use outbox_runtime::{
         repair::{self, Change, Reason, Target},
     },
     prelude::*,
-    transport::{ConsumerInfo, Incoming, SourceError},
+    transport::{ConsumerInfo, Incoming, LagFuture, SourceError},
 };
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -98,4 +98,10 @@ impl Source for IdleSource {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         std::future::pending().await
     }
+
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
+    async fn disconnect(&mut self) {}
 }

@@ -71,7 +71,7 @@ pub async fn erase(db: &TestDb, id: &str) {
 
 async fn erasure_of(db: &TestDb, id: &str) -> ConsumerErasure {
     let inboxes = [db.conn.clone()];
-    let mut reports = Box::pin(erasure::report(&db.conn, "renter", id, None, &inboxes)).await.unwrap();
+    let mut reports = Box::pin(erasure::history(&db.conn, "renter", id, None, &inboxes)).await.unwrap();
     reports.remove(0).consumers.into_iter().find(|found| found.consumer == "journal").unwrap()
 }
 
@@ -140,7 +140,7 @@ async fn stopped_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
     assert_eq!(parked().await.payload["street"], "Birch");
     erase(&db, "3").await;
     erase(&db, "2").await;
-    db.until("SELECT count(*) FROM consumer_repairs WHERE kind = 'erase'", 1).await;
+    db.until("SELECT count(*) FROM consumer_erasures", 1).await;
     assert_ne!(parked().await.payload["street"], "Birch");
     assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Parked));
     assert_eq!(erasure_of(&db, "3").await.state, Some(ErasureState::NotReceived));

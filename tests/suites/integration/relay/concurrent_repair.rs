@@ -9,7 +9,7 @@ use outbox_runtime::{
         repair::{self, Audit, Change, Target},
     },
     testing::fault::{Fault, FaultPoint, arm},
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -61,6 +61,10 @@ impl Publisher for ScriptedPublisher {
         }
         self.recorder.record(event);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     Envelope, Relay, StoreError,
     relay::RelayError,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 
 use crate::support::{Kind, TestDb, publisher::Recorder};
@@ -16,8 +16,8 @@ impl Publisher for WithClientTimeout {
     async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
         Ok(())
     }
-    fn client_timeout(&self) -> Option<Duration> {
-        Some(Duration::from_secs(5))
+    fn destination(&self) -> Destination {
+        Destination::unchecked().client_timeout(Duration::from_secs(5))
     }
 }
 
@@ -36,6 +36,8 @@ async fn invalid_settings_are_rejected(db: TestDb) {
     setting_error(
         Relay::builder(db.conn.clone(), WithClientTimeout).lease(Duration::from_millis(99)).start().await.unwrap_err(),
     );
+    let unchecked = Relay::builder(db.conn.clone(), Recorder::new()).broker_name("a").start().await.unwrap_err();
+    assert!(setting_error(unchecked).contains("broker_name"));
     let too_long = Relay::builder(db.conn.clone(), Recorder::new()).lease(Duration::MAX).start().await.unwrap_err();
     assert!(setting_error(too_long).contains("maximum of one day"));
     let too_large = Relay::builder(db.conn.clone(), Recorder::new()).fetch_size(usize::MAX).start().await.unwrap_err();

@@ -11,7 +11,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope, RetryPolicy,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 
 use super::{fast_relay, long_lease_relay, pending, save_orders};
@@ -218,6 +218,10 @@ impl Publisher for ConcurrencyCounter {
         let _guard = Guard(self.clone());
         tokio::task::yield_now().await;
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

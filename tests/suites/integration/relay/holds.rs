@@ -12,7 +12,7 @@ use std::{
 use outbox_runtime::{
     Envelope, RetryPolicy,
     admin::repair::{self, Change, Target},
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use tokio::sync::watch;
 
@@ -189,6 +189,10 @@ impl Publisher for RejectAfterGate {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.0.publish(event).await?;
         Err(PublishError::rejected("poison"))
+    }
+
+    fn destination(&self) -> Destination {
+        self.0.destination()
     }
 }
 

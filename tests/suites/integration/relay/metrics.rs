@@ -66,6 +66,7 @@ async fn publications_rejections_and_quarantines_are_counted() {
     let database = format!("database={}", admin::unstable::database_name(&db.conn));
     let expected = [
         (metrics::CLAIMED_LANES, vec![database.clone()], 64),
+        (metrics::EXPIRED_LEASES, vec![database.clone()], 0),
         (metrics::PUBLISH_LAG_SECONDS, vec![database.clone()], 2),
         (metrics::PUBLISH_SECONDS, vec![database.clone()], 3),
         (metrics::PUBLISHED, vec![database.clone()], 2),
@@ -127,10 +128,46 @@ async fn cleanup_deletions_and_failures_are_counted() {
         (metrics::CLEANUP_FAILURES, vec![database.clone()], 1),
         (metrics::CONSUMER_APPLIED, billing(), 3),
         (metrics::CONSUMER_LAG_SECONDS, billing(), 3),
+        (metrics::EXPIRED_LEASES, vec![database.clone()], 0),
         (metrics::HANDLER_DURATION_SECONDS, [billing(), vec!["event_type=order.placed".to_owned()]].concat(), 3),
         (metrics::PUBLISH_LAG_SECONDS, vec![database.clone()], 3),
         (metrics::PUBLISH_SECONDS, vec![database.clone()], 3),
         (metrics::PUBLISHED, vec![database.clone()], 3),
     ];
     assert_eq!(metric_counts(&snapshotter), expected.map(|(name, labels, value)| (name.to_owned(), labels, value)));
+}
+
+async fn assert_takeover_counts_expired_leases(kind: Kind) {
+    let recorder = DebuggingRecorder::new();
+    let _guard = ::metrics::set_default_local_recorder(&recorder);
+    metrics::describe();
+
+    let db = TestDb::new(kind).await;
+    let past = if kind == Kind::Sqlite { "1" } else { "'2020-01-01 00:00:00'" };
+    db.run(&format!("UPDATE outbox_lanes SET claimed_by = 'crashed', claim_until = {past} WHERE lane < 5")).await;
+    // The second relay claims released lanes, which do not count.
+    for _ in 0..2 {
+        let relay = long_lease_relay(&db.conn, Recorder::new()).start().await.unwrap();
+        relay.status().wait_for(|status| status.lanes == 64).await.unwrap();
+        relay.stop().await.unwrap();
+    }
+    let counts = metric_counts(&recorder.snapshotter());
+    assert_eq!(counts.iter().find(|(name, ..)| name == metrics::EXPIRED_LEASES).unwrap().2, 5);
+}
+
+#[tokio::test]
+async fn takeover_counts_expired_leases_on_sqlite() {
+    Box::pin(assert_takeover_counts_expired_leases(Kind::Sqlite)).await;
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn takeover_counts_expired_leases_on_postgres() {
+    Box::pin(assert_takeover_counts_expired_leases(Kind::Postgres)).await;
+}
+
+#[tokio::test]
+#[ignore = "requires MariaDB"]
+async fn takeover_counts_expired_leases_on_mariadb() {
+    Box::pin(assert_takeover_counts_expired_leases(Kind::MariaDb)).await;
 }

@@ -13,7 +13,7 @@ use outbox_runtime::{
     Envelope,
     admin::repair::{self, RepairFilter, Target},
     aggregate::save_all,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use uuid::Uuid;
 
@@ -54,6 +54,10 @@ impl Publisher for Outage {
         }
         self.recorder.record(event);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 
@@ -137,6 +141,10 @@ impl Publisher for ProbeCounter {
         self.calls.send_modify(|calls| *calls += 1);
         Err(PublishError::unavailable("down"))
     }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
+    }
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -199,6 +207,10 @@ impl Publisher for BatchPublisher {
     }
     fn max_batch_size(&self) -> usize {
         8
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

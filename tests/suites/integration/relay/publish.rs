@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use outbox_runtime::transport::Destination;
 use sea_orm::TransactionTrait as _;
 use uuid::Uuid;
 
@@ -119,6 +120,10 @@ impl outbox_runtime::transport::Publisher for SlowForAggregate {
         } else {
             self.others.publish(event).await
         }
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -12,9 +12,8 @@ use outbox_runtime::{
     Envelope, RetryPolicy,
     aggregate::save_all,
     relay::RelayError,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
-
 use uuid::Uuid;
 
 use super::{fast_relay, lane_of, long_lease_relay, pending, save_orders};
@@ -235,6 +234,10 @@ impl Publisher for EagerPublisher {
         assert!(!self.should_panic.swap(false, Ordering::SeqCst), "panic before returning a future");
         self.recorder.record(event);
         std::future::ready(Ok(()))
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 

@@ -27,6 +27,7 @@ fn every_key_has_the_effect_of_its_method() {
     let expected = builder()
         .relay_id("a")
         .outbox_name("shop")
+        .broker_name("production")
         .lease(seconds(90))
         .publish_timeout(seconds(2))
         .shutdown_timeout(seconds(3))
@@ -43,6 +44,7 @@ fn every_key_has_the_effect_of_its_method() {
     let settings = json!({
         "relay_id": "a",
         "outbox_name": "shop",
+        "broker_name": "production",
         "lease": "1m 30s",
         "publish_timeout": "2s",
         "shutdown_timeout": "3000ms",

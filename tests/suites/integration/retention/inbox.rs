@@ -101,7 +101,7 @@ async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
 
 /// Checks the documented behaviour for a duplicate that arrives after the retention.
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn duplicate_after_inbox_retention_is_parked_as_conflict(db: TestDb) {
+async fn duplicate_after_inbox_retention_is_dropped(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .inbox_retention(HOUR)
@@ -116,9 +116,9 @@ async fn duplicate_after_inbox_retention_is_parked_as_conflict(db: TestDb) {
     age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;
     until(&mut status, |status| status.cleaned == 2).await;
     broker.settle(&one).await;
-    let snapshot = until(&mut status, |status| status.conflicts == 1).await;
-    assert_eq!((snapshot.applied, snapshot.duplicates), (2, 0));
+    let snapshot = until(&mut status, |status| status.duplicates == 1).await;
+    assert_eq!((snapshot.applied, snapshot.conflicts), (2, 0));
     broker.settle(&three).await;
-    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0"]);
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
+    assert_eq!(parked(&db.conn, "a").await, [""; 0]);
 }

@@ -3,5 +3,6 @@
 pub mod cleanup;
 mod expired;
 pub mod inbox;
+mod inherited;
 pub mod policy;
 mod service;

@@ -81,17 +81,18 @@ async fn longest_retention_of_running_services_applies(db: TestDb) {
     let day = service(&db, Retention::For(24 * HOUR)).start().await.unwrap();
     let hour = service(&db, Retention::For(HOUR)).without_relay().start().await.unwrap();
     assert_eq!(db.count(EVENTS).await, 5);
+    assert_eq!((db.rows("outbox_cleanup_leases").await, db.rows("outbox_retentions").await), (1, 3));
 
     // A retention outlasts its service. Every pass is then one of `hour`.
     forever.stop().await.unwrap();
     day.stop().await.unwrap();
-    age(&db, "outbox_cleanup_leases", "lease_until", 1, "retention_ms > 86400000").await;
+    age(&db, "outbox_retentions", "heartbeat_until", 1, "retention_ms > 86400000").await;
     db.until(EVENTS, 3).await;
     let text = outbox_ok(&db, &["cleanup", "--older-than", "1h", "--dry-run"]).await.stdout;
     assert!(text.contains("has a retention of 1day"), "{text}");
     let json = outbox_ok(&db, &["cleanup", "--older-than", "1h", "--dry-run", "--json"]).await.json();
     assert_eq!(json["limits"][0].as_str(), text.lines().nth(1), "{json}");
-    age(&db, "outbox_cleanup_leases", "lease_until", 1, "retention_ms = 86400000").await;
+    age(&db, "outbox_retentions", "heartbeat_until", 1, "retention_ms = 86400000").await;
     db.until(EVENTS, 0).await;
     hour.stop().await.unwrap();
 }
@@ -99,8 +100,9 @@ async fn longest_retention_of_running_services_applies(db: TestDb) {
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn running_service_renews_its_retention(db: TestDb) {
     let forever = service(&db, Retention::Forever).start().await.unwrap();
-    db.run("UPDATE outbox_cleanup_leases SET lease_until = NULL").await;
-    db.until("SELECT count(lease_until) FROM outbox_cleanup_leases", 1).await;
+    let past = db.by_kind("0", "'2000-01-01'", "'2000-01-01'");
+    db.run(&format!("UPDATE outbox_retentions SET heartbeat_until = {past}")).await;
+    db.until(&format!("SELECT count(*) FROM outbox_retentions WHERE heartbeat_until > {past}"), 1).await;
     forever.stop().await.unwrap();
 }
 

@@ -35,12 +35,13 @@ use crate::{
     testing::fixture::deploy,
 };
 
-const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas WHERE saga_key <> ''";
+const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas";
 
 #[databases(sqlite, postgres, mariadb)]
 async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
     let mut first = Orchestrator::start(&db.conn, saga()).await;
     let mut second = Orchestrator::start(&db.connect().await, saga()).await;
+    assert_eq!((db.count(INSTANCES).await, db.rows("consumer_saga_definitions").await), (0, 1));
     for order in 1..=40 {
         tokio::join!(first.send(placed(order)), second.send(placed(order)));
     }
@@ -283,7 +284,8 @@ async fn retention_deletes_only_finished_instances_and_rejects_their_start_event
         advance_clock(&db.conn, 13 * HOUR).await.unwrap();
     }
     db.until(INSTANCES, 2).await;
-    assert_eq!(db.texts("SELECT saga_key FROM consumer_sagas ORDER BY saga_key").await, ["", "1", "3"]);
+    assert_eq!(db.texts("SELECT saga_key FROM consumer_sagas ORDER BY saga_key").await, ["1", "3"]);
+    assert_eq!(db.texts("SELECT saga_name FROM consumer_saga_definitions").await, ["checkout"]);
 
     let mut late = envelope(&placed(2));
     late.context.occurred_at = Utc::now() - 26 * HOUR;

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
+pub use outbox_runtime::testing::RecordingPublisher as Recorder;
 use outbox_runtime::{
     Envelope,
-    transport::{PublishError, Publisher},
+    transport::{Destination, PublishError, Publisher},
 };
 use tokio::sync::{Semaphore, watch};
-
-pub use outbox_runtime::testing::RecordingPublisher as Recorder;
 
 /// Records the events for which `decide` returns `Ok`, and returns its error for the others.
 #[derive(Clone)]
@@ -25,6 +24,10 @@ where
         (self.decide)(event)?;
         self.recorder.record(event);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }
 
@@ -59,5 +62,9 @@ impl Publisher for Gated {
         permit.forget();
         self.recorder.record(event);
         Ok(())
+    }
+
+    fn destination(&self) -> Destination {
+        Destination::unchecked()
     }
 }

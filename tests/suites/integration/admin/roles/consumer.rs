@@ -127,6 +127,10 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
     let mut late = saga::envelope(&saga::placed(2));
     late.context.occurred_at = chrono::Utc::now() - 3 * HOUR;
     shop.broker.settle(&late).await;
+    // An erased start event is recorded as an omission.
+    let mut erased = saga::envelope(&saga::placed(4));
+    erased.context.headers.insert(outbox_runtime::event::ERASED_HEADER.into(), "true".into());
+    shop.broker.settle(&erased).await;
     shop.stop().await;
     let mut shop = Orchestrator::start(&combined.db, prepaid::saga()).await;
     shop.send(prepaid::paid(3, "a")).await;
@@ -160,6 +164,7 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
         "DELETE FROM consumer_registry",
         "DELETE FROM consumer_positions",
         "DELETE FROM consumer_repairs",
+        "DELETE FROM consumer_erasures",
         "DROP TABLE consumer_processed",
     ];
     assert_minimal("outbox_consumer", full_workload, &denied).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Projection, RetryPolicy, Tx, admin,
     admin::{
-        Cleanup, IDEMPOTENCY_KEY_RETENTION, Sampler, delete_expired_idempotency_keys,
+        Cleanup, IDEMPOTENCY_KEY_RETENTION, Sampler, delete_expired_idempotency_keys, erasure,
         repair::{self, Audit, Change, RepairFilter, Target},
         unstable::{Severity, events},
     },
@@ -238,6 +238,16 @@ async fn change_timer(fixture: &RoleFixture, db: &DatabaseConnection) {
     admin::timers::cancel(db, timer_id, AUDIT).await.unwrap();
 }
 
+async fn report_erasure(fixture: &RoleFixture, db: &DatabaseConnection) {
+    let owner = &fixture.db.conn;
+    let id = uuid::Uuid::now_v7();
+    Order::place_as(id, 1).save(owner).await.unwrap();
+    let id = id.to_string();
+    Box::pin(erasure::erase(owner, "order", &id, AUDIT, erasure::EraseOptions::default())).await.unwrap();
+    let reports = erasure::history(db, "order", &id, None, std::slice::from_ref(db)).await.unwrap();
+    assert!(!reports[0].consumers.is_empty());
+}
+
 async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {
     let owner = &fixture.db;
     age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
@@ -265,9 +275,11 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         admin::unstable::remove_consumer(&operator.db, "billing", admin::unstable::InboxPolicy::Delete, AUDIT)
             .await
             .unwrap();
+        assert_eq!(fixture.db.count("SELECT count(*) FROM consumer_attempts WHERE consumer_name = 'billing'").await, 0);
         run_cleanup(fixture, &operator.db).await;
         repair_saga(fixture, &operator.db).await;
         change_timer(fixture, &operator.db).await;
+        Box::pin(report_erasure(fixture, &operator.db)).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",

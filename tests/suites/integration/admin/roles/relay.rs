@@ -10,7 +10,7 @@ use std::{
 
 use chrono::Utc;
 use outbox_runtime::{
-    Envelope, Relay,
+    Envelope, Relay, Service,
     admin::{
         Sampler,
         repair::{self, RepairFilter, Target},
@@ -18,7 +18,7 @@ use outbox_runtime::{
     notify::Notifications,
     relay::RelayStatus,
     retention::{CleanupConfig, Retention},
-    transport::PublishError,
+    transport::{DatabaseBus, PublishError},
 };
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
@@ -92,6 +92,17 @@ async fn wake_on_notification(fixture: &RoleFixture, Client { db, .. }: &Client)
     relay.stop().await.unwrap();
 }
 
+/// Exercises the retention of a service without a relay.
+async fn advertise_retention(fixture: &RoleFixture, client: &Client) {
+    let combined = fixture.login_as(&["outbox_writer", "outbox_relay"]).await;
+    let service = Service::builder(combined.db.clone(), DatabaseBus::new(combined.db.clone()));
+    let service = Box::pin(service.retention(Retention::Forever).start()).await.unwrap();
+    service.stop().await.unwrap();
+    client.merge_statements(&combined, "outbox_retentions");
+    // The retention outlasts the service, and would prevent cleanup.
+    fixture.db.run("DELETE FROM outbox_retentions").await;
+}
+
 /// Exercises deletion by age.
 async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let owner = &fixture.db;
@@ -121,6 +132,7 @@ async fn relay_privileges_are_sufficient_and_minimal() {
     let denied = ["DELETE FROM outbox_events", "INSERT INTO outbox_repairs (actor) VALUES ('x')"];
     assert_sufficient("outbox_relay", basic_workload, &denied).await;
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
+        Box::pin(advertise_retention(fixture, client)).await;
         publish_events(fixture, client).await;
         run_cleanup(fixture, client).await;
     };

@@ -20,6 +20,17 @@ pub struct Event {
     pub aggregate: i32,
     pub sequence: i32,
     pub note: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lines: Vec<Line>,
+}
+
+/// A line of an order, with about 70 bytes of JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Line {
+    pub product_id: i32,
+    pub sku: String,
+    pub quantity: i32,
+    pub unit_cents: i32,
 }
 
 /// A write to one row of `bench_orders`, and its event.
@@ -32,7 +43,17 @@ pub struct Change {
 impl Change {
     fn new(id: Uuid, aggregate: u32, sequence: u32) -> Self {
         let note = "a payload of an ordinary size".to_owned();
-        Self { id, event: Event { aggregate: aggregate as i32, sequence: sequence as i32, note } }
+        Self { id, event: Event { aggregate: aggregate as i32, sequence: sequence as i32, note, lines: Vec::new() } }
+    }
+
+    fn with_lines(mut self, count: u8) -> Self {
+        self.event.lines.extend((1..=i32::from(count)).map(|n| Line {
+            product_id: 100_000 + n * 7_919,
+            sku: format!("{:08X}", n * 7_654_321),
+            quantity: n % 9 + 1,
+            unit_cents: 1_000 + n * 613,
+        }));
+        self
     }
 
     /// Returns whether the row must be inserted rather than updated.
@@ -69,6 +90,9 @@ pub trait Contender: Sized + Send + Sync + 'static {
 
     /// Commits a change and its event in one transaction.
     fn save(&self, change: Change) -> impl Future<Output = Result<()>> + Send;
+
+    /// Locks and reads a row, increments its `cents` and stores the event, in one transaction.
+    fn modify(&self, change: Change) -> impl Future<Output = Result<()>> + Send;
 
     /// Stores the events of a backlog for one consumer, without their rows.
     async fn append(&self, _: &[Change]) -> Result<()> {

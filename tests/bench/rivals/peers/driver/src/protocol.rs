@@ -27,8 +27,10 @@ pub struct Settings {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Workload {
-    /// Inserts rows with one event each, without consumers. Measures saves per second.
-    Save { millis: u64 },
+    /// Inserts rows without consumers, each with one event that has `lines` order lines. Measures saves per second.
+    Save { millis: u64, lines: u8 },
+    /// Like `Save`, but each writer inserts one row, and then repeatedly locks, reads and updates it.
+    Modify { millis: u64, lines: u8 },
     /// Starts one consumer on a backlog. Measures events per second, from the start to the last commit.
     Drain { events: u32, aggregates: u32 },
     /// Saves while the consumers run. Measures events per second, from the first save to the last handler's commit.

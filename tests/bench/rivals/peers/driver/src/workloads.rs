@@ -35,12 +35,12 @@ pub(crate) async fn run<C: Contender>(settings: &Settings) -> Result<Outcome> {
     let contender = if settings.consumers == 0 { C::open(settings).await? } else { C::start(settings).await? };
     let contender = Arc::new(contender);
     let outcome = match settings.workload {
-        Workload::Save { millis } => {
+        Workload::Save { millis, lines } | Workload::Modify { millis, lines } => {
             let duration = Duration::from_millis(millis);
             // Warm up: open every connection and prepare its statements.
-            let warm_up = save_for(&contender, settings.writers, duration / 3).await?;
+            let warm_up = save_for(&contender, settings, lines, duration / 3).await?;
             let started = Instant::now();
-            let saved = save_for(&contender, settings.writers, duration).await?;
+            let saved = save_for(&contender, settings, lines, duration).await?;
             Outcome { value: rate(saved, started), events: warm_up + saved }
         }
         Workload::Drain { events, .. } => {
@@ -77,15 +77,22 @@ fn changes(aggregates: Range<u32>, events: u32) -> Vec<Change> {
         .collect()
 }
 
-/// Inserts rows concurrently, and returns their number.
-async fn save_for<C: Contender>(contender: &Arc<C>, writers: u32, duration: Duration) -> Result<u32> {
+/// Inserts or modifies rows concurrently, and returns the number of saves.
+async fn save_for<C: Contender>(contender: &Arc<C>, settings: &Settings, lines: u8, duration: Duration) -> Result<u32> {
     let (deadline, mut tasks) = (Instant::now() + duration, JoinSet::new());
-    for _ in 0..writers {
+    let modifies = matches!(settings.workload, Workload::Modify { .. });
+    for _ in 0..settings.writers {
         let contender = Arc::clone(contender);
         tasks.spawn(async move {
             let mut saved = 0_u32;
+            let mut id = Uuid::nil();
             while Instant::now() < deadline {
-                contender.save(Change::new(Uuid::now_v7(), saved, 1)).await?;
+                if modifies && saved > 0 {
+                    contender.modify(Change::new(id, 0, saved + 1).with_lines(lines)).await?;
+                } else {
+                    id = Uuid::now_v7();
+                    contender.save(Change::new(id, saved, 1).with_lines(lines)).await?;
+                }
                 saved += 1;
             }
             anyhow::Ok(saved)

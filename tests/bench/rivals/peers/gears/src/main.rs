@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use peer_driver::{CONCURRENCY, Change, Contender, Event, Handler, Settings};
 use sea_orm::{
     ColumnTrait as _, ConnectionTrait as _, Database, DatabaseConnection, DatabaseExecutor, DbBackend,
-    EntityTrait as _, QueryFilter as _, Set, Statement, Value, sea_query::Expr,
+    EntityTrait as _, QueryFilter as _, QuerySelect as _, Set, Statement, Value, sea_query::Expr,
 };
 use toolkit_db::{
     ConnectOpts, Db, DbTx, connect_db,
@@ -19,7 +19,7 @@ use toolkit_db::{
         HandlerResult, Outbox, OutboxHandle, OutboxMessage, OutboxProfile, Partitions, Record, Records,
         TransactionalHandler, TransactionalMessageHandler, Wake, WorkerTuning, in_transaction, outbox_migrations,
     },
-    secure::{AccessScope, SecureUpdateExt as _, secure_insert},
+    secure::{AccessScope, SecureEntityExt as _, SecureUpdateExt as _, secure_insert},
 };
 
 /// As in the README's example for this profile.
@@ -87,6 +87,23 @@ impl Contender for Gears {
                     wake += outbox.enqueue(tx, record).await?;
                 }
                 Ok(((), wake))
+            })
+        })
+        .await
+    }
+
+    async fn modify(&self, change: Change) -> Result<()> {
+        let outbox = Arc::clone(&self.outbox);
+        in_transaction::<_, (), anyhow::Error>(&self.db, move |tx| {
+            Box::pin(async move {
+                let scope = AccessScope::allow_all();
+                let select = order::Entity::find_by_id(change.id).lock_exclusive();
+                let row = select.secure().scope_with(&scope).one(tx).await?.context("the order is missing")?;
+                anyhow::ensure!(row.cents + 1 == change.cents(), "the order has lost a change");
+                write_row(tx, &change).await?;
+                let payload = serde_json::to_vec(&change.event)?;
+                let record = Record::to(FIRST_QUEUE, partition(&change)).payload(payload, PAYLOAD_TYPE).build()?;
+                Ok(((), outbox.enqueue(tx, record).await?))
             })
         })
         .await

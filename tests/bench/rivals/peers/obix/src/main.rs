@@ -58,6 +58,16 @@ impl Contender for Obix {
         Ok(op.commit().await?)
     }
 
+    async fn modify(&self, change: Change) -> Result<()> {
+        let mut op = self.outbox.begin_op().await?;
+        let select = sqlx::query_scalar::<_, i64>("SELECT cents FROM bench_orders WHERE id = $1 FOR UPDATE");
+        let cents = select.bind(change.id).fetch_one(op.connection()).await?;
+        let update = sqlx::query("UPDATE bench_orders SET cents = $2 WHERE id = $1");
+        update.bind(change.id).bind(cents + 1).execute(op.connection()).await?;
+        self.outbox.publish_persisted_in_op(&mut op, change.event).await?;
+        Ok(op.commit().await?)
+    }
+
     async fn append(&self, changes: &[Change]) -> Result<()> {
         let events: Vec<Event> = changes.iter().map(|change| change.event.clone()).collect();
         let mut op = self.outbox.begin_op().await?;

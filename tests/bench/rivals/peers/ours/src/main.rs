@@ -67,6 +67,12 @@ impl Contender for Ours {
         Ok(())
     }
 
+    async fn modify(&self, change: Change) -> Result<()> {
+        let Change { id, event } = change;
+        Order::modify(&self.db, id, move |order| order.raise(event)).await?;
+        Ok(())
+    }
+
     async fn append(&self, changes: &[Change]) -> Result<()> {
         let events: Vec<_> = changes.iter().map(|change| (change.id, Changed::from(change.event.clone()))).collect();
         let append = async move |tx: &Tx| Order::append_all(tx, events).await.map(drop);

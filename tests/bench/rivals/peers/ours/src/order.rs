@@ -10,11 +10,27 @@ pub struct Changed {
     pub aggregate: i32,
     pub sequence: i32,
     pub note: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lines: Vec<Line>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Line {
+    pub product_id: i32,
+    pub sku: String,
+    pub quantity: i32,
+    pub unit_cents: i32,
 }
 
 impl From<peer_driver::Event> for Changed {
     fn from(event: peer_driver::Event) -> Self {
-        Self { aggregate: event.aggregate, sequence: event.sequence, note: event.note }
+        let lines = event.lines.into_iter().map(|line| Line {
+            product_id: line.product_id,
+            sku: line.sku,
+            quantity: line.quantity,
+            unit_cents: line.unit_cents,
+        });
+        Self { aggregate: event.aggregate, sequence: event.sequence, note: event.note, lines: lines.collect() }
     }
 }
 
@@ -35,6 +51,11 @@ impl Order {
         let mut order = Self::new(Model { id: change.id, cents: change.cents() });
         order.emit(Changed::from(change.event));
         order
+    }
+
+    pub fn raise(&mut self, event: peer_driver::Event) {
+        self.cents += 1;
+        self.emit(Changed::from(event));
     }
 }
 

@@ -1,0 +1,69 @@
+//! The findings of `doctor` about indexes and sequences.
+
+use std::process::ExitCode;
+
+use outbox_runtime::admin::unstable::{Finding, Severity};
+
+use super::{disk::findings, erasure::admit};
+use crate::{
+    cli::outbox::outbox,
+    support::{Kind, TestDb},
+};
+
+async fn problems(db: &TestDb, subject: &str) -> Vec<Finding> {
+    let mut all = findings(db, subject).await;
+    all.retain(|finding| finding.severity != Severity::Good);
+    assert!(all.iter().all(|finding| finding.severity == Severity::Problem), "{all:#?}");
+    all
+}
+
+/// Asserts that `count` indexes are in `state`, and that the suggested statements restore them.
+async fn restore_indexes(db: &TestDb, count: usize, state: &str) {
+    assert_eq!(outbox(db, &["doctor"]).await.code, ExitCode::from(3));
+    let reported = problems(db, "indexes").await;
+    assert_eq!(reported.len(), count, "{reported:#?}");
+    for finding in reported {
+        assert!(finding.found.ends_with(state), "{finding:?}");
+        db.run(finding.remedy.split('`').nth(1).unwrap()).await;
+    }
+    assert_eq!(problems(db, "indexes").await, []);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn every_dropped_index_is_reported_with_its_definition(db: TestDb) {
+    assert_eq!(problems(&db, "indexes").await, []);
+    let sql = match db.kind {
+        Kind::Sqlite => "SELECT 'DROP INDEX ' || name FROM sqlite_master WHERE type = 'index' AND sql IS NOT NULL",
+        Kind::Postgres => {
+            "SELECT CASE WHEN indexname LIKE '%key' THEN 'ALTER TABLE ' || tablename || ' DROP CONSTRAINT '
+                    ELSE 'DROP INDEX ' END || indexname FROM pg_indexes WHERE schemaname = current_schema()"
+        }
+        Kind::MariaDb => {
+            "SELECT CAST(CONCAT('DROP INDEX ', index_name, ' ON ', table_name) AS CHAR)
+             FROM information_schema.statistics WHERE table_schema = DATABASE() AND seq_in_index = 1 AND non_unique"
+        }
+    };
+    let statements = db.texts(sql).await;
+    for statement in &statements {
+        db.run(statement).await;
+    }
+    restore_indexes(&db, statements.len(), "missing").await;
+}
+
+#[databases(postgres)]
+async fn invalid_index_is_reported(db: TestDb) {
+    db.run("UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'outbox_timers_due'::regclass").await;
+    restore_indexes(&db, 1, "invalid").await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn sequences_behind_the_log_are_reported(db: TestDb) {
+    for id in 1..=3 {
+        admit(&db, id, &[1, 2]).await;
+    }
+    assert_eq!(problems(&db, "sequences").await, []);
+    db.run("UPDATE outbox_sequences SET last_sequence = 1 WHERE sequence_id = '1'").await;
+    db.run("DELETE FROM outbox_sequences WHERE sequence_id = '3'").await;
+    let [finding]: [Finding; 1] = problems(&db, "sequences").await.try_into().unwrap();
+    assert_eq!(finding.found, "found 2 sequences behind the log, including patient/1, patient/3");
+}
