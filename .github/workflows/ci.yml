@@ -18,7 +18,6 @@ concurrency:
 env:
   # The UI tests compare compiler messages, which change between releases.
   RUSTUP_TOOLCHAIN: "1.95.0"
-  TIER: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full' || 'default' }}
 
 jobs:
   test:
@@ -26,7 +25,7 @@ jobs:
     # The scripts install the server versions that Debian 12 ships.
     container:
       image: rust:1.95.0-bookworm
-      options: --init
+      options: --init --shm-size=1g
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
@@ -38,19 +37,60 @@ jobs:
           path: |
             /usr/local/cargo/registry
             /var/cache/outbox-tests
-          key: ${{ env.TIER }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tests/scripts/*.sh') }}
-          restore-keys: ${{ env.TIER }}-${{ env.RUSTUP_TOOLCHAIN }}-
-      - if: env.TIER == 'default'
-        run: .ci/run
-      - if: env.TIER == 'full'
-        uses: mamba-org/setup-micromamba@v2
-      - if: env.TIER == 'full'
-        run: tests/run --full
+          key: tests-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tests/scripts/*.sh') }}
+          restore-keys: tests-${{ env.RUSTUP_TOOLCHAIN }}-
+      - run: .ci/run
       # `.ci/run` has built the guide.
       - if: github.event_name == 'push'
         uses: actions/upload-pages-artifact@v4
         with:
           path: target/book
+
+  list-stages:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      stages: ${{ steps.list.outputs.stages }}
+    steps:
+      - uses: actions/checkout@v5
+      - id: list
+        run: |
+          source tests/scripts/stages.sh
+          stages=$(jq --null-input --compact-output '$ARGS.positional' --args "${FULL_STAGES[@]}" "${RELEASE_STAGES[@]}")
+          echo "stages=$stages" >>"$GITHUB_OUTPUT"
+
+  stage:
+    needs: list-stages
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: ${{ fromJSON(needs.list-stages.outputs.stages) }}
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95.0-bookworm
+      options: --init --shm-size=1g
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+      - run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup component add clippy rustfmt
+      # Reuses the cache of `test`. One cache for each stage would exceed the repository's quota.
+      - uses: actions/cache/restore@v4
+        with:
+          path: |
+            /usr/local/cargo/registry
+            /var/cache/outbox-tests
+          key: tests-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tests/scripts/*.sh') }}
+          restore-keys: tests-${{ env.RUSTUP_TOOLCHAIN }}-
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-version: 2.3.3-0
+          init-shell: none
+      - run: tests/run "$STAGE"
+        env:
+          STAGE: ${{ matrix.stage }}
 
   minimum-rust:
     runs-on: ubuntu-24.04

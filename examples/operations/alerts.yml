@@ -39,7 +39,7 @@ groups:
           runbook_url: http://localhost:3000/runbooks.html#outboxsamplefails
 
       # A killed relay's heartbeat expires after 15 s. Five minutes allows for redeploying the only relay. An outbox
-      # that uses Debezium or only the database transport needs no relay, and reports no unclaimed lanes.
+      # that is unused, or uses Debezium or only the database transport, needs no relay and reports no unclaimed lanes.
       - alert: OutboxNoRelay
         expr: |
           max without (instance, pod) (outbox_live_relays) == 0

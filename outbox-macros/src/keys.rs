@@ -204,7 +204,8 @@ fn parse_key(
         errors.push(input.error(format!("expected {}", one_of(valid))));
         return None;
     };
-    let (text, span) = (ident.unraw().to_string(), ident.span());
+    let text = ident.unraw().to_string();
+    let span = ident.span();
     if let Some(name) = valid.iter().find(|name| **name == text) {
         return Some(Key { name, span });
     }

@@ -23,7 +23,8 @@ pub(crate) fn derive(input: TokenStream) -> syn::Result<TokenStream> {
 }
 
 fn read(Field { attrs, ident, ty, .. }: &Field) -> syn::Result<TokenStream> {
-    let (mut column, mut has_default) = (quote!(#ident).to_string(), false);
+    let mut column = quote!(#ident).to_string();
+    let mut has_default = false;
     for attribute in attrs.iter().filter(|attribute| attribute.path().is_ident("row")) {
         for argument in attribute.parse_args_with(Punctuated::<Expr, Token![,]>::parse_terminated)? {
             match argument {

@@ -33,7 +33,9 @@ pub(crate) fn attribute(args: TokenStream, item: &TokenStream) -> TokenStream {
 }
 
 fn parse(input: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Args> {
-    let (mut event, mut from, mut krate) = (SingleValue::default(), SingleValue::default(), SingleValue::default());
+    let mut event = SingleValue::default();
+    let mut from = SingleValue::default();
+    let mut krate = SingleValue::default();
     let seen_keys = keys::each_key(input, &KEYS, errors, |key, input| {
         match key.name {
             "event" => event.set(key, key.path(input, "event = OrderPlaced")?, errors),

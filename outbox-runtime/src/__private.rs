@@ -131,7 +131,8 @@ where
 /// Compares event type names in a const context. An empty name never matches, because it marks an event that has
 /// already caused a compile error.
 pub const fn same_name(a: &str, b: &str) -> bool {
-    let (mut a, mut b) = (a.as_bytes(), b.as_bytes());
+    let mut a = a.as_bytes();
+    let mut b = b.as_bytes();
     if a.is_empty() {
         return false;
     }

@@ -1,4 +1,6 @@
-//! Domain events for SeaORM aggregates, committed with the row and published at least once, in order.
+//! A procedural-macro framework for domain events on SeaORM 2.
+//!
+//! Events are committed with the row of their aggregate, and published at least once, in order.
 //!
 #![cfg_attr(feature = "_database", doc = include_str!("../doc/overview.md"))]
 //!

@@ -746,7 +746,8 @@ impl Components {
             supervisor.feed_readers.extend(consumer.feed.map(|_| control.clone()));
             supervisor.add_consumer(control, task);
         }
-        let (shutdown, consumers) = (supervisor.shutdown.clone(), supervisor.controls.clone());
+        let shutdown = supervisor.shutdown.clone();
+        let consumers = supervisor.controls.clone();
         let ended = CancellationToken::new();
         let supervisor = spawn(supervisor.run(self.connected, self.feed_connected, ended.clone().drop_guard()));
         let status = ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown, ended };
@@ -819,7 +820,8 @@ struct Supervisor {
 
 impl Supervisor {
     fn add_relay(&mut self, relay: Relay) {
-        let (shutdown, mut status) = (self.shutdown.clone(), relay.status());
+        let shutdown = self.shutdown.clone();
+        let mut status = relay.status();
         self.relays.push(Box::pin(async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}
@@ -832,7 +834,9 @@ impl Supervisor {
     }
 
     fn add_consumer(&mut self, control: ConsumerControl, task: ConsumerTask) {
-        let (name, shutdown, task) = (control.name().to_owned(), self.shutdown.clone(), spawn(task));
+        let name = control.name().to_owned();
+        let shutdown = self.shutdown.clone();
+        let task = spawn(task);
         self.controls.push(control.clone());
         self.consumers.push(Box::pin(async move {
             let source = match task.await {
@@ -845,7 +849,8 @@ impl Supervisor {
             if !control.has_subscribed() || matches!(source, ConsumerError::Closed(_)) {
                 shutdown.cancel();
             } else if !shutdown.is_cancelled() {
-                let (consumer, error) = (name.as_str(), chain(&source));
+                let consumer = name.as_str();
+                let error = chain(&source);
                 tracing::error!(consumer, error, "service continues without a failed consumer until it is restarted");
             }
             Err(ServiceError::Consumer { name, source })

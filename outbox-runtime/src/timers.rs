@@ -37,7 +37,8 @@ pub(crate) fn spawn(
 ) -> impl Future<Output = ()> {
     let token = shutdown.clone();
     let task = tokio::spawn(async move {
-        let (mut signals, mut is_failing) = (signal::subscribe(), false);
+        let mut signals = signal::subscribe();
+        let mut is_failing = false;
         while !token.is_cancelled() {
             let repairs = signals.borrow().repairs;
             let mut result = run_query(next_due()).await;

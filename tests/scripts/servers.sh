@@ -52,7 +52,8 @@ mysql_sql() {
   [[ $OUTBOX_TEST_MARIADB =~ ^mysql://([^:@]+):?(.*)@([^:/]+):?([0-9]*)$ ]] ||
     die "OUTBOX_TEST_MARIADB must have the form mysql://user[:password]@host[:port]"
   local url=("${BASH_REMATCH[@]}")
-  MYSQL_PWD=${url[2]} mariadb --no-defaults --protocol=tcp -u "${url[1]}" -h "${url[3]}" -P "${url[4]:-3306}" -BN "$@"
+  MYSQL_PWD=${url[2]} "$("$LOCATE" mariadb-or-mysql)" --no-defaults --protocol=tcp \
+    -u "${url[1]}" -h "${url[3]}" -P "${url[4]:-3306}" -BN "$@"
 }
 
 # Each prints a description of its server, or fails if the server does not accept connections.
@@ -118,9 +119,9 @@ keep_postgres_small() {
 }
 
 require_databases() {
-  require_packages postgresql-client:psql mariadb-client:mariadb
-  launch postgres OUTBOX_TEST_POSTGRES postgres://postgres@ 'postgresql:/usr/lib/postgresql/*/bin/initdb'
-  launch mysql OUTBOX_TEST_MARIADB mysql://root@ mariadb-server:mariadbd
+  require_packages postgresql-client:psql mariadb-client:mariadb-or-mysql
+  launch postgres OUTBOX_TEST_POSTGRES postgres://postgres@ postgresql:initdb
+  launch mysql OUTBOX_TEST_MARIADB mysql://root@ mariadb-server:mariadbd-or-mysqld
   await_server postgres
   await_server mysql
   # An external server still has the databases of the previous run.
@@ -130,8 +131,7 @@ require_databases() {
 
 # Starts three Galera nodes, and exports their URLs as OUTBOX_TEST_GALERA.
 require_galera() {
-  require_packages mariadb-client:mariadb mariadb-server:mariadbd galera-4:/usr/lib/galera/libgalera_smm.so \
-    rsync:rsync iproute2:ss
+  require_packages mariadb-client:mariadb mariadb-server:mariadbd galera-4:libgalera rsync:rsync iproute2:ss
   local node port group_port first='' urls=()
   for node in galera_{1..3}; do
     port=$(tests/scripts/free-port) group_port=$(tests/scripts/free-port)
@@ -145,8 +145,8 @@ require_galera() {
 
 # Starts RabbitMQ, and installs the brokers that start quickly enough for each test to have its own.
 require_brokers() {
-  require_packages nats-server:nats-server redis-server:redis-server rabbitmq-server:/usr/lib/rabbitmq/bin/rabbitmq-server
-  launch rabbitmq OUTBOX_TEST_RABBITMQ ''
+  require_packages nats-server:nats-server redis-server:redis-server
+  launch rabbitmq OUTBOX_TEST_RABBITMQ '' rabbitmq-server:rabbitmq-server
   await_server rabbitmq
 }
 
@@ -156,10 +156,17 @@ require_kafka() {
   await_server kafka
 }
 
+# Some tests start servers of their own, so these are needed even if every shared server is external.
+require_service_programs() {
+  require_packages postgresql:initdb postgresql-client:psql pgbouncer:pgbouncer \
+    mariadb-server:mariadbd-or-mysqld mariadb-client:mariadb-or-mysql \
+    nats-server:nats-server redis-server:redis-server rabbitmq-server:rabbitmq-server \
+    faketime:libfaketime prometheus:promtool python3-pip:pip3 iproute2:ss util-linux:setpriv
+}
+
 # Starts the shared servers and installs the programs that tests start themselves.
 require_services() {
-  require_packages 'postgresql:/usr/lib/postgresql/*/bin/initdb' mariadb-server:mariadbd pgbouncer:pgbouncer \
-    faketime:faketime prometheus:promtool
+  require_service_programs
   require_python_packages
   require_databases
   require_brokers

@@ -15,7 +15,7 @@ BROKERS='test(/^brokers::/)'
 # Entry points of the processes that tests start.
 CHILD_PROGRAMS='test(/::child_process$/)'
 
-# Every build selects the same packages and features, so that Cargo compiles each dependency once.
+# Every build selects the same profile, packages and features, so that Cargo compiles each dependency once.
 # This enables every feature except `aws`, whose SDK takes minutes to compile.
 EVERYTHING=(--workspace --exclude outbox-aws-tests --features 'outbox-tests/brokers,outbox-bench/brokers'
   --features 'axum-service/postgres,quickstart/dashboard,quickstart/mysql,quickstart/postgres' --locked)
@@ -27,13 +27,23 @@ ALL_FEATURES=(--workspace --all-features --locked)
 SELF_CHECKING_EXAMPLES=(axum-service bring-your-own-broker external-api readme replay search)
 
 # Usage: nextest FILTER [OPTION...]
+# Fails if FILTER selects no test. With -E, tests/run instead requires that some part of the stage selects one.
 nextest() {
-  local options=("${@:2}")
+  local options=(--no-tests fail "${@:2}") status=0 no_tests=4
   [[ ${options[*]} == *--run-ignored* ]] || options+=(--run-ignored all)
   # The tests spend much of their time waiting for timers and servers.
   TMPDIR=$SCRATCH NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))} \
-    cargo nextest run --cargo-profile dev "${EVERYTHING[@]}" "${options[@]}" \
-    -E "($1) & (${filter:-all()}) - $CHILD_PROGRAMS"
+    cargo nextest run "${EVERYTHING[@]}" "${options[@]}" \
+    -E "($1) & (${filter:-all()}) - $CHILD_PROGRAMS" || status=$?
+  if [[ $filter ]] && ((status == no_tests)); then return 0; fi
+  touch "$SCRATCH/tests-selected"
+  return "$status"
+}
+
+# Like `cargo test`, but fails if no test runs.
+cargo_test() {
+  cargo test "$@" | tee "$SCRATCH/output"
+  grep -q '^test result: .* [1-9][0-9]* passed' "$SCRATCH/output" || die "selected no test: cargo test $*"
 }
 
 # Runs a command with a time limit and shows its output only if it fails.
@@ -44,6 +54,7 @@ run_quietly() {
 }
 
 stage_lint() {
+  tests/scripts/check-runner
   cargo fmt --all --check
   cargo clippy "${EVERYTHING[@]}" --all-targets -- -D warnings
 }
@@ -70,13 +81,15 @@ stage_docs() {
 stage_build() {
   local programs=("${SELF_CHECKING_EXAMPLES[@]}" checkout outbox quickstart "$@")
   # Selecting outbox-macros would build it, and then its dependents, with other settings than the tests use.
-  cargo build "${EVERYTHING[@]}" --exclude outbox-macros --tests "${programs[@]/#/--bin=}"
+  cargo build --profile test "${EVERYTHING[@]}" --exclude outbox-macros --tests "${programs[@]/#/--bin=}"
 }
 
 # The tests of plain `cargo test`. No server is configured, so a test that needs one fails.
 stage_unit() {
   unset OUTBOX_TEST_POSTGRES OUTBOX_TEST_MARIADB OUTBOX_TEST_RABBITMQ
   nextest "$DEFAULT_TIER" --run-ignored default
+  [[ $filter ]] || cargo nextest list "${EVERYTHING[@]}" --run-ignored all --message-format json |
+    tests/scripts/check-filters tests/scripts/stages.sh .config/nextest.toml
 }
 
 stage_ui() { nextest "$UI"; }
@@ -101,7 +114,12 @@ stage_crash() {
   nextest 'test(=crash::fixed_cases)' --no-capture
 }
 
-stage_doctests() { cargo test --quiet --profile dev "${EVERYTHING[@]}" --doc; }
+stage_doctests() {
+  cargo_test --quiet "${EVERYTHING[@]}" --doc
+  # Selecting any test gives the libraries the same features as in `build`.
+  cargo build --quiet --profile test "${EVERYTHING[@]}" --exclude outbox-macros --test loans --message-format=json-render-diagnostics |
+    TMPDIR=$SCRATCH tests/scripts/tutorial
+}
 
 # Usage: quickstart sqlite|postgres|mysql BATCH_SIZE [--uninterrupted]
 quickstart() {
@@ -153,8 +171,11 @@ stage_versions() {
   busy+=' | test(/^consumer::scheduling::slow_burst|^projection::catch_up::(aborted_catch_up|each_order)/)'
   # This test changes a column's collation, after which MySQL scans the table for each lookup.
   busy+=' | test(/^admin::verify::outboxes_may_differ/)'
-  nextest "($selected) & ($busy)" --run-ignored only --no-tests warn --test-threads 2 || status=$?
-  nextest "($selected) - ($busy)" --run-ignored only --no-tests warn
+  nextest "($selected) & ($busy)" --run-ignored only --test-threads 2 || status=$?
+  # MySQL 8.4.2 has crashed in `Security_context::checkout_access_maps` while several of these tests used roles.
+  local roles='test(/^admin::roles::/)'
+  nextest "($selected) & $roles" --run-ignored only --test-threads 1 || status=$?
+  nextest "($selected) - ($busy) - $roles" --run-ignored only
   return "$status"
 }
 
@@ -194,7 +215,7 @@ stage_aws() {
   local EVERYTHING=("${AWS[@]}")
   require_moto
   nextest 'all()' --profile full --test-threads 2
-  [[ $filter ]] || stage_doctests
+  [[ $filter ]] || cargo_test --quiet "${AWS[@]}" --doc
 }
 
 # Tests Kafka, Patroni, Galera, Redis Sentinel and Redis Cluster, and then repeats the Redis tests on Valkey.
@@ -205,18 +226,18 @@ stage_clusters() {
   [[ $filter ]] || (create_scratch_directory; stage_fanout)
   require_services
   require_galera
-  nextest 'test(::stage_clusters)' --no-tests warn --profile full --test-threads 2
+  nextest 'test(::stage_clusters)' --profile full --test-threads 2
   mkdir "$SCRATCH/valkey"
   ln -s "$OUTBOX_TEST_VALKEY_PREFIX/bin/valkey-server" "$SCRATCH/valkey/redis-server"
   PATH=$SCRATCH/valkey:$PATH
   redis-server --version
-  nextest "$BROKERS & test(redis) & ($ORDINARY | test(::stage_clusters))" --no-tests warn
+  nextest "$BROKERS & test(redis) & ($ORDINARY | test(::stage_clusters))"
 }
 
 # Runs only the Patroni deployments of `clusters`.
 stage_patroni() {
-  require_packages 'postgresql:/usr/lib/postgresql/*/bin/initdb' patroni:patroni etcd-server:etcd haproxy:haproxy \
-    python3-etcd:/usr/lib/python3/dist-packages/etcd curl:curl procps:pkill
+  require_packages postgresql:initdb patroni:patroni etcd-server:etcd haproxy:haproxy \
+    python3-etcd:python3-etcd curl:curl procps:pkill
   require_kafka_jars
   stage_build deployment
   local transport
@@ -239,6 +260,7 @@ stage_fanout() {
 }
 
 stage_debezium() {
+  require_packages postgresql:initdb
   require_debezium
   require_databases
   require_kafka
@@ -247,9 +269,10 @@ stage_debezium() {
 
 # Saves screenshots in target/screenshots.
 stage_browser() {
-  require_packages chromium:chromium chromium-driver:chromedriver python3-selenium:/usr/lib/python3/dist-packages/selenium
+  require_packages chromium:chromium chromium-driver:chromedriver python3-selenium:python3-selenium
   stage_build
-  TMPDIR=$SCRATCH run_quietly /usr/bin/python3 tests/suites/integration/dashboard/browser.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
+  TMPDIR=$SCRATCH run_quietly "$("$LOCATE" python3-selenium)" \
+    tests/suites/integration/dashboard/browser.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
 }
 
 stage_crash_matrix() {
@@ -283,7 +306,8 @@ stage_randomized() {
 # The `unit` stage runs the first 250 of these seeds. Selecting outbox-bench reuses its release dependencies.
 stage_simulation() {
   OUTBOX_SIMULATION_SEEDS=${OUTBOX_SIMULATION_SEEDS:-100000} \
-    cargo test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib simulation::invariants -- --nocapture
+    cargo_test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib simulation::invariants -- --nocapture
+  grep -q ' 2 passed' "$SCRATCH/output" || die "the filter must select the relay's and the consumer's simulation"
 }
 
 # Saves failing inputs in target/fuzz-artifacts. Sanitizers require nightly Rust, and the library has no unsafe code.
@@ -342,7 +366,7 @@ stage_features() {
   check_missing_database_errors
   # Compiles generated code and runs the schema lock without a database.
   cargo clippy --quiet -p orders-contracts -- -D warnings
-  cargo test --quiet -p orders-contracts -p versioning
+  cargo_test --quiet -p orders-contracts -p versioning
   # The dashboard and the CLI below check `catalogue`, and each database without the feature that it is paired with here.
   for features in sqlite postgres,metrics mysql,opentelemetry,schema-lock postgres,testing; do
     echo "$features"
@@ -353,7 +377,7 @@ stage_features() {
     cargo clippy --quiet -p outbox-brokers --features "$features" -- -D warnings
   done
   # Creates an HTTP client with ring as the only crypto provider. The workspace's tests enable both.
-  cargo test --quiet -p outbox-brokers --features http --doc
+  cargo_test --quiet -p outbox-brokers --features http --doc
   for selection in outbox-dashboard:{sqlite,postgres} outbox-cli:{mysql,postgres} outbox-cli:sqlite,{dashboard,schema-lock,nats} \
     outbox-cli:sqlite,kafka,redis; do
     echo "$selection"
@@ -382,7 +406,7 @@ stage_loco() {
   local manifest=(--manifest-path examples/loco/Cargo.toml)
   require_packages curl:curl
   cargo fmt "${manifest[@]}" --check
-  TMPDIR=$SCRATCH cargo test --quiet --locked "${manifest[@]}"
+  TMPDIR=$SCRATCH cargo_test --quiet --locked "${manifest[@]}"
   TMPDIR=$SCRATCH tests/scripts/loco
   cargo clippy --quiet --locked "${manifest[@]}" --all-targets -- -D warnings
 }
@@ -445,7 +469,10 @@ stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
   cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" --run-ignored all \
-    -E "(${filter:-all()}) & ($ORDINARY | test(::stage_drills)) - $CHILD_PROGRAMS"
+    -E "(${filter:-all()}) & ($ORDINARY | test(::stage_drills)) - $CHILD_PROGRAMS" 2>&1 | tee "$SCRATCH/output"
+  # `--ignore-run-fail` also ignores this error.
+  if grep -q 'no tests to run' "$SCRATCH/output"; then die "the coverage stage selected no test"; fi
+  touch "$SCRATCH/tests-selected"
   # A killed process can leave a corrupt profile.
   cargo llvm-cov report --summary-only --failure-mode all
 }
@@ -495,9 +522,9 @@ stage_newest() {
   stage_plain
 }
 
-# Usage: readme_block LANGUAGE
-# Prints the README's first code block in that language.
-readme_block() { awk -v start="\`\`\`$1" 'found && /^```/ { exit } found; $0 == start { found = 1 }' README.md; }
+# Usage: readme_blocks LANGUAGE
+# Prints the README's code blocks in that language.
+readme_blocks() { awk -v start="\`\`\`$1" '/^```/ { found = 0 } found; $0 == start { found = 1 }' README.md; }
 
 # Extracts the archives that `cargo publish` would upload to crates/NAME. Compilation checks the remaining files.
 extract_packages() {
@@ -509,7 +536,7 @@ extract_packages() {
       [[ -s crates/$crate/$file ]] || die "the package $crate lacks $file"
     done
   done
-  for file in README.md doc/order.rs; do
+  for file in README.md doc/entity.rs doc/order.rs; do
     [[ -s crates/outbox-runtime/$file ]] || die "the package outbox-runtime lacks $file"
   done
 }
@@ -517,7 +544,7 @@ extract_packages() {
 # Runs the README's program in a new project that uses the packaged crates, and then compiles all their features.
 stage_packages() {
   local crates=(outbox-{macros,runtime,brokers,dashboard,cli}) crate dependencies program
-  dependencies=$(readme_block toml) program=$(readme_block rust)
+  dependencies=$(readme_blocks toml) program=$(readme_blocks rust)
   cargo package --quiet --locked --no-verify --allow-dirty --target-dir "$SCRATCH" "${crates[@]/#/--package=}"
   enter_scratch_project
   extract_packages "${crates[@]}"

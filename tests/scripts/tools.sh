@@ -10,6 +10,7 @@ else
   CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/outbox-tests
 fi
 TOOLS=$CACHE/tools
+LOCATE=$(realpath "$(dirname "${BASH_SOURCE[0]}")/locate")
 PATH=$PATH:/usr/sbin
 
 die() {
@@ -17,19 +18,21 @@ die() {
   exit 1
 }
 
-# Installs missing Debian packages. Each argument is PACKAGE:PROBE, where PROBE is a command or an absolute path pattern.
+# Each argument is DEBIAN_PACKAGE:NAME. If `locate` does not find NAME, installs the package where possible, or fails.
 require_packages() {
-  local entry probe missing=() sudo=()
+  local entry names=() packages=() sudo=()
   for entry; do
-    probe=${entry#*:}
-    if [[ $probe == /* ]]; then compgen -G "$probe"; else command -v "$probe"; fi >/dev/null || missing+=("${entry%%:*}")
+    "$LOCATE" "${entry#*:}" &>/dev/null || names+=("${entry#*:}") packages+=("${entry%%:*}")
   done
-  ((${#missing[@]})) || return 0
-  command -v apt-get >/dev/null || die "install the equivalents of these Debian packages: ${missing[*]}"
-  echo "Installing system packages with apt-get: ${missing[*]}"
+  ((${#names[@]})) || return 0
+  local advice="not found: ${names[*]}; add the equivalents of these Debian packages to PATH: ${packages[*]}"
   ((EUID == 0)) || sudo=(sudo)
-  "${sudo[@]}" apt-get update -qq
-  "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+  hash apt-get "${sudo[@]}" 2>/dev/null || die "$advice"
+  echo "Installing system packages with apt-get: ${packages[*]}"
+  "${sudo[@]}" apt-get update -qq || die "$advice"
+  "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive \
+    apt-get install -y -qq --no-install-recommends "${packages[@]}" >/dev/null || die "$advice"
+  for entry in "${names[@]}"; do "$LOCATE" "$entry" >/dev/null || exit; done
 }
 
 # Runs COMMAND... to create DIRECTORY, unless an earlier installation completed.
@@ -134,11 +137,18 @@ require_debezium() {
     "io.debezium:debezium-connector-postgres:$version"
 }
 
+require_build_tools() {
+  require_packages gcc:cc g++:c++ make:make git:git python3:python3 pkg-config:pkg-config libssl-dev:libssl \
+    openssl:openssl
+}
+
 prepare_build() {
   command -v cargo >/dev/null || die "cargo is not on PATH; install Rust from https://rustup.rs"
-  require_packages gcc:cc g++:c++ make:make git:git python3:python3 \
-    pkg-config:pkg-config libssl-dev:/usr/include/openssl/ssl.h openssl:openssl
+  require_build_tools
   cargo nextest --version &>/dev/null || require_tool cargo-nextest@0.9.132
+
+  # Clippy and rustdoc use the `dev` profile. With these settings, they share the tests' macros and build scripts.
+  export CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=true CARGO_PROFILE_DEV_INCREMENTAL=true
 
   # librdkafka's makefile ignores Cargo's profile and uses `-g -O2`, which takes minutes. Replace those flags.
   export GNUMAKEFLAGS='CPPFLAGS=-fPIC\ -I.'

@@ -1,11 +1,7 @@
-//! Compiles and runs the Rust examples in the README and the guide.
+//! Compiles and runs the Rust examples in the guide.
+//!
+//! `examples/readme` and `tests/scripts/tutorial` run those of the README and the tutorial.
 #![cfg(all(doctest, feature = "brokers"))]
-
-#[doc = include_str!("../../README.md")]
-struct Readme;
-
-#[doc = include_str!("../../book/src/getting-started.md")]
-struct GettingStarted;
 
 #[doc = include_str!("../../book/src/concepts.md")]
 struct Concepts;

@@ -34,7 +34,8 @@ async fn listen() -> std::io::Result<(TcpListener, String)> {
 async fn send(url: &str, key: &'static str, dish: &'static str) -> Result<(u16, String), reqwest::Error> {
     let request = reqwest::Client::new().post(format!("{url}/orders")).header("Idempotency-Key", key);
     let response = request.body(dish).send().await?;
-    let (status, text) = (response.status().as_u16(), response.text().await?);
+    let status = response.status().as_u16();
+    let text = response.text().await?;
     println!("{dish} with key {key:?}: {status} {text}");
     Ok((status, text))
 }

@@ -47,6 +47,11 @@ impl Broker for TestBroker {
     async fn restore(&self) -> Result<(), BoxError> {
         Ok(fs::rename(self.0.path().join("offline"), self.0.path().join("spool"))?)
     }
+
+    /// The spool has no size limit, and writes one event at a time.
+    fn skipped_cases(&self) -> &[Case] {
+        &[Case::TooLarge, Case::Batch]
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,7 +67,8 @@ async fn standby_source_takes_over_unacknowledged_event() -> Result<(), BoxError
     let broker = TestBroker::new()?;
     let spool = broker.spool();
     spool.publish(&Envelope::new("parcel.passed", 1, serde_json::json!({ "town": "Ghent" }))).await?;
-    let (mut first, mut second) = (spool.source(), spool.source());
+    let mut first = spool.source();
+    let mut second = spool.source();
     let unacked = first.next().await?;
     assert!(unacked.is_some());
     assert!(matches!(second.next().await, Err(SourceError::Unavailable { .. })));

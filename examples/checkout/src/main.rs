@@ -120,7 +120,8 @@ fn print_outcomes(instances: &[SagaInstance]) {
     for (outcome, (count, first)) in outcomes {
         println!("\n{count} {outcome}. History of order {}:", first.key);
         for entry in first.progress.history() {
-            let (time, change) = (entry.at.format("%T%.3f"), entry.description());
+            let time = entry.at.format("%T%.3f");
+            let change = entry.description();
             println!("  {time}  {:<12}  {:<7}  {change}", entry.phase, entry.step);
         }
     }
@@ -128,7 +129,8 @@ fn print_outcomes(instances: &[SagaInstance]) {
 
 /// Checks that money and stock have moved only for completed and stuck sagas.
 async fn check_totals(instances: &[SagaInstance], purchases: &[Purchase], db: &DatabaseConnection) -> Result<()> {
-    let (mut discs, mut cents) = (0, 0);
+    let mut discs = 0;
+    let mut cents = 0;
     for instance in instances.iter().filter(|instance| instance.progress.phase() != Phase::Compensated) {
         let purchase = purchases.get(instance.key.parse::<usize>()? - 1).context("saga without a purchase")?;
         (discs, cents) = (discs + purchase.discs, cents + purchase.cents);

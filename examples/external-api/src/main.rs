@@ -78,7 +78,8 @@ async fn main() -> anyhow::Result<()> {
     outbox_runtime::migrate(&db).await?;
     db.execute(&Schema::new(db.get_database_backend()).create_table_from_entity(Entity)).await?;
 
-    let (gateway, client) = (Gateway::default(), Client::new());
+    let gateway = Gateway::default();
+    let client = Client::new();
     let url = gateway.clone().serve().await?;
     let billing = move |consumer: ConsumerBuilder| {
         consumer

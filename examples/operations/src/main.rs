@@ -50,7 +50,8 @@ async fn main() -> anyhow::Result<()> {
     let db = parcel::open(&database_url).await?;
 
     let bus = LocalBus::new(["notices"])?;
-    let (day, source) = (Duration::from_hours(24), bus.source("notices")?);
+    let day = Duration::from_hours(24);
+    let source = bus.source("notices")?;
     let notices = Consumer::builder(db.clone(), "notices").inbox_retention(day).on(notice::write);
     let notices = notices.start_from(StartFrom::Beginning).start(source).await?;
     // The consumer stops with the last handle of the bus, which must therefore outlive the relay.

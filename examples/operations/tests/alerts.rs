@@ -58,7 +58,8 @@ impl Program {
     /// Scrapes until the value of `series` exceeds `threshold`. Fails if it stops growing.
     async fn wait_until_above(&self, series: &str, threshold: f64) -> Scrape {
         let mut ticker = interval(Duration::from_millis(50));
-        let (mut highest, mut grew_at) = (0.0, Instant::now());
+        let mut highest = 0.0;
+        let mut grew_at = Instant::now();
         loop {
             ticker.tick().await;
             let scrape = self.scrape().await;
@@ -118,7 +119,8 @@ fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
     std::fs::write(&file, test.to_string()).unwrap();
     let output = std::process::Command::new("promtool").args(["test", "rules"]).arg(&file).output();
     let output = output.expect("failed to run `promtool`; install Debian's `prometheus` package");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}{stderr}\nlast scrape: {:#?}", scrapes.last());
 }
 

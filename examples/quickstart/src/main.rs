@@ -105,7 +105,8 @@ async fn main() -> Result<ExitCode> {
     demo::print_upcast()?;
 
     println!("\n4. Compare the database with the input file to detect lost, duplicated or reordered events");
-    let (actual, expected) = (Totals::from_database(&db).await?, Totals::from_input(&purchases));
+    let actual = Totals::from_database(&db).await?;
+    let expected = Totals::from_input(&purchases);
     let summary = check::check(&records, &read_journals(&db).await?);
     println!("{}", Table { actual: &actual, expected: &expected });
     if actual != expected {

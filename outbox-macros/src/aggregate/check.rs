@@ -258,7 +258,8 @@ impl EventSetBuilder {
             errors.push_spanned(path, "events cannot have generic arguments");
             return false;
         };
-        let (text, variant) = (source_text(path), segment.ident.clone());
+        let text = source_text(path);
+        let variant = segment.ident.clone();
         if let Some((.., first)) = self.entries.iter().find(|(_, other, _)| *other == text) {
             errors.push_spanned(
                 path,

@@ -105,8 +105,10 @@ pub(super) fn parse(input: &DeriveInput, errors: &Diagnostics) -> Vec<Change> {
 }
 
 fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Option<Change> {
-    let (mut version, mut with, mut from, mut json) =
-        (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
+    let mut version = SingleValue::default();
+    let mut with = SingleValue::default();
+    let mut from = SingleValue::default();
+    let mut json = SingleValue::default();
     let mut items = Vec::new();
     let seen_keys = errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {
@@ -252,7 +254,8 @@ fn parse_old_type(input: ParseStream<'_>, example: &str) -> syn::Result<Type> {
 
 fn parse_removed(input: ParseStream<'_>) -> syn::Result<Item> {
     const EXAMPLE: &str = "removed(field: Type)";
-    let (attributes, path) = (input.call(Attribute::parse_outer)?, FieldPath::parse(input, EXAMPLE)?);
+    let attributes = input.call(Attribute::parse_outer)?;
+    let path = FieldPath::parse(input, EXAMPLE)?;
     if path.is_nested() {
         reject_variant(&path)?;
         path.split_last()?;
@@ -270,7 +273,8 @@ fn parse_removed(input: ParseStream<'_>) -> syn::Result<Item> {
 /// Parses the contents of `retyped(…)`. It takes a single field, because a comma introduces the conversion.
 fn parse_retyped(input: ParseStream<'_>) -> syn::Result<Item> {
     const EXAMPLE: &str = "retyped(field: OldType, with = path)";
-    let (attributes, path) = (input.call(Attribute::parse_outer)?, FieldPath::parse(input, EXAMPLE)?);
+    let attributes = input.call(Attribute::parse_outer)?;
+    let path = FieldPath::parse(input, EXAMPLE)?;
     let old = parse_old_type(input, EXAMPLE)?;
     let mut conversion = Conversion::From(old.clone());
     if input.peek(Token![,]) {

@@ -149,7 +149,8 @@ fn check_former_names(args: &Args, errors: &Diagnostics) {
 /// Validates the struct definition and returns the field types that must implement `OptionalField`.
 fn check_struct(input: &DeriveInput, is_retired: bool, errors: &Diagnostics) -> Vec<Type> {
     let ident = &input.ident;
-    let (mut omissible_types, mut is_borrowed) = (Vec::new(), false);
+    let mut omissible_types = Vec::new();
+    let mut is_borrowed = false;
     match &input.data {
         Data::Struct(data) => match &data.fields {
             Fields::Named(fields) => {

@@ -86,7 +86,8 @@ impl Edit {
 
     /// Returns the `later` edits inside this edit's key, following renames until the value is removed or converted.
     pub(super) fn edits_inside<'a>(&self, later: impl IntoIterator<Item = &'a Self>) -> Vec<&'a Self> {
-        let (mut target, mut inside) = (self.target(), Vec::new());
+        let mut target = self.target();
+        let mut inside = Vec::new();
         for edit in later {
             if prefix_length(&edit.path, &target).is_some() {
                 inside.push(edit);

@@ -116,7 +116,8 @@ impl Translator<'_> {
     }
 
     fn keep(&self, field: &PayloadField, origin: &(Ident, Type, Conversion), step: &mut JsonStep) -> Option<()> {
-        let ((old_name, old, conversion), ty) = (origin, &field.ty);
+        let (old_name, old, conversion) = origin;
+        let ty = &field.ty;
         let old_keys = stored_keys(self.attributes, self.previous, old_name);
         let keys = stored_keys(self.attributes, self.fields, &field.name);
         if old_keys != keys {

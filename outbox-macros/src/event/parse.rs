@@ -37,9 +37,12 @@ pub(super) fn args(input: &DeriveInput, errors: &Diagnostics) -> Args {
 }
 
 fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
-    let (mut event_type, mut version, mut retired, mut krate) =
-        (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
-    let (mut since, mut redact) = (SingleValue::default(), SingleValue::default());
+    let mut event_type = SingleValue::default();
+    let mut version = SingleValue::default();
+    let mut retired = SingleValue::default();
+    let mut krate = SingleValue::default();
+    let mut since = SingleValue::default();
+    let mut redact = SingleValue::default();
     let mut formerly = Vec::new();
     let seen_keys = errors.ok_or_push(attribute.parse_args_with(|input: syn::parse::ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {

@@ -82,7 +82,8 @@ impl Reverter<'_> {
     }
 
     fn retype(&mut self, Retyped { attributes, field, old, conversion }: Retyped) {
-        let (errors, has_upcaster) = (self.errors, self.has_upcaster);
+        let errors = self.errors;
+        let has_upcaster = self.has_upcaster;
         let Some(history) = self.find(&field) else { return };
         if !matches!(history.conversion, Conversion::None) {
             errors.push_spanned(&field, format!("duplicate `retyped` for `{field}` in this version"));
@@ -147,7 +148,9 @@ impl Reverter<'_> {
     }
 
     fn add(&mut self, Added { field, default }: Added) {
-        let (errors, version, has_upcaster) = (self.errors, self.version, self.has_upcaster);
+        let errors = self.errors;
+        let version = self.version;
+        let has_upcaster = self.has_upcaster;
         let Some(history) = self.find(&field) else { return };
         if let (true, Some(old_field)) = (history.is_renamed, &history.old) {
             let old_field = &old_field.name;
@@ -270,7 +273,8 @@ fn not_removed_message(version: u16, definition: &PayloadField, attributes: &[At
     let Some(key) = find_serde_key(&definition.attributes, &["skip", "skip_serializing"]) else {
         return format!("`{field}` is listed in `removed` but still exists in version {version}");
     };
-    let (arguments, ty) = (if attributes.is_empty() { "" } else { "…" }, source_text(ty));
+    let arguments = if attributes.is_empty() { "" } else { "…" };
+    let ty = source_text(ty);
     format!(
         "`{field}` is listed in `removed` but still exists in version {version} with `{key}`; use \
          `retyped(#[serde({arguments})] {field}: {ty})` instead"

@@ -34,8 +34,9 @@ pub(super) fn check_names(attributes: &[Attribute], definitions: &[PayloadField]
         if rename.is_none() && std::mem::replace(&mut is_struct_reported, true) {
             continue;
         }
-        let (name, serialize_name, deserialize_name) =
-            (&definition.name, &field.serialize_name, &field.deserialize_name);
+        let name = &definition.name;
+        let serialize_name = &field.serialize_name;
+        let deserialize_name = &field.deserialize_name;
         errors.push_spanned(
             rename.as_ref().or(rename_all.as_ref()).unwrap_or(name),
             format!(

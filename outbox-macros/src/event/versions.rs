@@ -22,7 +22,8 @@ use crate::diagnostics::Diagnostics;
 /// already refers to it.
 pub(super) fn effective_version(version: u16, changes: &[Change], errors: &Diagnostics) -> u16 {
     let literals = || changes.iter().filter_map(|change| change.version.as_ref());
-    let (mut latest, mut last) = (version, None);
+    let mut latest = version;
+    let mut last = None;
     while let Some(next) = latest.checked_add(1)
         && let Some(literal) = literals().find(|target| target.base10_parse().is_ok_and(|target: u16| target == next))
     {

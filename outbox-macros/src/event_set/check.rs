@@ -78,7 +78,8 @@ fn invalid_variant_message(variant: &Ident) -> String {
 fn check_unique(ty: &Type, entries: &[EventVariant], errors: &Diagnostics) -> bool {
     match entries.iter().find(|entry| is_same_type(&entry.ty, ty)) {
         Some(first) => {
-            let (ty_text, first) = (source_text(ty), &first.variant);
+            let ty_text = source_text(ty);
+            let first = &first.variant;
             errors.push_spanned(ty, format!("duplicate event: `{ty_text}` is already used by the variant `{first}`"));
             false
         }

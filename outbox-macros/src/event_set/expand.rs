@@ -68,7 +68,8 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
 }
 
 fn required_upcasters(EventSet { entries, splits, krate, .. }: &EventSet) -> Option<TokenStream> {
-    let (events, split_events) = (entries.iter().map(|entry| &entry.ty), splits.iter().map(|split| &split.old));
+    let events = entries.iter().map(|entry| &entry.ty);
+    let split_events = splits.iter().map(|split| &split.old);
     (!entries.is_empty() || !splits.is_empty()).then(|| {
         quote! {
             fn required_upcasters(steps: &mut ::std::vec::Vec<#krate::__private::ExternalStep>) {

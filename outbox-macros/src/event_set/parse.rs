@@ -18,7 +18,8 @@ pub(super) struct Args {
 }
 
 pub(super) fn args(input: &DeriveInput, errors: &Diagnostics) -> Args {
-    let (mut splits, mut krate) = (Vec::new(), SingleValue::default());
+    let mut splits = Vec::new();
+    let mut krate = SingleValue::default();
     for attribute in input.attrs.iter().filter(|attribute| attribute.path().is_ident("event")) {
         errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
             keys::each_key(input, &["split", "crate"], errors, |key, input| {

@@ -1056,7 +1056,7 @@ pub(super) struct VerifyArgs {
     /// Stop reporting the unhandled and skipped events. They cannot be run afterwards
     #[arg(long, group = "action")]
     pub(super) dismiss: bool,
-    /// Accept the loss of events that have left the log, and of expired evidence
+    /// Accept the loss of events that have left the log, and of expired evidence, or waive a projection's rebuild
     #[arg(long, group = "action")]
     pub(super) acknowledge: bool,
     /// Run or dismiss only events recorded at or after this time, such as 2026-01-31T12:00:00Z

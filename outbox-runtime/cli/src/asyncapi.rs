@@ -22,7 +22,9 @@ const CHANNEL_DESCRIPTION: &str = "CloudEvents 1.0 in binary mode, delivered at 
 
 pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
     let directory = &args.files.schemas;
-    let (mut schemas, mut messages, mut references) = (Map::new(), Map::new(), Map::new());
+    let mut schemas = Map::new();
+    let mut messages = Map::new();
+    let mut references = Map::new();
     let mut titles = BTreeSet::new();
     for event_type in locked_schema::event_types(directory)? {
         let versions = locked_schema::read(directory, &event_type)?;

@@ -37,7 +37,9 @@ pub(super) async fn publisher(
     registered: &[(String, BoxPublisher)],
     connect: Connect,
 ) -> Result<BoxPublisher, BoxError> {
-    let (to, tls, format) = (args.to.as_str(), tls_config(args), cloud_events(args));
+    let to = args.to.as_str();
+    let tls = tls_config(args);
+    let format = cloud_events(args);
     let scheme = to.split_once("://").map_or("", |(scheme, _)| scheme);
     if tls != TlsConfig::default() && !TLS_SCHEMES.contains(&scheme) {
         let schemes = TLS_SCHEMES.join(", ");

@@ -121,7 +121,8 @@ async fn attempts(db: &DatabaseConnection, name: &str, event_id: Uuid, reveal: b
 
 /// Renders failed attempts. The caller must have redacted their errors.
 pub(super) fn history(attempts: Vec<admin::unstable::Attempt>) -> Output {
-    let (mut rows, mut entries) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut entries = Vec::new();
     for admin::unstable::Attempt { number, at, instance_id, label, error, .. } in attempts {
         entries.push(json!({ "number": number, "at": at, "instance_id": instance_id, "label": label, "error": error }));
         rows.push(vec![number.to_string(), format_time(at), instance_name(instance_id, label.as_deref()), error]);
@@ -140,7 +141,8 @@ fn instance_name(id: Uuid, label: Option<&str>) -> String {
 }
 
 fn list(consumers: &[ConsumerHealth]) -> Output {
-    let (mut text, mut rows) = (to_text(consumers), Vec::new());
+    let mut text = to_text(consumers);
+    let mut rows = Vec::new();
     for consumer in consumers {
         for instance in &consumer.instances {
             let name = instance_name(instance.id, instance.label.as_deref());

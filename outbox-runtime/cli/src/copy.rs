@@ -8,7 +8,8 @@ use super::{args::RepairArgs, error::CliError, output::Output, prompt::confirm};
 
 pub(super) async fn run(db: &DatabaseConnection, is_copy: bool, args: &RepairArgs) -> Result<Output, CliError> {
     args.audit().validate()?;
-    let (database, dry_run) = (admin::unstable::database_name(db), args.mode.dry_run);
+    let database = admin::unstable::database_name(db);
+    let dry_run = args.mode.dry_run;
     let (role, consequence) = if is_copy {
         ("a copy", "Services will start on it only with OUTBOX_COPY set, and will run no effects.")
     } else {

@@ -89,7 +89,9 @@ pub(super) async fn close(db: &DatabaseConnection) {
 
 /// Lists the report or the error of each database. The exit code is the most severe one.
 pub(super) fn combine(reports: Vec<(String, Result<Output, CliError>)>) -> Output {
-    let (mut sections, mut entries, mut codes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut sections = Vec::new();
+    let mut entries = Vec::new();
+    let mut codes = Vec::new();
     for (name, report) in reports {
         match report {
             Ok(output) => {

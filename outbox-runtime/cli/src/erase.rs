@@ -137,7 +137,8 @@ async fn erase_all<'a>(
     let options = EraseOptions { partial: args.partial || args.no_tenant || args.from.is_some(), dry_run };
     let mut summary = Summary::default();
     for target in targets {
-        let (name, id) = (target.aggregate_type.as_str(), target.aggregate_id.as_str());
+        let name = target.aggregate_type.as_str();
+        let id = target.aggregate_id.as_str();
         let erasing = Box::pin(erasure::erase(db, name, id, args.repair.audit(), options));
         let result = match target.tenant.clone() {
             Some(tenant) => with_tenant(tenant, erasing).await,
@@ -157,7 +158,8 @@ async fn erase_all<'a>(
             Err(AdminError::SagaRunning { .. }) if args.from.is_some() => summary.running_sagas.push(target),
             Err(error) if dry_run => return Err(error.into()),
             Err(error) => {
-                let (done, count) = (summary.aggregates, targets.len());
+                let done = summary.aggregates;
+                let count = targets.len();
                 return Err(format!("erased {done} of {count} aggregates: {}", error_chain(&error)).into());
             }
         }
@@ -221,7 +223,8 @@ pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Resu
 }
 
 fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
-    let (entry, erasure) = (&report.entry, &report.entry.erasure);
+    let entry = &report.entry;
+    let erasure = &report.entry.erasure;
     let time = format_time(entry.erased_at);
     let mut lines = vec![format!("Erased at {time} by {}: {}", entry.actor, entry.reason)];
     lines.push(format!("Events in the log: {}", erasure.events));
@@ -280,7 +283,8 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
 }
 
 async fn list(db: &DatabaseConnection) -> Result<Output, CliError> {
-    let (mut rows, mut entries) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut entries = Vec::new();
     for erased in erasure::list(db).await? {
         let time = format_time(erased.erased_at);
         entries.push(json!({

@@ -114,7 +114,8 @@ struct Probe {
 
 impl Probe {
     fn of(states: &[(String, ShardState)]) -> Self {
-        let (mut live, mut reasons) = (true, Vec::new());
+        let mut live = true;
+        let mut reasons = Vec::new();
         for (name, state) in states {
             let reason = match state {
                 ShardState::Starting => Some("the relay is starting".to_owned()),

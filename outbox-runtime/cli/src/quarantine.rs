@@ -318,7 +318,8 @@ async fn skip_all(
     args.audit().validate()?;
     check_names(db, target, filter).await?;
     let counted = repair::count_quarantined(db, target, filter).await?;
-    let (events, dry_run) = (plural(counted.events, "event", "events"), args.mode.dry_run);
+    let events = plural(counted.events, "event", "events");
+    let dry_run = args.mode.dry_run;
     if dry_run || counted.events == 0 {
         let text = if dry_run { format!("{events} would be skipped.") } else { "No matching events.".to_owned() };
         let json = json!({ "events": counted.events, "not_skipped": 0, "errors": [], "dry_run": dry_run });

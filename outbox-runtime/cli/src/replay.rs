@@ -31,6 +31,8 @@ use super::{
 const STALL_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// The minimum time between two printed resume points.
 const RESUME_POINT_INTERVAL: Duration = Duration::from_mins(1);
+const STALL_WARNING: &str = "warning: no events sent yet; the broker is unavailable, or a relay has not published the \
+    first events. Still retrying; press Ctrl-C to stop.";
 
 pub(super) async fn run(
     db: &DatabaseConnection,
@@ -97,7 +99,8 @@ pub(super) async fn run(
     let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
     let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel::<ReplayReport>();
     let replay = replay.on_progress(move |progress| drop(sender.send(progress.clone())));
-    let (mut point, mut print_at) = (None, Instant::now());
+    let mut point = None;
+    let mut print_at = Instant::now();
     let mut running = std::pin::pin!(replay.run_until(tokio::signal::ctrl_c()));
     let mut stall_timer = std::pin::pin!(tokio::time::sleep(STALL_WARNING_DELAY));
     let mut stall_checked = false;
@@ -127,9 +130,7 @@ pub(super) async fn run(
             () = &mut stall_timer, if !stall_checked => {
                 stall_checked = true;
                 if bar.position() == 0 {
-                    let warning = "warning: no events sent yet; the broker is unavailable, or a relay has not \
-                        published the first events. Still retrying; press Ctrl-C to stop.";
-                    let _ = writeln!(err, "{warning}");
+                    let _ = writeln!(err, "{STALL_WARNING}");
                 }
             }
         }
@@ -193,7 +194,8 @@ fn report(outcome: &ReplayReport) -> Output {
         let _ = write!(text, "\n{omitted} more not shown (beyond the first 1,000).");
     }
     for (aggregate_type, aggregate_id, from) in &outcome.held {
-        let (aggregate_type, aggregate_id) = (escape(aggregate_type), escape(aggregate_id));
+        let aggregate_type = escape(aggregate_type);
+        let aggregate_id = escape(aggregate_id);
         let _ = write!(text, "\n{aggregate_type} {aggregate_id} was not sent from sequence {from}, which is parked.");
     }
     let held: Vec<_> = outcome

@@ -100,7 +100,8 @@ pub async fn run(cli: Cli) -> ExitCode {
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 /// let cli = Cli::parse_from(["outbox", "status", "--database-url", "sqlite::memory:"]);
-/// let (mut out, mut err) = (Vec::new(), Vec::new());
+/// let mut out = Vec::new();
+/// let mut err = Vec::new();
 /// outbox_cli::run_to(cli, &mut out, &mut err).await;
 /// assert!(String::from_utf8_lossy(&err).contains("outbox migrate"));
 /// # });
@@ -252,7 +253,8 @@ async fn report(
     limit: Duration,
 ) -> (String, Result<Output, CliError>) {
     let _permit = permits.acquire().await;
-    let (mut out, mut err) = (io::sink(), io::sink());
+    let mut out = io::sink();
+    let mut err = io::sink();
     let running = Box::pin(execute_on(&shard.db, cli, command, &mut out, &mut err));
     let result = match tokio::time::timeout(limit, running).await {
         Ok(Ok(output)) => Ok(output.unwrap_or_else(|| Output::new("", serde_json::Value::Null))),

@@ -63,7 +63,8 @@ async fn change(
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
     let timer = timers::find(db, timer_id).await?.ok_or(AdminError::NoTimer(timer_id))?;
-    let (subject, dry_run) = (escape(&format!("Timer `{}` of {}", timer.name, aggregate(&timer))), args.mode.dry_run);
+    let subject = escape(&format!("Timer `{}` of {}", timer.name, aggregate(&timer)));
+    let dry_run = args.mode.dry_run;
     let note = if timer.is_recurring { if_recurring } else { "" };
     if !dry_run {
         confirm(

@@ -27,12 +27,20 @@ use super::{
 /// Longer than the connect timeout, whose error is more specific.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_LISTED_IDS: usize = 10;
+const WAIT_LONGER: &str = "Pending events may yet prove lost, and cannot be repaired or acknowledged until then. \
+    Repeat the command with a longer --wait.";
+const UNCHECKED: &str = "The consumer began to read those aggregates partway through their history, and has not \
+    applied their earliest events. If it needs that data, emit snapshot events.";
+const KEEP_DATA: &str = "\nA rebuild cannot restore data from expired events. To keep the data instead, correct it \
+    with snapshot events, or repeat any missed erasures with `erase --from`. Then use --acknowledge --reason TEXT";
 
 /// `db` is the consumer's database.
 pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Output, CliError> {
     names::check_consumer(db, &args.consumer).await?;
     let urls = databases::split_urls(&args.outboxes);
-    let (mut outboxes, mut causes, mut unavailable) = (Vec::new(), Vec::new(), Vec::new());
+    let mut outboxes = Vec::new();
+    let mut causes = Vec::new();
+    let mut unavailable = Vec::new();
     if urls.is_empty() {
         outboxes.push(db.clone());
     }
@@ -49,7 +57,8 @@ pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Ou
         causes.push(format!("outbox {} is unavailable: {error}", shard.name));
         unavailable.push(json!({ "database": shard.name, "error": error }));
     }
-    let (consumer, causes) = (&args.consumer, causes.join("; "));
+    let consumer = &args.consumer;
+    let causes = causes.join("; ");
     // An aggregate may have moved to an unavailable outbox, so the others alone could show a false loss.
     let mut output = match (action(args), unavailable.is_empty()) {
         (Some(action), true) => Box::pin(resolve(db, &outboxes, args, action)).await?,
@@ -89,7 +98,8 @@ async fn resolve(
     audit.validate()?;
     let since = if args.events.is_empty() { args.since } else { Some(DateTime::UNIX_EPOCH) };
     let selection = || since.into_iter().fold(configure(db, outboxes, args), Verify::since);
-    let (consumer, mut report) = (&args.consumer, verify(selection()).await?);
+    let consumer = &args.consumer;
+    let mut report = verify(selection()).await?;
     let remedy = if report.is_index { "fill a new index under a new name" } else { "rebuild it" };
     if args.run_missed && report.is_projection {
         return Err(format!("cannot run events out of order for projection `{consumer}`; {remedy} instead").into());
@@ -101,8 +111,17 @@ async fn resolve(
         select_events(&mut report, action, &args.events)?;
     }
     let affected = report.affected(action);
-    let warning = if args.run_missed { " out of order, with effects" } else { "" };
-    let plan = format!("{verb} {} of `{consumer}`{warning}", plural(affected, "event", "events"));
+    let warning = match action {
+        Action::RunMissed => " out of order, with effects",
+        Action::Acknowledge => " without correcting any data",
+        Action::Repair | Action::Dismiss => "",
+    };
+    let cause = report.rebuild_reason().filter(|_| args.acknowledge);
+    let waiver = cause.map(|reason| format!("`{consumer}` without a rebuild, although {}", escape(reason)));
+    let plan = match &waiver {
+        Some(waiver) => format!("keep {waiver}"),
+        None => format!("{verb} {} of `{consumer}`{warning}", plural(affected, "event", "events")),
+    };
     if args.mode.dry_run {
         let json = json!({ "consumer": consumer, "dry_run": true, "affected": affected });
         return Ok(Output::new(format!("Would {plan}."), json));
@@ -112,7 +131,10 @@ async fn resolve(
         confirm(&format!("Really {plan}?"), args.yes)?;
         resolved = Box::pin(selection().resolve(&report, action, audit)).await?;
     }
-    let done = format!("{past} {}{warning}", plural(resolved, "event", "events"));
+    let done = match &waiver {
+        Some(waiver) => format!("Kept {waiver}"),
+        None => format!("{past} {}{warning}", plural(resolved, "event", "events")),
+    };
     if affected > 0 || since.is_some() {
         let repeated = verify(configure(db, outboxes, args)).await;
         report = repeated
@@ -158,7 +180,8 @@ fn explain(state: EventState, report: &Report) -> &'static str {
              erasure. Then use --dismiss --reason TEXT"
         }
         EventState::Unrecoverable if report.is_index => {
-            "not in the log. Use --acknowledge --reason TEXT, or fill a new index under a new name"
+            "not in the log. First emit another event for each affected document, and then use --acknowledge \
+             --reason TEXT, or fill a new index under a new name"
         }
         EventState::Missing if report.keeps_feed_order => "published, but never received. Rebuild the projection",
         EventState::Missing => "published, but never received. Use --repair --reason TEXT",
@@ -171,8 +194,10 @@ fn explain(state: EventState, report: &Report) -> &'static str {
              and rebuild with `forget_repairs()`"
         }
         EventState::Unrecoverable if report.is_projection => {
-            "not in the log. Use --acknowledge --reason TEXT, or rebuild with `accept_partial_history(true)` after a \
-             producer's restore"
+            "not in the log, so the projection's data lacks their changes. First emit snapshot events; see \"Closing a \
+             gap from the current state\" in the guide. Then use --acknowledge --reason TEXT, which corrects no data. \
+             After a producer's restore, rebuild with `accept_partial_history(true)` instead. That also deletes the \
+             data of expired events"
         }
         EventState::Unhandled | EventState::Skipped if report.affected(Action::RunMissed) == 0 => {
             "not applied and no longer in the log, so they can only be dismissed. Use --dismiss --reason TEXT"
@@ -186,14 +211,18 @@ fn explain(state: EventState, report: &Report) -> &'static str {
              --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
         }
         EventState::Unrecoverable => {
-            "not in the log. Use --acknowledge --reason TEXT, or `outbox consumers reset-positions NAME \
-             --reason TEXT` after a producer's restore"
+            "not in the log, so the consumer's data lacks their changes. First emit snapshot events; see \"Closing a \
+             gap from the current state\" in the guide. Then use --acknowledge --reason TEXT, which corrects no data. \
+             After a producer's restore, use `outbox consumers reset-positions NAME --reason TEXT` instead"
         }
         EventState::Pending => {
             "unpublished, parked, quarantined or possibly in transit. Check `outbox doctor` and \
              `outbox quarantine list --consumer NAME`, and verify again"
         }
-        EventState::Unknown => "no evidence remains. Use --acknowledge --reason TEXT",
+        EventState::Unknown => {
+            "no evidence remains of whether they were applied. First check the consumer's data, or correct it with \
+             snapshot events. Then use --acknowledge --reason TEXT"
+        }
         _ => "",
     }
 }
@@ -220,6 +249,13 @@ fn describe(consumer: &str, report: &Report) -> Output {
     for (state, count) in &report.events {
         let _ = write!(text, "\n{count} {state}: {}", explain(*state, report));
     }
+    if let Some(limit) = report.timed_out_after {
+        let _ = write!(text, "\nThe wait ran out after {limit:?}. {WAIT_LONGER}");
+    }
+    if report.unchecked > 0 {
+        let events = plural(report.unchecked, "expired event", "expired events");
+        let _ = write!(text, "\nNot checked: {events}. {UNCHECKED}");
+    }
     let runnable = report.affected(Action::RunMissed);
     let unlogged = report.affected(Action::Dismiss).saturating_sub(runnable);
     if runnable > 0 && unlogged > 0 && !report.is_projection {
@@ -242,6 +278,9 @@ fn describe(consumer: &str, report: &Report) -> Output {
             _ => "it has caught up",
         };
         let _ = write!(text, "\nVerify it again once {condition}. Progress: {}", escape(&progress.to_string()));
+        if report.rebuild_reason().is_some() {
+            text.push_str(KEEP_DATA);
+        }
         if let Some(stop) = Finding::for_stopped_projection(consumer, progress) {
             let _ = write!(text, "\n  → {}", escape(&stop.remedy));
         }
@@ -266,6 +305,8 @@ fn describe(consumer: &str, report: &Report) -> Output {
         "as_of": report.as_of,
         "sequences": report.sequences,
         "events": events,
+        "timed_out": report.timed_out_after.is_some(),
+        "unchecked": report.unchecked,
         "first_lost_event_ids": lost_ids,
         "missing_before_relay": report.missing_before_relay,
         "ranges": ranges.collect::<Value>(),

@@ -128,7 +128,8 @@ fn side(consumer: Option<&str>) -> Markup {
 }
 
 fn subject(entry: &AuditEntry) -> Markup {
-    let (id, consumer) = (entry.event_id, entry.consumer.as_deref());
+    let id = entry.event_id;
+    let consumer = entry.consumer.as_deref();
     match (consumer, entry.saga_key()) {
         (Some(name), Some(key)) => {
             html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }

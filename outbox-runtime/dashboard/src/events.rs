@@ -184,8 +184,10 @@ pub(super) async fn show(
     Extension(context): Extension<Context>,
     Query(Selection { id, reveal }): Query<Selection>,
 ) -> PageResult {
-    let (db, visibility) = (&context.db, Visibility::new(&context, reveal, id)?);
-    let (mut parked_by, mut quarantined) = (Vec::new(), Vec::new());
+    let db = &context.db;
+    let visibility = Visibility::new(&context, reveal, id)?;
+    let mut parked_by = Vec::new();
+    let mut quarantined = Vec::new();
     if context.has(Schema::Inbox).await? {
         for consumer in admin::unstable::consumers(db).await? {
             let target = Target::Consumer(&consumer);

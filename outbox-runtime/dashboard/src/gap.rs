@@ -47,7 +47,8 @@ impl<'a> Gap<'a> {
         envelope: Option<&'a Envelope>,
     ) -> Result<Option<Self>, PageError> {
         let Some(envelope) = envelope.filter(|_| event.missing_events() > 0) else { return Ok(None) };
-        let (db, key) = (&context.db, envelope.context.ordering_key());
+        let db = &context.db;
+        let key = envelope.context.ordering_key();
         let mut gap = Self { event, consumer, key, available: None, publisher: context.publisher.clone() };
         // Another service may use the same aggregate names and IDs. A sequence that was moved here keeps its producer.
         if context.has(Schema::Outbox).await?
@@ -125,7 +126,8 @@ pub(super) async fn redeliver(
     Extension(context): Extension<Context>,
     Form(RedeliverForm { consumer, id }): Form<RedeliverForm>,
 ) -> PageResult {
-    let (db, target) = (&context.db, Target::Consumer(&consumer));
+    let db = &context.db;
+    let target = Target::Consumer(&consumer);
     context.require(target).await?;
     let event = Box::pin(repair::find(db, target, id)).await?.ok_or(AdminError::Changed(id))?;
     let envelope = Box::pin(repair::envelope(db, target, id)).await?;
@@ -135,7 +137,8 @@ pub(super) async fn redeliver(
     let publisher =
         gap.publisher.clone().ok_or_else(|| PageError::Invalid("The dashboard has no publisher.".into()))?;
     let replay = Replay::publish(db.clone(), gap.selection(), publisher).accept_gaps();
-    let (user, replay_id) = (context.access.user(), replay.id().to_string());
+    let user = context.access.user();
+    let replay_id = replay.id().to_string();
     tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "redelivering missing events");
     let (sent, problem) = match Box::pin(replay.run_until(sleep(MAX_DURATION))).await {
         Ok(outcome) if outcome.was_stopped => (Some(outcome.sent), "The time ran out. Check the broker and try again."),

@@ -214,7 +214,8 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visib
         error_group: group.error_group.clone(),
         ..search.clone()
     };
-    let (href, total) = (narrowed.url(consumer, None), group.count.events);
+    let href = narrowed.url(consumer, None);
+    let total = group.count.events;
     let label = |verb: &str| if total == 1 { verb.to_owned() } else { format!("{verb} all {}", number(total)) };
     let fields = |action: &str| {
         html! {
@@ -284,7 +285,8 @@ pub(super) async fn repair(
     let locked = timeout(LOCK_WAIT, last_skip.write_owned()).await;
     let mut last_skip = locked.map_err(|_| PageError::Conflict("Another group is being skipped.".into()))?;
     let in_progress = (StatusCode::ACCEPTED, context.page(SECTION, "Quarantine", &skip_in_progress())).into_response();
-    let (actor, reason) = (audit.actor.to_owned(), audit.reason.to_owned());
+    let actor = audit.actor.to_owned();
+    let reason = audit.reason.to_owned();
     let task = tokio::spawn(async move {
         let result = Box::pin(apply(&context, &search, &form, Audit::new(&actor, &reason))).await;
         // The browser may no longer be waiting for the result.
@@ -325,8 +327,11 @@ fn respond(context: &Context, Report { outcome, repaired, failures }: Report) ->
 }
 
 async fn apply(context: &Context, search: &Search, form: &GroupForm, audit: Audit<'_>) -> Result<Report, PageError> {
-    let (consumer, reason) = (search.consumer.as_deref().unwrap_or_default(), search.reason());
-    let (db, target, filter) = (&context.db, target(consumer), search.filter(context, reason.as_ref())?);
+    let consumer = search.consumer.as_deref().unwrap_or_default();
+    let reason = search.reason();
+    let db = &context.db;
+    let target = target(consumer);
+    let filter = search.filter(context, reason.as_ref())?;
     let as_of = DateTime::from_timestamp_micros(form.as_of);
     let as_of = as_of.ok_or_else(|| PageError::Invalid("The time of the count is invalid.".into()))?;
     context.require(target).await?;

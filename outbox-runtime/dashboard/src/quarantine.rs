@@ -160,7 +160,8 @@ pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): F
 }
 
 async fn apply(context: &Context, form: &RepairForm) -> PageResult {
-    let (db, target) = (&context.db, target(&form.consumer));
+    let db = &context.db;
+    let target = target(&form.consumer);
     let visibility = Visibility::new(context, form.action == Action::Replace, form.id)?;
     context.require(target).await?;
     let current = repair::find(db, target, form.id).await?.filter(|event| event.revision == form.revision);

@@ -82,7 +82,9 @@ pub(super) struct Trail {
 
 impl Trail {
     pub(super) async fn find(context: &Context, id: Uuid, visibility: Visibility) -> Result<Self, PageError> {
-        let (db, mut consumers, mut failures) = (&context.db, Vec::new(), Vec::new());
+        let db = &context.db;
+        let mut consumers = Vec::new();
+        let mut failures = Vec::new();
         if context.has(Schema::Inbox).await? {
             for name in admin::unstable::consumers(db).await? {
                 let consumption = admin::wait_for_consumer(db, &name, id, Duration::ZERO).await?;
@@ -128,6 +130,7 @@ impl Trail {
             Consumption::Applied => badge("good", "applied"),
             Consumption::Unhandled => badge("note", "unhandled"),
             Consumption::Skipped => badge("warning", "skipped"),
+            Consumption::Expired => badge("note", "passed, record expired"),
             Consumption::Parked(None) => badge("warning", "parked behind an earlier event"),
             Consumption::Parked(Some(reason)) => {
                 html! { a.badge.problem href=(quarantined_event_url(consumer, self.id)) { (reason) } }

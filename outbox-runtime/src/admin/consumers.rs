@@ -167,7 +167,8 @@ async fn update(
     audit: Audit<'_>,
     change: &(dyn Fn(&mut Record, DateTime<Utc>) -> bool + Sync),
 ) -> Result<bool, StoreError> {
-    let (registry, fields) = (Registry::of(db, name)?, [kind, audit.actor, audit.reason]);
+    let registry = Registry::of(db, name)?;
+    let fields = [kind, audit.actor, audit.reason];
     let tx = begin(db, read_committed(db)).await?;
     let mut entry = registry.lock(&tx).await?;
     let before = entry.record.clone();

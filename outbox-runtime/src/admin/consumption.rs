@@ -17,6 +17,7 @@ use crate::{
             registry, stops,
         },
         outbox::log::LoggedEvent,
+        stats::verify,
     },
     telemetry::quiet,
 };
@@ -44,6 +45,8 @@ pub enum Consumption {
     Parked(Option<Reason>),
     /// The projection has not reached the event, because it has stopped at the event with this ID.
     Stopped(Uuid),
+    /// The consumer has passed the event, but the record of whether it was applied has expired.
+    Expired,
     /// The consumer has no record of the event. It may be behind, be stopped, have started after it or not exist.
     TimedOut,
 }
@@ -91,8 +94,11 @@ pub async fn consumptions(
 /// consumer's database. Works with every transport.
 ///
 /// Returns early if the event, or one at which a projection has stopped, needs a repair or a newer release. A zero
-/// timeout checks once. It polls the inbox, so the event must be within the inbox's retention. The interval grows from
-/// 2 ms to 25 ms, and to 100 ms after half a second. Cancel safe.
+/// timeout checks once. It polls the inbox at an interval that grows from 2 ms to 25 ms, and to 100 ms after half a
+/// second. Cancel safe.
+///
+/// An event that is older than the inbox's retention is [expired](Consumption::Expired) if the consumer is ordered and
+/// `db` can still read the event from the log. Otherwise nothing shows that it was passed, and the wait times out.
 ///
 /// An event of an aggregate that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) leaves no record.
 /// It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If the
@@ -125,8 +131,10 @@ pub async fn wait_for_consumer(
     let remaining = || timeout.saturating_sub(started.elapsed());
     let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     let limit = || remaining().max(MIN_QUERY_TIMEOUT);
-    let (mut name, mut has_started) = (consumer.to_owned(), false);
+    let mut name = consumer.to_owned();
+    let mut has_started = false;
     let mut can_stop = false;
+    let mut has_checked_expiry = false;
     loop {
         // A new consumer has not stored its aggregates yet.
         if !has_started
@@ -153,7 +161,16 @@ pub async fn wait_for_consumer(
             Consumption::Parked(reason) => reason.as_ref().is_none_or(is_retried),
             _ => false,
         };
-        if !may_progress || remaining().is_zero() {
+        let is_last = !may_progress || remaining().is_zero();
+        // Most waits end early, and so avoid these queries.
+        if state == Consumption::TimedOut && !has_checked_expiry && (is_last || started.elapsed() >= EARLY_PERIOD) {
+            has_checked_expiry = true;
+            let query = Box::pin(quiet(has_expired(db, &name, event_id)));
+            if StoreError::unless_denied(with_timeout(limit(), query).await)? == Some(true) {
+                return Ok(Consumption::Expired);
+            }
+        }
+        if is_last {
             return Ok(match stop {
                 Some(stop) if state == Consumption::TimedOut => Consumption::Stopped(stop.event_id),
                 _ => state,
@@ -162,4 +179,21 @@ pub async fn wait_for_consumer(
         let max = if started.elapsed() < EARLY_PERIOD { MAX_EARLY_POLL_INTERVAL } else { MAX_POLL_INTERVAL };
         sleep(backoff.next().min(max).min(remaining())).await;
     }
+}
+
+/// Returns whether the consumer's position has passed an event whose inbox row cleanup has deleted.
+async fn has_expired(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<bool, StoreError> {
+    let Some(cutoff) = verify::expired_before(db, consumer).await? else { return Ok(false) };
+    if !lookup::has_log(db).await? {
+        return Ok(false);
+    }
+    let logged = verify::locate(db, &[event_id]).await?.pop();
+    let Some(event) = logged.filter(|event| event.recorded_at < cutoff) else { return Ok(false) };
+    let sequence = event.sequence;
+    let span = verify::spans(db, consumer, &[(event.key, sequence)]).await?.pop().flatten();
+    let entry = registry::find_in(&ConnectionRef::pool(db), consumer).await?;
+    let is_passed = entry.is_some_and(|entry| !entry.record.policy.is_unordered)
+        && span.is_some_and(|(first, last)| (first..=last).contains(&sequence));
+    // The inbox is read after the position, because a lagging consumer may just have applied the event.
+    Ok(is_passed && Consumption::from(lookup::find(db, consumer, event_id).await?) == Consumption::TimedOut)
 }

@@ -28,7 +28,7 @@ use crate::{
             Schema,
             indexes::{self, Defect, Index},
         },
-        outbox::debezium,
+        outbox::{debezium, owner::OTHER_BROKER},
         stats::{
             consumers::{self, ConsumerHealth, Inputs},
             doctor,
@@ -56,12 +56,13 @@ const SEQUENCE_CHECK_EVENTS: u32 = 100_000;
 const MAX_LISTED_SEQUENCES: usize = 5;
 const REBUILD: &str = "rebuild the projection (for an external index, fill a new one under a new name)";
 /// The growing tables that no retention applies to.
-const PERMANENT_TABLES: [&str; 6] = [
+const PERMANENT_TABLES: [&str; 7] = [
     "outbox_sequences",
     "outbox_audit",
     "consumer_positions",
     "consumer_repairs",
     "consumer_erasures",
+    "consumer_omissions",
     "consumer_saga_keys",
 ];
 const AFTER_REMOVAL: &str = "If you move the consumer back to the feed after the removal, it waits if any of its \
@@ -650,9 +651,13 @@ fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding> {
         }
     } else if free > 0 {
         let found = format!("no running relay has claimed {free} of the {} lanes", status.lanes.len());
-        let remedy =
+        let remedy = if status.relays.iter().all(|relay| !relay.is_live || (relay.is_standby && relay.error.is_some()))
+        {
+            "fix the relays' errors, which are reported separately. A relay claims lanes once it can publish"
+        } else {
             "check again after one lease period (15 s by default). If lanes remain unclaimed, a relay is disconnected \
-             from the database or shutting down";
+             from the database or shutting down"
+        };
         finding("relays", Severity::Warning, found, remedy)
     } else {
         passed("relays", format!("{live} running, all {} lanes claimed", status.lanes.len()))
@@ -695,8 +700,17 @@ fn check_timers(status: &Status) -> Option<Finding> {
 }
 
 fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
-    let (id, error) = (&relay.relay, relay.error.as_ref().filter(|_| relay.is_live)?);
-    Some(if relay.is_standby {
+    let id = &relay.relay;
+    let error = relay.error.as_ref().filter(|_| relay.is_live)?;
+    Some(if let Some((identities, _)) = error.split_once(OTHER_BROKER) {
+        let found = format!("relay {id} cannot publish: its broker's identity is not the recorded one");
+        let remedy = format!(
+            "correct this relay's broker address: {identities}{OTHER_BROKER}. If the address is right, stop the relays \
+             that use another one, run `outbox reset-owner --reason TEXT`, and then recover lost events with \
+             `outbox verify --consumer NAME --repair --reason TEXT`"
+        );
+        finding("relays", Severity::Problem, found, &remedy)
+    } else if relay.is_standby {
         let remedy = "check this relay's broker address, network and credentials. It claims lanes again automatically";
         finding("relays", Severity::Warning, format!("relay {id} has left its lanes to others: {error}"), remedy)
     } else {
@@ -708,7 +722,8 @@ fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
 
 fn check_slot(slot: &SlotInfo) -> Finding {
     let SlotInfo { name, state, lag_bytes, retained_bytes, .. } = slot;
-    let (lag, retained) = (lag_bytes >> 20, retained_bytes >> 20);
+    let lag = lag_bytes >> 20;
+    let retained = retained_bytes >> 20;
     let found = format!("slot `{name}` is {state}, is {lag} MiB behind and retains {retained} MiB");
     let catch_up = "check the connector, and end long write transactions";
     match state {
@@ -755,7 +770,8 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     }
     let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
     if let Some(problem) = started.find_map(|instance| instance.problem.as_ref()) {
-        let (ready, total) = (consumer.ready_instances(), instances.len());
+        let ready = consumer.ready_instances();
+        let total = instances.len();
         let describe = |(age, error): &(Duration, String)| format!("; last error, {} s ago: {error}", age.as_secs());
         let error = consumer.last_error.as_ref().map(describe).unwrap_or_default();
         report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}{error}"), check_logs);
@@ -783,7 +799,8 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         report(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), &remedy);
     }
     if findings.is_empty() {
-        let (ready, total) = (consumer.ready_instances(), instances.len());
+        let ready = consumer.ready_instances();
+        let total = instances.len();
         findings.push(passed("consumer health", format!("consumer `{name}` has {ready} of {total} instances ready")));
     }
     findings
@@ -816,7 +833,8 @@ fn check_verification(consumer: &ConsumerHealth) -> Finding {
 /// Returns `None` for events that are only blocked by another parked event.
 fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     let reason = parked.reason.as_ref()?;
-    let (consumer, events) = (&parked.consumer, count(parked.events, "event"));
+    let consumer = &parked.consumer;
+    let events = count(parked.events, "event");
     let condition = match reason {
         Reason::Quarantined => format!("has quarantined {events}"),
         Reason::Failing => format!("is retrying {events}"),
@@ -846,10 +864,15 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     let mut found = format!("`{name}`: {progress}");
     let quoted = shell_word(name);
     let verify = format!("check it with `outbox verify --consumer {quoted}`");
+    let rebuild = format!(
+        "if none of its events have expired, {REBUILD}. Otherwise keep its data: correct it with snapshot events, or \
+         repeat any missed erasures with `erase --from`. Then run \
+         `outbox verify --consumer {quoted} --acknowledge --reason TEXT`"
+    );
     let (severity, remedy) = match progress {
         ConsumerProgress::Stopped { .. } => return Finding::for_stopped_projection(name, progress),
         ConsumerProgress::Waiting { .. } => (Severity::Problem, "resolve this, because it processes nothing meanwhile"),
-        ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, REBUILD),
+        ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, rebuild.as_str()),
         ConsumerProgress::Unknown { .. } => (Severity::Warning, verify.as_str()),
         ConsumerProgress::CatchingUp { .. } if consumer.lacks_reader => {
             found.push_str(", but no instance is reading its logs");

@@ -108,7 +108,8 @@ pub async fn erase(
         let problem = "key is too long or contains U+0000".into();
         return Err(AdminError::Erase(Box::new(SaveError::Key { aggregate, problem })));
     }
-    let (audit, is_partial) = ([audit.actor.to_owned(), audit.reason.to_owned()], options.partial);
+    let audit = [audit.actor.to_owned(), audit.reason.to_owned()];
+    let is_partial = options.partial;
     let tx = Box::pin(Tx::open(db, read_committed(db))).await.map_err(StoreError::from)?;
     let work = Box::pin(async {
         // Deliveries also lock the instance before its sequence.
@@ -185,7 +186,8 @@ pub async fn history(
     }
     let mut reports = Vec::new();
     for entry in entries {
-        let (mut unpublished, mut consumers) = (Vec::new(), Vec::new());
+        let mut unpublished = Vec::new();
+        let mut consumers = Vec::new();
         for &marker in &entry.erasure.markers {
             if Box::pin(is_pending(db, Route::Relay, marker)).await? {
                 unpublished.push(marker);
@@ -202,7 +204,8 @@ pub async fn history(
 async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<ConsumerErasure>, StoreError> {
     let mut consumers = Vec::new();
     for entry in registry::list(inbox).await? {
-        let (mut states, mut omissions) = (Vec::new(), Vec::new());
+        let mut states = Vec::new();
+        let mut omissions = Vec::new();
         let handled_since = entry.record.handles_since(Erased::TYPE);
         for &marker in &erasure.markers {
             let (state, omitted) = progress(inbox, &entry.name, marker, handled_since).await?;

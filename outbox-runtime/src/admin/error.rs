@@ -110,7 +110,7 @@ pub enum AdminError {
     /// A projection's start and positions cannot be set.
     #[error(
         "cannot set the start or positions of projection `{0}`; if its logs lack events, rebuild it with \
-         `accept_partial_history`"
+         `accept_partial_history`, which permanently deletes the data that came from all lost or expired events"
     )]
     IsProjection(String),
     /// The saga instance has changed or was deleted since it was read.

@@ -58,7 +58,8 @@ impl Target {
         if !self.claim(interval).await? {
             return Ok(None);
         }
-        let (mut verify, mut producers) = (Verify::new(self.db.clone(), &self.consumer), BTreeSet::new());
+        let mut verify = Verify::new(self.db.clone(), &self.consumer);
+        let mut producers = BTreeSet::new();
         for log in &self.logs {
             // The log of the database transport may also have been added explicitly.
             if producers.insert(producer::id(log).await?) {

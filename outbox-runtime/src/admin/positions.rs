@@ -57,7 +57,8 @@ pub async fn reset_positions(
     if entry.record.is_projection {
         return Err(AdminError::IsProjection(name.to_owned()));
     }
-    let (consumer, fields) = (entry.name.as_str(), ["reset_positions", audit.actor, audit.reason]);
+    let consumer = entry.name.as_str();
+    let fields = ["reset_positions", audit.actor, audit.reason];
     // The entry comes first, so that a crash cannot leave a reset unrecorded.
     autocommit::execute(db, &audit_statement(Dialect::of(db)?, consumer, Uuid::nil(), None, fields)).await?;
     let mut report = ResetPositions::default();
@@ -112,7 +113,8 @@ struct Sequences<'a> {
 impl Sequences<'_> {
     async fn reset(&self, audit: Audit<'_>, report: &mut ResetPositions) -> Result<(), StoreError> {
         // `0` is the character after `/`.
-        let (mut from, end) = (self.prefix.clone(), format!("{}/{}0", self.producer_id, self.name));
+        let mut from = self.prefix.clone();
+        let end = format!("{}/{}0", self.producer_id, self.name);
         loop {
             let mut page = store::positions_between(self.db, self.consumer, &from, &end).await?;
             let mut next = if page.len() == PAGE_ROWS { page.pop().map(|(key, _)| key) } else { None };

@@ -82,7 +82,8 @@ pub async fn copy_sequence<A: Append>(
         return Err(refuse(format!("`{id}` has already moved out of the source")));
     }
     // The two transactions do not commit together, so a copied timer could fire in both outboxes.
-    let (owner, lock) = (Owner::new(A::__NAME, name, id.clone()), Dialect::of(from)?.for_update());
+    let owner = Owner::new(A::__NAME, name, id.clone());
+    let lock = Dialect::of(from)?.for_update();
     if let Some(timer) = timers::of_owner(from, &owner, lock).await.map_err(StoreError::from)?.first() {
         return Err(refuse(format!(
             "it has the timer `{}`; cancel it, and schedule it again after the move",

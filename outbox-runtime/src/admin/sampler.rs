@@ -159,8 +159,9 @@ fn status_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
 fn outbox_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
     let backlog = &status.backlog;
     let live = status.relays.iter().filter(|relay| relay.is_live).count();
-    // Lanes need no relay while Debezium or the feed alone publishes every event.
-    let needs_relay = !status.uses_only_feed() && (status.debezium_slot.is_none() || backlog.pending > 0);
+    // The feed alone never needs a relay. Debezium and an outbox that is not in use need one only for pending events.
+    let expects_relay = status.debezium_slot.is_none() && !status.only_consumes && !status.lacks_transport;
+    let needs_relay = !status.uses_only_feed() && (expects_relay || backlog.pending > 0);
     let free = status.lanes.iter().filter(|lane| needs_relay && lane.relay.is_none()).count();
     // Ages are sampled at the front of each lane, so a missing age only means zero if the backlog is empty.
     let missing_age = if backlog.pending == 0 { 0.0 } else { f64::NAN };

@@ -128,8 +128,10 @@ pub trait Append: Sized {
         due_at: DateTime<Utc>,
         event: E,
     ) -> BoxFuture<'t, Result<(), SaveError>> {
-        let (aggregate, sequence_name) = (Self::__NAME, Self::__SEQUENCE_NAME);
-        let (id, name): (ValueTuple, _) = (id.into(), name.to_owned());
+        let aggregate = Self::__NAME;
+        let sequence_name = Self::__SEQUENCE_NAME;
+        let id: ValueTuple = id.into();
+        let name = name.to_owned();
         // The event takes its headers from the scope in which the future runs.
         Box::pin(async move {
             let timer = PendingTimer::scheduled(&name, due_at, &event);

@@ -62,7 +62,8 @@ fn new_marker(
     aggregate_id: String,
 ) -> Result<NewEvent, SaveError> {
     propagation::report_event();
-    let (event_id, scope) = (Uuid::now_v7(), propagation::headers());
+    let event_id = Uuid::now_v7();
+    let scope = propagation::headers();
     // Ignoring an invalid tenant would erase another aggregate.
     let mut headers =
         scope.build(&scope).map_err(|source| SaveError::Header { event_type: Erased::TYPE, event_id, source })?;
@@ -89,7 +90,8 @@ fn erase_on(
     is_partial: bool,
 ) -> BoxFuture<'_, Result<Erasure, SaveFailure>> {
     Box::pin(async move {
-        let (aggregate, event_id) = (marker.aggregate_type, marker.event_id);
+        let aggregate = marker.aggregate_type;
+        let event_id = marker.event_id;
         let failed = move |source: DbErr| SaveError::Db { aggregate, source };
         let mut erasure = AggregateErasure {
             tx,
@@ -107,7 +109,8 @@ fn erase_on(
             Box::pin(erasure.ensure_sequence(select_row)).await.map_err(failed)?;
         }
         let mut result = Erasure { sequence_name: marker.sequence_name.to_owned(), ..Erasure::default() };
-        let (names, mut last_without_tenant) = (names_of(aggregate, marker.sequence_name), 0_i64);
+        let names = names_of(aggregate, marker.sequence_name);
+        let mut last_without_tenant = 0_i64;
         // Consumers find their copies by the name in a marker, so each name needs one.
         for name in names.clone() {
             (erasure.aggregate_type, marker.aggregate_type) = (name, name);

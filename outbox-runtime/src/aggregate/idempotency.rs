@@ -27,7 +27,9 @@ pub const MAX_STORED_RESPONSE: usize = 1 << 20;
 /// ```
 /// use outbox_runtime::aggregate::IdempotencyKey;
 ///
-/// let (customer, header, body) = (17, "8e03978e-40d5-43e8-bc93-6894a57f9324", br#"{"item":"tea"}"#);
+/// let customer = 17;
+/// let header = "8e03978e-40d5-43e8-bc93-6894a57f9324";
+/// let body = br#"{"item":"tea"}"#;
 /// let request = IdempotencyKey::new(format!("{customer}/{header}"), body);
 /// assert_ne!(request, IdempotencyKey::new(format!("{customer}/{header}"), "something else"));
 /// ```
@@ -44,7 +46,7 @@ impl IdempotencyKey {
     /// that must match on a retry: usually the body, plus the method and path if routes share keys. Only its SHA-256
     /// hash is stored. The content is not normalized, so reordering JSON fields makes it a different request.
     pub fn new(key: impl Into<String>, request: impl AsRef<[u8]>) -> Self {
-        Self { key: key.into(), fingerprint: format!("{:x}", Sha256::digest(request.as_ref())) }
+        Self { key: key.into(), fingerprint: hex::encode(Sha256::digest(request.as_ref())) }
     }
 
     /// Checks that every supported database can store the key.

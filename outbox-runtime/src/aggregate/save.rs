@@ -158,7 +158,8 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
         timers.push((timer_owner(A::NAME, A::SEQUENCE_NAME, &aggregate_id)?, TimerChange::CancelAll));
     }
     timers.extend(build_timers(A::NAME, A::SEQUENCE_NAME, &queue.timers, &aggregate_id)?);
-    let (id, new_events) = (aggregate_id.as_str(), &new_events);
+    let id = aggregate_id.as_str();
+    let new_events = &new_events;
     let work = async move |tx: ConnectionRef<'_>| {
         lock_shared_sequence(&tx, A::SEQUENCE_NAME)
             .await
@@ -195,8 +196,8 @@ fn classify_conflict<A: Aggregate, C: OutboxConnection>(error: SaveError, roots:
     let expected: Vec<_> = retryable.filter_map(RootState::loaded).map(|loaded| &loaded.node).collect();
     if !expected.is_empty() {
         // The rows may be large, or contain personal data.
-        let digest = Sha256::digest(format!("{expected:?}"));
-        tx.record_version_conflict(format!("{aggregate} {digest:x}"));
+        let digest = hex::encode(Sha256::digest(format!("{expected:?}")));
+        tx.record_version_conflict(format!("{aggregate} {digest}"));
     }
     error
 }
@@ -220,7 +221,8 @@ fn prepare<A: Aggregate, C: OutboxConnection>(
         check_may_append(db, A::NAME)?;
     }
     for event in state.pending() {
-        let (event_type, event_id) = (event.event_type(), event.event_id());
+        let event_type = event.event_type();
+        let event_id = event.event_id();
         event.validate_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?;
         if let Some(error) = event.payload_error() {
             return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
@@ -334,7 +336,8 @@ pub(super) fn build_events(
     pending
         .iter()
         .map(|event| {
-            let (event_type, event_id) = (event.event_type(), event.event_id());
+            let event_type = event.event_type();
+            let event_id = event.event_id();
             let payload = event.build().map_err(|source| SaveError::Payload { event_type, event_id, source })?;
             let new_event = NewEvent {
                 event_id,
@@ -373,7 +376,8 @@ pub(super) fn build_timers(
 ) -> Result<Vec<(Owner, TimerChange)>, SaveError> {
     let mut changes = Vec::new();
     for timer in pending {
-        let (name, owner) = (timer.name().to_owned(), timer_owner(aggregate, sequence_name, aggregate_id)?);
+        let name = timer.name().to_owned();
+        let owner = timer_owner(aggregate, sequence_name, aggregate_id)?;
         check_timer_name(&name)?;
         let event = timer.event().map(std::slice::from_ref).unwrap_or_default();
         let event = build_events(aggregate, sequence_name, event, aggregate_id)?.pop();

@@ -91,7 +91,8 @@ impl Buffer {
         if !had_room && state.has_room() {
             self.reader.notify_one();
         }
-        let (envelope, read_at) = (Arc::clone(&entry.event), Some(entry.read_at));
+        let envelope = Arc::clone(&entry.event);
+        let read_at = Some(entry.read_at);
         let receipt = Receipt { buffer: Arc::clone(self), entry, epoch: state.epoch, is_acknowledged: false };
         Ok(Some(Incoming { envelope, acknowledger: Box::new(move || receipt.acknowledge()), read_at }))
     }

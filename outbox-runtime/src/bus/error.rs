@@ -31,6 +31,9 @@ pub(crate) enum DatabaseBusError {
     /// The source was read before `connect` or after `disconnect`, or the runtime of its task has shut down.
     #[error("the source is not connected; call `Source::connect` first, and forward it in a wrapper")]
     NotConnected,
+    /// The consumer would treat the database transport as a broker.
+    #[error("a wrapper of `DatabaseSource` must forward `Source::database`")]
+    HiddenDatabase,
     /// A setting of the database could reorder or truncate the feed.
     #[error(transparent)]
     Setting(StoreError),

@@ -112,7 +112,9 @@ impl DatabaseBus {
     }
 
     async fn redeliver(&self, event: &Envelope) -> Result<(), DatabaseBusError> {
-        let (db, event_id, mut headers) = (&self.db, event.context.event_id, event.context.headers.clone());
+        let db = &self.db;
+        let event_id = event.context.event_id;
+        let mut headers = event.context.headers.clone();
         headers.retain(|name, _| name == REDELIVERY_HEADER || name == RECIPIENT_HEADER);
         if !headers.contains_key(REDELIVERY_HEADER) || !event_exists(db, event_id).await? {
             return Err(DatabaseBusError::NotRedelivery);

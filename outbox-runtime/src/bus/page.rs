@@ -32,7 +32,9 @@ pub(crate) async fn read(
     } else {
         Cow::Owned(feed::read(db, start, last.end.min(start.saturating_add_unsigned(MAX_EVENTS as u64))).await?)
     };
-    let (mut ids, mut headers, mut end) = (Vec::new(), Vec::new(), start);
+    let mut ids = Vec::new();
+    let mut headers = Vec::new();
+    let mut end = start;
     for batch in batches.iter() {
         for (position, id) in (batch.id.position..).zip(&batch.event_ids) {
             if position == end && ids.len() < MAX_EVENTS {
@@ -46,8 +48,10 @@ pub(crate) async fn read(
         return Ok(None);
     }
     let page = history::read_ids(db, Route::Feed, &ids, LOW_BYTES).await?;
-    let (mut rows, read_at) = (page.rows.into_iter().peekable(), Instant::now());
-    let (mut entries, mut missing) = (Vec::new(), Vec::new());
+    let mut rows = page.rows.into_iter().peekable();
+    let read_at = Instant::now();
+    let mut entries = Vec::new();
+    let mut missing = Vec::new();
     for ((position, id), headers) in (start..).zip(ids).zip(headers) {
         if let Some(row) = rows.next_if(|row| row.event_id == id) {
             let mut event = row.into_envelope();

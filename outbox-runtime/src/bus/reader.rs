@@ -72,7 +72,9 @@ impl ReaderHandle {
     pub(super) fn add(&self, db: &DatabaseConnection, subscriber: Subscriber) {
         let mut slot = self.added.lock().unwrap_or_else(PoisonError::into_inner);
         let sender = slot.take().filter(|sender| !sender.is_closed()).unwrap_or_else(|| {
-            let ((sender, mut added), db, wakeup) = (unbounded_channel(), db.clone(), Arc::clone(&self.wakeup));
+            let (sender, mut added) = unbounded_channel();
+            let db = db.clone();
+            let wakeup = Arc::clone(&self.wakeup);
             tokio::spawn(async move {
                 while let Some(first) = added.recv().await {
                     // Its own connections keep their plans, and do not wait for the application's load.
@@ -319,7 +321,8 @@ impl Reader {
 
     /// Stores the changed cursors, or all of them for a heartbeat, and divides the slots.
     async fn synchronize(&mut self) -> Result<(), StoreError> {
-        let (now, interval) = (Instant::now(), self.shortest(|options| options.lease) / 5);
+        let now = Instant::now();
+        let interval = self.shortest(|options| options.lease) / 5;
         let is_heartbeat = self.heartbeat_at <= now;
         let mut next_expiry = interval;
         let due = self.subscribers.iter_mut().filter(|one| is_heartbeat || one.stored != Some(one.cursor()));

@@ -50,19 +50,24 @@ impl Source for DatabaseSource {
     }
 
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        if consumer.expects_broker {
+            return Err(DatabaseBusError::HiddenDatabase.into());
+        }
         if let (Some(subscription), Some(_)) = (&self.subscription, &self.connection) {
             let _ = consumer.subscription.set(subscription.clone());
             return Ok(());
         }
         let subscribing = self.subscribing.get_or_insert_with(|| {
-            let (db, consumer) = (self.db.clone(), consumer.clone());
+            let db = self.db.clone();
+            let consumer = consumer.clone();
             AbortOnDropHandle::new(tokio::spawn(with_deadlines(async move { subscribe(&db, &consumer).boxed().await })))
         });
         let result = subscribing.await;
         self.subscribing = None;
         let subscription = result.map_err(SourceError::unavailable)??;
 
-        let (buffer, detached) = (Arc::new(Buffer::new(Arc::clone(&self.reader.wakeup))), CancellationToken::new());
+        let buffer = Arc::new(Buffer::new(Arc::clone(&self.reader.wakeup)));
+        let detached = CancellationToken::new();
         let guard = detached.clone().drop_guard();
         let subscriber =
             Subscriber::new(consumer.clone(), subscription.id, self.options.clone(), Arc::clone(&buffer), guard);
@@ -78,7 +83,8 @@ impl Source for DatabaseSource {
 
     /// Counts the events of all aggregates, including those that the consumer omits.
     fn lag(&self) -> Option<LagFuture> {
-        let (db, subscription) = (self.db.clone(), self.subscription.as_ref()?.id);
+        let db = self.db.clone();
+        let subscription = self.subscription.as_ref()?.id;
         Some(Box::pin(async move {
             // The query must not keep its connection if the caller stops polling.
             let query = tokio::spawn(async move { quiet(subscriptions::lag(&db, subscription)).boxed().await });

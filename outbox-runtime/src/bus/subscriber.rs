@@ -44,7 +44,8 @@ impl Subscriber {
         buffer: Arc<Buffer>,
         guard: DropGuard,
     ) -> Self {
-        let (instance_id, positions) = (random_id(), [None; SLOTS]);
+        let instance_id = random_id();
+        let positions = [None; SLOTS];
         Self {
             consumer,
             subscription_id: id,

@@ -198,7 +198,8 @@ impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Operat
             let rows = db.query_all_raw(statement).await?;
             return rows.into_iter().map(|row| (self.0)(&row)).collect();
         };
-        let (mut rows, mut decoded) = (pin!(db.stream_raw(statement).await?), Vec::new());
+        let mut rows = pin!(db.stream_raw(statement).await?);
+        let mut decoded = Vec::new();
         while let Some(row) = rows.try_next().await? {
             decoded.push((self.0)(&row)?);
         }

@@ -179,7 +179,8 @@ impl Dialect {
 
     /// Returns the condition that the pair of `columns` follows the pair of `values`, for keyset pagination.
     pub(crate) fn follows(self, columns: [&str; 2], values: [&str; 2]) -> String {
-        let ([major, minor], [major_value, minor_value]) = (columns, values);
+        let [major, minor] = columns;
+        let [major_value, minor_value] = values;
         match self {
             // MariaDB cannot seek in an index with a row comparison.
             Self::MySql => format!("({major} > {major_value} OR {major} = {major_value} AND {minor} > {minor_value})"),

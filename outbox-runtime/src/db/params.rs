@@ -99,7 +99,8 @@ impl Insert {
             let on_conflict = self.dialect.count_new();
             return self.build(on_conflict);
         }
-        let (table, key) = (self.table, self.equations(|column| key.contains(column)).join(" AND "));
+        let table = self.table;
+        let key = self.equations(|column| key.contains(column)).join(" AND ");
         self.source(|row, _| format!("SELECT {row} FROM DUAL WHERE NOT EXISTS (SELECT 1 FROM {table} WHERE {key})"))
     }
 

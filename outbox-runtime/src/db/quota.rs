@@ -11,7 +11,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
-use sea_orm::DatabaseConnection;
+use sea_orm::{DatabaseConnection, DbBackend};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::pool::PoolInfo;
@@ -20,7 +20,7 @@ use super::pool::PoolInfo;
 /// that have not started yet.
 const MAX_LATE_CONSUMERS: usize = 3;
 
-/// Permits for all but one of a pool's connections, or for its only connection.
+/// Permits for all but one of a pool's connections, or for its only connection. On SQLite, there is one permit.
 #[derive(Debug)]
 pub(crate) struct PoolQuota {
     /// Keeps the pool allocated, so that no other pool can have its address.
@@ -60,9 +60,12 @@ impl PoolQuota {
             return quota;
         }
         let permits = pool.size.saturating_sub(1).clamp(1, Semaphore::MAX_PERMITS);
+        // SQLite has one writer. Further transactions would only hold connections while they wait for it, and a waiting
+        // heartbeat could then take the connection that the running handler needs.
+        let available = if db.get_database_backend() == DbBackend::Sqlite { 1 } else { permits };
         let quota = Arc::new(Self {
             db: db.clone(),
-            permits: Semaphore::new(permits),
+            permits: Semaphore::new(available),
             shared: Semaphore::new(0),
             division: Mutex::new(Division { permits, consumers: 0, shared: 0 }),
             handlers: Counter::default(),
@@ -232,6 +235,9 @@ mod tests {
         let mut options = ConnectOptions::new("sqlite::memory:");
         let db = Database::connect(options.max_connections(10).connect_lazy(true).clone()).await?;
         let first = PoolShare::new(&db);
+        assert_eq!(take_all(&first).len(), 1);
+        // Continue with the permits of a database that has several writers.
+        first.quota.permits.add_permits(8);
         let held = take_all(&first);
         assert_eq!(held.len(), 7);
         let others: Vec<_> = (0..5).map(|_| PoolShare::new(&db)).collect();

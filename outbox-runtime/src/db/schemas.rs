@@ -56,7 +56,9 @@ impl Schemas {
             return;
         }
         let sql = statement.sql.as_str();
-        let (mut qualified, mut copied, mut end) = (String::with_capacity(2 * sql.len()), 0, 0);
+        let mut qualified = String::with_capacity(2 * sql.len());
+        let mut copied = 0;
+        let mut end = 0;
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         // Every table has an underscore in its name.
         for (underscore, _) in sql.match_indices('_') {

@@ -142,7 +142,8 @@ impl CloudEvents {
     }
 
     fn attributes(&self, event: &Envelope) -> Vec<(Cow<'static, str>, String)> {
-        let (context, key) = (&event.context, event.context.ordering_key());
+        let context = &event.context;
+        let key = event.context.ordering_key();
         let source = match &self.source {
             Some(source) => source.to_string(),
             None => format!("urn:outbox:{}", context.aggregate_type),

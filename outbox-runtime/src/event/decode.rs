@@ -104,7 +104,8 @@ pub(crate) fn deserialize_payload<P: Payload + DeserializeOwned>(payload: &Value
         return Ok(decoded);
     }
     serde_path_to_error::deserialize(payload).map_err(|error| {
-        let (path, mut source) = (error.path().to_string(), error.into_inner());
+        let path = error.path().to_string();
+        let mut source = error.into_inner();
         let redacted_path = Redactor::new(P::TYPE, P::VERSION).redact_path(&path);
         // A sensitive value may be in any field of a payload that does not decode.
         if redacted_path.is_some() || is_sensitive(P::TYPE) {

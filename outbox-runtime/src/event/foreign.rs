@@ -34,7 +34,9 @@ pub(super) fn envelope(mut attributes: Headers, time: Option<DateTime<Utc>>, dat
     // These headers control the consumer.
     attributes.retain(|name, _| !name.starts_with("outbox-"));
     let get = |name: &str| attributes.get(name).map_or("", String::as_str);
-    let (id, subject, event_type) = (get("id"), get("subject"), get("type").to_owned());
+    let id = get("id");
+    let subject = get("subject");
+    let event_type = get("type").to_owned();
     let schema_version = get("schemaversion").parse::<u16>().unwrap_or(1).max(1);
     let source = Uuid::new_v5(&Uuid::NAMESPACE_URL, get("source").as_bytes());
     let hash = |text: &str| Uuid::new_v5(&source, text.as_bytes()).as_u128();

@@ -109,7 +109,8 @@ pub(crate) fn to_validated_json<T: Serialize>(payload: &T) -> Result<Value, Payl
 /// Serializes an event like [`to_validated_json`], and checks that its type can read the result. Keeps the contents of
 /// redacted fields out of errors.
 pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadError> {
-    let (written, read) = (Trace::default(), Trace::default());
+    let written = Trace::default();
+    let read = Trace::default();
     let redacted = |error: PayloadError| error.redacted(E::TYPE, E::VERSION);
     let raw = Envelope::new(E::TYPE, E::VERSION, serialize(event, &written).map_err(redacted)?);
     // Decoding errors are already redacted.
@@ -133,7 +134,8 @@ pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadErro
 
 /// Returns the path of the `Some` with this index among those that are written as `null`.
 fn null_some_path<T: Serialize>(payload: &T, index: usize) -> Option<String> {
-    let (mut track, found) = (serde_path_to_error::Track::new(), Trace { stop_at: Some(index), ..Trace::default() });
+    let mut track = serde_path_to_error::Track::new();
+    let found = Trace { stop_at: Some(index), ..Trace::default() };
     payload.serialize(serde_path_to_error::Serializer::new(Probe::new(&found), &mut track)).err()?;
     Some(track.path().to_string())
 }
@@ -184,7 +186,8 @@ fn serialize<T: Serialize>(payload: &T, trace: &Trace) -> Result<Value, PayloadE
 }
 
 fn serialize_with_path<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
-    let (mut track, found) = (serde_path_to_error::Track::new(), Trace::default());
+    let mut track = serde_path_to_error::Track::new();
+    let found = Trace::default();
     match payload.serialize(serde_path_to_error::Serializer::new(Probe::new(&found), &mut track)) {
         Err(ProbeError::NotFinite) => return Err(PayloadError::NotFinite { path: track.path().to_string() }),
         Err(ProbeError::DuplicateKey(key)) => {

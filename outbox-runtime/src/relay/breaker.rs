@@ -316,7 +316,8 @@ mod tests {
 
     #[test]
     fn type_that_fails_while_others_succeed_is_isolated() {
-        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let mut breaker = Breaker::default();
+        let start = Instant::now();
         let at = |seconds: u32| start + Duration::from_secs(seconds.into());
         for (round, is_isolated) in [(0, false), (1, false), (2, true)] {
             // The second publish was concurrent with the very first, so it does not count.
@@ -345,7 +346,9 @@ mod tests {
             (100, [0, 0, 0, 0, 64, 0]),
             (20_000, [0, 0, 0, 0, 64, 0]),
         ] {
-            let (mut breaker, config, start) = (Breaker::default(), RelayConfig::default(), Instant::now());
+            let mut breaker = Breaker::default();
+            let config = RelayConfig::default();
+            let start = Instant::now();
             fail(&mut breaker, &key("order", 0), start, start);
             let held = [0, 7, 8, 60, 120, 3_600].map(|seconds| {
                 let now = start + Duration::from_secs(seconds);
@@ -357,8 +360,12 @@ mod tests {
 
     #[test]
     fn skip_marker_is_the_preferred_probe_once() {
-        let (mut breaker, config, start) = (Breaker::default(), RelayConfig::default(), Instant::now());
-        let (skipped, other, now) = (key("order", 1), key("order", 2), start + config.lease);
+        let mut breaker = Breaker::default();
+        let config = RelayConfig::default();
+        let start = Instant::now();
+        let skipped = key("order", 1);
+        let other = key("order", 2);
+        let now = start + config.lease;
         fail(&mut breaker, &skipped, start, start);
         breaker.record_suspect(&config, &skipped, start);
         for is_first in [true, false] {
@@ -370,7 +377,8 @@ mod tests {
 
     #[test]
     fn open_circuit_permits_one_probe_after_the_backoff() {
-        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let mut breaker = Breaker::default();
+        let start = Instant::now();
         let later = start + Duration::from_secs(1);
         fail(&mut breaker, &key("order", 1), start, start);
         assert!(!breaker.permits_publish(start));

@@ -99,7 +99,8 @@ pub(super) struct QueueInfo {
 
 impl Buffer {
     pub(super) fn new(queue_capacity: usize, max_batch_size: usize) -> Self {
-        let (queue_capacity, max_batch_size) = (queue_capacity.max(1), max_batch_size.max(1));
+        let queue_capacity = queue_capacity.max(1);
+        let max_batch_size = max_batch_size.max(1);
         Self { queue_capacity, max_batch_size, ..Self::default() }
     }
 
@@ -286,7 +287,8 @@ impl Buffer {
             }
         }
         heads.sort_unstable_by_key(|(rank, ..)| *rank);
-        let (mut kept, mut evicted) = (0, Vec::new());
+        let mut kept = 0;
+        let mut evicted = Vec::new();
         for (_, bytes, key) in heads {
             let last = if kept <= max_bytes {
                 kept += bytes;

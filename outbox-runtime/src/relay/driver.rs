@@ -84,8 +84,11 @@ impl Driver {
                 () = gate.cancelled() => tracing::info!(relay = %self.executor.relay_id(), %database, "relay started"),
                 () = signals.shutdown.cancelled() => return Ok(()),
             }
+            // A broker that was down at startup may have answered since.
+            self.state.handle(Input::Identified(signals.conflicts.borrow().clone()), Instant::now());
         }
-        let (mut in_flight, mut operations) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut in_flight = FuturesUnordered::new();
+        let mut operations = FuturesUnordered::new();
         let leases = loop {
             let mut now = Instant::now();
             while let Some(command) = self.state.next_command(now) {
@@ -154,7 +157,8 @@ impl Driver {
 
     fn report_status(&self, signals: &Signals, now: Instant) {
         self.status.send_if_modified(|status| {
-            let (cleanup, notifications) = (status.cleanup.clone(), signals.seen_remote.status.clone());
+            let cleanup = status.cleanup.clone();
+            let notifications = signals.seen_remote.status.clone();
             let previous = std::mem::replace(status, RelayStatus { notifications, cleanup, ..self.state.status(now) });
             previous != *status
         });
@@ -180,7 +184,7 @@ impl Drop for Driver {
     }
 }
 
-/// Turns the shutdown request and notifications from this and other processes into inputs.
+/// Turns the shutdown request, identity checks and notifications from this and other processes into inputs.
 pub(super) struct Signals {
     shutdown: CancellationToken,
     seen_shutdown: bool,
@@ -189,14 +193,19 @@ pub(super) struct Signals {
     /// Closed if the relay does not listen.
     remote: watch::Receiver<ListenerState>,
     seen_remote: ListenerState,
+    conflicts: watch::Receiver<Option<Arc<str>>>,
 }
 
 impl Signals {
-    pub(super) fn new(shutdown: CancellationToken, remote: watch::Receiver<ListenerState>) -> Self {
+    pub(super) fn new(
+        shutdown: CancellationToken,
+        remote: watch::Receiver<ListenerState>,
+        conflicts: watch::Receiver<Option<Arc<str>>>,
+    ) -> Self {
         let local = signal::subscribe();
         let seen_local = *local.borrow();
         let seen_remote = ListenerState { status: remote.borrow().status.clone(), ..ListenerState::default() };
-        Self { shutdown, seen_shutdown: false, local, seen_local, remote, seen_remote }
+        Self { shutdown, seen_shutdown: false, local, seen_local, remote, seen_remote, conflicts }
     }
 
     /// Waits for a signal. Returns `None` if only the listener's status changed. Cancel safe.
@@ -206,6 +215,7 @@ impl Signals {
                 self.seen_shutdown = true;
                 Some(Input::Shutdown)
             }
+            Ok(()) = self.conflicts.changed() => Some(Input::Identified(self.conflicts.borrow().clone())),
             Ok(local) = self.local.wait_for(|local| *local != self.seen_local) => {
                 take_signal(&mut self.seen_local, *local)
             }

@@ -279,7 +279,8 @@ async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreErr
 
 /// Publishes a batch. After a timeout, the whole batch counts as unacknowledged.
 pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration, executor: &Executor) -> Input {
-    let (database, identity) = (executor.database(), &executor.identity);
+    let database = executor.database();
+    let identity = &executor.identity;
     if let Err(error) = identity.check(timeout).await {
         return Input::Published(batch, 0, Err(error));
     }

@@ -8,7 +8,7 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
@@ -20,6 +20,7 @@ use super::{
     settings::RelaySettings,
     state::RelayState,
     status::RelayStatus,
+    types::Input,
 };
 use crate::{
     backoff::RetryPolicy,
@@ -111,7 +112,8 @@ impl Relay {
     ///
     /// Fails like [`stop`](Self::stop). If the relay fails first, `shutdown` is dropped.
     pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, RelayError> {
-        let (mut shutdown, mut status) = (pin!(shutdown.into_future()), self.status());
+        let mut shutdown = pin!(shutdown.into_future());
+        let mut status = self.status();
         let ended = async move {
             let _ = status.wait_for(|status| !status.running).await;
         };
@@ -229,7 +231,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Names the outbox after its service and environment, such as `shop-staging`. Defaults to none.
     ///
     /// The first relay records its name and destination in `outbox_owner`. Another relay starts only if it has the
-    /// same name and destination. Its broker must also have the recorded identity, or it counts as unavailable.
+    /// same name and destination. Its broker must also have the recorded identity, or the relay claims no lanes.
     ///
     /// To change the name or the broker, use [`reset_owner`](crate::admin::reset_owner).
     pub fn outbox_name(mut self, name: impl Into<String>) -> Self {
@@ -451,7 +453,8 @@ impl<P: Publisher> RelayBuilder<P> {
     pub(crate) async fn start_after(self, gate: Option<CancellationToken>) -> Result<Relay, RelayError> {
         self.validate()?;
         let gate = gate.filter(|gate| !gate.is_cancelled());
-        let (publisher, mut config) = (self.publisher, self.config);
+        let publisher = self.publisher;
+        let mut config = self.config;
         config.max_in_flight = publisher.max_in_flight().unwrap_or(usize::MAX).clamp(1, config.max_in_flight);
         let RelayConfig { lease, publish_timeout, shutdown_timeout, .. } = config;
         let id = config.relay_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
@@ -479,8 +482,11 @@ impl<P: Publisher> RelayBuilder<P> {
 
         let max_batch_size = publisher.max_batch_size();
         let topology = Topology { dialect: Dialect::of(&db)?, lanes, max_batch_size };
-        let state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
-        let executor = Executor::new(db.clone(), id.clone(), config.clone(), Arc::clone(&identity))?;
+        let monitor = Box::pin(Arc::clone(&identity).start(publish_timeout)).await;
+        let conflicts = identity.conflicts();
+        let mut state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
+        state.handle(Input::Identified(conflicts.borrow().clone()), Instant::now());
+        let executor = Executor::new(db.clone(), id.clone(), config.clone(), identity)?;
         let executor = Arc::new(executor.with_idle_pool(single));
         let (sender, status) = watch::channel(state.status(Instant::now()));
         let driver = Box::pin(Driver::register(state, Arc::clone(&executor), sender.clone(), gate.is_some())).await?;
@@ -488,12 +494,11 @@ impl<P: Publisher> RelayBuilder<P> {
         let shutdown = CancellationToken::new();
         let cleanup =
             cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, gate.clone(), shutdown.clone()));
-        let signals = Signals::new(shutdown.clone(), notifications);
+        let signals = Signals::new(shutdown.clone(), notifications, conflicts);
         let stop_timers =
             timers::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
         let task = tokio::spawn(async move {
-            let first_check = AbortOnDropHandle::new(tokio::spawn(identity.check_at_startup(publish_timeout)));
-            let _guards = (in_use, schemas, first_check);
+            let _guards = (in_use, schemas, monitor);
             let result = driver.run(&publisher, publish_timeout, gate, signals).await;
             stop_timers.await;
             result

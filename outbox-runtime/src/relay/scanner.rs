@@ -379,7 +379,8 @@ pub(super) fn sort_sequences(rows: &mut [PendingRow]) {
     let is_sorted = {
         let mut last = HashMap::with_capacity(rows.len());
         rows.iter().filter_map(|row| row.event.as_ref().ok()).all(|event| {
-            let (key, sequence) = (event.context.ordering_key(), event.context.aggregate_sequence);
+            let key = event.context.ordering_key();
+            let sequence = event.context.aggregate_sequence;
             last.insert((key.name, key.id), sequence) < Some(sequence)
         })
     };

@@ -108,7 +108,8 @@ mod tests {
     #[test]
     fn standby_ends_once_no_peer_is_healthier() {
         for (own, has_healthy_peer) in [(IDLE, false), (BrokerHealth::Available, true)] {
-            let (mut standby, now) = (Standby::new(LEASE), Instant::now());
+            let mut standby = Standby::new(LEASE);
+            let now = Instant::now();
             assert!(hands_over(&mut standby, DOWN, true, now));
             standby.on_renewed(own, has_healthy_peer, now);
             assert_eq!(standby.role(), Role::Active, "{own:?}, {has_healthy_peer}");
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn period_doubles_until_the_broker_recovers() {
-        let (mut standby, mut now) = (Standby::new(LEASE), Instant::now());
+        let mut standby = Standby::new(LEASE);
+        let mut now = Instant::now();
         for _ in 0..2 {
             for leases in [4, 8, 16, 32, 32] {
                 assert!(hands_over(&mut standby, DOWN, true, now));

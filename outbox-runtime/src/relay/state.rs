@@ -76,6 +76,8 @@ pub(super) struct RelayState {
     fatal_error: Option<StoreError>,
     /// The latest error that opened the circuit or kept it open.
     outage_error: Option<Arc<str>>,
+    /// Why the relay's broker is not that of the outbox.
+    identity_conflict: Option<Arc<str>>,
 
     /// The counters and flags that cannot be derived from the components.
     status: RelayStatus,
@@ -109,6 +111,7 @@ impl RelayState {
             shutdown_deadline: None,
             fatal_error: None,
             outage_error: None,
+            identity_conflict: None,
             status: RelayStatus { running: true, ..RelayStatus::default() },
             logged_corrupt: HashSet::new(),
             config,
@@ -147,6 +150,7 @@ impl RelayState {
             }
             Input::Appended => self.scanner.expect_commit(now),
             Input::Repaired => self.holds.request_poll(now),
+            Input::Identified(conflict) => self.on_identified(conflict),
             Input::Shutdown => {
                 self.shutdown_deadline = Some(now + self.config.drain_timeout());
                 self.evict_lanes(self.leases.all().iter().map(|lease| lease.lane), now);
@@ -211,7 +215,7 @@ impl RelayState {
     }
 
     pub(super) fn status(&self, now: Instant) -> RelayStatus {
-        let standby = self.standby.is_on_standby();
+        let standby = self.standby.is_on_standby() || self.identity_conflict.is_some();
         let backoffs = [self.scanner.backoff(), self.completions.backoff(), self.holds.backoff()];
         RelayStatus {
             lanes: self.leases.len(),
@@ -313,7 +317,17 @@ impl RelayState {
 
     /// Returns whether the relay leaves all lanes to others.
     fn is_standby(&self) -> bool {
-        self.is_stopping() || self.standby.is_on_standby()
+        self.is_stopping() || self.standby.is_on_standby() || self.identity_conflict.is_some()
+    }
+
+    fn on_identified(&mut self, conflict: Option<Arc<str>>) {
+        if let Some(error) = &conflict {
+            if self.identity_conflict.is_none() {
+                tracing::error!(relay = %self.id, %error, "wrong broker; leaving lanes to other relays");
+            }
+            self.status.last_error = Some(Arc::clone(error));
+        }
+        self.identity_conflict = conflict;
     }
 
     fn next_lease_operation(&mut self, now: Instant) -> Option<Operation> {
@@ -352,9 +366,10 @@ impl RelayState {
     }
 
     fn report(&self, now: Instant) -> RelayReport {
-        let (health, status) = (self.broker_health(now), self.status(now));
+        let health = self.broker_health(now);
+        let status = self.status(now);
         let error = if health >= BrokerHealth::Stalled || status.standby {
-            self.outage_error.as_deref()
+            self.identity_conflict.as_deref().or(self.outage_error.as_deref())
         } else {
             status.last_error.as_deref().filter(|_| status.failing)
         };
@@ -363,13 +378,15 @@ impl RelayState {
     }
 
     fn update_role(&mut self, has_healthy_peer: bool, now: Instant) {
-        let (previous, health) = (self.standby.role(), self.broker_health(now));
+        let previous = self.standby.role();
+        let health = self.broker_health(now);
         self.standby.on_renewed(health, has_healthy_peer, now);
         match (previous, self.standby.role()) {
             // The other relay may only have been the first to notice the end of an outage.
             (Role::Active, Role::Suspect) => self.breaker.probe_early(),
             (Role::Suspect, Role::Standby { until }) => {
-                let (error, retry_in) = (self.outage_error.as_deref(), until - now);
+                let error = self.outage_error.as_deref();
+                let retry_in = until - now;
                 tracing::warn!(relay = %self.id, error, ?retry_in, "cannot publish; leaving lanes to other relays");
             }
             (Role::Standby { .. }, Role::Active) => tracing::info!(relay = %self.id, "standby ended; claiming lanes"),
@@ -686,7 +703,8 @@ impl RelayState {
 /// Publishing.
 impl RelayState {
     fn next_batch(&mut self, now: Instant) -> Option<Batch> {
-        let (is_stopping, breaker) = (self.is_stopping(), &mut self.breaker);
+        let is_stopping = self.is_stopping();
+        let breaker = &mut self.breaker;
         if is_stopping || !breaker.permits_publish(now) || breaker.in_flight() >= self.config.max_in_flight {
             return None;
         }
@@ -814,7 +832,8 @@ impl RelayState {
 
     fn on_rejected(&mut self, key: &SequenceKey, failed: &[BufferedEvent], error: &PublishError) {
         let Some(head) = failed.first() else { return };
-        let (event_id, attempt) = (head.id(), head.attempts().saturating_add(1));
+        let event_id = head.id();
+        let attempt = head.attempts().saturating_add(1);
         let (text, shown) = self.record_event_error(&format!("event {event_id} was rejected"), head, error);
         tracing::warn!(relay = %self.id, %event_id, attempt, error = shown, "event rejected; parking it");
         self.status.rejected += 1;
@@ -890,7 +909,8 @@ impl RelayState {
         }
         let content_hash =
             error.is_some().then(|| content_hash(&head.envelope.payload, &head.envelope.context.headers));
-        let (head, sequence) = (head.to_head(key, lease), head.sequence());
+        let sequence = head.sequence();
+        let head = head.to_head(key, lease);
         let hold = NewHold { head, sequence, state, attempts, retry_after, error, content_hash, events };
         self.holds.queue_write(PendingHold { hold, event_type, is_isolated: false });
     }
@@ -1040,6 +1060,24 @@ mod tests {
     }
 
     #[test]
+    fn relay_claims_lanes_only_while_its_broker_is_not_refused() {
+        let now = Instant::now();
+        let topology = Topology { dialect: Dialect::MySql, lanes: 1, max_batch_size: 1 };
+        let mut state = RelayState::new("relay".into(), RelayConfig::default(), topology, now);
+        for conflict in [Some("another broker"), None] {
+            state.handle(Input::Identified(conflict.map(Arc::from)), now);
+            let Some(Command::Database(Operation::Renew(_, report))) = state.next_command(now) else {
+                unreachable!("the change should be reported immediately");
+            };
+            assert_eq!(report.is_standby, conflict.is_some());
+            assert_eq!(report.error.as_deref(), conflict);
+            state.handle(Input::Renewed(Ok(LeaseRenewal { peers: Peers::default(), owned: Vec::new() })), now);
+            let is_claiming = matches!(state.next_command(now), Some(Command::Database(Operation::Claim { .. })));
+            assert_eq!(is_claiming, conflict.is_none());
+        }
+    }
+
+    #[test]
     fn hold_operations_wait_for_the_retry_of_a_failed_renewal() {
         let start = Instant::now();
         let topology = Topology { dialect: Dialect::MySql, lanes: 1, max_batch_size: 1 };
@@ -1054,7 +1092,8 @@ mod tests {
                 .any(|command| matches!(command, Command::Database(Operation::Sweep(_) | Operation::PollHolds { .. })))
         };
         let renewed = || Input::Renewed(Ok(LeaseRenewal { peers: Peers::default(), owned: vec![0] }));
-        let (lease, timeout) = (Lease { lane: 0, fence: 1 }, || StoreError::TimedOut(Duration::ZERO));
+        let lease = Lease { lane: 0, fence: 1 };
+        let timeout = || StoreError::TimedOut(Duration::ZERO);
         starts_hold_operation(0, renewed());
         assert!(starts_hold_operation(1, Input::Claimed(Ok(vec![lease]))));
         starts_hold_operation(8, Input::Renewed(Err(timeout())));

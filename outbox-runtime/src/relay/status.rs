@@ -26,7 +26,8 @@ pub struct RelayStatus {
     /// Whether publishing is paused because the broker is unavailable. The relay sends probes with backoff.
     pub broker_unavailable: bool,
     /// Whether the relay leaves its lanes to relays that can reach the broker. It claims lanes again after 4 to 32
-    /// lease durations, or as soon as those relays fail too.
+    /// lease durations, or as soon as those relays fail too. A relay whose broker has the wrong identity stays on
+    /// standby until that is resolved.
     pub standby: bool,
     /// The number of rejected publish attempts.
     pub rejected: u64,

@@ -2,6 +2,8 @@
 //!
 //! A result returns its command's data, including the lease or generation under which the command was issued.
 
+use std::sync::Arc;
+
 use chrono::{DateTime, Utc};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -69,6 +71,8 @@ pub(super) enum Input {
     Appended,
     /// An operator changed a hold.
     Repaired,
+    /// The broker has told its identity. Contains the conflict with the recorded one, if any.
+    Identified(Option<Arc<str>>),
     Shutdown,
 
     /// The broker acknowledged this many leading events. The result is an error unless that is all of them.

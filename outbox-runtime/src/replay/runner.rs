@@ -133,7 +133,8 @@ impl<P: Publisher> Runner<P> {
         let route = self.point.spec.route();
         let filter = self.point.spec.filter(Dialect::of(&self.db)?);
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
-        let (mut previous, mut read_at) = (Vec::new(), Instant::now());
+        let mut previous = Vec::new();
+        let mut read_at = Instant::now();
         loop {
             sleep(read_at, &self.shutdown).await?;
             let rows = history::read(&self.db, route, range, &filter, PAGE_SIZE, self.config.max_buffer_bytes).await?;
@@ -183,7 +184,8 @@ impl<P: Publisher> Runner<P> {
     /// Retries until the publisher accepts the event or rejects it permanently.
     async fn publish(&mut self, event: &Envelope) -> Result<Result<(), PublishError>, Interrupt> {
         let mut backoff = Backoff::new(self.config.initial_backoff, self.config.max_backoff);
-        let (mut send_at, mut rejections) = (self.rate_limiter.reserve(Instant::now()), 0);
+        let mut send_at = self.rate_limiter.reserve(Instant::now());
+        let mut rejections = 0;
         loop {
             sleep(send_at, &self.shutdown).await?;
             let attempt = async { (0, self.publisher.publish(event).await) };

@@ -5,6 +5,7 @@ use sea_orm::DatabaseConnection;
 use super::policy::is_forever;
 use crate::{
     db::StoreError,
+    event::{FOREIGN_PRODUCER, UNREADABLE_EVENT},
     store::{cleanup::lease::log_retention_ms, inbox::registry::Registry, outbox::producer, stats::verify},
 };
 
@@ -16,14 +17,23 @@ pub(super) async fn retention_ms(db: &DatabaseConnection, consumer: &str) -> Res
     // An outbox that the role cannot read belongs to another service.
     let longest = StoreError::unless_denied(log_retention_ms(db).await)?;
     let Some(retention_ms) = longest.and_then(inherit) else { return Ok(None) };
-    let policy = Registry::of(db, consumer)?.load(db).await?.record.policy;
+    let record = Registry::of(db, consumer)?.load(db).await?.record;
     // No position protects these events from being applied again.
-    if policy.is_unordered || policy.accepts_foreign_events {
+    if record.policy.is_unordered || record.policy.accepts_foreign_events {
         return Ok(None);
     }
     let own_id = producer::id(db).await?;
-    let received = verify::received_names(db, consumer).await?;
-    Ok(received.iter().any(|(producer_id, _)| *producer_id == own_id).then_some(retention_ms))
+    let mut received = verify::received_names(db, consumer).await?;
+    // Foreign and unreadable messages come from no log, and this consumer does not apply them.
+    received.retain(|(id, name)| id != FOREIGN_PRODUCER && name != UNREADABLE_EVENT);
+    // Another log may keep its events for longer, and running or verifying them needs their rows.
+    let reads_only_own_log = if record.is_on_feed() {
+        // An aggregate that has moved to this log keeps its first producer ID.
+        record.feed_producer.iter().chain(record.catch_up.logs.keys()).all(|id| *id == own_id)
+    } else {
+        !received.is_empty() && received.iter().all(|(id, _)| *id == own_id)
+    };
+    Ok(reads_only_own_log.then_some(retention_ms))
 }
 
 fn inherit(log_ms: i64) -> Option<i64> {

@@ -93,7 +93,8 @@ pub(super) async fn run(
 /// counts if one replication connection advanced to it. Kafka Connect confirms records in order, so that also confirms
 /// the snapshot.
 async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken) -> Result<Option<i64>, CleanupError> {
-    let (deadline, mut start) = (Instant::now() + CONFIRMATION_TIMEOUT, None);
+    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+    let mut start = None;
     while let Some(state) = quiet(debezium::connector_state(lease.db())).await? {
         let (sender, position, horizon) = *start.get_or_insert((state.sender, state.position, state.horizon));
         let problem = if !state.has_publication {

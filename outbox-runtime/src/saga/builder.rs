@@ -407,7 +407,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         if let Some(problem) = saga_problem(&definition) {
             return Err(invalid(None, problem));
         }
-        let (mut names, mut is_past_irreversible) = (HashSet::new(), false);
+        let mut names = HashSet::new();
+        let mut is_past_irreversible = false;
         for step in &definition.steps {
             let problem = if step.names().all(|name| names.insert(name)) {
                 step_problem(&definition, step, is_past_irreversible)
@@ -438,7 +439,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         update: Option<UpdateFn>,
     ) {
         let Some(step) = self.current_step() else { return };
-        let (name, is_compensated) = (step.name, matches!(step.undo, Some(Undo::Compensate(_))));
+        let name = step.name;
+        let is_compensated = matches!(step.undo, Some(Undo::Compensate(_)));
         let is_outside = step.is_wait() && phase == Phase::Running;
         if is_compensated && phase == Phase::Running {
             // A reader would take this for a reply to the compensation.

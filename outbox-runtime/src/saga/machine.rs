@@ -143,7 +143,8 @@ impl<'a> Machine<'a> {
         if !reply.is_success {
             progress.record(self.now, HistoryChange::Failed(event.context.event_id));
             // The participant has stated that this step had no effect, so only the earlier ones need compensating.
-            let (cause, count) = (Cause::Failed(progress.step().to_owned()), progress.position);
+            let cause = Cause::Failed(progress.step().to_owned());
+            let count = progress.position;
             return self.fail(progress, cause, count);
         }
         if let Some(update) = &reply.update {

@@ -105,7 +105,8 @@ type CheckResult = Result<(), String>;
 
 impl Comparison<'_> {
     fn check(&mut self, reader: &Value, writer: &Value, is_root: bool) -> CheckResult {
-        let (resolved_reader, resolved_writer) = (resolve_ref(self.reader, reader), resolve_ref(self.writer, writer));
+        let resolved_reader = resolve_ref(self.reader, reader);
+        let resolved_writer = resolve_ref(self.writer, writer);
         if !std::ptr::eq(resolved_reader, reader) || !std::ptr::eq(resolved_writer, writer) {
             let pair = (std::ptr::from_ref(resolved_reader), std::ptr::from_ref(resolved_writer));
             if self.in_progress.contains(&pair) {
@@ -214,7 +215,8 @@ impl Comparison<'_> {
         writer_keywords: &Map<String, Value>,
         is_root: bool,
     ) -> CheckResult {
-        let (reader_fields, writer_fields) = (properties(reader_keywords), properties(writer_keywords));
+        let reader_fields = properties(reader_keywords);
+        let writer_fields = properties(writer_keywords);
         for (name, writer) in writer_fields.into_iter().flatten() {
             match reader_fields.and_then(|fields| fields.get(name)) {
                 Some(reader) => prefix_path(name, self.check(reader, writer, false))?,
@@ -274,8 +276,8 @@ impl Comparison<'_> {
         }
         let patterns =
             |schema: &Map<String, Value>| schema.get("patternProperties").and_then(Value::as_object).cloned();
-        let (reader_patterns, writer_patterns) =
-            (patterns(reader_keywords).unwrap_or_default(), patterns(writer_keywords).unwrap_or_default());
+        let reader_patterns = patterns(reader_keywords).unwrap_or_default();
+        let writer_patterns = patterns(writer_keywords).unwrap_or_default();
         let by_name = writer_keywords.get("additionalProperties").filter(|schema| **schema != Value::Bool(false));
         let entries = by_name.map(|schema| (None, schema)).into_iter();
         for (pattern, writer) in entries.chain(writer_patterns.iter().map(|(pattern, schema)| (Some(pattern), schema)))
@@ -427,7 +429,8 @@ mod tests {
 
     #[test]
     fn lossless_rejects_dropped_and_added_fields() {
-        let (one, two) = (json!({ "a": { "type": "string" } }), json!({ "a": { "type": "string" }, "b": {} }));
+        let one = json!({ "a": { "type": "string" } });
+        let two = json!({ "a": { "type": "string" }, "b": {} });
         assert_lossless(&object(&one, &["a"]), &object(&two, &["a"]), Some("b"));
         assert_lossless(&object(&two, &["a"]), &object(&one, &["a"]), Some("b"));
         let lenient = |reader: &Value, writer: &Value| check_readable(reader, writer, Strictness::Lenient).is_ok();
@@ -442,7 +445,8 @@ mod tests {
     #[test]
     fn lossless_rejects_dropping_all_fields_or_flattened_enum() {
         let text = json!({ "type": "string" });
-        let (none, city) = (json!({ "type": "object" }), object(&json!({ "city": text }), &["city"]));
+        let none = json!({ "type": "object" });
+        let city = object(&json!({ "city": text }), &["city"]);
         let nested = |schema: &Value| object(&json!({ "at": schema }), &["at"]);
         assert_lossless(&none, &city, Some("city"));
         assert_lossless(&nested(&none), &nested(&city), Some("at.city"));

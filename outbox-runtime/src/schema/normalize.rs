@@ -292,7 +292,8 @@ mod tests {
                 back: Option<Box<Ströme>>,
             }
         }
-        let (one, other) = (normalized::<one::Node>(), normalized::<other::Ströme>());
+        let one = normalized::<one::Node>();
+        let other = normalized::<other::Ströme>();
         assert_eq!(one, other);
         assert!(!other.to_string().contains("Str"), "percent-encoded type names must be removed: {other}");
     }

@@ -38,7 +38,10 @@ fn clauses(old: &Value, new: &Value, is_compatible: bool) -> Option<String> {
     }
     let changes = field_changes("", old, new)?;
     let only_adds = changes.iter().all(|change| matches!(change, Change::Added(_) | Change::VariantAdded(_)));
-    let (mut renamed, mut added, mut removed, mut retyped) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut renamed = Vec::new();
+    let mut added = Vec::new();
+    let mut removed = Vec::new();
+    let mut retyped = Vec::new();
     let mut extended = None;
     for change in changes {
         match change {
@@ -88,8 +91,10 @@ fn field_changes(path: &str, old: &Value, new: &Value) -> Option<Vec<Change>> {
     if !is_same_except(old, new, &["properties", "required", "$defs"]) {
         return None;
     }
-    let (before, mut added) = (fields(old), fields(new));
-    let (mut changes, mut removed) = (Vec::new(), Members::new());
+    let before = fields(old);
+    let mut added = fields(new);
+    let mut changes = Vec::new();
+    let mut removed = Members::new();
     for (&name, &old_field) in &before {
         let field = field_path(path, name);
         // Names that map to the same Rust identifier differ only in their serde renaming.
@@ -183,7 +188,8 @@ fn tagged_variants<'a>(branches: &'a [Value], key: &str) -> Option<Members<'a>> 
 
 /// Returns `field: OldType` for a field of `parent`, preceded by the serde attributes that a top-level field needs.
 fn old_declaration(path: &str, parent: &Value, name: &str, is_renamed: bool) -> String {
-    let (field, schema) = (field_path(path, name), fields(parent).remove(name));
+    let field = field_path(path, name);
+    let schema = fields(parent).remove(name);
     let ty = schema.and_then(rust_type).unwrap_or_else(|| "/* previous type */".into());
     let needs_default = path.is_empty() && !is_required(parent, name) && schema.and_then(option_content).is_none();
     // Attributes in `#[changed]` replace all of the field's attributes, so `rename` must be repeated.

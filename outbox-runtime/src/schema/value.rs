@@ -140,7 +140,8 @@ fn read_node(rest: &mut &str, depth: usize) -> Option<Node> {
 /// Reads a string or character literal. Removes the escapes of quotes and backslashes, and keeps all others as text.
 fn read_quoted(rest: &mut &str) -> Option<String> {
     let mut chars = rest.chars();
-    let (quote, mut text) = (chars.next()?, String::new());
+    let quote = chars.next()?;
+    let mut text = String::new();
     loop {
         match chars.next()? {
             '\\' => match chars.next()? {
@@ -247,7 +248,8 @@ impl<'n> Comparison<'n> {
 
     /// Compares structs, maps or sets. Pairs their entries by key, then by value, and then by position.
     fn compare_entries(&mut self, old: &'n Node, new: &'n Node, path: &str, depth: usize) -> Result<(), String> {
-        let (mut old_rest, mut new_rest): (Vec<_>, Vec<_>) = (old.items.iter().collect(), new.items.iter().collect());
+        let mut old_rest: Vec<_> = old.items.iter().collect();
+        let mut new_rest: Vec<_> = new.items.iter().collect();
         let has_same_key = |old: &Node, new: &Node| {
             old.key.as_ref().zip(new.key.as_ref()).is_some_and(|(old, new)| old.has_same_value(new))
         };
@@ -285,7 +287,8 @@ impl<'n> Comparison<'n> {
 
 /// Returns all scalars and map keys in sorted order.
 fn scalars<'n>(nodes: impl IntoIterator<Item = &'n Node>) -> Vec<&'n str> {
-    let (mut pending, mut found): (Vec<_>, Vec<_>) = (nodes.into_iter().collect(), Vec::new());
+    let mut pending: Vec<_> = nodes.into_iter().collect();
+    let mut found: Vec<_> = Vec::new();
     while let Some(node) = pending.pop() {
         if node.bracket.is_none() && !node.is_bare(WILDCARD) {
             found.push(node.scalar());

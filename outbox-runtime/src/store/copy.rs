@@ -13,7 +13,8 @@ use crate::db::{Dialect, StoreError, TxError, autocommit, begin, read_committed}
 /// Returns whether a relay, subscriber or consumer has a current heartbeat in `schema`.
 pub(crate) async fn is_in_use(db: &DatabaseConnection, schema: Schema) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (now, cutoff) = (dialect.now(), dialect.ago(&HEARTBEAT_TIMEOUT.as_millis().to_string()));
+    let now = dialect.now();
+    let cutoff = dialect.ago(&HEARTBEAT_TIMEOUT.as_millis().to_string());
     let sql = if schema == Schema::Outbox {
         format!(
             "SELECT 1 FROM outbox_relays WHERE heartbeat_until > {now}
@@ -32,7 +33,8 @@ pub(crate) async fn set(
     is_copy: bool,
     [actor, reason]: [&str; 2],
 ) -> Result<(), StoreError> {
-    let (dialect, fields) = (Dialect::of(db)?, [if is_copy { "mark_copy" } else { "unmark_copy" }, actor, reason]);
+    let dialect = Dialect::of(db)?;
+    let fields = [if is_copy { "mark_copy" } else { "unmark_copy" }, actor, reason];
     let tx = begin(db, read_committed(db)).await?;
     for schema in schemas {
         let update = format!("UPDATE {} SET is_copy = {is_copy} WHERE is_copy <> {is_copy}", schema.meta_table());

@@ -19,7 +19,8 @@ pub(crate) async fn timers(
     db: &DatabaseConnection,
     mut visit: impl FnMut(Uuid, Option<Envelope>) + Send,
 ) -> Result<(), StoreError> {
-    let (dialect, mut id) = (Dialect::of(db)?, Uuid::nil());
+    let dialect = Dialect::of(db)?;
+    let mut id = Uuid::nil();
     let sql = format!(
         "SELECT timer_id, due_at, aggregate_type, aggregate_id, event_type, schema_version, payload, headers
          FROM outbox_timers WHERE timer_id > $1 AND {NOT_RECURRING} ORDER BY timer_id LIMIT {PAGE_ROWS}"
@@ -60,7 +61,9 @@ pub(crate) async fn parked(
     db: &DatabaseConnection,
     mut visit: impl FnMut(&str, Uuid, Option<Envelope>) + Send,
 ) -> Result<(), StoreError> {
-    let (dialect, mut consumer, mut id) = (Dialect::of(db)?, String::new(), Uuid::nil());
+    let dialect = Dialect::of(db)?;
+    let mut consumer = String::new();
+    let mut id = Uuid::nil();
     let after = dialect.follows(["consumer_name", "event_id"], ["$1", "$2"]);
     let sql = format!(
         "SELECT consumer_name, event_id, envelope FROM consumer_parked

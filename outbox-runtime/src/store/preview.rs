@@ -23,7 +23,9 @@ pub(super) fn parse(json: &str) -> serde_json::Result<Value> {
 
 /// Returns whether `json` has too many values to parse.
 pub(crate) fn is_too_large(json: &str) -> bool {
-    let (mut values, mut is_quoted, mut is_escaped) = (0, false, false);
+    let mut values = 0;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for byte in json.bytes() {
         match byte {
             _ if is_escaped => is_escaped = false,

@@ -43,7 +43,8 @@ const PRECEDE_A_CODE: [&str; 11] = [
 /// An ID is any word with a digit or `@`, except a status or error code.
 pub(super) fn error_group(error: &str) -> String {
     let words = error.split(|c: char| !c.is_alphanumeric() && !matches!(c, '-' | '_' | '@'));
-    let (mut pattern, mut expects_code) = (String::new(), false);
+    let mut pattern = String::new();
+    let mut expects_code = false;
     for word in words.filter(|word| !word.is_empty()) {
         let is_code = expects_code && word.len() <= 5 && word.bytes().all(|byte| byte.is_ascii_digit());
         let is_id = !is_code && word.contains(|c: char| c.is_ascii_digit() || c == '@');

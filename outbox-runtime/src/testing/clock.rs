@@ -64,7 +64,8 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
         // These times are compared with `recorded_at`.
         let shift = |Entry { record, .. }: &mut Entry| {
             let added = record.event_types.values_mut().chain(record.added_aggregates.values_mut());
-            for time in added.chain(&mut record.policy.joined_at).chain(record.settled.values_mut()) {
+            let losses = record.losses.values_mut().flatten().map(|(_, time)| time);
+            for time in added.chain(losses).chain(&mut record.policy.joined_at).chain(record.settled.values_mut()) {
                 *time = time.checked_sub_signed(TimeDelta::microseconds(micros)).unwrap_or_default();
             }
         };

@@ -107,7 +107,9 @@ impl Driver {
     fn record(&mut self, values: &[Json], layout: Layout) -> Result<Row, DbErr> {
         let [event_id, name, aggregate_type, id, event_type, version, payload, headers] =
             layout.map(|position| values.get(position));
-        let (name, aggregate_type, id): (String, String, String) = (read(name)?, read(aggregate_type)?, read(id)?);
+        let name: String = read(name)?;
+        let aggregate_type: String = read(aggregate_type)?;
+        let id: String = read(id)?;
         let headers: Headers = read_json(headers)?;
         let prefixed = with_tenant_prefix(&id, &headers).into_owned();
         let sequence_id = sequence_id(&name, &prefixed);
@@ -133,7 +135,8 @@ impl Driver {
 
     /// Runs a statement of the library that returns no rows.
     fn execute_own(&mut self, statement: &Statement) -> Result<MockExecResult, DbErr> {
-        let (values, mut result) = (bound_values(statement), MockExecResult::default());
+        let values = bound_values(statement);
+        let mut result = MockExecResult::default();
         if statement.sql.contains("LAST_INSERT_ID") {
             let last = self.last_sequence(&read::<String>(values.first())?, &read::<String>(values.get(1))?);
             result.last_insert_id = last.cast_unsigned() + read::<u64>(values.get(2))?;

@@ -6,7 +6,7 @@ use futures_util::future::{BoxFuture, TryFutureExt as _, try_join};
 
 use super::error::PublishError;
 
-type IdentifyFn = dyn Fn() -> BoxFuture<'static, Result<Option<String>, PublishError>> + Send + Sync;
+type IdentifyFn = dyn Fn(Option<String>) -> BoxFuture<'static, Result<Option<String>, PublishError>> + Send + Sync;
 
 /// The broker, topic and client timeout of a publisher, which a relay checks before it publishes.
 ///
@@ -54,12 +54,22 @@ impl Destination {
     /// if the broker cannot tell. The identity must survive restarts and failovers, and is stored in the database.
     ///
     /// A relay calls it at startup, after a failed publish, and once per minute while it publishes. The broker counts
-    /// as unavailable while the call fails or returns another identity than the recorded one.
-    pub fn identified_by<F>(mut self, identify: impl Fn() -> F + Send + Sync + 'static) -> Self
+    /// as unavailable while the call fails. A relay that finds another identity than the recorded one owns no lanes.
+    pub fn identified_by<F>(self, identify: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Option<String>, PublishError>> + Send + 'static,
     {
-        self.identify = Some(Arc::new(move || Box::pin(identify())));
+        self.identified_with_hint(move |_| identify())
+    }
+
+    /// Like [`identified_by`](Self::identified_by), for a broker that can confirm an identity more easily than tell it.
+    ///
+    /// The function receives the expected identity, if one is known. It must never store that in the broker.
+    pub fn identified_with_hint<F>(mut self, identify: impl Fn(Option<String>) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Option<String>, PublishError>> + Send + 'static,
+    {
+        self.identify = Some(Arc::new(move |hint| Box::pin(identify(hint))));
         self
     }
 
@@ -90,8 +100,9 @@ impl Destination {
         let client_timeout = self.client_timeout.max(other.client_timeout);
         let combined = Self { label, identify: None, client_timeout, kind };
         match (self.identify, other.identify) {
-            (Some(first), Some(second)) => combined.identified_by(move || {
-                try_join(first(), second())
+            (Some(first), Some(second)) => combined.identified_with_hint(move |hint| {
+                let (first_hint, second_hint) = hint.as_deref().and_then(|hint| hint.rsplit_once(", ")).unzip();
+                try_join(first(first_hint.map(str::to_owned)), second(second_hint.map(str::to_owned)))
                     .map_ok(|(first, second)| first.zip(second).map(|(first, second)| format!("{first}, {second}")))
             }),
             (first, second) => Self { identify: first.or(second), ..combined },
@@ -133,8 +144,16 @@ mod tests {
         let combined = broker("NATS", 6).and(broker("HTTP", 8)).and(Destination::unchecked());
         assert_eq!(combined.label.as_deref(), Some("NATS and HTTP"));
         assert_eq!(combined.client_timeout, Some(Duration::from_secs(8)));
-        let identity = combined.identify.and_then(|identify| identify().now_or_never()?.ok()?);
+        let identity = combined.identify.and_then(|identify| identify(None).now_or_never()?.ok()?);
         assert_eq!(identity.as_deref(), Some("nats, http"));
+    }
+
+    #[test]
+    fn each_combined_broker_receives_its_own_hint() {
+        let echo = || Destination::broker("RabbitMQ", None).identified_with_hint(|hint| std::future::ready(Ok(hint)));
+        let combined = echo().and(broker("NATS", 1)).and(echo());
+        let identity = combined.identify.and_then(|identify| identify(Some("a, b, c".into())).now_or_never()?.ok()?);
+        assert_eq!(identity.as_deref(), Some("a, nats, c"));
     }
 
     #[test]

@@ -42,6 +42,23 @@ use crate::event::Envelope;
 ///     }
 /// }
 /// ```
+///
+/// A wrapper does not compile unless it also has a [`destination`](Self::destination):
+///
+/// ```compile_fail,E0046
+/// use outbox_runtime::{
+///     Envelope,
+///     transport::{PublishError, Publisher},
+/// };
+///
+/// struct Wrapper<P>(P);
+///
+/// impl<P: Publisher> Publisher for Wrapper<P> {
+///     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+///         self.0.publish(event).await
+///     }
+/// }
+/// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a publisher",
     label = "a relay needs a `Publisher`",
@@ -102,7 +119,8 @@ pub trait Publisher: Send + Sync + 'static {
     where
         Self: Sized,
     {
-        let (max_batch_size, max_in_flight) = (self.max_batch_size(), self.max_in_flight());
+        let max_batch_size = self.max_batch_size();
+        let max_in_flight = self.max_in_flight();
         let destination = self.destination();
         BoxPublisher { inner: Arc::new(self), max_batch_size, destination, max_in_flight }
     }

@@ -41,6 +41,11 @@ pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Sen
 ///         self.0.connect(consumer).await
 ///     }
 ///
+/// #   #[cfg(feature = "_database")]
+///     fn database(&self) -> Option<sea_orm::DatabaseConnection> {
+///         self.0.database()
+///     }
+///
 ///     fn lag(&self) -> Option<LagFuture> {
 ///         self.0.lag()
 ///     }
@@ -61,8 +66,10 @@ pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Sen
 )]
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {
-    /// Returns the outbox's database if this source reads the database transport. A default projection and an offline
-    /// copy refuse every other source. The default returns `None`, so a wrapper must forward the call.
+    /// Returns the outbox's database if this source reads the database transport. Defaults to `None`.
+    ///
+    /// A wrapper of that transport must forward the call, or its consumer fails to connect.
+    // Requiring this method would break the adapters that are compiled without a database feature.
     #[cfg(feature = "_database")]
     fn database(&self) -> Option<sea_orm::DatabaseConnection> {
         None
@@ -166,6 +173,9 @@ pub struct ConsumerInfo {
     /// Whether this is the consumer's only active instance, which needs every event.
     #[cfg(feature = "_database")]
     pub(crate) is_exclusive: bool,
+    /// Whether [`Source::database`] has returned `None` to the consumer.
+    #[cfg(feature = "_database")]
+    pub(crate) expects_broker: bool,
     /// `None` if the source is read without a consumer.
     #[cfg(feature = "_database")]
     pub(crate) share: Option<Arc<super::share::Share>>,
@@ -227,6 +237,8 @@ impl ConsumerInfo {
             subscription: Arc::default(),
             #[cfg(feature = "_database")]
             is_exclusive: false,
+            #[cfg(feature = "_database")]
+            expects_broker: false,
             #[cfg(feature = "_database")]
             share: None,
             #[cfg(feature = "_database")]

@@ -64,8 +64,10 @@ pub(crate) async fn run(arguments: &CleanupArguments) -> Result<()> {
     let mut case = Case::pair("cleanup", name, "µs", "with cleanup", "without cleanup", Goal::AtMost(2.0));
     // Warm the caches.
     measure_saves(db, arguments, None).await?;
-    let (mut all_ours, mut all_baseline) = (Vec::new(), Vec::new());
-    let (mut deleted, mut cleanup_time) = (0, Duration::ZERO);
+    let mut all_ours = Vec::new();
+    let mut all_baseline = Vec::new();
+    let mut deleted = 0;
+    let mut cleanup_time = Duration::ZERO;
     while deleted < u64::from(*events) {
         // Vary the order, because background work caused by cleanup can slow down the following measurement.
         let cleanup_first = all_ours.len() <= all_baseline.len();

@@ -139,10 +139,12 @@ async fn measure_rate(
 
 /// Delivers one event at a time, and returns the median time until its acknowledgement.
 async fn measure_latency(db: &DatabaseConnection, variant: Variant, log: Vec<Envelope>) -> Result<f64> {
-    let ((broker, deliveries), mut times) = (mpsc::channel(1), Vec::new());
+    let (broker, deliveries) = mpsc::channel(1);
+    let mut times = Vec::new();
     let consumer = spawn_consumer(db, variant, Workload::Insert, deliveries);
     for event in log {
-        let ((acknowledge, acknowledged), started) = (oneshot::channel(), Instant::now());
+        let (acknowledge, acknowledged) = oneshot::channel();
+        let started = Instant::now();
         let incoming = Incoming::new(event, async move || {
             let _ = acknowledge.send(());
             Ok(())
@@ -206,7 +208,8 @@ async fn run_handler_only(pool: &PgPool, log: Vec<Envelope>) -> Result<()> {
     let log = Arc::new(Mutex::new(log.into_iter()));
     let mut tasks = JoinSet::new();
     for _ in 0..CONCURRENCY {
-        let (log, pool) = (Arc::clone(&log), pool.clone());
+        let log = Arc::clone(&log);
+        let pool = pool.clone();
         tasks.spawn(async move {
             let next = || log.lock().unwrap_or_else(PoisonError::into_inner).next();
             while let Some(event) = next() {

@@ -72,7 +72,8 @@ struct CpuTime {
 
 impl CpuTime {
     fn now() -> Result<Self> {
-        let (own, all) = (std::fs::read_to_string("/proc/self/stat")?, std::fs::read_to_string("/proc/stat")?);
+        let own = std::fs::read_to_string("/proc/self/stat")?;
+        let all = std::fs::read_to_string("/proc/stat")?;
         let (_, own) = own.rsplit_once(')').context("/proc/self/stat")?;
         let process = sum_micros(own.split_whitespace().skip(11).take(4))?;
         let all = all.lines().next().context("/proc/stat")?.split_whitespace().skip(1);

@@ -51,7 +51,8 @@ pub(crate) struct DashboardArguments {
 
 pub(crate) async fn run(DashboardArguments { large, small, options }: &DashboardArguments) -> Result<()> {
     let sites = (Site::start(*large).await?, Site::start(*small).await?);
-    let (ours, baseline) = (format!("{large} events"), format!("{small} events"));
+    let ours = format!("{large} events");
+    let baseline = format!("{small} events");
     for page in PAGES {
         let mut case = Case::pair("dashboard", page.into(), "ms", &ours, &baseline, Goal::AtMost(3.0));
         // Warm up.
@@ -102,7 +103,8 @@ impl Site {
         let page = page.replace("EVENT", "00000000-0000-7000-8000-000000000500");
         let page = page.replace("HELD", &self.held.to_string()).replace("AGGREGATE", &format!("{:036}", 7));
         let (address, prefix) = self.url.trim_start_matches("http://").split_once('/').context("invalid URL")?;
-        let (started, mut response) = (Instant::now(), String::new());
+        let started = Instant::now();
+        let mut response = String::new();
         let mut connection = TcpStream::connect(address).await?;
         connection.write_all(format!("GET /{prefix}/{page} HTTP/1.0\r\n\r\n").as_bytes()).await?;
         connection.read_to_string(&mut response).await?;

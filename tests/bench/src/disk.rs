@@ -47,7 +47,8 @@ pub(crate) async fn run(arguments: &DiskArguments) -> Result<()> {
 
 async fn measure(arguments: &DiskArguments, per_aggregate: usize) -> Result<()> {
     let database = BenchDatabase::create(arguments.database).await?;
-    let (db, events) = (&database.conn, f64::from(arguments.events));
+    let db = &database.conn;
+    let events = f64::from(arguments.events);
     Box::pin(fill(db, arguments.events, per_aggregate)).await?;
     let mut sizes = Vec::new();
     for table in TABLES {
@@ -56,12 +57,14 @@ async fn measure(arguments: &DiskArguments, per_aggregate: usize) -> Result<()> 
     Box::pin(clean_up(db)).await?;
 
     let case = format!("{events} events on {:?}, {per_aggregate} per aggregate", arguments.database);
-    let (mut total, mut permanent) = (0.0, 0.0);
+    let mut total = 0.0;
+    let mut permanent = 0.0;
     let mut lines = Vec::new();
     let mut tables = Vec::new();
     for (table, rows, bytes) in sizes {
         // Files keep their size after a deletion, so only the remaining rows show how much space is still in use.
-        let (kept, per_row) = (count_rows(db, table).await?, bytes / rows);
+        let kept = count_rows(db, table).await?;
+        let per_row = bytes / rows;
         total += bytes / events;
         permanent += kept * per_row / events;
         lines.push(format!("  {table:<20}{per_row:>6.0} bytes per row, {rows} rows, {kept} after cleanup"));

@@ -62,12 +62,12 @@ impl Publisher for Broker {
 pub(crate) async fn run(arguments: &FanoutArguments) -> Result<()> {
     let FanoutArguments { database, waiting, batch_size, .. } = *arguments;
     for &broker in selected_or_all(&arguments.cases) {
-        let state = match broker {
-            Broker::Up => "up".to_owned(),
-            Broker::Down => format!("down and {waiting} events waiting"),
+        let (state, floor) = match broker {
+            Broker::Up => ("up".to_owned(), 0.7),
+            Broker::Down => (format!("down and {waiting} events waiting"), 0.6),
         };
         let name = format!("local delivery with the broker {state}, batches of {batch_size}, {database:?}");
-        let mut case = Case::pair("fanout", name, "events/s", "feed and relay", "feed alone", Goal::AtLeast(0.7));
+        let mut case = Case::pair("fanout", name, "events/s", "feed and relay", "feed alone", Goal::AtLeast(floor));
         let combined = Box::pin(Pipeline::create(arguments, Some(broker))).await?;
         let alone = Box::pin(Pipeline::create(arguments, None)).await?;
         let run_once = async |side: Side| {

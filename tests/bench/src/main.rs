@@ -38,7 +38,11 @@ mod timers;
 mod upcast;
 mod verify;
 
-use std::{env, os::unix::process::CommandExt as _, process::Command};
+use std::{
+    env,
+    os::unix::process::CommandExt as _,
+    process::{Command, ExitCode},
+};
 
 use clap::{Parser, Subcommand};
 
@@ -209,11 +213,15 @@ fn ensure_servers(suite: &Suite) -> anyhow::Result<()> {
         _ => "databases",
     };
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/with-servers"));
+    if matches!(suite, Suite::Peers(_)) {
+        // This suite controls the duration of commits, so it needs a server whose data is in memory.
+        script.env("TMPDIR", "/dev/shm").env_remove("OUTBOX_TEST_POSTGRES");
+    }
     Err(script.arg(servers).arg(env::current_exe()?).args(env::args_os().skip(1)).exec().into())
 }
 
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> anyhow::Result<ExitCode> {
     let suite = Arguments::parse().suite;
     if let Some((database, json_output)) = suite.header() {
         if database.is_some_and(|kind| kind != DatabaseKind::Sqlite) {
@@ -221,12 +229,12 @@ async fn main() -> anyhow::Result<()> {
         }
         // `peers` measures other programs, which are always release builds. Sizes do not depend on the build.
         // Applications run their tests in debug builds.
-        let is_debug =
-            cfg!(debug_assertions) && !matches!(suite, Suite::Peers(_) | Suite::Disk(_) | Suite::TestClock(_));
+        let is_debug = env!("BENCH_PROFILE") != "release"
+            && !matches!(suite, Suite::Peers(_) | Suite::Disk(_) | Suite::TestClock(_));
         // Print the parsed arguments so that defaults are included.
         machine::describe(database, &format!("{suite:?}"), is_debug, json_output).await?;
     }
-    match suite {
+    let result = match suite {
         Suite::Peers(arguments) => Box::pin(peers::run(&arguments)).await,
         Suite::Producer(arguments) => Box::pin(producer::run(&arguments)).await,
         Suite::ModifyEach(arguments) => Box::pin(modify_each::run(&arguments)).await,
@@ -265,5 +273,6 @@ async fn main() -> anyhow::Result<()> {
         Suite::SoakChild(arguments) => Box::pin(soak::run_child(&arguments)).await,
         Suite::LatencyChild { url } => Box::pin(latency::relay(&url)).await,
         Suite::Drain { url, events } => Box::pin(growth::drain_once(&url, events)).await,
-    }
+    };
+    result.map(|()| report::exit_code())
 }

@@ -62,7 +62,8 @@ pub(crate) async fn run(arguments: &OverheadArguments) -> Result<()> {
     let relay = Relay::builder(db.conn.clone(), CountingPublisher::default()).start().await?;
     relay.status().wait_for(|status| status.caught_up).await?;
     for _ in 0..options.round_count {
-        let (started, used) = (Instant::now(), cpu_micros()?);
+        let started = Instant::now();
+        let used = cpu_micros()?;
         sleep(Duration::from_secs(*seconds)).await;
         case.record(Side::Ours, cpu_micros()? - used);
         case.record(Side::Baseline, started.elapsed().as_secs_f64() * 1e6);
@@ -110,7 +111,8 @@ fn cpu_micros() -> Result<f64> {
 /// Returns the time until the relay has published the [`READY`] events that are queued behind `ahead` others.
 async fn drain_millis(ahead: u32, are_blocked: bool) -> Result<f64> {
     let db = BenchDatabase::with_lanes(DatabaseKind::Postgres, 1).await?;
-    let (total, blocked) = (ahead + READY, if are_blocked { ahead } else { 0 });
+    let total = ahead + READY;
+    let blocked = if are_blocked { ahead } else { 0 };
     db.fill_log(total, total).await?;
     let queue = format!(
         "INSERT INTO outbox_pending (lane, event_id) \
@@ -121,7 +123,8 @@ async fn drain_millis(ahead: u32, are_blocked: bool) -> Result<f64> {
          ANALYZE outbox_events, outbox_pending"
     );
     db.conn.execute_unprepared(&queue).await?;
-    let (publisher, started) = (CountingPublisher::default(), Instant::now());
+    let publisher = CountingPublisher::default();
+    let started = Instant::now();
     let relay = Relay::builder(db.conn.clone(), publisher.clone()).start().await?;
     publisher.0.subscribe().wait_for(|count| *count >= total - blocked).await?;
     let elapsed = started.elapsed();

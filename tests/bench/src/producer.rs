@@ -116,7 +116,9 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
 async fn run_writers(db: &DatabaseConnection, writers: Vec<Writer>, duration: Duration) -> Result<Measurement> {
     measure_cost(db, async || {
         let started = Instant::now();
-        let (mut transactions, mut events, mut tasks) = (0_u32, 0, JoinSet::new());
+        let mut transactions = 0_u32;
+        let mut events = 0;
+        let mut tasks = JoinSet::new();
         for mut writer in writers {
             tasks.spawn(async move {
                 let mut written = 0;

@@ -34,7 +34,8 @@ impl Drop for Proxy {
 
 async fn accept(listener: TcpListener, server: (String, u16), delay: Duration) -> io::Result<()> {
     loop {
-        let (client, server) = (listener.accept().await?.0.into_std()?, server.clone());
+        let client = listener.accept().await?.0.into_std()?;
+        let server = server.clone();
         // Tokio's timer would add up to a millisecond. Threads also keep the proxy fast in a debug build.
         thread::spawn(move || forward(&client, &TcpStream::connect(server)?, delay));
     }

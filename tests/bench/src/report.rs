@@ -1,5 +1,10 @@
 //! Collects measurements over several rounds and reports their medians and ratios.
 
+use std::{
+    process::ExitCode,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
 use anyhow::Result;
 use clap::{ValueEnum, builder::ArgPredicate};
 use serde_json::json;
@@ -8,6 +13,13 @@ use crate::cost::Cost;
 
 /// Predicate for defaults that change when `--quick` is set.
 pub(crate) const IS_SET: ArgPredicate = ArgPredicate::IsPresent;
+
+static HAS_MISSED_BOUND: AtomicBool = AtomicBool::new(false);
+
+/// Returns status 3 if a printed ratio was outside its bound. Unlike after an error, the results are then complete.
+pub(crate) fn exit_code() -> ExitCode {
+    if HAS_MISSED_BOUND.load(Ordering::Relaxed) { ExitCode::from(3) } else { ExitCode::SUCCESS }
+}
 
 /// Options shared by the suites.
 #[derive(Clone, Debug, clap::Args)]
@@ -28,12 +40,12 @@ pub(crate) fn selected_or_all<C: ValueEnum>(cases: &[C]) -> &[C] {
     if cases.is_empty() { C::value_variants() } else { cases }
 }
 
-/// Target for the ratio of our result to a baseline.
+/// Bound on the ratio of our result to a baseline. A ratio outside it fails the run, except with `--quick`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Goal {
     AtLeast(f64),
     AtMost(f64),
-    /// The ratio has no target.
+    /// The ratio has no bound.
     ReportOnly,
 }
 
@@ -172,8 +184,13 @@ impl<V: Copy + PartialEq> Case<V> {
         Ok(())
     }
 
+    /// Prints the comparisons, and records a missed bound for [`exit_code`].
     pub(crate) fn print(&self, options: &RunOptions) {
         let Some((ours, baselines)) = self.series.split_first() else { return };
+        let is_missed = |baseline: &Series<V>| baseline.goal.is_met(compare(ours, baseline).ratio) == Some(false);
+        if !options.quick && baselines.iter().any(is_missed) {
+            HAS_MISSED_BOUND.store(true, Ordering::Relaxed);
+        }
         if options.json {
             for baseline in baselines {
                 println!("{}", self.json_line(ours, baseline, options.quick));
@@ -181,8 +198,9 @@ impl<V: Copy + PartialEq> Case<V> {
             return;
         }
         println!("{}: {} ({})", self.suite, self.name, self.unit);
-        print!("{:32} {:>10} {:>6} {:>13}  {:24}", "", "median", "ratio", "min..max", "target");
-        let (has_cost, has_order) = (ours.cost().is_some(), ours.out_of_order().is_some());
+        print!("{:32} {:>10} {:>6} {:>13}  {:24}", "", "median", "ratio", "min..max", "bound");
+        let has_cost = ours.cost().is_some();
+        let has_order = ours.out_of_order().is_some();
         if has_cost {
             print!(" {:>9} {:>9} {:>7} {:>10} {:>9}", "WAL bytes", "dead rows", "commits", "process µs", "server µs");
         }

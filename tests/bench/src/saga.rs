@@ -60,7 +60,8 @@ enum Variant {
 }
 
 fn saga() -> Result<Saga> {
-    let (day, work) = (Duration::from_hours(24), |state: &State| Work { id: state.id });
+    let day = Duration::from_hours(24);
+    let work = |state: &State| Work { id: state.id };
     let builder = Saga::builder("job")
         .starts_on(|event: Started| (event.id, State { id: event.id }))
         .step("first", day, work)
@@ -95,7 +96,8 @@ pub(crate) async fn run(SagaArguments { sagas, waiting, options }: &SagaArgument
     crowded.conn.execute_unprepared(&copy).await?;
     crowded.checkpoint((*waiting).into()).await?;
 
-    let (name, crowd) = (format!("{sagas} sagas, concurrency {CONCURRENCY}"), format!("{waiting} waiting sagas"));
+    let name = format!("{sagas} sagas, concurrency {CONCURRENCY}");
+    let crowd = format!("{waiting} waiting sagas");
     let mut rate = Case::new("saga", name, "transitions/s", Variant::Saga, "saga").against(
         Variant::Handwritten,
         "handler that updates a row and emits an event",

@@ -45,7 +45,8 @@ pub(crate) async fn run(StreamArguments { millis, options }: &StreamArguments) -
         let mut case = Case::new("stream", name, "transactions/s", Variant::Stream, "stream");
         case = case.against(Variant::PerAggregate, "order per aggregate", Goal::ReportOnly);
         let run_once = async |variant| {
-            let (started, mut tasks) = (Instant::now(), JoinSet::new());
+            let started = Instant::now();
+            let mut tasks = JoinSet::new();
             let end = started + Duration::from_millis((*millis).into());
             for _ in 0..writers {
                 tasks.spawn(write_until(db.clone(), variant, end));

@@ -95,7 +95,8 @@ async fn create_database(timers: u32, days: u32) -> Result<BenchDatabase> {
 
 async fn compare_rates(arguments: &TimersArguments) -> Result<()> {
     let TimersArguments { waiting, events, options, .. } = arguments;
-    let (full, empty) = (create_database(*waiting, 365).await?, create_database(0, 0).await?);
+    let full = create_database(*waiting, 365).await?;
+    let empty = create_database(0, 0).await?;
     let database = |side: Side| if side == Side::Ours { &full } else { &empty };
     let new_case = |work: &str| {
         let name = format!("{work} with {waiting} waiting timers");
@@ -123,7 +124,8 @@ async fn compare_rates(arguments: &TimersArguments) -> Result<()> {
 /// Returns saves per second. A relay runs meanwhile, because it polls the timers.
 async fn save_rate(db: &DatabaseConnection, saves: u32) -> Result<f64> {
     let relay = Relay::builder(db.clone(), CountingPublisher::default()).start().await?;
-    let (per_writer, started) = (saves.div_ceil(WRITERS), Instant::now());
+    let per_writer = saves.div_ceil(WRITERS);
+    let started = Instant::now();
     try_join_all((0..WRITERS).map(|_| async move {
         for cents in 0..per_writer {
             Order::place(cents.into()).save(db).await?;
@@ -167,7 +169,8 @@ async fn compare_latency(arguments: &TimersArguments) -> Result<()> {
 /// from the start of each save to its publication, in milliseconds.
 async fn latencies(due: u32, min_saves: usize) -> Result<Vec<f64>> {
     let db = create_database(due, 0).await?;
-    let (publisher, mut latencies) = (CountingPublisher::default(), Vec::new());
+    let publisher = CountingPublisher::default();
+    let mut latencies = Vec::new();
     let relay = Relay::builder(db.conn.clone(), publisher.clone()).start().await?;
     while latencies.len() < min_saves || *publisher.fired.borrow() < due {
         sleep(Duration::from_millis(10)).await;

@@ -92,7 +92,8 @@ fn expand_stage(argument: TokenStream, item: TokenStream) -> Result<TokenStream>
     let Some(test) = take_attribute(&mut function, "test") else {
         return Err(Error::new_spanned(&function.sig, "`#[stage]` must precede `#[test]` or `#[tokio::test]`"));
     };
-    let (name, asyncness) = (&function.sig.ident, function.sig.asyncness);
+    let name = &function.sig.ident;
+    let asyncness = function.sig.asyncness;
     let call = if asyncness.is_some() { quote!(Box::pin(super::#name()).await) } else { quote!(super::#name()) };
     Ok(quote!(#function mod #name { #test #ignore #asyncness fn #segment() { let () = #call; } }))
 }

@@ -22,7 +22,8 @@ pub(crate) async fn run() -> Result<(), BoxError> {
     let bus = LocalBus::new(["desk"])?;
     let relay = Relay::builder(db.clone(), bus.clone()).start().await?;
     let consumer = Consumer::builder(db, "desk").on(async |event: ParcelEvent, delivery: Delivery, tx: &Tx| {
-        let (id, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
+        let id = delivery.aggregate_id();
+        let sequence = delivery.aggregate_sequence();
         tx.execute_unprepared(&format!("INSERT INTO deliveries VALUES ('{id}', {sequence}, '{}')", describe(event)))
             .await?;
         Ok(())

@@ -63,7 +63,8 @@ impl Emulator {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut output, mut line) = (BufReader::new(child.stdout.take().unwrap()), String::new());
+        let mut output = BufReader::new(child.stdout.take().unwrap());
+        let mut line = String::new();
         output.read_line(&mut line).unwrap();
         let port: u16 = line.trim().parse().expect("the emulator did not start");
         Self { url: format!("http://127.0.0.1:{port}"), process: Mutex::new((child, output)) }
@@ -117,7 +118,8 @@ impl Account {
     }
 
     async fn create(kind: Kind, config: SdkConfig, emulator: Option<Emulator>) -> Self {
-        let (topics, queues) = (aws_sdk_sns::Client::new(&config), aws_sdk_sqs::Client::new(&config));
+        let topics = aws_sdk_sns::Client::new(&config);
+        let queues = aws_sdk_sqs::Client::new(&config);
         // Uses the random end of the ID. The names of the conformance suite's queues must fit in 80 characters.
         let name = format!("outbox-test-{:012x}.fifo", Uuid::now_v7().as_u128() & 0xffff_ffff_ffff);
         let arn = if kind == Kind::Topic {
@@ -193,6 +195,10 @@ impl Account {
 
     pub fn new_source(&self) -> SqsSource {
         new_source(&self.config, &self.arn)
+    }
+
+    pub fn is_emulated(&self) -> bool {
+        self.emulator.is_some()
     }
 
     /// Switches to a fault of `emulator.py`. Returns `false` for a real account.

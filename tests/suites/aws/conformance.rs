@@ -33,6 +33,10 @@ impl Broker for Account {
     fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(if self.kind == Kind::Topic { 256 << 10 } else { 1 << 20 })
     }
+
+    fn skipped_cases(&self) -> &[Case] {
+        if self.is_emulated() { &[Case::Batch] } else { &[Case::Batch, Case::Outage] }
+    }
 }
 
 macro_rules! cases {
@@ -45,11 +49,15 @@ macro_rules! cases {
                 check(&account, Case::$case).await.unwrap_or_else(|error| panic!("{kind:?}: {error}"));
             }
         }
-    )*};
+    )*
+        #[test]
+        fn every_conformance_case_has_a_test() {
+            assert_eq!(Case::ALL, [$(Case::$case),*]);
+        }
+    };
 }
 
-// `Case::Batch` applies only to publishers that send several events of one aggregate together.
 cases!(
     order: Order, acknowledgement: Acknowledgement, duplicate: Duplicate, text: Text, headers: Headers,
-    too_large: TooLarge, outage: Outage, slow_consumer: SlowConsumer, reconnect: Reconnect
+    too_large: TooLarge, outage: Outage, slow_consumer: SlowConsumer, batch: Batch, reconnect: Reconnect
 );

@@ -44,7 +44,9 @@ async fn kill(mut child: Child) {
 #[ignore = "requires moto"]
 async fn killed_relay_and_consumer_apply_each_event_once() {
     for kind in KINDS {
-        let (account, outbox, inbox) = (Account::start(kind).await, Db::new().await, Db::new().await);
+        let account = Account::start(kind).await;
+        let outbox = Db::new().await;
+        let inbox = Db::new().await;
         account.subscribe(GROUP).await;
         outbox.append(&backlog(30, 10)).await;
 

@@ -18,7 +18,8 @@ use crate::{
 #[ignore = "requires moto"]
 async fn backlog_needs_few_api_calls() {
     for kind in KINDS {
-        let (account, db) = (Account::emulated(kind).await, Db::new().await);
+        let account = Account::emulated(kind).await;
+        let db = Db::new().await;
         account.subscribe(GROUP).await;
         db.append(&backlog(1_000, 2)).await;
         let before = account.counters();
@@ -49,7 +50,8 @@ async fn backlog_needs_few_api_calls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires moto"]
 async fn late_projection_catches_up_hands_over_and_rebuilds() {
-    let (account, db) = (Account::start(Kind::Topic).await, Db::new().await);
+    let account = Account::start(Kind::Topic).await;
+    let db = Db::new().await;
     // The first events go only to another consumer's queue.
     account.subscribe("mail").await;
     db.append(&backlog(10, 2)).await;
@@ -125,7 +127,8 @@ async fn totals(db: &Db, consumer: &str) -> BTreeMap<i32, i64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires moto"]
 async fn real_purchases_reach_two_consumers_through_a_topic() {
-    let (account, db) = (Account::start(Kind::Topic).await, Db::new().await);
+    let account = Account::start(Kind::Topic).await;
+    let db = Db::new().await;
     let names = ["revenue", "loyalty"];
     let mut service = Service::builder(db.conn.clone(), AwsTransport::new(&account.config, &account.arn).unwrap());
     for name in names {
@@ -135,7 +138,8 @@ async fn real_purchases_reach_two_consumers_through_a_topic() {
     let service = service.start().await.unwrap();
 
     let purchases = input::purchases().unwrap();
-    let (mut expected, mut deliveries) = (BTreeMap::<i32, i64>::new(), 0);
+    let mut expected = BTreeMap::<i32, i64>::new();
+    let mut deliveries = 0;
     // moto's time per message grows with the length of the queue.
     for chunk in purchases.chunks(500) {
         let mut events = Vec::new();

@@ -17,7 +17,8 @@ const QUARANTINED: &str = "outbox_holds WHERE state = 'quarantined'";
 #[ignore = "requires moto"]
 async fn lost_reply_is_sent_again_with_the_same_id() {
     for kind in KINDS {
-        let (account, db) = (Account::emulated(kind).await, Db::new().await);
+        let account = Account::emulated(kind).await;
+        let db = Db::new().await;
         account.subscribe(GROUP).await;
         let id = db.append(&[purchase(1, "")]).await[0].to_string();
         account.set_fault("lose-replies");
@@ -43,7 +44,8 @@ async fn lost_reply_is_sent_again_with_the_same_id() {
 #[ignore = "requires moto"]
 async fn failed_entries_leave_only_their_events_pending() {
     for kind in KINDS {
-        let (account, db) = (Account::emulated(kind).await, Db::new().await);
+        let account = Account::emulated(kind).await;
+        let db = Db::new().await;
         account.subscribe(GROUP).await;
         account.set_fault("fail-entries");
         let notes = ["", "fail:InternalError", "fail:InvalidParameter", "fail:Throttled", ""];
@@ -98,7 +100,8 @@ async fn cancelled_publish_is_not_sent() {
 #[ignore = "requires moto"]
 async fn throttling_and_expired_credentials_are_outages() {
     for kind in KINDS {
-        let (account, db) = (Account::emulated(kind).await, Db::new().await);
+        let account = Account::emulated(kind).await;
+        let db = Db::new().await;
         account.subscribe(GROUP).await;
         let relay = db.start_relay(&account).await;
         for (fault, code) in [("throttle", "ThrottlingException"), ("expire", "ExpiredToken")] {
@@ -137,7 +140,8 @@ async fn signature_error_omits_the_session_token() {
 #[ignore = "requires moto"]
 async fn oversized_payload_holds_only_its_aggregate() {
     for (kind, limit) in [(Kind::Topic, 256 << 10), (Kind::Queue, 1 << 20)] {
-        let (account, db) = (Account::start(kind).await, Db::new().await);
+        let account = Account::start(kind).await;
+        let db = Db::new().await;
         account.subscribe(GROUP).await;
         let mut events = vec![purchase(1, &"x".repeat(limit)), purchase(1, ""), purchase(2, ""), purchase(2, "")];
         // Each of these is allowed, but no two fit in one request.
@@ -171,7 +175,8 @@ async fn noncharacters_long_ids_and_headers_arrive_intact() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires moto"]
 async fn topic_without_a_subscription_is_an_outage() {
-    let (account, db) = (Account::start(Kind::Topic).await, Db::new().await);
+    let account = Account::start(Kind::Topic).await;
+    let db = Db::new().await;
     db.append(&backlog(3, 1)).await;
     let relay = db.start_relay(&account).await;
     let is_reported = async || {

@@ -33,7 +33,8 @@ async fn visibility_is_extended_until_the_delivery_is_dropped() {
     account.set_fault("step-clock");
     let mut source = account.new_source();
     // The third message stays in the source's buffer.
-    let (slow, abandoned) = (source.next().await.unwrap().unwrap(), source.next().await.unwrap().unwrap());
+    let slow = source.next().await.unwrap().unwrap();
+    let abandoned = source.next().await.unwrap().unwrap();
     let has_outlasted = async || account.counters().calls_of("ChangeMessageVisibilityBatch") > 2;
     until("the first timeout has passed", has_outlasted).await;
     assert_eq!(account.depth(GROUP).await, (0, 3));
@@ -111,7 +112,8 @@ async fn queue_belongs_to_one_consumer() {
 async fn consumers_that_start_together_cannot_share_a_queue() {
     let account = Account::start(Kind::Queue).await;
     let (mut left, mut right) = (account.new_source(), account.new_source());
-    let (first, second) = (consumer("first"), consumer("second"));
+    let first = consumer("first");
+    let second = consumer("second");
     let results = tokio::join!(left.connect(&first), right.connect(&second));
     let is_refused = matches!(results, (Err(SourceError::Fatal { .. }), _) | (_, Err(SourceError::Fatal { .. })));
     assert!(is_refused, "{results:?}");

@@ -51,7 +51,8 @@ pub async fn compare(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<
         journal::read(db, tiers::NAME, EventKind::TierRaised).await?,
     ];
     let summary = check::check(&check::expected_events(purchases), &journals);
-    let (actual, expected) = (Totals::from_database(db).await?, Totals::from_input(purchases));
+    let actual = Totals::from_database(db).await?;
+    let expected = Totals::from_input(purchases);
     ensure!(summary.is_clean() && actual == expected, "{summary}\n{}", Table { actual: &actual, expected: &expected });
     Ok(summary.to_string())
 }

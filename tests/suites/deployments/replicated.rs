@@ -39,9 +39,11 @@ pub async fn run(arguments: &[&str]) -> Result<()> {
 }
 
 async fn deploy(directory: &str, mut kafka: Option<Kafka>) -> Result<()> {
-    let (purchases, started) = (input::purchases()?, Instant::now());
+    let purchases = input::purchases()?;
+    let started = Instant::now();
     let mut patroni = Patroni::start(directory).await?;
-    let (url, program) = (patroni.url.clone(), env::current_exe()?);
+    let url = patroni.url.clone();
+    let program = env::current_exe()?;
     let db = retry(async || Box::pin(database::open(&url, false)).await).await?;
     let servers = kafka.as_ref().map_or("", |kafka| &kafka.servers);
     let replica = format!("{}\nreplicated\nserve\n{url}\n{servers}", program.display());
@@ -124,9 +126,11 @@ struct Patroni {
 
 impl Patroni {
     async fn start(directory: &str) -> Result<Self> {
-        let ([etcd, proxy], apis) = (free_ports().await?, free_ports::<3>().await?);
+        let [etcd, proxy] = free_ports().await?;
+        let apis = free_ports::<3>().await?;
         let store = start_server("etcd", directory, etcd, "")?;
-        let (mut nodes, mut backends) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut backends = Vec::new();
         for (port, api) in free_ports::<3>().await?.into_iter().zip(apis) {
             nodes.push((port, start_server("patroni", directory, port, &format!("{api} {etcd}"))?));
             backends.push(format!("{port}:{api}"));

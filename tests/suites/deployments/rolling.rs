@@ -45,7 +45,9 @@ pub async fn run(arguments: &[&str]) -> Result<()> {
 }
 
 async fn deploy(url: &str) -> Result<()> {
-    let (db, purchases, started) = (database::open(url, false).await?, input::purchases()?, Instant::now());
+    let db = database::open(url, false).await?;
+    let purchases = input::purchases()?;
+    let started = Instant::now();
     db.execute_unprepared("CREATE TABLE demand AS SELECT 0::bigint AS purchases").await?;
     let mut replicas = [Replica::start(url, 0, OLD)?, Replica::start(url, 1, OLD)?];
     for (step, releases) in (1..).zip(STEPS) {
@@ -57,7 +59,8 @@ async fn deploy(url: &str) -> Result<()> {
         }
 
         let [victim, delay, ..] = Uuid::new_v4().into_bytes();
-        let (victim, delay) = (usize::from(victim % 2), Duration::from_millis(u64::from(delay) * 10));
+        let victim = usize::from(victim % 2);
+        let delay = Duration::from_millis(u64::from(delay) * 10);
         println!("step {step}: {releases:?}, killing replica {victim} after {delay:?}");
         sleep(delay).await;
         replicas.get_mut(victim).context("no such replica")?.crash(url).await?;

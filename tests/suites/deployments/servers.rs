@@ -62,8 +62,10 @@ pub struct Kafka {
 
 impl Kafka {
     pub async fn start(directory: &str) -> Result<Self> {
-        let (ports, controllers) = (free_ports::<3>().await?, free_ports::<3>().await?);
-        let (voters, mut nodes) = (controllers.map(|port| port.to_string()).join(" "), Vec::new());
+        let ports = free_ports::<3>().await?;
+        let controllers = free_ports::<3>().await?;
+        let voters = controllers.map(|port| port.to_string()).join(" ");
+        let mut nodes = Vec::new();
         for (port, controller) in ports.into_iter().zip(controllers) {
             nodes.push((controller, start_server("kafka", directory, port, &format!("{controller} {voters}"))?));
         }

@@ -54,7 +54,8 @@ pub async fn run(arguments: &[&str]) -> Result<()> {
 }
 
 async fn deploy(server: &str, directory: &str) -> Result<()> {
-    let (purchases, started) = (input::purchases()?, Instant::now());
+    let purchases = input::purchases()?;
+    let started = Instant::now();
     let names: Vec<String> = (0..SHARDS).map(|shard| shard.to_string()).chain([CENTRAL.to_owned()]).collect();
     let root = Database::connect(format!("{server}/postgres")).await?;
     for name in &names {
@@ -103,16 +104,19 @@ async fn deploy(server: &str, directory: &str) -> Result<()> {
 
 /// Starts three nodes, and returns them with their URLs.
 fn start_nats(directory: &str) -> Result<(Vec<Process>, Vec<String>)> {
-    let (mut listeners, mut ports) = (Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut ports = Vec::new();
     for _ in 0..3 {
-        let (client, peer) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
+        let client = TcpListener::bind("127.0.0.1:0")?;
+        let peer = TcpListener::bind("127.0.0.1:0")?;
         ports.push((client.local_addr()?.port(), peer.local_addr()?.port()));
         listeners.extend([client, peer]);
     }
     drop(listeners);
     let url = |port: u16| format!("nats://127.0.0.1:{port}");
     let routes = ports.iter().map(|&(_, peer)| url(peer)).collect::<Vec<_>>().join(",");
-    let (mut nodes, mut urls) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut urls = Vec::new();
     for (client, peer) in ports {
         let options = format!("-js -a 127.0.0.1 -p {client} -n node{client} --cluster_name shards --routes {routes}");
         let options = format!("nats-server {options} --cluster {}", url(peer)).replace(' ', "\n");
@@ -165,7 +169,8 @@ impl Cluster {
     async fn move_customer(&self, id: i32) -> Result<()> {
         let source = self.locate(id).await?;
         let target = (source + 1) % i64::from(SHARDS);
-        let (from, to) = (self.shard(source)?.begin().await?, self.shard(target)?.begin().await?);
+        let from = self.shard(source)?.begin().await?;
+        let to = self.shard(target)?.begin().await?;
         let Some(row) = customer::Entity::find_by_id(id).lock_exclusive().one(&from).await? else { return Ok(()) };
         customer::Entity::delete_by_id(id).exec(&to).await?;
         customer::Entity::insert(customer::ActiveModel::from(row)).exec_without_returning(&to).await?;

@@ -46,6 +46,7 @@ mod end_to_end;
 mod event;
 mod notify;
 mod projection;
+mod recipes;
 mod recurring;
 mod relay;
 mod released;

@@ -155,7 +155,8 @@ async fn relay_fires_a_timer_once_it_is_due(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn cancellation_reports_whether_it_won_against_firing(db: TestDb) {
-    let (mut fired, mut delay) = (Vec::new(), Duration::from_millis(4));
+    let mut fired = Vec::new();
+    let mut delay = Duration::from_millis(4);
     for id in 10..40 {
         schedule::<Alarm>(&db, id, "wake", later(), rang(id)).await;
         let cancelling = async {
@@ -203,7 +204,8 @@ async fn payment_between_firing_and_handling_is_kept(db: TestDb) {
 async fn killed_processes_append_one_event_per_timer_without_gaps(db: TestDb) {
     const ALARMS: i64 = 500;
     const TIMERS: i64 = ALARMS * 10;
-    let (tx, start) = (db.begin().await, earlier());
+    let tx = db.begin().await;
+    let start = earlier();
     for number in 0..TIMERS {
         let at = start + chrono::TimeDelta::milliseconds(number);
         Alarm::schedule_timer_for(&NotCancelSafe(&tx), number % ALARMS, &number.to_string(), at, rang(number))
@@ -211,7 +213,8 @@ async fn killed_processes_append_one_event_per_timer_without_gaps(db: TestDb) {
             .unwrap();
     }
     tx.commit().await.unwrap();
-    let (mut waiting, mut interruptions) = (TIMERS, 0);
+    let mut waiting = TIMERS;
+    let mut interruptions = 0;
     while waiting > 0 {
         let mut children = [(); 3].map(|()| Child::start(&[("URL", &db.url), ("LEASE", "500")]));
         within(async {
@@ -283,7 +286,8 @@ async fn aggregate_moves_only_without_timers(db: TestDb) {
     let target = TestDb::new(Kind::Sqlite).await;
     schedule::<Alarm>(&db, 1, "wake", later(), rang(1)).await;
     for has_timer in [true, false] {
-        let (from, to) = (db.begin().await, target.begin().await);
+        let from = db.begin().await;
+        let to = target.begin().await;
         match admin::copy_sequence::<Alarm>(&NotCancelSafe(&from), &NotCancelSafe(&to), 1).await {
             Err(AdminError::SequenceNotCopied { reason, .. }) if has_timer => assert!(reason.contains("timer `wake`")),
             result => assert!(!has_timer && matches!(result, Ok(Some(1))), "{result:?}"),
@@ -401,7 +405,8 @@ async fn renamed_aggregate_in_a_shared_sequence_keeps_its_timers(db: TestDb) {
 #[databases(postgres, mariadb)]
 async fn timer_fires_in_a_shared_sequence_that_is_always_locked(db: TestDb) {
     schedule::<Bell>(&db, 1, "wake", earlier(), rang(1)).await;
-    let (has_fired, is_locked) = (Cell::new(false), tokio::sync::Notify::new());
+    let has_fired = Cell::new(false);
+    let is_locked = tokio::sync::Notify::new();
     let write = async || {
         while !has_fired.get() {
             let tx = db.begin().await;
@@ -447,7 +452,8 @@ async fn locked_aggregate_does_not_delay_other_timers(db: TestDb) {
 /// Groups of 100 timers have the same due time, so each page of 256 ends inside a group.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn timers_fire_in_due_order_across_pages(db: TestDb) {
-    let (tx, start) = (db.begin().await, later());
+    let tx = db.begin().await;
+    let start = later();
     for number in (0..600).rev() {
         let at = start + chrono::TimeDelta::seconds(number / 100);
         Alarm::schedule_timer_for(&NotCancelSafe(&tx), 1, &number.to_string(), at, rang(number / 100)).await.unwrap();

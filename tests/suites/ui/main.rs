@@ -35,7 +35,8 @@ fn compile_errors_match_snapshots() {
 
 #[test]
 fn event_enum_is_emitted_unless_its_variant_is_only_read() {
-    let (settled, printed) = (BillEvent::from(BillSettled {}), BillEvent::from(BillPrinted {}));
+    let settled = BillEvent::from(BillSettled {});
+    let printed = BillEvent::from(BillPrinted {});
     let mut bill = Bill::new(reads::Model { id: 1 });
     bill.emit(settled.clone()).emit(printed.clone());
     assert_ne!(settled, printed);

@@ -77,7 +77,8 @@ impl Totals {
 
     /// Returns the labelled rows to print, including one for each of `months`.
     fn rows(&self, months: &[String]) -> Vec<(String, Amount)> {
-        let (customers, revenue) = (Sum::total(self.customers.values()), Sum::total(self.months.values()));
+        let customers = Sum::total(self.customers.values());
+        let revenue = Sum::total(self.months.values());
         let mut rows = vec![
             ("shop: customers".to_owned(), Amount::from_len(self.customers.len())),
             ("shop: purchases".to_owned(), Amount::Count(customers.purchases)),

@@ -24,7 +24,8 @@ fn event_enum(aggregate: &Aggregate, set: &EventSet) -> TokenStream {
     let ident = &set.ident;
     let doc = format!("An event of the `{name}` aggregate.");
     let variants = set.entries.iter().map(|entry| {
-        let (variant, ty) = (&entry.variant, &entry.ty);
+        let variant = &entry.variant;
+        let ty = &entry.ty;
         let doc = format!("The `{variant}` event.");
         quote!(#[doc = #doc] #variant(#ty))
     });

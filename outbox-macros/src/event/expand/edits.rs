@@ -21,7 +21,8 @@ use super::super::{
 pub(super) fn payload_constants(event: &EventDefinition, version: &Version) -> Option<TokenStream> {
     let EventDefinition { krate, attributes, lint_allows, .. } = event;
     let Shape::Fields(fields) = &version.shape else { return None };
-    let (mut visits, mut reverts) = (Vec::new(), Vec::new());
+    let mut visits = Vec::new();
+    let mut reverts = Vec::new();
     for field in version.edited_fields() {
         let keys = stored_keys(attributes, fields, &field.name);
         for edit in edit::applied(&field.edits) {
@@ -29,7 +30,8 @@ pub(super) fn payload_constants(event: &EventDefinition, version: &Version) -> O
             visits.extend(keys.iter().skip(1).map(|alias| visit(krate, &edit.below(Some(alias)))));
         }
         let key = stored_field(attributes, fields, &field.name).map(|field| {
-            let (written, read) = (field.serialize_name, field.deserialize_name);
+            let written = field.serialize_name;
+            let read = field.deserialize_name;
             if written == read {
                 return quote!(#read);
             }
@@ -61,7 +63,8 @@ pub(super) fn payload_constants(event: &EventDefinition, version: &Version) -> O
 
 /// Generates the descriptor's `edited` and `removed`, omitting those that would be empty.
 pub(super) fn descriptor_fields(event: &EventDefinition) -> TokenStream {
-    let (mut edited, mut removed) = (Vec::new(), Vec::new());
+    let mut edited = Vec::new();
+    let mut removed = Vec::new();
     for version @ Version { number, removed_paths, .. } in &event.versions {
         for field in version.edited_fields() {
             let name = field.name.unraw().to_string();
@@ -174,7 +177,8 @@ fn revert(krate: &TokenStream, key: Option<&TokenStream>, edit: &Edit) -> TokenS
     };
     let target = edit.new_name().map(|new| format!(" => {new}")).unwrap_or_default();
     let label = format!("`{clause}({text}{target})` in version {version}");
-    let (key, path) = (key.map(|key| quote!(#krate::__private::Segment::Key(#key),)), segments(krate, path));
+    let key = key.map(|key| quote!(#krate::__private::Segment::Key(#key),));
+    let path = segments(krate, path);
     quote_spanned! {Span::mixed_site()=>
         #krate::__private::revert(
             schema,

@@ -10,14 +10,16 @@ use super::super::{
 
 /// Returns the `ExternalStep` that produces `new`.
 pub(super) fn step(EventDefinition { krate, event_type, .. }: &EventDefinition, new: &Version) -> TokenStream {
-    let (name, from) = (&new.ident, new.number - 1);
+    let name = &new.ident;
+    let from = new.number - 1;
     quote!(#krate::__private::ExternalStep::new::<#name>(#event_type, #from))
 }
 
 /// Implements the trait without which an upcaster from `old` to `new` does not compile.
 pub(super) fn marker_impl(event: &EventDefinition, old: &TokenStream, new: &Version) -> Option<TokenStream> {
     let EventDefinition { ident, krate, .. } = event;
-    let (name, from) = (&new.ident, new.number - 1);
+    let name = &new.ident;
+    let from = new.number - 1;
     let header = if let UpcastStep::Json(_) = new.step.as_ref().filter(|step| step.is_external())? {
         quote!(#krate::event::ExternalFromJson<#from> for #ident)
     } else {

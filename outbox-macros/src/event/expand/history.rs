@@ -24,7 +24,9 @@ pub(super) fn expand(event: &EventDefinition) -> TokenStream {
     let upcast_impls =
         versions.iter().zip(versions.iter().skip(1)).map(|(old, new)| upcast_impl(event, Some(old), new));
     let first = versions.first().map(|first| upcast_impl(event, None, first));
-    let (imports, alias, used) = (&crate_paths.imports, latest_alias(event), mark_structs_used(event));
+    let imports = &crate_paths.imports;
+    let alias = latest_alias(event);
+    let used = mark_structs_used(event);
     quote!(#imports #(#structs)* #(#upcast_impls)* #first #alias #used)
 }
 
@@ -92,7 +94,8 @@ fn crate_paths(event: &EventDefinition) -> CratePaths {
     if has_structs && krate.clone().into_iter().any(|token| token.to_string() == "$crate") {
         // Include the struct name to keep the aliases unique within a module.
         let name = |library: &str| format_ident!("__{library}_of_{}", ident, span = Span::call_site());
-        let (serde, schemars) = (name("serde"), name("schemars"));
+        let serde = name("serde");
+        let schemars = name("schemars");
         let imports = quote!(use #krate::__private::{schemars as #schemars, serde as #serde};);
         return CratePaths { serde: serde.to_string(), schemars: schemars.to_string(), imports: Some(imports) };
     }
@@ -142,7 +145,8 @@ fn version_items(
             #vis struct #name(#krate::__private::Json);
         },
     };
-    let (debug, payload) = (debug_impl(name), payload_impl(event, version));
+    let debug = debug_impl(name);
+    let payload = payload_impl(event, version);
     quote!(#item #debug #payload)
 }
 
@@ -245,11 +249,13 @@ fn upcast_impl(event: &EventDefinition, old: Option<&Version>, new: &Version) ->
             quote!(#assertion #upcast)
         }
         (Some(UpcastStep::Function(with)), Some(previous @ Version { ident: old, .. })) => {
-            let (used, call) = (mark_fields_used(previous), call_upcaster(event, with, &quote!(#old), new));
+            let used = mark_fields_used(previous);
+            let call = call_upcaster(event, with, &quote!(#old), new);
             upcast(quote!(#old), quote!(#used #call))
         }
         (Some(UpcastStep::Fields(sources)), Some(previous @ Version { ident: old, .. })) => {
-            let (used, fields) = (mark_fields_used(previous), field_initializers(sources));
+            let used = mark_fields_used(previous);
+            let fields = field_initializers(sources);
             upcast(quote!(#old), quote!(#used ::core::result::Result::Ok(Self { #(#fields,)* })))
         }
         (Some(UpcastStep::JsonFields(step)), Some(Version { ident: old, .. })) => {

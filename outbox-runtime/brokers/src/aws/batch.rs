@@ -61,7 +61,8 @@ struct OpenBatch {
 impl Batcher {
     /// Adds a message to the open batch, or returns a new batch that the caller must send.
     pub(super) fn add(&self, message: Message, reply: Reply) -> Option<Batch> {
-        let (group_id, bytes) = (message.group_id.clone(), message.body.len());
+        let group_id = message.group_id.clone();
+        let bytes = message.body.len();
         let mut entry = (message, reply);
         let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(open) = current.as_mut()

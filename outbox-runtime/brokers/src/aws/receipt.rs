@@ -59,7 +59,8 @@ impl Reception {
     pub(super) async fn receive(self) -> Result<Vec<Incoming>, RequestError> {
         let messages = self.queue.receive(self.visibility_seconds.into()).await?;
         let (task, settled) = mpsc::unbounded_channel();
-        let (mut handles, mut deliveries) = (Vec::new(), Vec::new());
+        let mut handles = Vec::new();
+        let mut deliveries = Vec::new();
         for message in messages {
             let envelope = to_envelope(&message);
             let handle = message.receipt_handle.unwrap_or_default();
@@ -86,7 +87,9 @@ impl Reception {
         let interval = Duration::from_secs(self.visibility_seconds.into()) / 3;
         let mut extend_at = Instant::now() + interval;
         while !held.is_empty() && Instant::now() < expires_at {
-            let (mut acknowledged, mut dropped, mut deadline) = (Vec::new(), Vec::new(), extend_at);
+            let mut acknowledged = Vec::new();
+            let mut dropped = Vec::new();
+            let mut deadline = extend_at;
             while !held.is_empty()
                 && let Ok(Some((handle, is_acknowledged))) = timeout_at(deadline, settled.recv()).await
             {
@@ -113,13 +116,15 @@ impl Reception {
         let Err(error) = result else { return };
         let first: &(dyn Error + 'static) = &*error;
         let causes: Vec<String> = successors(Some(first), |&cause| cause.source()).map(ToString::to_string).collect();
-        let (consumer, error) = (self.consumer.as_str(), causes.join(": "));
+        let consumer = self.consumer.as_str();
+        let error = causes.join(": ");
         tracing::warn!(consumer, error, "failed to update received messages; SQS may deliver them again");
     }
 }
 
 fn to_envelope(message: &Message) -> Envelope {
-    let (body, location) = (message.body().unwrap_or_default(), format!("sqs {}", message.message_id().unwrap_or("?")));
+    let body = message.body().unwrap_or_default();
+    let location = format!("sqs {}", message.message_id().unwrap_or("?"));
     let decode = |body: &str| decode_message(BTreeMap::new(), "", body.as_bytes(), &location);
     let envelope = decode(body);
     // Without raw message delivery, SNS wraps the message in a notification.

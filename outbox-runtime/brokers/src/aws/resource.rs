@@ -106,7 +106,8 @@ impl Resource {
         T: Send + 'static,
         E: ProvideErrorMetadata + Error + Send + Sync + 'static,
     {
-        let (arn, request) = (self.to_string(), Box::pin(request));
+        let arn = self.to_string();
+        let request = Box::pin(request);
         Box::pin(async move {
             request.await.map_err(|error| {
                 let code = error.code().map(str::to_owned);

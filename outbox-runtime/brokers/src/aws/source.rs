@@ -124,7 +124,8 @@ impl Source for SqsSource {
         while self.buffer.is_empty() {
             if self.receiving.is_empty() {
                 let queue = self.ensure_open().await?;
-                let (consumer, unsettled) = (self.group.consumer().to_owned(), self.receptions.clone());
+                let consumer = self.group.consumer().to_owned();
+                let unsettled = self.receptions.clone();
                 let reception = Reception { queue, consumer, visibility_seconds: self.visibility_seconds, unsettled };
                 self.receiving.spawn(reception.receive());
             }
@@ -166,7 +167,8 @@ async fn open(resource: Resource, group: Group) -> Result<Queue, SourceError> {
     }
     let policies = queue.attributes(vec![QueueAttributeName::RedrivePolicy]).await.map_err(SourceError::unavailable)?;
     if policies.into_iter().any(|policy| is_set(&policy)) {
-        let (consumer, arn) = (group.consumer(), queue.arn());
+        let consumer = group.consumer();
+        let arn = queue.arn();
         tracing::warn!(consumer, arn, "queue has a redrive policy, which creates gaps; remove it");
     }
     Ok(queue)

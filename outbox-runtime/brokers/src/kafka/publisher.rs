@@ -77,7 +77,8 @@ impl KafkaPublisher {
     /// 0 or `partitioner` is `random`. Returns [`BrokerError::Client`] if librdkafka rejects the configuration.
     pub fn new(mut config: ClientConfig) -> Result<Self, BrokerError> {
         let setting = |names: &[&str]| names.iter().find_map(|name| config.get(name)).map(str::to_owned);
-        let (acks, idempotence) = (setting(&["acks", "request.required.acks"]), setting(&["enable.idempotence"]));
+        let acks = setting(&["acks", "request.required.acks"]);
+        let idempotence = setting(&["enable.idempotence"]);
         let timeout = setting(&["message.timeout.ms", "delivery.timeout.ms"]).and_then(|millis| millis.parse().ok());
         let linger = setting(&["linger.ms", "queue.buffering.max.ms"]);
         let partitioner = setting(&["partitioner"]);
@@ -223,7 +224,8 @@ enum SendError {
 
 impl Publisher for KafkaPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let (started, topic) = (Instant::now(), self.topic.resolve(event));
+        let started = Instant::now();
+        let topic = self.topic.resolve(event);
         self.topics.check(&topic).await?;
         // The check may have used half of `client_timeout`.
         let producer = if started.elapsed() < TIMEOUT_TOLERANCE { &*self.batching } else { &self.unbatched };
@@ -243,7 +245,8 @@ impl Publisher for KafkaPublisher {
     }
 
     fn destination(&self) -> Destination {
-        let (producer, timeout) = (Arc::clone(&self.batching), self.timeout / 2);
+        let producer = Arc::clone(&self.batching);
+        let timeout = self.timeout / 2;
         Destination::broker("Kafka", self.topic.fixed_name())
             .client_timeout(self.timeout)
             .identified_by(move || cluster_id(producer.get(), timeout))

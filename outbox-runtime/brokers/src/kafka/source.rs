@@ -161,7 +161,8 @@ impl KafkaSource {
         config.set("enable.auto.offset.store", "false").set("enable.auto.commit", "true");
         super::init_openssl();
         config.create_native_config()?;
-        let (group, checking) = (Group::default(), ResumableFuture::default());
+        let group = Group::default();
+        let checking = ResumableFuture::default();
         Ok(Self {
             config,
             selection,
@@ -308,7 +309,8 @@ impl Client {
 
     /// Returns the selected partitions with their committed offsets. Blocks.
     fn committed_offsets(&self, selection: &Selection) -> Result<TopicPartitionList, KafkaError> {
-        let (consumer, mut list) = (self.consumer()?, TopicPartitionList::new());
+        let consumer = self.consumer()?;
+        let mut list = TopicPartitionList::new();
         match selection {
             Selection::Partitions(topic, partitions) => {
                 for partition in partitions {
@@ -345,7 +347,8 @@ impl Client {
             let Ok(metadata) = metadata else { return };
             let partitions = metadata.topics().iter().map(|topic| topic.partitions().len()).sum();
             let mut counts = self.partition_counts.lock().unwrap_or_else(PoisonError::into_inner);
-            let (consumer, previous) = (self.name.as_str(), counts.entry(topic.clone()).or_default());
+            let consumer = self.name.as_str();
+            let previous = counts.entry(topic.clone()).or_default();
             if (1..partitions).contains(previous) {
                 if let Selection::Topics(_) = selection {
                     tracing::warn!(
@@ -425,7 +428,8 @@ impl Client {
     fn start_at_end(&self, selection: &Selection) -> Result<(), BoxError> {
         // Include the partitions that are assigned to other instances, so that the whole group starts at once.
         let topics = selection.topics();
-        let (consumer, selection) = (self.consumer()?, Selection::Topics(topics.to_vec()));
+        let consumer = self.consumer()?;
+        let selection = Selection::Topics(topics.to_vec());
         let is_new = |offsets: &TopicPartitionList| {
             !offsets.elements().iter().any(|element| matches!(element.offset(), Offset::Offset(_)))
         };
@@ -455,7 +459,8 @@ impl Client {
 
     /// Sets missing offsets to those of the first messages published since `started_at`. Blocks.
     fn resume_at(&self, selection: &Selection, started_at: DateTime<Utc>) -> Result<(), BoxError> {
-        let (consumer, offsets) = (self.consumer()?, self.committed_offsets(selection)?);
+        let consumer = self.consumer()?;
+        let offsets = self.committed_offsets(selection)?;
         let mut missing = offsets.elements();
         missing.retain(|element| !matches!(element.offset(), Offset::Offset(_)));
         // Assigned partitions expire one by one. A subscribed group expires as a whole, and rejects this commit while
@@ -465,7 +470,8 @@ impl Client {
         }
         let mut starts = TopicPartitionList::new();
         for element in missing {
-            let (topic, partition) = (element.topic(), element.partition());
+            let topic = element.topic();
+            let partition = element.partition();
             // Read the end first, so that it precedes any message that the lookup misses.
             let (first, end) = consumer.fetch_watermarks(topic, partition, REQUEST_TIMEOUT)?;
             if first == end {
@@ -559,7 +565,9 @@ impl Client {
             Err(error @ KafkaError::MessageConsumptionFatal(_)) => return Err(SourceError::fatal(error)),
             Err(error) => return Err(SourceError::unavailable(error)),
         };
-        let (topic, partition, offset) = (message.topic().to_owned(), message.partition(), message.offset());
+        let topic = message.topic().to_owned();
+        let partition = message.partition();
+        let offset = message.offset();
         self.offsets.record_delivery(&topic, partition, offset);
         // An unfinished delivery must not keep a disconnected client in its group.
         let client = Arc::downgrade(self);
@@ -619,7 +627,8 @@ impl Source for KafkaSource {
     }
 
     fn lag(&self) -> Option<LagFuture> {
-        let (client, selection) = (self.client.clone()?, self.selection.clone());
+        let client = self.client.clone()?;
+        let selection = self.selection.clone();
         Some(Box::pin(run_blocking(move || client.lag(&selection).map_err(SourceError::unavailable))))
     }
 
@@ -647,7 +656,8 @@ fn is_outage(error: &KafkaError) -> bool {
 }
 
 fn to_envelope(message: &BorrowedMessage<'_>) -> Envelope {
-    let (mut attributes, mut content_type) = (BTreeMap::new(), Cow::Borrowed(""));
+    let mut attributes = BTreeMap::new();
+    let mut content_type = Cow::Borrowed("");
     for header in message.headers().into_iter().flat_map(|headers| headers.iter()) {
         let value = String::from_utf8_lossy(header.value.unwrap_or_default());
         if header.key.eq_ignore_ascii_case("content-type") {

@@ -115,7 +115,8 @@ impl Topics {
     /// Uses a detached thread, because the requests block and runtime shutdown would wait for `spawn_blocking`.
     fn spawn_check(&self, topic: String, state: watch::Sender<TopicState>) -> Result<(), KafkaError> {
         let runtime = Handle::try_current().map_err(|error| KafkaError::ClientCreation(error.to_string()))?;
-        let (deadline, admin) = (Instant::now() + self.timeout, self.admin()?);
+        let deadline = Instant::now() + self.timeout;
+        let admin = self.admin()?;
         let check = move || {
             let policy = runtime.block_on(cleanup_policy(&admin, &topic, deadline));
             state.send_modify(|state| state.end_check(Instant::now(), &topic, policy));
@@ -169,7 +170,8 @@ mod tests {
 
     #[test]
     fn accepted_topic_survives_a_failed_lookup_but_not_compaction() {
-        let (mut state, mut now) = (TopicState::default(), Instant::now());
+        let mut state = TopicState::default();
+        let mut now = Instant::now();
         for (policy, is_accepted) in [
             (Err(KafkaError::Canceled), false),
             (Ok("delete"), true),

@@ -81,7 +81,8 @@ async fn run(
             let _ = client.publish(subject.clone(), format!("{sign}{id}").into()).await;
         }
     };
-    let (mut others, mut ticks) = (BTreeMap::<Uuid, Instant>::new(), interval(HEARTBEAT_INTERVAL));
+    let mut others = BTreeMap::<Uuid, Instant>::new();
+    let mut ticks = interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {

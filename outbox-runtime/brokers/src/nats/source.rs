@@ -164,8 +164,9 @@ struct SubscriptionConfig {
 impl NatsSource {
     /// Creates a source that reads the stream `outbox`. Subscribes when its consumer starts.
     pub fn new(client: Client) -> Self {
-        let (stream, subject, ack_wait) =
-            (DEFAULT_DESTINATION.into(), DEFAULT_DESTINATION.into(), Duration::from_secs(10));
+        let stream = DEFAULT_DESTINATION.into();
+        let subject = DEFAULT_DESTINATION.into();
+        let ack_wait = Duration::from_secs(10);
         let config = SubscriptionConfig {
             client,
             group: Group::default(),
@@ -240,7 +241,8 @@ impl NatsSource {
 
     /// Leaves the group and returns the unprocessed messages to the server, in a task that survives cancellation.
     fn release(&mut self) -> Option<JoinHandle<()>> {
-        let (client, subscription) = (self.config.client.clone(), self.subscription.take());
+        let client = self.config.client.clone();
+        let subscription = self.subscription.take();
         let deferred_naks = mem::replace(&mut self.deferred_naks, Arc::new(Mutex::new(Some(Vec::new()))));
         self.subscribing = ResumableFuture::default();
         Some(Handle::try_current().ok()?.spawn(async move {
@@ -471,7 +473,8 @@ impl Source for NatsSource {
 }
 
 fn to_envelope(message: &Message) -> Envelope {
-    let (mut attributes, mut content_type) = (BTreeMap::new(), "");
+    let mut attributes = BTreeMap::new();
+    let mut content_type = "";
     for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
         let Some(value) = values.first() else { continue };
         let name: &str = name.as_ref();
@@ -503,7 +506,8 @@ async fn unsubscribe(messages: Messages) -> Vec<Acker> {
     if let Some(consumer) = consumers.first() {
         let _ = timeout(RELEASE_TIMEOUT, consumer.get_info()).await;
     }
-    let (mut prefetched, deadline) = (Vec::new(), Instant::now() + DRAIN_TIMEOUT);
+    let mut prefetched = Vec::new();
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
     // Tokio's cooperative budget could otherwise hide buffered messages after the deadline.
     while let Ok(Some(message)) = timeout_at(deadline, unconstrained(messages.next())).await {
         prefetched.extend(message.map(|message| message.split().1));

@@ -58,7 +58,8 @@ impl RabbitConnector {
         let identity = tls.read_identity()?.map(|(pem, key)| OwnedIdentity::PKCS8 { pem: pem.into(), key: key.into() });
         let config = OwnedTLSConfig { identity, cert_chain: tls.read_ca()? };
         Ok(Self::from_fn(move || {
-            let (uri, config) = (uri.clone(), config.clone());
+            let uri = uri.clone();
+            let config = config.clone();
             async move { DefaultConnectionBuilder::new()?.with_uri_str(uri).with_tls_config(config).connect().await }
         }))
     }

@@ -1,7 +1,8 @@
 //! Identifies a virtual host by a random ID in the arguments of an unused exchange.
 //!
 //! Every node has the exchange. AMQP cannot read its arguments, but the server quotes the current `alternate-exchange`
-//! when it refuses a declaration with another one.
+//! when it refuses a declaration with another one. Both the client and the server log a refusal as an error, so a relay
+//! declares the ID that it expects.
 
 use lapin::{
     Connection, ExchangeKind,
@@ -18,9 +19,13 @@ const EXCHANGE: &str = "outbox.identity";
 const ID_LENGTH: usize = 12;
 
 /// Returns the virtual host's ID, storing a new one if it has none.
-pub(super) async fn find_or_create(connection: &Connection) -> Result<String, PublishError> {
-    // A version 7 UUID ends with its random digits.
-    let proposed: String = Uuid::now_v7().simple().to_string().chars().rev().take(ID_LENGTH).collect();
+pub(super) async fn find_or_create(connection: &Connection, expected: Option<String>) -> Result<String, PublishError> {
+    let proposed: String = match expected.filter(|id| id.len() == ID_LENGTH) {
+        // Without the exchange, the declaration would give the expected ID to another server.
+        Some(id) if check_exists(connection).await.is_ok() => id,
+        // A version 7 UUID ends with its random digits.
+        _ => Uuid::now_v7().simple().to_string().chars().rev().take(ID_LENGTH).collect(),
+    };
     match declare(connection, &proposed).await {
         Ok(()) => Ok(proposed),
         Err(error) if is_precondition_failed(&error) => current_id(&error.to_string(), &proposed).ok_or_else(|| {
@@ -33,6 +38,13 @@ pub(super) async fn find_or_create(connection: &Connection) -> Result<String, Pu
         ))),
         Err(error) => Err(PublishError::unavailable(error)),
     }
+}
+
+async fn check_exists(connection: &Connection) -> lapin::Result<()> {
+    let options = ExchangeDeclareOptions { passive: true, ..Default::default() };
+    let channel = connection.create_channel().await?;
+    channel.exchange_declare(EXCHANGE.into(), ExchangeKind::Fanout, options, FieldTable::default()).await?;
+    channel.close(200, "identity found".into()).await
 }
 
 async fn declare(connection: &Connection, id: &str) -> lapin::Result<()> {

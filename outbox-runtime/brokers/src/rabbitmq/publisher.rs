@@ -117,7 +117,9 @@ impl Drop for PublishGuard<'_> {
 impl RabbitPublisher {
     /// Creates a publisher. Connects on first use.
     pub fn new(connector: RabbitConnector) -> Self {
-        let (exchange, format, pool) = (Address::default(), CloudEvents::default(), Arc::default());
+        let exchange = Address::default();
+        let format = CloudEvents::default();
+        let pool = Arc::default();
         Self { connector, exchange, format, max_message_size: DEFAULT_MAX_MESSAGE_SIZE, pool }
     }
 
@@ -175,10 +177,11 @@ impl RabbitPublisher {
         Ok(pool)
     }
 
-    async fn identify(self) -> Result<Option<String>, PublishError> {
+    async fn identify(self, expected: Option<String>) -> Result<Option<String>, PublishError> {
         let pool = self.pool().await.map_err(PublishError::unavailable)?;
         let mut guard = PublishGuard { pool: &pool, is_finished: false };
-        let result = pool.identity.get_or_try_init(|| identity::find_or_create(&pool.connection)).await.cloned();
+        let result =
+            pool.identity.get_or_try_init(|| identity::find_or_create(&pool.connection, expected)).await.cloned();
         guard.is_finished = true;
         result.map(Some)
     }
@@ -252,7 +255,8 @@ impl Publisher for RabbitPublisher {
 
     fn destination(&self) -> Destination {
         let publisher = self.clone();
-        Destination::broker("RabbitMQ", self.exchange.fixed_name()).identified_by(move || publisher.clone().identify())
+        Destination::broker("RabbitMQ", self.exchange.fixed_name())
+            .identified_with_hint(move |expected| publisher.clone().identify(expected))
     }
 }
 

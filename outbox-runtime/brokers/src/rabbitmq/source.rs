@@ -98,7 +98,8 @@ impl Subscription {
         let channel = self.connection.create_channel().await?;
         let prefetch = self.config.prefetch.unwrap_or_else(|| self.config.group.in_flight_per_partition());
         channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
-        let (options, no_arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+        let options = BasicConsumeOptions::default();
+        let no_arguments = FieldTable::default();
         let consumer = channel.basic_consume(queue, ShortString::default(), options, no_arguments).await?;
         let deliveries = consumer.map(move |delivery| Some((partition, delivery))).chain(stream::iter([None]));
         let (deliveries, abort) = stream::abortable(deliveries);
@@ -146,7 +147,8 @@ impl RabbitSource {
     ///
     /// Reading fails with a fatal error if the group name exceeds 246 bytes or the exchange name exceeds 255.
     pub fn new(connector: RabbitConnector) -> Self {
-        let (group, exchange) = (Group::default(), DEFAULT_DESTINATION.into());
+        let group = Group::default();
+        let exchange = DEFAULT_DESTINATION.into();
         let config =
             SubscriptionConfig { connector, group, exchange, plain_queue: None, prefetch: None, quorum_queues: false };
         Self { config, subscription: None, subscribing: ResumableFuture::default() }
@@ -240,7 +242,8 @@ impl SubscriptionConfig {
     /// queue, an exchange is available while any node is.
     async fn claim_group(&self, connection: &Connection) -> Result<(), SourceError> {
         let Some(owner) = self.group.owner() else { return Ok(()) };
-        let (exchange, mut arguments) = (self.owner_exchange(), FieldTable::default());
+        let exchange = self.owner_exchange();
+        let mut arguments = FieldTable::default();
         arguments.insert("alternate-exchange".into(), AMQPValue::LongString(owner.into()));
         let declaring = async {
             let channel = connection.create_channel().await?;
@@ -251,7 +254,8 @@ impl SubscriptionConfig {
             channel.close(200, "group claimed".into()).await
         };
         let Err(error) = with_timeout(declaring).await else { return Ok(()) };
-        let (consumer, release) = (self.group.consumer(), format!("delete the exchange `{exchange}`"));
+        let consumer = self.group.consumer();
+        let release = format!("delete the exchange `{exchange}`");
         match &self.plain_queue {
             None if is_precondition_failed(&error) => {
                 Err(self.group.conflict(&format!("another consumer ({error})"), &release))
@@ -343,7 +347,8 @@ impl SubscriptionConfig {
                 let queue = channel.queue_declare(name.clone(), DURABLE, arguments.clone()).await?;
                 subscription.backlog += u64::from(queue.message_count());
                 let routing_key = ShortString::truncated(partition.to_string());
-                let (options, no_arguments) = (QueueBindOptions::default(), FieldTable::default());
+                let options = QueueBindOptions::default();
+                let no_arguments = FieldTable::default();
                 channel.queue_bind(name.clone(), exchange.clone(), routing_key, options, no_arguments).await?;
                 subscription.consume(partition, name.clone()).await
             };
@@ -385,7 +390,8 @@ impl Source for RabbitSource {
             Some(Some((partition, Ok(delivery)))) => {
                 subscription.active.insert(partition);
                 let handover = subscription.channels.get(&partition).map(|(_, abort)| abort.clone());
-                let (envelope, acker) = (to_envelope(&delivery), delivery.acker);
+                let envelope = to_envelope(&delivery);
+                let acker = delivery.acker;
                 let acknowledge = async move || match acker.ack(BasicAckOptions::default()).await {
                     // After a handover, the next instance discards the event as a duplicate.
                     Err(error) if !handover.is_some_and(|handover| handover.is_aborted()) => {

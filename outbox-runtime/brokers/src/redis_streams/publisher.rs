@@ -220,10 +220,10 @@ impl RedisPublisher {
             redis::cmd("GET").arg(&key).query_async(&mut connection).await
         };
         match identity.await {
-            Err(error) if error.code() == Some("NOPERM") => {
-                tracing::warn!(key, "cannot check the identity of the Redis server; allow `GET` and `SET` on this key");
-                Ok(None)
-            }
+            Err(error) if error.code() == Some("NOPERM") => Err(PublishError::unavailable(format!(
+                "cannot check the identity of Redis: {error}; allow `GET` and `SET` on `{key}`, or set the relay's \
+                 `broker_name`"
+            ))),
             result => result.map_err(|error| self.reconnect_after_error(&current, error)),
         }
     }

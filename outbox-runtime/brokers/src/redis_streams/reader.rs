@@ -89,7 +89,8 @@ impl Reader {
         let blocking_connection = connector.connect(TIMEOUT, lease / 3 + TIMEOUT).await?;
         let mut heartbeat = JoinSet::new();
         heartbeat.spawn(send_heartbeats(connection.clone(), keys.members(), member.clone(), lease));
-        let (streams, rebalance_at) = (BTreeMap::new(), Instant::now());
+        let streams = BTreeMap::new();
+        let rebalance_at = Instant::now();
         Ok(Self {
             keys,
             member,

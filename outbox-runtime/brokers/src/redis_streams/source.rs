@@ -105,8 +105,10 @@ impl RedisSource {
     async fn ensure_joined(&mut self) -> Result<(), SourceError> {
         if self.connection.is_none() {
             self.keys.group.check_named()?;
-            let (connector, keys, member, lease) =
-                (self.connector.clone(), self.keys.clone(), self.member.clone(), self.lease);
+            let connector = self.connector.clone();
+            let keys = self.keys.clone();
+            let member = self.member.clone();
+            let lease = self.lease;
             let start_from = self.start_from;
             let joined = self.reading.resume_or_start(|| async move {
                 let connecting = Reader::connect(&connector, keys.clone(), member, lease);
@@ -152,11 +154,16 @@ impl Source for RedisSource {
                     return Ok(Some(incoming));
                 }
             }
-            let (connector, keys, member, lease) = (&self.connector, &self.keys, &self.member, self.lease);
+            let connector = &self.connector;
+            let keys = &self.keys;
+            let member = &self.member;
+            let lease = self.lease;
             let reader = &mut self.reader;
             let read = self.reading.resume_or_start(|| {
-                let (reader, connector, keys, member) =
-                    (reader.take(), connector.clone(), keys.clone(), member.clone());
+                let reader = reader.take();
+                let connector = connector.clone();
+                let keys = keys.clone();
+                let member = member.clone();
                 async move {
                     let result = match reader {
                         Some(reader) => reader.read().await,
@@ -235,7 +242,9 @@ async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: Connectio
 }
 
 fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
-    let (mut attributes, mut content_type, mut body) = (BTreeMap::new(), String::new(), &[][..]);
+    let mut attributes = BTreeMap::new();
+    let mut content_type = String::new();
+    let mut body = &[][..];
     for pair in fields.chunks_exact(2) {
         let [name, value] = pair else { continue };
         let text = || String::from_utf8_lossy(value).into_owned();

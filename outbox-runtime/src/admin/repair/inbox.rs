@@ -23,7 +23,8 @@ pub(super) async fn apply(
     request: Request<'_>,
     change: &Change,
 ) -> Result<(), AdminError> {
-    let (tx, audit) = (begin(db, consumer, request, change).await?, request.audit);
+    let tx = begin(db, consumer, request, change).await?;
+    let audit = request.audit;
     match change {
         Change::Retry => Ok(tx.retry(audit.actor, audit.reason).await?),
         Change::Replace(replacement) => replace(tx, replacement, audit).await,
@@ -45,7 +46,8 @@ async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) 
 
 async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
     let marker = skip_marker(tx.row(), audit.reason);
-    let (row, is_foreign) = (tx.row(), marker.context.is_foreign());
+    let row = tx.row();
+    let is_foreign = marker.context.is_foreign();
     let has_rival = !is_foreign && tx.has_duplicate_sequence().await?;
     // A foreign event has no sequence to fill.
     if is_foreign || has_rival || row.aggregate_sequence <= tx.position() {
@@ -102,7 +104,8 @@ fn check_applicable(tx: &ParkedRepair) -> Result<(), AdminError> {
 
 /// Rejects skipping an event that follows a gap. The marker would be blocked too, so the skip would only lose data.
 async fn check_skippable(tx: &ParkedRepair) -> Result<(), AdminError> {
-    let (row, missing) = (tx.row(), tx.position().saturating_add(1));
+    let row = tx.row();
+    let missing = tx.position().saturating_add(1);
     let is_out_of_order = match row.reason {
         Reason::Gap => true,
         // `OrderPolicy::Reject` quarantines such an event without calling the handler.
@@ -119,7 +122,8 @@ async fn check_skippable(tx: &ParkedRepair) -> Result<(), AdminError> {
 /// Rejects discarding an erasure ahead of earlier events. Only a parked event makes a consumer check a delivery that is
 /// next in sequence for an erasure, so those events would be applied with their data.
 async fn check_discardable(tx: &ParkedRepair) -> Result<(), AdminError> {
-    let (row, missing) = (tx.row(), tx.position().saturating_add(1));
+    let row = tx.row();
+    let missing = tx.position().saturating_add(1);
     if row.envelope.as_ref().is_ok_and(is_erasure)
         && row.aggregate_sequence > missing
         && !tx.has_duplicate_sequence().await?

@@ -230,7 +230,8 @@ pub async fn retry_all(
 ) -> Result<u64, AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
-    let (selection, audit) = (select_for_repair(db, target, filter).await?, [audit.actor, audit.reason]);
+    let selection = select_for_repair(db, target, filter).await?;
+    let audit = [audit.actor, audit.reason];
     if let Target::Consumer(consumer) = target {
         return Ok(store::inbox::repair::retry_all(db, consumer, &selection, audit).await?);
     }
@@ -262,7 +263,8 @@ pub async fn skip_all(
     if events.len() as u64 > counted.events {
         return Err(AdminError::CountChanged);
     }
-    let (mut skipped, mut errors) = (0, Vec::new());
+    let mut skipped = 0;
+    let mut errors = Vec::new();
     for (event_id, revision) in events {
         match Box::pin(apply(db, target, event_id, Some(revision), Change::Skip, audit)).await {
             Ok(()) => skipped += 1,

@@ -15,7 +15,8 @@ pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change:
     let tx = begin(db, request, change).await?;
     match change {
         Change::Replace(replacement) => {
-            let (payload, schema_version) = (&replacement.payload, replacement.version);
+            let payload = &replacement.payload;
+            let schema_version = replacement.version;
             tx.commit(&Repair { event_id, kind: "replace", payload, schema_version, actor, reason }).await?;
         }
         Change::Skip => {

@@ -34,7 +34,8 @@ pub fn event_types() -> Vec<EventType> {
     let describe = |(name, schemas): (&str, BTreeMap<u16, Value>)| {
         let description = schemas.values().last().and_then(|schema| schema.get("description")?.as_str());
         let description = description.map(str::to_owned);
-        let (mut previous, mut versions) = (serde_json::json!({ "type": "object" }), Vec::new());
+        let mut previous = serde_json::json!({ "type": "object" });
+        let mut versions = Vec::new();
         for (version, mut schema) in schemas {
             remove_annotations(&mut schema);
             versions.push((version, diff(&previous, &schema)));

@@ -97,7 +97,8 @@ pub async fn timeline(
     event: &EventDetails,
     context: u32,
 ) -> Result<Vec<LoggedEvent>, StoreError> {
-    let (sequence, context) = (event.aggregate_sequence, i64::from(context));
+    let sequence = event.aggregate_sequence;
+    let context = i64::from(context);
     let range = sequence.saturating_sub(context)..=sequence.saturating_add(context);
     log::timeline(db, &event.sequence_name, &event.sequence_id, range).await
 }

@@ -124,6 +124,7 @@ impl Verify {
         if self.since.is_none() {
             let verdict = report.verdict();
             let change = |entry: &mut Entry| {
+                entry.record.add_losses(&report.candidates.losses);
                 if verdict == Verdict::Complete {
                     entry.record.settle(&report.candidates.clocks);
                 }
@@ -173,14 +174,17 @@ impl Verify {
     }
 
     async fn compare(&self, subject: &Subject) -> Result<Report, AdminError> {
-        let (origins, mut report) = (self.origins().await?, subject.empty_report());
+        let origins = self.origins().await?;
+        let mut report = subject.empty_report();
         if let progress @ Some(_) = subject.obstacle(&origins).await? {
             return Ok(Report { progress, ..report });
         }
         let received = store::received_names(&self.db, &subject.name).await?;
         let mut selected = self.select(subject, &origins, &received, &mut report).await?;
         selected.retain(|(_, name)| subject.record.reads(name));
-        let (mut scans, mut capacity, selects_all) = (Vec::new(), MAX_CANDIDATES, self.aggregate_types.is_empty());
+        let mut scans = Vec::new();
+        let mut capacity = MAX_CANDIDATES;
+        let selects_all = self.aggregate_types.is_empty();
         for prefix in &selected {
             let reader = Reader::new(&subject.record, prefix, received.contains(prefix));
             let mut scan = Scan::new(subject, &origins, prefix, reader, capacity);
@@ -227,7 +231,8 @@ impl Verify {
         let record = &subject.record;
         let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.iter().cloned()).collect();
         // A restored outbox may lack a name that the consumer has.
-        let (mut read, mut others) = (BTreeSet::new(), BTreeSet::new());
+        let mut read = BTreeSet::new();
+        let mut others = BTreeSet::new();
         for (id, name) in received.iter().cloned() {
             if origins.iter().any(|origin| origin.producer_id == id) || stored.iter().any(|(known, _)| *known == id) {
                 read.insert((id, name));
@@ -248,7 +253,8 @@ impl Verify {
             }
             return Ok(read);
         }
-        let (mut selected, mut unknown) = (BTreeSet::new(), self.aggregate_types.clone());
+        let mut selected = BTreeSet::new();
+        let mut unknown = self.aggregate_types.clone();
         for origin in origins {
             let declared = names::declared(&origin.db).await?;
             for aggregate_type in &self.aggregate_types {

@@ -8,8 +8,7 @@ use super::sides::Prefix;
 use crate::{
     event::ANY_EVENT_TYPE,
     store::{
-        inbox::record::{BEGINNING, Record, Verdict},
-        outbox::route::Route,
+        inbox::record::{BEGINNING, Record},
         stats::verify::Logged,
     },
 };
@@ -31,6 +30,8 @@ pub(super) struct Evidence<'a> {
     pub(super) inbox_cutoff: Option<DateTime<Utc>>,
     /// See [`Reader::log_cutoff`].
     pub(super) log_cutoff: Option<DateTime<Utc>>,
+    /// See [`Reader::has_expired_loss`].
+    pub(super) has_expired_loss: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +44,8 @@ pub(super) enum Finding {
     Unhandled,
     /// The evidence has been deleted.
     Expired,
+    /// The log has deleted the event, which the consumer is assumed to have joined after.
+    Unchecked,
 }
 
 /// The weakest guarantees that a consumer has run with, for the sequences of one producer and name.
@@ -56,6 +59,7 @@ pub(super) struct Reader<'a> {
     /// It has omitted these sequences until this time.
     added_at: Option<DateTime<Utc>>,
     settled: Option<DateTime<Utc>>,
+    losses: Option<&'a BTreeMap<String, DateTime<Utc>>>,
 }
 
 impl<'a> Reader<'a> {
@@ -65,9 +69,11 @@ impl<'a> Reader<'a> {
         let is_partial = record.accepts_partial_history || (record.is_projection && record.catch_up.logs.is_empty());
         // A join that a catch-up has caused is dated at the start.
         let joined_at = policy.joined_at.map(|at| if Some(at) == start { at.max(created_at) } else { at });
-        let settled = record.settled.get(&format!("{producer_id}/{name}")).copied();
+        let prefix = format!("{producer_id}/{name}");
+        let settled = record.settled.get(&prefix).copied();
+        let losses = record.losses.get(&prefix);
         let needs_all_types = is_received || record.handles(ANY_EVENT_TYPE);
-        Self { record, needs_all_types, joined_at: joined_at.filter(|_| is_partial), added_at, settled }
+        Self { record, needs_all_types, joined_at: joined_at.filter(|_| is_partial), added_at, settled, losses }
     }
 
     /// Returns whether a position accounts for all earlier events of its sequence.
@@ -79,40 +85,52 @@ impl<'a> Reader<'a> {
         self.record.policy.joined_at.is_some() || self.added_at.is_some()
     }
 
-    /// Returns whether a loss has been found that may concern the first events of an aggregate. Their expiry must not
-    /// clear it. The feed loses none, because cleanup keeps unread events.
-    fn may_lack_first_events(&self) -> bool {
-        let Record { verification, lost_messages_at, .. } = self.record;
-        let has_loss =
-            lost_messages_at.is_some() || verification.as_ref().is_some_and(|last| last.verdict == Verdict::Lost);
-        has_loss && (self.record.route() == Route::Relay || self.added_at.is_some())
+    /// Returns whether the position shows that the event is absent and needed, even after the log has deleted it.
+    pub(super) fn is_gap(&self, evidence: &Evidence<'_>) -> bool {
+        // An ordered consumer needs every event after its first one of the aggregate, of any age or type.
+        !self.record.policy.is_unordered
+            && evidence.sequence > evidence.position
+            && (evidence.position > 0 || (self.needs_all_types && !self.may_join()))
+    }
+
+    /// Returns whether a log may have deleted an event that an earlier verification has found to be lost.
+    pub(super) fn has_expired_loss(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> bool {
+        let mut losses = self.losses.into_iter().flatten();
+        losses.any(|(name, recorded_at)| self.record.handles(name) && expired.get(name) >= Some(recorded_at))
     }
 
     /// Returns the time up to which a log may have deleted handled events, or `None` if it has recorded no deletion.
     pub(super) fn log_cutoff(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> Option<DateTime<Utc>> {
-        expired.iter().map(|(name, until)| if self.record.handles(name) { *until } else { BEGINNING }).max()
+        // A type that was handled while these sequences were omitted belonged to other aggregates.
+        let is_relevant = |name: &str, until: DateTime<Utc>| {
+            let since = self.record.handles_since(name);
+            since.is_some_and(|since| self.added_at.is_none_or(|added_at| since >= added_at || until > added_at))
+        };
+        expired.iter().map(|(name, until)| if is_relevant(name, *until) { *until } else { BEGINNING }).max()
     }
 
     /// Returns `None` if the event was applied or is not needed.
     pub(super) fn classify(&self, evidence: &Evidence<'_>) -> Option<Finding> {
-        let Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff } = *evidence;
-        let (is_ordered, is_passed) = (!self.record.policy.is_unordered, sequence <= position);
+        let Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff, .. } = *evidence;
+        let is_ordered = !self.record.policy.is_unordered;
+        let is_passed = sequence <= position;
         let after_barrier = |finding| Some(if is_drained { finding } else { Finding::Undecided });
         // The inbox row has expired, or an operator has accepted the gap.
         if is_ordered && is_passed && (sequence >= first || !self.may_join()) {
             return None;
         }
-        // An ordered consumer needs every event after its first one of the aggregate, of any age or type.
-        if is_ordered && !is_passed && (position > 0 || (self.needs_all_types && !self.may_join())) {
+        if self.is_gap(evidence) {
             return after_barrier(Finding::Lost);
         }
-        let excused_until = self.record.start.max(self.joined_at).max(self.settled).unwrap_or(BEGINNING);
+        let start = self.record.start.max(self.joined_at).unwrap_or(BEGINNING);
+        let excused_until = start.max(self.settled.unwrap_or(BEGINNING));
         let Some(event) = logged else {
             // The consumer has joined the sequence after this event, or has yet to join it.
             let precedes_join = is_ordered && self.may_join() && (sequence < first || first == 1);
-            let is_history = precedes_join && !self.may_lack_first_events();
-            return if log_cutoff.map_or(self.settled.is_some(), |cutoff| is_history || cutoff <= excused_until) {
-                None
+            let is_history = precedes_join && self.record.lost_messages_at.is_none();
+            let is_excused = log_cutoff.map_or(self.settled.is_some(), |cutoff| is_history || cutoff <= excused_until);
+            return if is_excused && !evidence.has_expired_loss {
+                (precedes_join && log_cutoff > Some(start)).then_some(Finding::Unchecked)
             } else if is_passed {
                 Some(Finding::Expired)
             } else {
@@ -139,6 +157,7 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::inbox::record::add_loss;
 
     fn day(number: i64) -> DateTime<Utc> {
         BEGINNING + TimeDelta::days(number)
@@ -162,15 +181,18 @@ mod tests {
 
     #[test]
     fn absence_is_a_loss_only_after_a_barrier() {
-        let (record, paid) = (billing(), logged("paid"));
-        let (direct, evidence) = (reader(&record), absent(&paid));
+        let record = billing();
+        let paid = logged("paid");
+        let direct = reader(&record);
+        let evidence = absent(&paid);
         assert_eq!(direct.classify(&evidence), Some(Finding::Lost));
         assert_eq!(direct.classify(&Evidence { is_drained: false, ..evidence }), Some(Finding::Undecided));
     }
 
     #[test]
     fn omitted_events_are_owed_only_if_handled_and_certainly_not_applied() {
-        let (record, paid) = (billing(), logged("paid"));
+        let record = billing();
+        let paid = logged("paid");
         let added = Reader { added_at: Some(day(2)), ..reader(&record) };
         assert_eq!(added.classify(&absent(&paid)), Some(Finding::Unhandled));
         assert_eq!(added.classify(&absent(&logged("placed"))), None);
@@ -178,8 +200,36 @@ mod tests {
     }
 
     #[test]
+    fn loss_affects_only_its_own_sequences_once_it_has_expired() {
+        let mut record = billing();
+        let expired = |event_type: &str, number| BTreeMap::from([(event_type.to_owned(), day(number))]);
+        add_loss(&mut record.losses, "shop/customer", "paid", day(1));
+        for number in [3, 4] {
+            add_loss(&mut record.losses, "shop/order", "paid", day(number));
+        }
+        assert!(!reader(&record).has_expired_loss(&expired("paid", 2)));
+        assert!(!reader(&record).has_expired_loss(&expired("placed", 3)));
+        for (number, remains) in [(2, true), (4, false)] {
+            record.settle(&[("shop/order".to_owned(), day(number))].into());
+            assert_eq!(reader(&record).has_expired_loss(&expired("paid", 3)), remains);
+        }
+    }
+
+    #[test]
+    fn added_aggregate_is_not_affected_by_the_earlier_expiry_of_others() {
+        let mut record = billing();
+        record.add_event_type("erased", day(2));
+        let added = Reader { added_at: Some(day(2)), ..reader(&record) };
+        let cutoff = |event_type: &str, number| added.log_cutoff(&[(event_type.to_owned(), day(number))].into());
+        assert_eq!(cutoff("paid", 1), Some(BEGINNING));
+        assert_eq!(cutoff("paid", 3), Some(day(3)));
+        assert_eq!(cutoff("erased", 1), Some(day(1)));
+    }
+
+    #[test]
     fn settling_excuses_only_earlier_evidence() {
-        let (mut record, paid) = (billing(), logged("paid"));
+        let mut record = billing();
+        let paid = logged("paid");
         record.policy.is_unordered = true;
         let rowless = Evidence { position: 3, inbox_cutoff: Some(day(2)), ..absent(&paid) };
         assert_eq!(reader(&record).classify(&rowless), Some(Finding::Expired));

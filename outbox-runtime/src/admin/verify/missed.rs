@@ -29,7 +29,8 @@ pub(super) async fn collect(
     let Subject { db, name, record, .. } = subject;
     let state = |row: &Missed| if row.is_skipped { EventState::Skipped } else { EventState::Unhandled };
     // The pages omit parked events, and an operator may queue or skip one meanwhile.
-    let (late, mut after) = (store::count_late(db, name).await?, None);
+    let late = store::count_late(db, name).await?;
+    let mut after = None;
     loop {
         let page = missed::page(db, name, record, after).await?;
         let Some(last) = page.last() else { break };

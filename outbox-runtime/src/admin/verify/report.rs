@@ -1,12 +1,15 @@
 //! The result of a verification.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::store::{
-    inbox::record::{ConsumerProgress, ExpiredEvents, Verdict},
+    inbox::record::{ConsumerProgress, ExpiredEvents, Losses, Verdict},
     stats::verify::Located,
 };
 
@@ -87,6 +90,9 @@ pub enum Action {
     /// Records that the unhandled and skipped events will never run.
     Dismiss,
     /// Moves the consumer past missing events that the log has deleted, and stops reporting expired evidence.
+    ///
+    /// If a projection needs a rebuild, this only withdraws the reported reason, which counts as one event. The next
+    /// verification lists the events that the projection lacks.
     Acknowledge,
 }
 
@@ -108,6 +114,8 @@ pub(super) struct Candidates {
     pub(super) expired_unhandled: BTreeMap<String, ExpiredEvents>,
     /// The entries of `Record::settled` that excuse those events, or that cover all events of a complete run.
     pub(super) clocks: BTreeMap<String, DateTime<Utc>>,
+    /// The entries to add to `Record::losses`.
+    pub(super) losses: Losses,
 }
 
 /// The result of a verification.
@@ -127,12 +135,18 @@ pub struct Report {
     pub keeps_feed_order: bool,
     /// The number of sequences that were compared.
     pub sequences: u64,
+    /// The number of events that the log has deleted, and that precede the first one that the consumer has received of
+    /// their aggregate. A consumer that joined mid-stream is assumed not to need them, so the verdict ignores them.
+    pub unchecked: u64,
     /// The number of events in each state that occurred. Applied events and those before the start are not counted.
     #[doc(hidden)]
     pub events: BTreeMap<EventState, u64>,
     /// How many of the missing events were recorded before a relay was added to the feed.
     #[doc(hidden)]
     pub missing_before_relay: u64,
+    /// The limit of the wait, if it was reached while pending events could still arrive or prove lost.
+    #[doc(hidden)]
+    pub timed_out_after: Option<Duration>,
     /// The first 1,000 ranges of events with a problem. Reused numbers are not listed, nor are unhandled and skipped
     /// events that the log has deleted.
     #[doc(hidden)]
@@ -158,9 +172,18 @@ impl Report {
         self.events.get(&state).copied().unwrap_or(0)
     }
 
+    /// Returns why the projection needs a rebuild, if it does.
+    #[doc(hidden)]
+    pub fn rebuild_reason(&self) -> Option<&str> {
+        match &self.progress {
+            Some(ConsumerProgress::NeedsRebuild { reason }) => Some(reason.as_str()),
+            _ => None,
+        }
+    }
+
     /// Summarizes the report.
     pub fn verdict(&self) -> Verdict {
-        if self.lost() > 0 || matches!(self.progress, Some(ConsumerProgress::NeedsRebuild { .. })) {
+        if self.lost() > 0 || self.rebuild_reason().is_some() {
             Verdict::Lost
         } else if self.progress.is_some()
             || !self.unread_types.is_empty()
@@ -183,6 +206,7 @@ impl Report {
             Action::Repair => found.missing.len() as u64,
             Action::RunMissed => found.missed.len() as u64,
             Action::Dismiss => (found.missed.len() + found.unlogged.len()) as u64,
+            Action::Acknowledge if self.rebuild_reason().is_some() => 1,
             Action::Acknowledge => found.expired + found.gaps.iter().map(EventRange::count).sum::<u64>(),
         }
     }

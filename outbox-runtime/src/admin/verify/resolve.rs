@@ -32,7 +32,8 @@ pub(super) async fn apply(
     action: Action,
     audit: Audit<'_>,
 ) -> Result<u64, StoreError> {
-    let (Subject { db, name, .. }, found) = (subject, &report.candidates);
+    let Subject { db, name, .. } = subject;
+    let found = &report.candidates;
     let kind = match action {
         Action::Repair => "repair",
         Action::RunMissed => "run_missed",
@@ -40,14 +41,18 @@ pub(super) async fn apply(
         Action::Acknowledge => "acknowledge",
     };
     // The entry comes first, so that an interruption cannot lose it.
-    let (count, fields) = (format!("events: {}", report.affected(action)), [kind, audit.actor, audit.reason]);
-    let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(&count), fields);
+    let detail = report.rebuild_reason().map_or_else(|| format!("events: {}", report.affected(action)), str::to_owned);
+    let fields = [kind, audit.actor, audit.reason];
+    let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(&detail), fields);
     autocommit::execute(db, &entry).await?;
     match action {
         Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
         Action::RunMissed => enqueue(subject, outboxes, &found.missed, true).await,
         Action::Dismiss => dismiss(subject, found, fields).await,
-        Action::Acknowledge => acknowledge(subject, found).await,
+        Action::Acknowledge => match report.rebuild_reason() {
+            Some(reason) => waive_rebuild(subject, reason).await,
+            None => acknowledge(subject, found).await,
+        },
     }
 }
 
@@ -82,6 +87,13 @@ async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Res
     events.extend(found.missed.iter().map(|event| (event.event_id, event.recorded_at)));
     let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
     Box::pin(missed::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection.then_some(audit))).await
+}
+
+async fn waive_rebuild(subject: &Subject, reason: &str) -> Result<u64, StoreError> {
+    let Subject { db, name, .. } = subject;
+    let waive = |entry: &mut Entry| entry.record.waive_rebuild(reason);
+    Registry::of(db, name)?.update(db, &waive).await?;
+    Ok(1)
 }
 
 async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     admin::error::AdminError,
     store::{
-        inbox::record::BEGINNING,
+        inbox::record::{BEGINNING, add_loss},
         outbox::{history, route::Route},
         stats::verify::{self as store, Located, Logged, Numbered, PAGE_ROWS},
     },
@@ -74,7 +74,8 @@ impl<'a> Scan<'a> {
         capacity: usize,
     ) -> Self {
         let holders = origins.iter().filter(|origin| origin.stored.contains(prefix)).collect();
-        let (producer_id, name) = (prefix.0.as_str(), prefix.1.as_str());
+        let producer_id = prefix.0.as_str();
+        let name = prefix.1.as_str();
         let prefix = format!("{producer_id}/{name}/");
         Self { subject, reader, origins, holders, producer_id, name, prefix, undecided: Vec::new(), capacity }
     }
@@ -103,7 +104,8 @@ impl<'a> Scan<'a> {
     }
 
     pub(super) async fn run(&mut self, report: &mut Report) -> Result<(), AdminError> {
-        let (holders, mut matched) = (self.holders.clone(), 0_u64);
+        let holders = self.holders.clone();
+        let mut matched = 0_u64;
         for (index, holder) in holders.iter().enumerate() {
             let mut after: Option<String> = None;
             loop {
@@ -170,7 +172,8 @@ impl<'a> Scan<'a> {
     /// not ahead.
     async fn compare(&mut self, page: &[Numbered], report: &mut Report) -> Result<u64, AdminError> {
         let positions = self.read_positions(page).await?;
-        let (mut matched, mut events) = (0, Vec::new());
+        let mut matched = 0;
+        let mut events = Vec::new();
         for ((id, last), position) in page.iter().zip(positions) {
             matched += u64::from((1..=*last).contains(&position));
             let proven = if self.reader.has_exact_positions() { position } else { 0 };
@@ -199,7 +202,8 @@ impl<'a> Scan<'a> {
         for (key, position) in &range {
             known.extend(key.strip_prefix(&self.prefix).map(|id| (id, *position)));
         }
-        let (mut found, mut others) = (Vec::with_capacity(page.len()), Vec::new());
+        let mut found = Vec::with_capacity(page.len());
+        let mut others = Vec::new();
         for (id, _) in page {
             let position = known.get(id.as_str()).copied();
             if position.is_none() {
@@ -230,11 +234,14 @@ impl<'a> Scan<'a> {
         let spans = store::spans(db, consumer, &keys).await?;
         let ids: Vec<_> = logged.iter().flatten().map(|(_, event)| event.event_id).collect();
         let processed = store::processed(db, consumer, &ids).await?;
-        let (inbox_cutoff, mut log_cutoff) = (store::expired_before(db, consumer).await?, None);
+        let inbox_cutoff = store::expired_before(db, consumer).await?;
+        let mut log_cutoff = None;
+        let mut has_expired_loss = false;
         if ids.len() < events.len() {
             for holder in &self.holders {
                 let expired = history::expired(&holder.db, BEGINNING).await?;
                 log_cutoff = self.reader.log_cutoff(&expired).max(log_cutoff);
+                has_expired_loss |= self.reader.has_expired_loss(&expired);
             }
         }
         let found = logged.iter().zip(parked).zip(spans);
@@ -247,7 +254,8 @@ impl<'a> Scan<'a> {
             let seen_at = logged.is_none_or(|event| !event.is_pending).then_some(candidate.seen_at.unwrap_or(now));
             let is_drained = seen_at.is_some_and(|at| self.all_barriers(barriers, index, |barrier| barrier.covers(at)));
             let (first, position) = span.unwrap_or((1, 0));
-            let evidence = Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff };
+            let evidence =
+                Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff, has_expired_loss };
             match if is_late.is_some() { Some(Finding::Undecided) } else { self.reader.classify(&evidence) } {
                 Some(Finding::Undecided) if self.undecided.len() < self.capacity => {
                     let awaited = match seen_at {
@@ -261,6 +269,12 @@ impl<'a> Scan<'a> {
                 Some(finding) => {
                     let is_early = index.zip(logged).is_some_and(|(index, event)| self.precedes_relay(index, event));
                     report.missing_before_relay += u64::from(is_early && finding == Finding::Lost);
+                    if let (Finding::Lost | Finding::Unhandled, Some(event)) = (finding, logged)
+                        && !self.reader.is_gap(&evidence)
+                    {
+                        let prefix = self.prefix.trim_end_matches('/');
+                        add_loss(&mut report.candidates.losses, prefix, &event.event_type, event.recorded_at);
+                    }
                     self.add(finding, (key, sequence), logged, report);
                 }
                 None => {}
@@ -291,6 +305,7 @@ impl<'a> Scan<'a> {
     fn add(&self, finding: Finding, (key, sequence): Numbered, logged: Option<&Logged>, report: &mut Report) {
         match (finding, logged) {
             (Finding::Undecided, _) => report.add_count(EventState::Pending, 1),
+            (Finding::Unchecked, _) => report.unchecked += 1,
             (Finding::Expired, _) => {
                 report.add_count(EventState::Unknown, 1);
                 report.candidates.expired += 1;

@@ -101,7 +101,9 @@ impl Origin {
     pub(super) async fn load(db: &DatabaseConnection) -> Result<Self, StoreError> {
         Schema::Outbox.check(db).await?;
         Schema::Outbox.check_settings(db).await?;
-        let (producer_id, clock, server) = (producer::id(db).await?, store::now(db).await?, store::server(db).await?);
+        let producer_id = producer::id(db).await?;
+        let clock = store::now(db).await?;
+        let server = store::server(db).await?;
         let mut stored = BTreeSet::new();
         for name in names::sequence_names(db).await? {
             let mut producers = store::producers(db, &name).await?;

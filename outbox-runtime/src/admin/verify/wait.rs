@@ -25,7 +25,8 @@ pub(super) async fn until_decided(
     report: &mut Report,
 ) -> Result<(), AdminError> {
     let Subject { db, name, .. } = subject;
-    let (started_at, mut changed_at) = (Instant::now(), Instant::now());
+    let started_at = Instant::now();
+    let mut changed_at = Instant::now();
     let mut awaited = list_awaited(scans, store::count_late(db, name).await?);
     while !awaited.is_empty() {
         // These reads precede the examination, which therefore sees the result of all work that they show as done.
@@ -47,7 +48,11 @@ pub(super) async fn until_decided(
             Awaited::Publication | Awaited::Arrival => changed_at.elapsed() < IDLE_LIMIT,
         });
         let left = limit.saturating_sub(started_at.elapsed());
-        if !outlook.is_active || !can_change || left.is_zero() {
+        if !outlook.is_active || !can_change {
+            break;
+        }
+        if left.is_zero() {
+            report.timed_out_after = Some(limit);
             break;
         }
         sleep(INTERVAL.min(left)).await;

@@ -113,7 +113,7 @@ where
     }
 }
 
-/// Replaces `RETURNING` on MySQL.
+/// Inserts `rows` and reads them back with a `SELECT`, because MySQL has no `RETURNING`.
 async fn insert_and_select<R: ActiveModelTrait + Send + Sync>(
     rows: Vec<R>,
     foreign_key: &[ColumnOf<R>],

@@ -55,26 +55,24 @@ use crate::{
 /// ```
 /// use std::time::Duration;
 /// use outbox_runtime::{Consumer, RetryPolicy, prelude::*};
-/// use sea_orm::{ConnectionTrait as _, sea_query::Query};
+/// use sea_orm::{ActiveModelTrait as _, Set};
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/entity.rs"));
+/// # entity!(bills, "bills", { pub id: i64, pub order_id: i64, pub cents: i64 });
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "order.paid", version = 1)]
 /// struct OrderPaid {
 ///     cents: i64,
 /// }
-/// #[derive(Debug, EventSet)]
-/// enum OrderEvent {
-///     Paid(OrderPaid),
-/// }
 ///
-/// async fn bill(event: OrderEvent, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
-///     let OrderEvent::Paid(paid) = event;
-///     let bill = [delivery.aggregate_id().into(), paid.cents.into()];
-///     tx.execute(Query::insert().into_table("bills").columns(["order_id", "cents"]).values(bill)?).await?;
+/// async fn bill(paid: OrderPaid, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+///     let order_id = delivery.aggregate_key()?;
+///     let bill = bills::ActiveModel { order_id: Set(order_id), cents: Set(paid.cents), ..Default::default() };
+///     bill.insert(tx).await?;
 ///     Ok(())
 /// }
 ///
-/// async fn start(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> Result<(), Box<dyn std::error::Error>> {
+/// async fn start(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> anyhow::Result<()> {
 ///     let consumer = Consumer::builder(db, "billing")
 ///         .retries(RetryPolicy::default().max_attempts(5))
 ///         .handler_timeout(Duration::from_secs(10))
@@ -85,6 +83,7 @@ use crate::{
 ///     consumer.stop().await?;
 ///     Ok(())
 /// }
+/// # fn main() {}
 /// ```
 ///
 /// # Multiple instances
@@ -328,9 +327,10 @@ impl ConsumerBuilder<Projection> {
         self
     }
 
-    /// Makes a [rebuild](Self::rebuild) apply the events that were skipped or replaced for this projection in their
-    /// original form. The projection forgets those repairs permanently, and also which events an operator
-    /// has dismissed.
+    /// Makes a [rebuild](Self::rebuild) apply the original events, even if an operator has skipped or replaced them
+    /// for this projection. By default, a rebuild repeats those repairs.
+    ///
+    /// This is permanent: later rebuilds ignore those repairs too, and earlier dismissals no longer apply.
     pub fn forget_repairs(mut self) -> Self {
         self.config.forgets_repairs = true;
         self
@@ -338,6 +338,8 @@ impl ConsumerBuilder<Projection> {
 
     /// Sets whether to catch up or rebuild although the logs lack events, for example after retention or a failover.
     /// Defaults to `false`. The projection then counts as caught up without them.
+    ///
+    /// **A rebuild then permanently deletes the data that came from those events**, unless snapshot events restore it.
     pub fn accept_partial_history(mut self, accept: bool) -> Self {
         self.config.accept_partial_history = accept;
         self
@@ -385,15 +387,18 @@ impl ConsumerBuilder<Projection> {
     ///
     /// ```
     /// use outbox_runtime::{consumer::{RebuildError, RebuildReport}, prelude::*};
-    /// use sea_orm::ConnectionTrait as _;
+    /// use sea_orm::{EntityTrait as _, sea_query::Expr};
+    /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/entity.rs"));
+    /// # entity!(products, "products", { pub id: i64, pub sold: i64 });
     ///
     /// async fn rebuild(stock: ProjectionBuilder) -> Result<RebuildReport, RebuildError> {
     ///     let reset = async |tx: &Tx| {
-    ///         tx.execute_unprepared("UPDATE products SET sold = 0").await?;
+    ///         products::Entity::update_many().col_expr(products::Column::Sold, Expr::value(0)).exec(tx).await?;
     ///         Ok(())
     ///     };
     ///     stock.rebuild_with(reset).await
     /// }
+    /// # fn main() {}
     /// ```
     ///
     /// # Errors
@@ -914,21 +919,24 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// ```
     /// use outbox_runtime::{Envelope, prelude::*};
-    /// use sea_orm::{ConnectionTrait as _, sea_query::Query};
+    /// use sea_orm::{EntityTrait as _, Set};
+    /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/entity.rs"));
+    /// # entity!(audit_log, "audit_log", { pub id: i64, pub aggregate_id: String, pub event_type: String });
     ///
     /// async fn audit(events: Vec<(Envelope, Delivery)>, tx: &Tx) -> anyhow::Result<()> {
-    ///     let mut insert = Query::insert();
-    ///     insert.into_table("audit").columns(["aggregate_id", "event_type"]);
-    ///     for (event, delivery) in events {
-    ///         insert.values([delivery.aggregate_id().into(), event.event_type.into()])?;
-    ///     }
-    ///     tx.execute(&insert).await?;
+    ///     let rows = events.into_iter().map(|(event, delivery)| audit_log::ActiveModel {
+    ///         aggregate_id: Set(delivery.aggregate_id().to_owned()),
+    ///         event_type: Set(event.event_type),
+    ///         ..Default::default()
+    ///     });
+    ///     audit_log::Entity::insert_many(rows).exec(tx).await?;
     ///     Ok(())
     /// }
     ///
     /// fn build(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
     ///     Consumer::builder(db, "audit").on_batch(audit)
     /// }
+    /// # fn main() {}
     /// ```
     #[doc(alias = "bulk")]
     pub fn on_batch<E: EventSet + Send + 'static>(mut self, handler: impl BatchHandler<E>) -> Self {
@@ -1024,7 +1032,8 @@ impl<K: 'static> ConsumerBuilder<K> {
         };
         if let Err(error) = &result {
             // The result of a spawned task is often discarded.
-            let (consumer, error) = (&*name, chain(error));
+            let consumer = &*name;
+            let error = chain(error);
             tracing::error!(consumer, error, "consumer terminated with an error");
         }
         result
@@ -1083,7 +1092,8 @@ impl<K: 'static> ConsumerBuilder<K> {
         config.has_unlisted_types = handlers.has_unlisted_types;
         config.aggregates = config.resolve_aggregates();
         steps.iter().try_for_each(|step| step.upcaster().map(drop))?;
-        let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
+        let quota = PoolShare::new(&db);
+        let memory = MemoryBudget::new(config.max_buffer_bytes);
         let retry_order = match (config.is_ordered(), config.accept_foreign_events) {
             (true, false) => RetryOrder::Sequence,
             (true, true) => RetryOrder::Mixed,

@@ -591,7 +591,8 @@ impl Handlers {
 
     /// Calls each handler whose set contains the event. Returns the greatest result of any set.
     async fn call_handlers(&self, delivery: &Delivery, effects: EffectOutcomes, tx: &Tx) -> Result<Handling, Failure> {
-        let (mut handling, mut calls) = (Handling::UnknownType, Vec::new());
+        let mut handling = Handling::UnknownType;
+        let mut calls = Vec::new();
         for prepare in &self.on_event {
             let (result, parts) = self.classify(prepare(delivery.event()))?;
             handling = handling.max(result);

@@ -350,7 +350,9 @@ impl StatusReporter {
 
     /// Reports what this instance does, and the progress of the consumer.
     pub(crate) fn set_state(&self, state: ConsumerState, entry: &Entry) {
-        let (consumer, progress, record) = (&*self.consumer, entry.progress(), &entry.record);
+        let consumer = &*self.consumer;
+        let progress = entry.progress();
+        let record = &entry.record;
         self.set_clock(entry.now);
         let caught_up = if record.is_projection {
             self.observed().started_at.is_some_and(|time| entry.has_applied_until(time))
@@ -570,7 +572,8 @@ mod tests {
         let status = reporter.subscribe();
         let _running = reporter.running_guard();
         reporter.set_source_connected();
-        let (read, write) = (reporter.outage_guard(), reporter.outage_guard());
+        let read = reporter.outage_guard();
+        let write = reporter.outage_guard();
         drop(read);
         assert!(!status.borrow().health().ready);
         drop(write);

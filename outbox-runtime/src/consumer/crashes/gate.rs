@@ -94,8 +94,10 @@ mod tests {
     fn isolated_attempt_overlaps_only_expired_ones() {
         let gate = Gate::new();
         let enqueue = |isolated_event, limit| gate.enqueue(Attempt { isolated_event, started_at: None, limit });
-        let (running, expired) = (enqueue(None, Duration::MAX), enqueue(None, Duration::ZERO));
-        let (isolated, later) = (enqueue(Some(Uuid::nil()), Duration::MAX), enqueue(None, Duration::MAX));
+        let running = enqueue(None, Duration::MAX);
+        let expired = enqueue(None, Duration::ZERO);
+        let isolated = enqueue(Some(Uuid::nil()), Duration::MAX);
+        let later = enqueue(None, Duration::MAX);
         assert!(gate.try_start(running.ticket, false) && gate.try_start(expired.ticket, false));
         assert!(!gate.try_start(isolated.ticket, true) && !gate.is_isolating(Uuid::nil()));
         drop(running);

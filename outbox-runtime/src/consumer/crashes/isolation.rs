@@ -133,7 +133,8 @@ pub(crate) async fn process(
     prior: &mut PriorAttempt,
     retry: &mut Retry<'_>,
 ) -> Result<Outcome, ProcessError> {
-    let (instance, mut suspect) = (processor.instance(), None);
+    let instance = processor.instance();
+    let mut suspect = None;
     let mut guard = admit(instance, None).await?;
     let mut tracked = Vec::new();
     if let WorkItem::Delivery(event) = item {
@@ -162,7 +163,8 @@ pub(crate) async fn process(
     if has_ended {
         instance.suspects().acquit(event_id);
     }
-    let (db, row) = (&instance.db, &instance.store.heartbeat);
+    let db = &instance.db;
+    let row = &instance.store.heartbeat;
     // An error must not hide a commit. At worst, it attributes one unrelated crash to the event.
     let _ = Box::pin(try_with_retry(instance, || row.end_isolation(db, event_id, has_ended))).await;
     match result {
@@ -178,7 +180,9 @@ fn isolate<'a>(
     prior: &'a mut PriorAttempt,
 ) -> BoxFuture<'a, Result<GateGuard<'static>, ProcessError>> {
     Box::pin(async move {
-        let (db, row, event_id) = (&instance.db, &instance.store.heartbeat, info.event_id);
+        let db = &instance.db;
+        let row = &instance.store.heartbeat;
+        let event_id = info.event_id;
 
         let mut peers = try_with_retry(instance, || row.peers(db)).await?.map_err(ProcessError::Rejected)?;
         peers.retain(|peer| peer.isolated_event == Some(event_id));

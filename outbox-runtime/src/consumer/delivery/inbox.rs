@@ -236,7 +236,8 @@ impl<'a> InboxTx<'a> {
             if let Some(failure) = rejection {
                 self.record_attempt(ready, failure).await?;
             }
-            let (consumer, event_id) = (&*self.instance.name, ready.event.context.event_id);
+            let consumer = &*self.instance.name;
+            let event_id = ready.event.context.event_id;
             if rejection.and_then(classify) == Some(Rejection::IfRepeated)
                 && !self.has_repair(event_id, "dismiss").await?
             {
@@ -371,7 +372,8 @@ impl<'a> InboxTx<'a> {
         let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via, is_missed };
         let (reason, error) = match decision {
             DeliveryDecision::Apply if is_postponed && failed.is_none() => {
-                let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
+                let reason = ParkReason::BehindParked;
+                let retry_after = Some(Duration::ZERO);
                 let state = ParkState { reason, attempts: 0, retry_after, error: None };
                 return Ok(Plan::Commit(self.park(event, state).await?));
             }
@@ -685,7 +687,8 @@ impl<'a> InboxTx<'a> {
 
     /// Quarantines a parked event that must not be attempted. Uses no attempt and keeps the envelope.
     async fn quarantine(self, info: AttemptInfo, error: String) -> Result<Outcome, DbErr> {
-        let (reason, error) = (ParkReason::Quarantined, Some(error));
+        let reason = ParkReason::Quarantined;
+        let error = Some(error);
         let state = ParkState { reason, attempts: info.attempt.saturating_sub(1), retry_after: None, error };
         self.store.parked.update(self.tx, info.event_id, &state).await?;
         Ok(Outcome::Parked { info, reason, is_new: false, is_failure: false, error: state.error })

@@ -261,7 +261,8 @@ impl Processor {
             let event = Arc::clone(delivery.event());
             return Ok(CompletedEffects { event, outcomes: EffectOutcomes::default(), observed_steps: Vec::new() });
         }
-        let (instance, event) = (Arc::clone(&self.instance), Arc::clone(delivery.event()));
+        let instance = Arc::clone(&self.instance);
+        let event = Arc::clone(delivery.event());
         let span = span::effects(&event.context, &event.event_type, info.attempt, &self.instance.name);
         let context = Arc::new(EffectContext::new(instance, event));
         #[cfg(feature = "testing")]
@@ -389,11 +390,13 @@ impl Processor {
         if is_duplicate {
             return Ok(Outcome::Duplicate { more_due });
         }
-        let (event, attempt) = (&ready.event, ready.attempt);
+        let event = &ready.event;
+        let attempt = ready.attempt;
         let failed = |failure| Rollback::from(AttemptError::failed(AttemptInfo::new(event, attempt), failure));
         if let Some(failure) = prior.rejection(event, attempt) {
             inbox.omit(ready, Some(failure)).await?;
-            let (info, continuity) = (AttemptInfo::new(event, attempt), ready.continuity(&self.instance));
+            let info = AttemptInfo::new(event, attempt);
+            let continuity = ready.continuity(&self.instance);
             return Ok(Outcome::Applied { info, more_due, continuity });
         }
         let Instance { name, store, .. } = &*self.instance;
@@ -665,7 +668,8 @@ impl Processor {
         if is_timeout || tx.saw_transient_failure() || tx.saw_failed_statement() {
             // The batch itself may have made a statement fail, which skips a handler's cleanup like a cancellation.
             tx.discard_connection();
-            let (consumer, size) = (&*self.instance.name, groups.iter().map(Vec::len).sum::<usize>());
+            let consumer = &*self.instance.name;
+            let size = groups.iter().map(Vec::len).sum::<usize>();
             tracing::warn!(consumer, size, is_timeout, "batch timed out or a statement in it failed; limiting batches");
             self.batch_size.limit(if is_timeout { size / 4 } else { 1 }, Instant::now());
         }
@@ -697,7 +701,8 @@ impl Processor {
         }
         let session = Session::of(tx).await?;
         let size: usize = prefixes.iter().map(Vec::len).sum();
-        let (limit, started_at) = (time_limit(session.as_ref()), Instant::now());
+        let limit = time_limit(session.as_ref());
+        let started_at = Instant::now();
         let handlers = async {
             let outcomes = self.handle_batch(tx, prefixes).await?;
             if matches!(session, Some(Session::Postgres { .. })) {
@@ -753,13 +758,15 @@ impl Processor {
 
     /// Passes the collected events to the batch handler, unless there are none.
     async fn call_batch_handler(&self, tx: &Tx, call: &mut BatchCall) -> Result<(), BatchError> {
-        let (consumer, size) = (&*self.instance.name, call.count());
+        let consumer = &*self.instance.name;
+        let size = call.count();
         if size == 0 {
             return Ok(());
         }
         reach(FaultPoint::AfterInbox).await?;
         let _handler = self.instance.quota.handler_guard();
-        let (span, started_at) = (call.span(consumer), Instant::now());
+        let span = call.span(consumer);
+        let started_at = Instant::now();
         let watched = self.watchdog.watch(None, without_deadlines(call.run(tx)));
         let running = timeout(self.instance.config.handler_timeout, watched);
         let (finished, has_emitted) = without_cause(running).instrument(span.clone()).await;
@@ -834,7 +841,8 @@ async fn terminate(instance: &Instance, tx: Tx, session: Session) {
         result = session.terminate(&instance.db) => result,
     };
     if let Err(error) = result {
-        let (consumer, error) = (&*instance.name, chain(&error));
+        let consumer = &*instance.name;
+        let error = chain(&error);
         tracing::debug!(consumer, error, "failed to terminate the session of a batch; waiting for its statement");
     }
     rollback.await;

@@ -280,7 +280,8 @@ pub(crate) fn park_state_after(failure: &Failure, attempt: u32, age: Duration, c
     if let Some(requested) = failure.outage_delay() {
         // Waiting as long again doubles the delay without a count of retries.
         let retry_after = Some(config.retries.bounded(age.min(MAX_OUTAGE_DELAY)).max(requested).max(MIN_OUTAGE_DELAY));
-        let (reason, attempts) = (ParkReason::Unavailable, attempt.saturating_sub(1));
+        let reason = ParkReason::Unavailable;
+        let attempts = attempt.saturating_sub(1);
         return ParkState { reason, attempts, retry_after, error: Some(failure.describe()) };
     }
     let delay = if config.keeps_feed_order() {

@@ -134,7 +134,8 @@ impl SagaRunner {
     }
 
     fn update(&self, registration: &mut Registration) -> Result<(), ConsumerError> {
-        let (start_types, steps) = (self.saga.start_types(), self.saga.step_names());
+        let start_types = self.saga.start_types();
+        let steps = self.saga.step_names();
         let overlaps = |ours: &[String], theirs: &[String]| ours.iter().any(|name| theirs.contains(name));
         if !registration.consumers.contains(&self.consumer) {
             let is_same = overlaps(&start_types, &registration.start_types) && overlaps(&steps, &registration.steps);
@@ -195,7 +196,8 @@ impl SagaRunner {
             match result {
                 Ok(None) => Ok(Handling::Accepted),
                 Ok(Some(reason)) => {
-                    let (saga, event_id) = (self.saga.name(), event.context.event_id);
+                    let saga = self.saga.name();
+                    let event_id = event.context.event_id;
                     let consumer = &*self.consumer;
                     tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
                     metrics::count(&status.database(), metrics::SAGA_IGNORED, &[("saga", saga), ("reason", reason)], 1);
@@ -213,7 +215,8 @@ impl SagaRunner {
     async fn outlasts_retention(&self, tx: &Tx, event: &Envelope) -> Result<bool, DbErr> {
         // Another instance, or an earlier release, may have a shorter retention than this one.
         let retention = self.store.registration(tx, false).await?.retention;
-        let (retention, now) = (retention.and_then(|period| TimeDelta::from_std(period).ok()), clock::now());
+        let retention = retention.and_then(|period| TimeDelta::from_std(period).ok());
+        let now = clock::now();
         Ok(retention.is_some_and(|limit| now - event.context.occurred_at > limit))
     }
 
@@ -386,7 +389,8 @@ impl SagaRunner {
         let Transition { progress, message, timeout } = transition;
         self.store.update(tx, key, &progress, &headers, timeout).await?;
         if let Some(reason) = progress.stuck_reason() {
-            let (consumer, saga) = (&*self.consumer, self.saga.name());
+            let consumer = &*self.consumer;
+            let saga = self.saga.name();
             tracing::error!(consumer, saga, key, reason, "saga is stuck; inspect it with `outbox saga show NAME KEY`");
         }
         let sequence = self.send(tx, key, message, headers).await?;
@@ -450,7 +454,9 @@ impl SagaRunner {
                     if let Some(error) = error.database_error() {
                         db::failover::reconnect_if_read_only(db, error);
                     }
-                    let (consumer, saga, error) = (&*self.consumer, self.saga.name(), chain(&error));
+                    let consumer = &*self.consumer;
+                    let saga = self.saga.name();
+                    let error = chain(&error);
                     tracing::warn!(consumer, saga, error, "failed to process saga deadlines or retention; retrying");
                 }
             }
@@ -507,7 +513,8 @@ impl SagaRunner {
             };
             // The problem may affect only this instance, which must not stay at the front of the queue.
             if let Some(reason) = reason {
-                let (consumer, saga) = (&*self.consumer, self.saga.name());
+                let consumer = &*self.consumer;
+                let saga = self.saga.name();
                 let error = redacted_error(None, &reason);
                 tracing::warn!(consumer, saga, key, error, "cannot process saga deadline; postponing it");
                 let reason = format!("cannot process the deadline: {}", reason.replace('\0', "\u{fffd}"));
@@ -746,7 +753,8 @@ impl CatchUp {
         if std::mem::replace(&mut self.received, received) != received {
             self.idle_since = now;
         }
-        let (lag, has_waited) = (status.lag.unwrap_or(0), now - self.available_since >= MAX_CATCH_UP);
+        let lag = status.lag.unwrap_or(0);
+        let has_waited = now - self.available_since >= MAX_CATCH_UP;
         if !has_waited {
             self.target = received.saturating_add(lag);
         }

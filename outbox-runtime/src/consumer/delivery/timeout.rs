@@ -31,7 +31,8 @@ pub(crate) fn timed_out<'a>(
     tx: Option<&'a Tx>,
 ) -> BoxFuture<'a, Failure> {
     Box::pin(async move {
-        let (consumer, limit) = (&*instance.name, instance.config.handler_timeout);
+        let consumer = &*instance.name;
+        let limit = instance.config.handler_timeout;
         let hint = if tx.is_some() && instance.quota.pool_size() == 1 { SINGLE_CONNECTION_HINT } else { "" };
         let AttemptInfo { event_id, aggregate_type, aggregate_id, attempt, .. } = info;
         tracing::warn!(consumer, %event_id, aggregate_type, aggregate_id, attempt, ?limit, "handler timed out{hint}");

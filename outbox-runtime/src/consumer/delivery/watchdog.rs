@@ -77,7 +77,8 @@ impl Watchdog {
         self.runtime.get_or_init(Handle::current);
         let mut future = Box::pin(future);
         poll_fn(move |context| {
-            let (thread, blocked) = (thread::current().id(), BLOCKED.try_with(Clone::clone).unwrap_or_default());
+            let thread = thread::current().id();
+            let blocked = BLOCKED.try_with(Clone::clone).unwrap_or_default();
             lock(&self.calls).push(Call { thread, event_id, blocked, duration: Duration::ZERO, report: None });
             let _guard = CallGuard(self, thread);
             future.as_mut().poll(context)
@@ -113,10 +114,13 @@ impl Watchdog {
 
     fn report(&self, event_id: Option<Uuid>, runtime: &Handle) -> Report {
         let subject = event_id.map_or_else(|| "a batch".to_owned(), |id| format!("event {id}"));
-        let (consumer, event_id, limit) = (self.status.consumer(), event_id.map(tracing::field::display), self.limit);
+        let consumer = self.status.consumer();
+        let event_id = event_id.map(tracing::field::display);
+        let limit = self.limit;
         tracing::error!(consumer, event_id, ?limit, "handler is blocking its thread; use `spawn_blocking`");
         self.status.record_error(&format!("the handler of {subject} is blocking its thread"));
-        let (status, (report, ended)) = (self.status.clone(), oneshot::channel::<()>());
+        let status = self.status.clone();
+        let (report, ended) = oneshot::channel::<()>();
         runtime.spawn(async move {
             let _stall = status.stall_guard();
             let _ = ended.await;

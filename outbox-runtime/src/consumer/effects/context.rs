@@ -6,10 +6,14 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use tokio::{
     sync::watch,
+    task::JoinError,
     time::{self, Instant},
 };
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::error::{CallError, EffectError};
@@ -18,7 +22,7 @@ use crate::{
         api::error::HandlerError,
         delivery::{
             retry::{rejection_backoff, try_with_retry},
-            types::{AttemptError, key_of},
+            types::{AttemptError, Halt, key_of},
         },
         instance::shared::Instance,
     },
@@ -147,14 +151,14 @@ impl EffectContext {
 
     /// Records that a call is about to be made, unless the step has already succeeded.
     pub(super) async fn start(
-        &self,
+        self: &Arc<Self>,
         step: &str,
         timeout: Duration,
         takeover: Takeover,
     ) -> Result<StepStart, EffectError> {
         self.reserve_name(step)?;
         let call = NewCall { id: Uuid::now_v7(), timeout };
-        let start = Box::pin(self.claim(step, call, takeover)).await?;
+        let start = self.in_task(step, move |context, step| Box::pin(context.claim(step, call, takeover))).await?;
         if !matches!(start, StepStart::AlreadySucceeded(Err(_))) {
             self.observed_steps.lock().unwrap_or_else(PoisonError::into_inner).push(step.to_owned());
         }
@@ -164,7 +168,8 @@ impl EffectContext {
     }
 
     async fn claim(&self, step: &str, call: NewCall, takeover: Takeover) -> Result<StepStart, EffectError> {
-        let (db, journal) = (&self.instance.db, &self.journal);
+        let db = &self.instance.db;
+        let journal = &self.journal;
         let NewCall { id: call_id, timeout, .. } = call;
         let claimed = |deadline, is_in_doubt| {
             StepStart::Claimed(Claim {
@@ -238,12 +243,18 @@ impl EffectContext {
     /// Retries until shutdown, because an unrecorded call would be repeated. Discards the response if the database does
     /// not accept it.
     pub(super) async fn record_success(
-        &self,
+        self: &Arc<Self>,
         step: &str,
-        mut response: StoredResponse,
+        response: StoredResponse,
     ) -> Result<StoredResponse, EffectError> {
-        let (db, journal) = (&self.instance.db, &self.journal);
-        let (mut delays, mut rejections) = (rejection_backoff(), 0);
+        self.in_task(step, move |context, step| Box::pin(context.store_response(step, response))).await
+    }
+
+    async fn store_response(&self, step: &str, mut response: StoredResponse) -> Result<StoredResponse, EffectError> {
+        let db = &self.instance.db;
+        let journal = &self.journal;
+        let mut delays = rejection_backoff();
+        let mut rejections = 0;
         loop {
             let error = match try_with_retry(&self.instance, || journal.record_success(db, step, &response)).await {
                 Ok(Ok(())) => {
@@ -265,11 +276,22 @@ impl EffectContext {
         }
     }
 
-    pub(super) async fn record_failure(&self, step: &str, claim: &Claim, error: &CallError) -> Result<(), EffectError> {
-        let (db, journal) = (&self.instance.db, &self.journal);
+    pub(super) async fn record_failure(
+        self: &Arc<Self>,
+        step: &str,
+        claim: &Claim,
+        error: &CallError,
+    ) -> Result<(), EffectError> {
+        let call_id = claim.call_id;
         let state = if error.is_rejection() { EffectState::Failed } else { EffectState::Unknown };
         let message = error.describe();
-        self.with_retry(step, || journal.record_failure(db, step, claim.call_id, state, &message)).await?;
+        self.in_task(step, move |context, step| {
+            Box::pin(async move {
+                let db = &context.instance.db;
+                context.with_retry(step, || context.journal.record_failure(db, step, call_id, state, &message)).await
+            })
+        })
+        .await?;
         self.instance.status.record_effect(state);
         Ok(())
     }
@@ -305,10 +327,12 @@ impl EffectContext {
     /// that was erased, and no call is unfinished.
     pub(crate) async fn ends_at_erased_response(&self, error: &HandlerError) -> bool {
         let Some(step) = erased_step(error) else { return false };
-        let (db, journal) = (&self.instance.db, &self.journal);
+        let db = &self.instance.db;
+        let journal = &self.journal;
         let is_complete = self.with_retry(step, || journal.is_complete(db)).await.unwrap_or(false);
         if is_complete {
-            let (consumer, event_id) = (&*self.instance.name, self.event.context.event_id);
+            let consumer = &*self.instance.name;
+            let event_id = self.event.context.event_id;
             tracing::warn!(consumer, %event_id, step, "step response was erased; omitting the rest of its closure");
         }
         is_complete
@@ -324,6 +348,25 @@ impl EffectContext {
             return Ok(());
         };
         Err(EffectError::InvalidName { step: step.to_owned(), reason })
+    }
+
+    /// Runs `operation` in a task, which is cancelled with the returned future.
+    ///
+    /// A closure can stop polling one step while it awaits another, as a loop over a buffered stream does. The first
+    /// step would otherwise keep its connection, or its place in the queue for one, and block the second forever.
+    async fn in_task<T, F>(self: &Arc<Self>, step: &str, operation: F) -> Result<T, EffectError>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a Self, &'a str) -> BoxFuture<'a, Result<T, EffectError>> + Send + 'static,
+    {
+        let context = Arc::clone(self);
+        let name = step.to_owned();
+        let task = tokio::spawn(async move { operation(&context, &name).await }.in_current_span());
+        match AbortOnDropHandle::new(task).await.map_err(JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            Err(Err(_)) => Err(self.interrupt(step, AttemptError::Halt(Halt::Shutdown))),
+        }
     }
 
     /// Runs `operation`, retrying conflicts and outages. Any other error interrupts the attempt.

@@ -198,7 +198,9 @@ impl Effects {
         self.context.record_failure(step, claim, &error).await?;
         #[cfg(feature = "testing")]
         Box::pin(self.context.await_other_steps()).await;
-        let (step, is_rejection, source) = (step.to_owned(), error.is_rejection(), error.into_source());
+        let step = step.to_owned();
+        let is_rejection = error.is_rejection();
+        let source = error.into_source();
         Err(if is_rejection { EffectError::Rejected { step, source } } else { EffectError::Unknown { step, source } })
     }
 }

@@ -74,7 +74,8 @@ pub(crate) fn start<'a>(
     logs: &'a Logs,
     record: &'a Record,
 ) -> (LogSource, BoxFuture<'a, Result<(), StoreError>>) {
-    let ((sender, pages), (opened, open_pages)) = (mpsc::channel(1), mpsc::channel(MAX_OPEN_PAGES));
+    let (sender, pages) = mpsc::channel(1);
+    let (opened, open_pages) = mpsc::channel(MAX_OPEN_PAGES);
     let feed = async move {
         let reading = read(instance, logs, record.clone(), &sender, opened);
         try_join(reading, save_checkpoints(instance, record, open_pages)).await.map(drop)
@@ -162,7 +163,9 @@ async fn save_checkpoints(
     record: &Record,
     mut pages: mpsc::Receiver<OpenPage>,
 ) -> Result<(), StoreError> {
-    let (registry, mut saved_at, mut speed) = (&instance.store.registry, Instant::now(), None);
+    let registry = &instance.store.registry;
+    let mut saved_at = Instant::now();
+    let mut speed = None;
     let is_current = |entry: &Entry| registry.is_reader(entry) && entry.record.is_same_turn(record);
     while let Some(OpenPage { events, passed, is_last, mut acknowledgements, checkpoint }) = pages.recv().await {
         for _ in 0..events {

@@ -102,7 +102,8 @@ impl Logs {
             let is_needed = |name: &str| record.handles(name) || record.event_types.is_empty();
             if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
                 let remedy = if record.is_projection {
-                    "set `accept_partial_history` to continue without them"
+                    "`accept_partial_history` continues without them, but the projection then permanently lacks their \
+                     data, unless you emit snapshot events"
                 } else if record.catch_up.is_repeated || has_begun {
                     "set `join_mid_stream` to continue without them"
                 } else {

@@ -139,7 +139,8 @@ impl<'a> Heartbeat<'a> {
     }
 
     fn report(&mut self, now: Instant) -> Report {
-        let (status, incidents) = (self.instance.status.current(), self.instance.status.incidents());
+        let status = self.instance.status.current();
+        let incidents = self.instance.status.incidents();
         let has_work = !status.paused && status.lag.is_some_and(|lag| lag > 0);
         let is_stalled = self.progress.update(status.processed(), has_work, now);
         let problem = status.health().reason.filter(|_| !self.is_rebuild);
@@ -162,7 +163,8 @@ impl<'a> Heartbeat<'a> {
             ConsumerState::Running
         };
         let (error_age, last_error) = incidents.error.map(|(at, error)| (now - at, error)).unzip();
-        let (progress_age, loss_age) = (self.progress.made_at.map(|at| now - at), incidents.loss.map(|at| now - at));
+        let progress_age = self.progress.made_at.map(|at| now - at);
+        let loss_age = incidents.loss.map(|at| now - at);
         let drained_at = self.instance.status.drained_at();
         Report {
             state,

@@ -75,13 +75,15 @@ pub(crate) enum TurnError {
     Fatal(#[from] ConsumerError),
 }
 
-/// The task of an instance in one turn.
+/// The action that an instance takes after reading the consumer's stored record.
 pub(crate) enum Role {
-    /// It waits for the record to change, or at most this long.
+    /// Waits until the record changes or this timeout expires.
     Wait(Duration),
-    /// It attempts the event at which the projection has stopped.
+    /// Retries the event at which the projection has stopped.
     Retry(Record, Stop),
+    /// Applies past events from the logs.
     CatchUp(Record, Logs),
+    /// Applies new events from the source.
     Live(Record),
 }
 
@@ -141,7 +143,8 @@ async fn run_until_shutdown<S: Source>(
     let _running = status.running_guard();
     // Rebound so that the source is dropped before the consumer is reported as stopped.
     let mut reader = reader;
-    let (stop, mut heartbeat) = (instance.shutdown.child_token(), Heartbeat::new(instance));
+    let stop = instance.shutdown.child_token();
+    let mut heartbeat = Heartbeat::new(instance);
     let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
     let deadlines = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
     let upkeep = join(scrub_periodically(instance, &stop), isolation::maintain(instance, &stop));
@@ -210,7 +213,8 @@ impl<'a> Lifecycle<'a> {
 
     pub(crate) fn start(&mut self, feed: Option<DatabaseConnection>) -> BoxFuture<'_, Result<Entry, Halt>> {
         Box::pin(async move {
-            let (instance, has_effects) = (self.instance, self.processor.has_effects());
+            let instance = self.instance;
+            let has_effects = self.processor.has_effects();
             self.findings.inbox_id = startup::check(instance).await?;
             if feed.is_none()
                 && let Err(error) = copy::check_transport(true)
@@ -260,7 +264,9 @@ impl<'a> Lifecycle<'a> {
 
     async fn take_turns<S: Source>(&self, reader: &mut Reader<S>) -> Result<(), ConsumerError> {
         let Instance { db, config, status, .. } = self.instance;
-        let (mut polls, mut retries, mut outage) = (self.poll_delays(), outage_backoff(), None);
+        let mut polls = self.poll_delays();
+        let mut retries = outage_backoff();
+        let mut outage = None;
         let mut kept = TurnState::default();
         loop {
             let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
@@ -295,7 +301,8 @@ impl<'a> Lifecycle<'a> {
     }
 
     pub(crate) fn report(&self, error: &StoreError) {
-        let (consumer, error) = (&*self.instance.name, chain(error));
+        let consumer = &*self.instance.name;
+        let error = chain(error);
         tracing::warn!(consumer, error, "failed to read a log or the consumer's record; retrying");
         self.instance.status.record_error(&error);
     }
@@ -332,7 +339,7 @@ impl<'a> Lifecycle<'a> {
             entry = startup::activate(self.instance, entry).await?;
         }
         let Some(mut entry) = Box::pin(self.subscribe(reader, entry, kept)).await? else { return Ok(Role::IDLE) };
-        if self.must_leave_feed(reader, &entry.record) || (config.is_serial() && !store.registry.is_reader(&entry)) {
+        if self.must_leave_feed(&entry.record) || (config.is_serial() && !store.registry.is_reader(&entry)) {
             // Another instance has joined the feed or taken the lease during this turn.
             return Ok(Role::IDLE);
         }
@@ -389,23 +396,20 @@ impl<'a> Lifecycle<'a> {
         Ok(conflict.is_none())
     }
 
-    fn must_leave_feed<S: Source>(&self, reader: &Reader<S>, record: &Record) -> bool {
-        record.is_on_feed() && self.findings.feed.is_none() && reader.subscription().is_none()
+    fn must_leave_feed(&self, record: &Record) -> bool {
+        record.is_on_feed() && self.findings.feed.is_none()
     }
 
     /// Moves the consumer if this instance reads a broker. Returns whether the instance may take events.
     async fn leave_feed<S: Source>(&self, reader: &mut Reader<S>, entry: &mut Entry) -> Result<bool, TurnError> {
-        if !self.must_leave_feed(reader, &entry.record) {
+        if !self.must_leave_feed(&entry.record) {
             return Ok(true);
         }
         self.release(entry).await?;
         reader.prepare(self.describe(&entry.record), false).await;
         let Some(result) = self.instance.shutdown.run_until_cancelled(reader.connect()).await else { return Ok(false) };
         result.map_err(ConsumerError::Source)?;
-        // A wrapper that does not forward `database` hides the feed until it has connected.
-        if reader.subscription().is_none()
-            && let Some(state) = Box::pin(moving::leave_feed(self.instance, entry)).await?
-        {
+        if let Some(state) = Box::pin(moving::leave_feed(self.instance, entry)).await? {
             self.instance.status.set_state(state, entry);
             return Ok(false);
         }
@@ -472,6 +476,7 @@ impl<'a> Lifecycle<'a> {
                 && !config.joins_mid_stream(record)
                 && record.added_aggregates.is_empty(),
             is_exclusive: config.is_serial(),
+            expects_broker: self.findings.feed.is_none(),
             share: Some(Arc::clone(&self.instance.presence.share)),
             peers_connected: config.peers_connected.clone(),
             read_ahead: config.read_ahead(),
@@ -517,10 +522,6 @@ impl<'a> Lifecycle<'a> {
             return Ok(Some(entry));
         }
         has_older |= reader.had_backlog();
-        // A wrapper of the source has not forwarded `database`, so the log was unknown until now.
-        if let Some(log) = reader.log().filter(|_| is_undecided && self.findings.feed.is_none()) {
-            has_older = has_older || startup::has_older_events(config, &entry.record, &log).await?;
-        }
         let logs = Logs::open(self.instance, &entry.record, reader.log().as_ref()).await?;
         let is_complete = subscription.is_some_and(|subscription| subscription.is_complete) && logs.ids().count() == 1;
         let decide = |Entry { record, .. }: &mut Entry| {
@@ -557,7 +558,8 @@ impl<'a> Lifecycle<'a> {
     /// Checks and measures the logs, and stores the result. Returns whether the catch-up can proceed.
     pub(crate) fn plan<'b>(&'b self, logs: &'b Logs, entry: &'b mut Entry) -> BoxFuture<'b, Result<bool, StoreError>> {
         Box::pin(async move {
-            let (registry, before) = (&self.instance.store.registry, entry.record.clone());
+            let registry = &self.instance.store.registry;
+            let before = entry.record.clone();
             let mut planned = before.clone();
             if let Some(log) = logs.feed() {
                 subscriptions::protect_log(log, &entry.name, false).await?;
@@ -594,7 +596,8 @@ impl<'a> Lifecycle<'a> {
             return Ok(Next::Turn);
         }
         self.instance.begin_turn(&record, reader.log().is_some());
-        let (stop, log) = (self.instance.shutdown.child_token(), reader.log());
+        let stop = self.instance.shutdown.child_token();
+        let log = reader.log();
         let watch = async {
             if record.is_projection || record.former_subscription.is_some() {
                 quiet(self.watch(&record, log.as_ref())).await;

@@ -212,7 +212,8 @@ async fn unfilled_tables(instance: &Instance, record: &Record) -> Result<BTreeSe
 }
 
 fn merge(config: &Config, unfilled: &BTreeSet<String>, entry: &mut Entry) {
-    let (record, now) = (&mut entry.record, entry.now);
+    let record = &mut entry.record;
+    let now = entry.now;
     if record.created_at == BEGINNING {
         (record.created_at, record.is_projection) = (now, config.is_projection);
     } else if record.is_projection != config.is_projection {
@@ -246,8 +247,11 @@ pub(crate) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
     const MIN_SHARE: usize = 4;
 
     let Instance { name, db, config, quota, .. } = instance;
-    let (consumer, max_connections, concurrency) = (&**name, quota.pool_size(), config.max_concurrency());
-    let (consumers, limit) = (quota.consumers(), quota.limit());
+    let consumer = &**name;
+    let max_connections = quota.pool_size();
+    let concurrency = config.max_concurrency();
+    let consumers = quota.consumers();
+    let limit = quota.limit();
     let is_crowded = consumers > 1 && limit < MIN_SHARE && db.get_database_backend() != DbBackend::Sqlite;
     // External calls use no connection, so they can benefit from a higher concurrency.
     if concurrency > limit && !has_effects && (config.concurrency.is_some() || is_crowded) {

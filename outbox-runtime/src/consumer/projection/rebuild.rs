@@ -39,6 +39,7 @@ use crate::{
         quarantine::redacted_error,
         stats::coverage,
     },
+    telemetry::shell_word,
 };
 
 /// The maximum number of aggregates in one round of retries.
@@ -268,7 +269,11 @@ fn check_history<'a>(
         restart(instance, logs, &mut entry);
         logs.check(&mut entry.record).await?;
         if let Some(problem) = entry.record.waiting {
-            return Err(RebuildError::IncompleteHistory(problem));
+            let quoted = shell_word(&instance.name);
+            return Err(RebuildError::IncompleteHistory(format!(
+                "{problem}. A rebuild deletes the current rows; to keep them, fill new tables under a new name, or \
+                 waive the rebuild with `outbox verify --consumer {quoted} --acknowledge --reason TEXT`"
+            )));
         }
         if !instance.config.accept_partial_history {
             check_positions(instance, logs, &entry.record).await?;
@@ -304,7 +309,7 @@ async fn find_unneeded(instance: &Instance, logs: &Logs, entry: &Entry) -> Resul
 fn missing_log(key: &str) -> RebuildError {
     RebuildError::IncompleteHistory(format!(
         "the projection has received events of `{key}` that are in none of its logs; add their log, or set \
-         `accept_partial_history` to continue without them"
+         `accept_partial_history` to permanently delete the data that came from them"
     ))
 }
 
@@ -317,7 +322,8 @@ async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> R
         let page = instance.store.positions.list(&instance.db, &after).await?;
         let Some((first, _)) = page.first() else { return Ok(()) };
         let key = parse_key("consumer_positions", first)?;
-        let (prefix, mut events) = (format!("{}/{}/", key.producer_id, key.name), Vec::new());
+        let prefix = format!("{}/{}/", key.producer_id, key.name);
+        let mut events = Vec::new();
         for (text, position) in &page {
             let Some(id) = text.strip_prefix(&prefix) else { break };
             events.push((id.to_owned(), *position));
@@ -364,6 +370,7 @@ fn restart(instance: &Instance, logs: &Logs, entry: &mut Entry) {
     entry.record.merge_aggregates();
     entry.record.added_types.clear();
     entry.record.expired_unhandled.clear();
+    entry.record.losses.clear();
     entry.record.needs_rebuild.clear();
     entry.record.policy.joined_at = None;
     if instance.config.accept_partial_history {

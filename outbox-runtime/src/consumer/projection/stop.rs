@@ -1,8 +1,8 @@
-//! The work of an instance while its projection has stopped at a parked event.
+//! Retries the parked event at which a projection has stopped.
 //!
-//! It reads no source and holds no lease. Whichever instance finds the event due claims the lease for one attempt, and
-//! keeps it only if that succeeds. Each instance also gets one immediate attempt, so in a rollout the release that can
-//! apply the event takes over.
+//! A stopped projection reads no source and holds no lease. When the event is due, an instance claims the lease for one
+//! attempt, and keeps it only if that succeeds. Each instance also gets one immediate attempt, so in a rollout the
+//! release that can apply the event takes over.
 
 use std::time::Duration;
 

@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn batches_shrink_after_a_timeout_and_recover_later() {
-        let (size, now) = (BatchSize::new(256), Instant::now());
+        let size = BatchSize::new(256);
+        let now = Instant::now();
         settle(&size, Duration::ZERO, Duration::ZERO);
         size.limit(64, now);
         assert_eq!(settle(&size, Duration::ZERO, Duration::ZERO).max, 64);
@@ -188,7 +189,8 @@ mod tests {
 
     #[test]
     fn batching_resumes_after_a_pause() {
-        let (size, now) = (BatchSize::new(8), Instant::now());
+        let size = BatchSize::new(8);
+        let now = Instant::now();
         assert_eq!(size.get(now).max, 8);
         size.limit(1, now);
         assert_eq!([size.get(now + COOLDOWN / 2).max, size.get(now + COOLDOWN).max], [1, SMALLEST]);

@@ -166,7 +166,9 @@ async fn process_supervised(
 ) -> Result<Outcome, Halt> {
     loop {
         // A blocked task cannot be dropped, so it must not own the permit.
-        let (context, permit, item) = (Arc::clone(context), Arc::downgrade(permit), item.clone());
+        let context = Arc::clone(context);
+        let permit = Arc::downgrade(permit);
+        let item = item.clone();
         let attempts = Box::pin(async move { process_until_committed(&context, &permit, &item).await });
         if let Some(result) = supervise(attempts).await {
             return result;
@@ -190,7 +192,8 @@ async fn process_until_committed(
     let mut retry = Retry::new(instance).with_disconnect_probe();
     let mut rejection_delays = rejection_backoff();
     let mut prior = PriorAttempt::None;
-    let (is_retry, started_at) = (matches!(item, WorkItem::Parked(_)), Instant::now());
+    let is_retry = matches!(item, WorkItem::Parked(_));
+    let started_at = Instant::now();
     loop {
         let result = isolation::process(processor, item, &mut prior, &mut retry).await;
         match result {

@@ -374,7 +374,9 @@ impl Scheduler {
         };
         let fits = |task: &Task| task.has_batch_key(&batch_key) && (!only_ignored || task.is_ignored());
         let max_aggregates = self.queues.len().div_ceil(parallelism.max(1));
-        let (mut batches, mut taken, mut skipped) = (Vec::new(), 0, 0);
+        let mut batches = Vec::new();
+        let mut taken = 0;
+        let mut skipped = 0;
         let mut next = Some((key, Task::Deliver(first)));
         while let Some((key, Task::Deliver(first))) = next.take() {
             let mut deliveries = vec![first];
@@ -550,7 +552,8 @@ mod tests {
 
     #[test]
     fn blocked_batches_do_not_delay_other_aggregates_for_long() {
-        let (mut scheduler, now) = (Scheduler::default(), Instant::now());
+        let mut scheduler = Scheduler::default();
+        let now = Instant::now();
         deliver(&mut scheduler, 0..600);
         start(&mut scheduler, FAST, now);
         assert_eq!(scheduler.held_until(FAST, now), Some(now + MAX_DURATION));
@@ -625,7 +628,8 @@ mod tests {
 
     #[test]
     fn retries_use_no_read_ahead_and_a_fifth_of_the_jobs() {
-        let (mut scheduler, mut retries) = (Scheduler::default(), 0);
+        let mut scheduler = Scheduler::default();
+        let mut retries = 0;
         deliver(&mut scheduler, 0..100);
         for poll in 0..10 {
             scheduler.push_due((0..64).map(|id| format!("{poll}/{id}")).collect());
@@ -644,7 +648,8 @@ mod tests {
     #[test]
     fn burst_is_postponed_only_if_it_stays_slow_and_is_not_serial() {
         for (millis, is_serial, expected) in [(100, false, true), (5, false, false), (100, true, false)] {
-            let (mut scheduler, mut is_postponed) = (Scheduler::new(None, is_serial), false);
+            let mut scheduler = Scheduler::new(None, is_serial);
+            let mut is_postponed = false;
             deliver(&mut scheduler, [1; 100]);
             let mut duration = Duration::from_mins(1);
             while let Some(Job::Single(key, task)) = scheduler.next_job(SINGLE, 1, Instant::now()) {

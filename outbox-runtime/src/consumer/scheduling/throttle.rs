@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn retries_leave_slots_and_time_to_first_attempts() {
-        let (throttle, now) = (Throttle::new(&Config::default(), 16), Instant::now());
+        let throttle = Throttle::new(&Config::default(), 16);
+        let now = Instant::now();
         assert!(throttle.next_retry(7, false).is_some() && throttle.next_retry(8, false).is_none());
         assert_eq!(throttle.next_retry(1, true), None);
         throttle.record_failed_retry(Duration::from_secs(30), now);

@@ -68,7 +68,8 @@ pub(crate) async fn begin(
         // A deferred transaction that has read cannot acquire the write lock after another connection has written.
         options.sqlite_transaction_mode = Some(SqliteTransactionMode::Immediate);
     }
-    let (pool, db) = (db, db.clone());
+    let pool = db;
+    let db = db.clone();
     let future = Box::pin(async move {
         if !pooler::is_behind_pooler(&db) {
             return db.begin_with_options(options).await.map(|tx| TransactionGuard::new(&db, tx));
@@ -191,7 +192,8 @@ impl TransactionGuard {
 
     /// Creates a savepoint. If this fails or is cancelled, the driver may roll back enclosing levels.
     pub(super) async fn savepoint(&self, options: TransactionOptions) -> Result<Self, DbErr> {
-        let (top_level, schemas) = (Arc::clone(&self.top_level), self.schemas.clone());
+        let top_level = Arc::clone(&self.top_level);
+        let schemas = self.schemas.clone();
         self.run(move |parent| async move {
             let tx = Arc::new(parent.begin_with_options(options).await?);
             if top_level.connection.is_some() {
@@ -255,7 +257,9 @@ impl TransactionGuard {
         }
         let top_level =
             Arc::into_inner(top_level).ok_or_else(|| DbErr::Custom("cannot commit: a savepoint is open".into()))?;
-        let (is_sqlite, discard, tx) = (top_level.is_sqlite, top_level.must_discard(), top_level.into_transaction()?);
+        let is_sqlite = top_level.is_sqlite;
+        let discard = top_level.must_discard();
+        let tx = top_level.into_transaction()?;
         if discard {
             // The new transaction keeps the server connection behind a pooler.
             let result = tx.execute_unprepared("COMMIT AND CHAIN").await;
@@ -274,7 +278,9 @@ impl TransactionGuard {
             return savepoint.rollback().await;
         }
         let Some(top_level) = Arc::into_inner(top_level) else { return Ok(()) };
-        let (is_sqlite, discard, tx) = (top_level.is_sqlite, top_level.must_discard(), top_level.into_transaction()?);
+        let is_sqlite = top_level.is_sqlite;
+        let discard = top_level.must_discard();
+        let tx = top_level.into_transaction()?;
         if discard {
             close_connection(tx).await;
             return Ok(());

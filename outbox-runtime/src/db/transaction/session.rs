@@ -36,7 +36,8 @@ impl Session {
             _ => return Ok(None),
         };
         let Some(row) = tx.query_one_raw(Statement::from_string(backend, sql)).await? else { return Ok(None) };
-        let (text, number) = (row.try_get_by_index(0)?, row.try_get_by_index::<i64>(1)?.cast_unsigned());
+        let text = row.try_get_by_index(0)?;
+        let number = row.try_get_by_index::<i64>(1)?.cast_unsigned();
         Ok(Some(if backend == DbBackend::Postgres {
             Self::Postgres { transaction: text, deadlock_timeout: Duration::from_millis(number) }
         } else {

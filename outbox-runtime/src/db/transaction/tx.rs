@@ -77,15 +77,19 @@ use crate::db::{
 ///
 /// ```
 /// use outbox_runtime::Tx;
-/// use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
+/// use sea_orm::{ActiveModelTrait, Set, TransactionSession, TransactionTrait};
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/entity.rs"));
+/// # entity!(seats, "seats", { pub number: i64 });
 ///
 /// async fn try_reserve_seat(tx: &Tx) -> Result<(), sea_orm::DbErr> {
 ///     let savepoint = tx.begin().await?;
-///     match savepoint.execute_unprepared("INSERT INTO seats VALUES (7)").await {
+///     let seat = seats::ActiveModel { number: Set(7) };
+///     match seat.insert(&savepoint).await {
 ///         Ok(_) => savepoint.commit().await,
 ///         Err(_) => savepoint.rollback().await, // The outer transaction can still commit.
 ///     }
 /// }
+/// # fn main() {}
 /// ```
 #[derive(Debug)]
 #[doc(alias("transaction", "savepoint"))]

@@ -88,7 +88,8 @@ fn id(index: usize) -> Uuid {
 
 /// Keeps the leading `rows` until their events reach `max_bytes`.
 fn page<T>(mut rows: Vec<T>, max_bytes: usize, pending: fn(&T) -> Option<&PendingRow>) -> Page<T> {
-    let (selected, mut bytes) = (rows.len(), 0);
+    let selected = rows.len();
+    let mut bytes = 0;
     rows.retain(|row| {
         let fits = bytes < max_bytes.max(1);
         bytes += pending(row).filter(|row| !row.is_held).map_or(0, |row| row.event.as_ref().unwrap().memory_size());
@@ -162,7 +163,8 @@ impl Database {
 
     /// Records that the broker received an event, and accepted it if it is valid and `may_accept` is set.
     pub(super) fn record_attempt(&mut self, envelope: &Envelope, may_accept: bool) -> bool {
-        let (event, revision) = (&mut self.events[index(envelope.context.event_id)], envelope.payload.as_u64());
+        let event = &mut self.events[index(envelope.context.event_id)];
+        let revision = envelope.payload.as_u64();
         event.attempted_revision = event.attempted_revision.max(revision);
         let is_accepted = may_accept && revision >= Some(event.first_valid_revision);
         event.accepted_revision = event.accepted_revision.max(revision.filter(|_| is_accepted));
@@ -284,7 +286,8 @@ impl Database {
     }
 
     fn row(&self, index: usize) -> PendingRow {
-        let (event, key) = (&self.events[index], self.key(index));
+        let event = &self.events[index];
+        let key = self.key(index);
         // Carts are renamed during a rolling deployment, so both names alternate.
         let is_renamed = &*key.name == "cart" && event.sequence % 5 > 2;
         let context = EventContext {

@@ -153,7 +153,8 @@ impl Simulation {
             simulation.schedule(up_to(LEASE), Action::StartRelay { partition });
         }
         for _ in 0..4 {
-            let (burst, length) = (up_to(FAULTY_PERIOD * 3 / 4), pick([LEASE / 20, LEASE]));
+            let burst = up_to(FAULTY_PERIOD * 3 / 4);
+            let length = pick([LEASE / 20, LEASE]);
             (0..8).for_each(|_| simulation.schedule(burst + up_to(length), Action::Append));
         }
         for _ in 0..pick([0, 4, 12]) {
@@ -266,7 +267,8 @@ impl Simulation {
             }
             Action::InjectFault => self.inject_fault(),
             Action::StartRelay { partition } => {
-                let (relay, now) = (self.steps as usize, self.now);
+                let relay = self.steps as usize;
+                let now = self.now;
                 let state = RelayState::new(relay.to_string(), self.config.clone(), self.topology, now);
                 let partitioned_until = now + partition;
                 self.relays.insert(relay, Process { state, timer: now, frozen_until: now, partitioned_until });

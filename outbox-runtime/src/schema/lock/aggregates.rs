@@ -89,7 +89,8 @@ fn check_shared_names(
         let allowed = lines.iter().filter(|line| **line == name).count().max(1);
         if roots.len() > allowed {
             roots.sort_unstable();
-            let (roots, path) = (roots.join("` and `"), path.display());
+            let roots = roots.join("` and `");
+            let path = path.display();
             problems.push(format!(
                 "`{roots}` share the sequence name `{name}`, so aggregates with equal IDs would share a sequence\n\
                  help: give the aggregate that has no stored events a `name` that no other uses as `name` or \

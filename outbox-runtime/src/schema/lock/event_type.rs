@@ -71,13 +71,16 @@ pub(super) fn check_event_type(
     let problem_count = problems.len();
     let current = LockFile::read(options.directory, event_type);
     let last_locked = current.ok().and_then(|file| file.versions.into_keys().last()).unwrap_or(0);
-    let (mut changed, mut added, mut remarks) = (Vec::new(), AddedVersions::new(), Vec::new());
+    let mut changed = Vec::new();
+    let mut added = AddedVersions::new();
+    let mut remarks = Vec::new();
     for name in descriptors.iter().flat_map(|event| type_names(event)).collect::<BTreeSet<_>>() {
         let mut file = match LockFile::read(options.directory, name) {
             Ok(file) => file,
             Err(problem) => return problems.push(problem),
         };
-        let (stored, count) = (file.versions.clone(), problems.len());
+        let stored = file.versions.clone();
+        let count = problems.len();
         let checker = FileChecker { event_type: name, declared, latest, options };
         // Add examples before checking, because they may be the ones that a version lacks.
         if name == event_type && options.add_missing {
@@ -89,7 +92,8 @@ pub(super) fn check_event_type(
             added = checker.add_versions(&mut file);
         }
         if problems.len() == count {
-            let (is_accepted, notes) = (options.is_accepted, &mut remarks);
+            let is_accepted = options.is_accepted;
+            let notes = &mut remarks;
             ValueChecker { event_type: name, declared, is_accepted, last_locked, problems, notes }.check(&mut file);
             let leak = checker.check_new_version(descriptors, &file, last_locked).filter(|_| !is_accepted);
             problems.extend(refresh_metadata(name, descriptors, is_accepted, &mut file).into_iter().chain(leak));
@@ -101,7 +105,8 @@ pub(super) fn check_event_type(
             let gains_samples = |stored: &LockEntry| stored.samples.is_empty() && !entry.samples.is_empty();
             if !options.add_missing && stored.get(&version).is_none_or(gains_samples) {
                 let change = added.get(&version).copied().flatten().map(|change| format!(" (the change is {change})"));
-                let (path, change) = (file.path.display(), change.unwrap_or_default());
+                let path = file.path.display();
+                let change = change.unwrap_or_default();
                 problems.push(format!(
                     "`{name}` version {version} is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit \
                      {path}{change}"
@@ -157,7 +162,8 @@ fn add_examples(file: &mut LockFile, declared: &BTreeMap<u16, DeclaredVersion>) 
 impl FileChecker<'_> {
     /// Checks the locked schemas against the code and, if they match, checks their payloads.
     fn check_file(&self, file: &LockFile, problems: &mut Vec<String>) {
-        let (event_type, latest) = (self.event_type, self.latest.latest_version);
+        let event_type = self.event_type;
+        let latest = self.latest.latest_version;
         if let Some((&locked, _)) = file.versions.last_key_value().filter(|(locked, _)| **locked > latest) {
             return problems.push(format!(
                 "`{event_type}` was lowered to version {latest}, but version {locked} is locked and may have stored \
@@ -174,7 +180,8 @@ impl FileChecker<'_> {
             if locked.schema == *writer_schema {
                 continue;
             }
-            let (differences, rust_path) = (diff(&locked.schema, writer_schema).join("\n  "), event.rust_path);
+            let differences = diff(&locked.schema, writer_schema).join("\n  ");
+            let rust_path = event.rust_path;
             if version == latest {
                 let widened = widen(&locked.schema, &locked.open, writer_schema, &find_open(declared));
                 let is_compatible = check_readable(&widened, writer_schema, Strictness::Additive).is_ok();
@@ -237,8 +244,9 @@ impl FileChecker<'_> {
                 }
                 None => (String::new(), vec![format!("version {reader} has neither a struct nor a locked schema")]),
             };
-            let (event_type, location, differences) =
-                (self.event_type, location(&field_path), differences.join("\n  "));
+            let event_type = self.event_type;
+            let location = location(&field_path);
+            let differences = differences.join("\n  ");
             Some(format!(
                 "`{event_type}` version {version} is declared compatible with version {reader}, but its readers may \
                  fail or lose data{location}\n  {differences}\n\
@@ -269,7 +277,8 @@ impl FileChecker<'_> {
 
     /// Checks that the examples of every locked version upcast to the latest version.
     fn check_payloads(&self, file: &LockFile, problems: &mut Vec<String>) {
-        let (event_type, path) = (self.event_type, file.path.display());
+        let event_type = self.event_type;
+        let path = file.path.display();
         for (&version, locked) in &file.versions {
             if locked.payloads().is_empty() {
                 problems.push(format!(

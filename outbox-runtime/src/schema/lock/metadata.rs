@@ -27,7 +27,8 @@ pub(super) fn refresh_metadata(
     // The generated structs of older versions have placeholder docs, so those versions keep their stored descriptions.
     let handwritten: BTreeMap<_, _> = descriptors.iter().filter_map(|event| event.schemas().last()).collect();
     let is_sensitive = descriptors.iter().any(|event| !event.redactions.is_empty());
-    let (mut problems, mut unerasable) = (Vec::new(), None);
+    let mut problems = Vec::new();
+    let mut unerasable = None;
     for (&version, entry) in &mut file.versions {
         let stored = entry.redaction.replace(redaction_rules(descriptors, version)).unwrap_or_default();
         // A version without a struct hides everything, even if it has no sensitive field.

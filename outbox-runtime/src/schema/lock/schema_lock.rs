@@ -171,7 +171,8 @@ impl SchemaLock {
         for event in events {
             types.entry(event.event_type).or_default().push(event);
         }
-        let (mut notes, mut problems) = (Vec::new(), Vec::new());
+        let mut notes = Vec::new();
+        let mut problems = Vec::new();
         if types.is_empty() {
             problems.push(
                 "no events are linked into this test; import the crate that declares them, as in \

@@ -53,7 +53,9 @@ impl<'a> UpcastChecker<'a> {
     ///
     /// An upcaster that parses a string rejects nearly all generated samples, which would hide a forgotten variant.
     pub(super) fn add_samples(&mut self, entry: &mut LockEntry) {
-        let (version, latest, own) = (self.version, self.latest, self.declared.get(&self.version));
+        let version = self.version;
+        let latest = self.latest;
+        let own = self.declared.get(&self.version);
         let decode = |payload: &Value| match read(latest, version, payload) {
             Err(Failure::Error(reason)) => Err(Rejection { payload: payload.clone(), reason }),
             _ => Ok(()),
@@ -77,7 +79,9 @@ impl<'a> UpcastChecker<'a> {
     ///
     /// Marks them as accepted in `entry`, which is only written if the problem is accepted.
     pub(super) fn check_rejected(&self, event_type: &str, path: &Path, entry: &mut LockEntry) -> Option<String> {
-        let (version, mut failures, mut others) = (self.version, Vec::new(), Vec::new());
+        let version = self.version;
+        let mut failures = Vec::new();
+        let mut others = Vec::new();
         for sample in &mut entry.samples {
             let result = read(self.latest, version, &sample.payload);
             if result.is_ok() {
@@ -101,7 +105,8 @@ impl<'a> UpcastChecker<'a> {
             return None;
         }
         entry.accepted = entry.accepted.saturating_add(1);
-        let (failures, path) = (failures.join("\n  "), path.display());
+        let failures = failures.join("\n  ");
+        let path = path.display();
         Some(format!(
             "consumers would quarantine these samples of `{event_type}` version {version}\n  {failures}\n\
              help: fix the upcaster; if it parses values, add a real payload to that version's `\"examples\": […]` in \
@@ -127,7 +132,8 @@ impl<'a> UpcastChecker<'a> {
         for Sample { payload, .. } in &entry.samples {
             collect_positions(payload, "", "", &mut positions);
         }
-        let (mut handled, mut ignored) = (Vec::new(), Vec::new());
+        let mut handled = Vec::new();
+        let mut ignored = Vec::new();
         for (path, places) in positions {
             match is_removed(&path).then_some(true).or_else(|| self.find_effect(reader, &places)) {
                 Some(true) => handled.push(path),
@@ -148,7 +154,9 @@ impl<'a> UpcastChecker<'a> {
     /// Returns whether another value of a field changes the result, or `None` if no variation is conclusive.
     fn find_effect(&self, reader: &DeclaredVersion, positions: &[Position<'_>]) -> Option<bool> {
         let values = distinct(positions.iter().filter_map(|(payload, pointer)| payload.pointer(pointer).cloned()));
-        let (version, own, mut effect) = (self.version, self.declared.get(&self.version), None);
+        let version = self.version;
+        let own = self.declared.get(&self.version);
+        let mut effect = None;
         for (payload, pointer) in positions {
             for other in values.iter().filter(|other| payload.pointer(pointer) != Some(*other)).take(VARIATIONS) {
                 let mut varied = Value::clone(payload);

@@ -36,7 +36,8 @@ pub(super) struct ValueChecker<'a> {
 
 impl ValueChecker<'_> {
     pub(super) fn check(&mut self, file: &mut LockFile) {
-        let (mut changed_readers, mut own_values) = (Vec::new(), BTreeMap::new());
+        let mut changed_readers = Vec::new();
+        let mut own_values = BTreeMap::new();
         for (&version, entry) in file.versions.iter_mut().rev() {
             self.add_samples(version, entry);
             let mut upcasts = UpcastChecker::new(self.declared, version, entry);
@@ -103,7 +104,8 @@ impl ValueChecker<'_> {
                 if self.emitted(version).is_some() || reason.contains("missing field") {
                     self.problems.push(unreadable(declared.event.rust_path, version, &payload, &reason));
                 } else {
-                    let (event_type, part) = (self.event_type, if path.is_empty() { "." } else { &path });
+                    let event_type = self.event_type;
+                    let part = if path.is_empty() { "." } else { &path };
                     self.notes.push(format!("no sample of `{event_type}` version {version} covers `{part}`: {reason}"));
                 }
             }
@@ -191,7 +193,9 @@ impl ValueChecker<'_> {
             } else {
                 (format!("upcast to version {reader}"), "convert the value in a new version")
             };
-            let (event_type, location, payload) = (self.event_type, location(&path), &sample.payload);
+            let event_type = self.event_type;
+            let location = location(&path);
+            let payload = &sample.payload;
             return Some(format!(
                 "stored events of `{event_type}` version {version} would be {action} differently{location}\n  \
                  payload: {payload}\n  locked:  {locked}\n  now:     {current}\n\

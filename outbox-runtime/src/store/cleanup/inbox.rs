@@ -45,7 +45,8 @@ pub(crate) async fn scan(
     let dialect = lease.dialect();
     let cutoff = dialect.ago("$2");
     let tiebreaker = if dialect == Dialect::Sqlite { "rowid" } else { "event_id" };
-    let (columns, index) = ("event_id, missed_type, processed_at", dialect.force_index("consumer_processed_age"));
+    let columns = "event_id, missed_type, processed_at";
+    let index = dialect.force_index("consumer_processed_age");
     let after = dialect.follows(["processed_at", tiebreaker], ["$3", "$4"]);
     let rows = format!("FROM consumer_processed {index} WHERE consumer_name = $1 AND {after} AND processed_at <");
     let oldest = if dialect == Dialect::Postgres {
@@ -111,11 +112,13 @@ async fn expire_unhandled(
 ///
 /// Deletes nothing if the lease has been lost.
 pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
-    let (db, dialect) = (lease.db(), lease.dialect());
+    let db = lease.db();
+    let dialect = lease.dialect();
     if dialect == Dialect::MySql {
         return delete_mysql(lease, retention_ms, ids).await;
     }
-    let (cutoff, is_candidate) = (dialect.ago("$2"), dialect.in_list("e.event_id", "$3"));
+    let cutoff = dialect.ago("$2");
+    let is_candidate = dialect.in_list("e.event_id", "$3");
     // `COALESCE` makes the age index inapplicable, so that the rows are found by their IDs.
     let deletable = format!(
         "e.consumer_name = $1 AND {is_candidate} AND COALESCE(e.processed_at < {cutoff}, false) AND {NOT_PARKED}
@@ -149,8 +152,10 @@ async fn record_expiry(lease: &CleanupLease<'_>, retention_ms: i64, last: DateTi
 }
 
 async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
-    let (db, dialect) = (lease.db(), Dialect::MySql);
-    let (cutoff, keys) = (dialect.ago("$2"), mysql::uuid_table("$3"));
+    let db = lease.db();
+    let dialect = Dialect::MySql;
+    let cutoff = dialect.ago("$2");
+    let keys = mysql::uuid_table("$3");
     let statement = |sql: String, ids: &[Uuid]| {
         let [consumer, owner, fence] = lease.values();
         dialect.statement(sql, [consumer, retention_ms.into(), dialect.uuids(ids), owner, fence])

@@ -83,7 +83,8 @@ pub(crate) struct TaskState {
 impl CleanupTask {
     /// Returns the task that cleans the event log.
     pub(crate) fn log(db: &DatabaseConnection) -> Result<Self, StoreError> {
-        let (owner, ttl) = (Uuid::now_v7().to_string(), DEFAULT_LEASE);
+        let owner = Uuid::now_v7().to_string();
+        let ttl = DEFAULT_LEASE;
         Ok(Self { db: db.clone(), dialect: Dialect::of(db)?, table: LOG_TABLE, name: LOG_TASK.into(), owner, ttl })
     }
 
@@ -129,8 +130,10 @@ impl CleanupTask {
     }
 
     async fn load(&self) -> Result<Option<TaskState>, StoreError> {
-        let (dialect, table) = (self.dialect, self.table);
-        let (due_in, remaining) = (dialect.millis_until("next_due"), dialect.millis_until("lease_until"));
+        let dialect = self.dialect;
+        let table = self.table;
+        let due_in = dialect.millis_until("next_due");
+        let remaining = dialect.millis_until("lease_until");
         let retention = if self.is_log() { longest_retention(dialect) } else { "0".to_owned() };
         let sql = format!(
             "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining, {retention} AS retention_ms
@@ -149,7 +152,9 @@ impl CleanupTask {
 
     /// Claims the lease. Returns `None` if it is held, or has been claimed since `state` was read.
     pub(crate) async fn claim(&self, state: &TaskState) -> Result<Option<CleanupLease<'_>>, StoreError> {
-        let (table, now, until) = (self.table, self.dialect.now(), self.dialect.after("$4"));
+        let table = self.table;
+        let now = self.dialect.now();
+        let until = self.dialect.after("$4");
         let sql = format!(
             "UPDATE {table} SET owner = $2, lease_until = {until}, fence = fence + 1
              WHERE {} = $1 AND fence = $3 AND (lease_until IS NULL OR lease_until < {now})",
@@ -194,7 +199,8 @@ impl CleanupLease<'_> {
 
     /// Extends the lease. Returns `false` if another process has claimed it.
     pub(crate) async fn renew(&self) -> Result<bool, StoreError> {
-        let (table, until) = (self.task.table, self.dialect().after("$4"));
+        let table = self.task.table;
+        let until = self.dialect().after("$4");
         let sql = format!(
             "UPDATE {table} SET lease_until = {until} WHERE {} = $1 AND owner = $2 AND fence = $3",
             self.task.key()
@@ -204,7 +210,8 @@ impl CleanupLease<'_> {
 
     /// Releases the lease and schedules the next pass. Has no effect if another process has claimed it.
     pub(crate) async fn release(self, due_in: Duration) -> Result<(), StoreError> {
-        let (table, next_due) = (self.task.table, self.dialect().after("$4"));
+        let table = self.task.table;
+        let next_due = self.dialect().after("$4");
         let sql = format!(
             "UPDATE {table} SET owner = NULL, lease_until = NULL, next_due = {next_due}
              WHERE {} = $1 AND owner = $2 AND fence = $3",
@@ -215,7 +222,9 @@ impl CleanupLease<'_> {
 
     /// Prevents a takeover until `tx` ends. Returns `false` if another process has already claimed the lease.
     pub(super) async fn lock(&self, tx: &impl ConnectionTrait) -> Result<bool, DbErr> {
-        let (table, key, for_update) = (self.task.table, self.task.key(), self.dialect().for_update());
+        let table = self.task.table;
+        let key = self.task.key();
+        let for_update = self.dialect().for_update();
         let sql = format!("SELECT fence FROM {table} WHERE {key} = $1 AND owner = $2 AND fence = $3 {for_update}");
         Ok(tx.query_one_raw(self.dialect().statement(sql, self.values())).await?.is_some())
     }

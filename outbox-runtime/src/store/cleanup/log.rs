@@ -72,9 +72,12 @@ pub(crate) async fn scan(
     limit: u32,
 ) -> Result<ExpiredBatch, StoreError> {
     let dialect = lease.dialect();
-    let (now, cte, mut deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
+    let now = dialect.now();
+    let cte = retention_cte(dialect);
+    let mut deletable = deletable_condition(dialect);
     // Ending the scan there avoids a read of the feed for every page of a long backlog.
-    let (unread, [retention, _]) = (oldest_unread(dialect), retention(dialect));
+    let unread = oldest_unread(dialect);
+    let [retention, _] = retention(dialect);
     let (age, is_expired) = match dialect {
         // The clock is volatile, so it only bounds the index scan from inside a subquery.
         Dialect::Postgres => {
@@ -111,7 +114,8 @@ pub(crate) async fn scan(
 ///
 /// Deletes no events if the lease has been lost.
 pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
-    let (db, dialect) = (lease.db(), lease.dialect());
+    let db = lease.db();
+    let dialect = lease.dialect();
     if is_mutated(Mutation::CleanupByAge) {
         let ids = ids.iter().map(|id| dialect.uuid(*id));
         db.execute(Query::delete().from_table("outbox_pending").and_where(Expr::col("event_id").is_in(ids))).await?;
@@ -136,7 +140,9 @@ fn record_expiry(dialect: Dialect, events: &str) -> String {
 
 async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
     let dialect = Dialect::Postgres;
-    let (cte, deletable, unread) = (retention_cte(dialect), deletable_condition(dialect), oldest_unread(dialect));
+    let cte = retention_cte(dialect);
+    let deletable = deletable_condition(dialect);
+    let unread = oldest_unread(dialect);
     let sql = format!(
         "{cte},
          log AS (DELETE FROM outbox_events e USING unnest($2::uuid[]) AS candidate (event_id), k
@@ -157,8 +163,11 @@ async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uui
 
 /// Checks and deletes in separate statements. This is safe because a published event never becomes pending again.
 async fn check_and_delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
-    let (db, dialect) = (lease.db(), lease.dialect());
-    let (now, cte, deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
+    let db = lease.db();
+    let dialect = lease.dialect();
+    let now = dialect.now();
+    let cte = retention_cte(dialect);
+    let deletable = deletable_condition(dialect);
     let [retention, _] = retention(dialect);
     let events = |list: &str| {
         format!("{} j {} outbox_events e ON e.event_id = j.event_id", dialect.uuid_table(list), dialect.ordered_join())

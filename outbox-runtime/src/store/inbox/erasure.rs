@@ -11,7 +11,6 @@ use uuid::Uuid;
 
 use super::{
     envelope,
-    repair::audit_entry,
     scope::{ConsumerScope, aggregate_key_of, parked_for},
 };
 use crate::{
@@ -22,12 +21,10 @@ use crate::{
 
 const SCRUB_DELAY_MILLIS: &str = "300000";
 
-/// Selects the omissions that no rebuild has undone.
-const OMISSIONS: &str = "SELECT event_id, kind, original FROM consumer_repairs
-                         WHERE kind IN ('omit', 'omit_effects') AND reason = 'erased'";
+const OMISSIONS: &str = "SELECT event_id, event_type, only_effects, in_doubt FROM consumer_omissions";
 
 /// An event of an erased aggregate that a consumer has not fully applied.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, FromRow)]
 #[non_exhaustive]
 pub struct Omission {
     /// The event's ID.
@@ -111,16 +108,16 @@ pub(crate) async fn progress(
     } else {
         ErasureState::Finished
     };
-    let sql = format!("{OMISSIONS} AND {} AND aggregate_sequence < $3 ORDER BY repair_id", erasures.of_aggregate());
+    let sql = format!("{OMISSIONS} WHERE {} AND aggregate_sequence < $3 ORDER BY omission_id", erasures.of_aggregate());
     let statement = erasures.scope.key_statement(sql, &row.aggregate_key, [row.aggregate_sequence.into()]);
-    Ok((state, Erasures::fetch_omissions(db, &statement).await?))
+    Ok((state, autocommit::fetch_all(db, &statement).await?))
 }
 
 /// Returns an event that was omitted for an error that may have been temporary, and has not been dismissed.
 pub(crate) async fn doubtful_omission(db: &DatabaseConnection, consumer: &str) -> Result<Option<Uuid>, StoreError> {
     let sql = format!(
-        "{OMISSIONS} AND consumer_name = $1 AND (SELECT p.missed_type FROM consumer_processed p
-             WHERE p.consumer_name = $1 AND p.event_id = consumer_repairs.event_id) IS NOT NULL LIMIT 1"
+        "{OMISSIONS} WHERE consumer_name = $1 AND (SELECT p.missed_type FROM consumer_processed p
+             WHERE p.consumer_name = $1 AND p.event_id = consumer_omissions.event_id) IS NOT NULL LIMIT 1"
     );
     autocommit::fetch_optional(db, &ConsumerScope::new(db, consumer)?.statement(sql, [])).await
 }
@@ -269,7 +266,7 @@ impl Erasures {
         }
         let own = self.of_aggregate();
         let sql = format!(
-            "{OMISSIONS} AND {own} AND kind = 'omit' AND aggregate_sequence < $3 AND EXISTS (
+            "{OMISSIONS} WHERE {own} AND NOT only_effects AND aggregate_sequence < $3 AND EXISTS (
                SELECT 1 FROM consumer_erasures WHERE {own} AND aggregate_sequence > $3) LIMIT 1"
         );
         Ok(event.is_erased() || db.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
@@ -277,48 +274,35 @@ impl Erasures {
 
     /// Records an [`Omission`]. Requires the position lock.
     pub(crate) async fn omit(&self, tx: &Tx, event: &Envelope, only_effects: bool) -> Result<(), DbErr> {
-        let kind = if only_effects { "omit_effects" } else { "omit" };
         let context = &event.context;
-        let sql = format!("{OMISSIONS} AND consumer_name = $1 AND event_id = $2 AND kind = $3");
-        if tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [kind.into()])).await?.is_some() {
+        let sql = format!("{OMISSIONS} WHERE consumer_name = $1 AND event_id = $2 AND only_effects = $3");
+        if tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [only_effects.into()])).await?.is_some() {
             return Ok(());
         }
         let sql = "SELECT 1 FROM consumer_effects
                    WHERE consumer_name = $1 AND event_id = $2 AND state IN ('started', 'unknown') LIMIT 1";
         let in_doubt = tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [])).await?.is_some();
-        let details = json!({ "event_type": event.event_type, "in_doubt": in_doubt });
-        let fields = [kind, "producer", "erased"];
-        let entry = audit_entry(self.scope.dialect(), self.scope.consumer(), context.event_id, Uuid::now_v7(), fields)
+        let row = self.scope.event_row("consumer_omissions", context.event_id);
+        let entry = row
+            .value("only_effects", only_effects)
+            .value("omission_id", self.scope.dialect().uuid(Uuid::now_v7()))
             .value("aggregate_key", aggregate_key_of(context))
             .value("aggregate_sequence", context.aggregate_sequence)
-            .value("original", details);
+            .value("event_type", event.event_type.clone())
+            .value("in_doubt", in_doubt);
         tx.execute_raw(entry.build("")).await.map(drop)
     }
 
-    /// Marks a projection's omissions as undone. The rows stay, because no role may delete from the audit log.
+    /// Deletes the omissions of the events that a rebuild applies again.
     pub(crate) async fn undo_omissions(&self, tx: &Tx) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_repairs SET reason = 'undone by a rebuild'
-                   WHERE consumer_name = $1 AND kind = 'omit' AND reason = 'erased'";
+        let sql = "DELETE FROM consumer_omissions WHERE consumer_name = $1 AND NOT only_effects";
         tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
     }
 
     /// Returns all omissions of the consumer, oldest first.
     pub(crate) async fn omissions(&self, db: &DatabaseConnection) -> Result<Vec<Omission>, StoreError> {
-        let sql = format!("{OMISSIONS} AND consumer_name = $1 ORDER BY repair_id");
-        Self::fetch_omissions(db, &self.scope.statement(sql, [])).await
-    }
-
-    async fn fetch_omissions(db: &DatabaseConnection, query: &Statement) -> Result<Vec<Omission>, StoreError> {
-        let mut omissions = Vec::new();
-        for (event_id, kind, details) in autocommit::fetch_all::<(Uuid, String, serde_json::Value)>(db, query).await? {
-            omissions.push(Omission {
-                event_id,
-                event_type: details.get("event_type").and_then(serde_json::Value::as_str).unwrap_or_default().into(),
-                only_effects: kind == "omit_effects",
-                in_doubt: details.get("in_doubt").and_then(serde_json::Value::as_bool).unwrap_or_default(),
-            });
-        }
-        Ok(omissions)
+        let sql = format!("{OMISSIONS} WHERE consumer_name = $1 ORDER BY omission_id");
+        autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
     }
 
     fn next_scrub(&self) -> String {
@@ -352,7 +336,8 @@ impl Erasures {
         erased: &Erased,
         is_new: bool,
     ) -> Result<(bool, Vec<i64>), DbErr> {
-        let (dialect, context) = (self.scope.dialect(), &marker.context);
+        let dialect = self.scope.dialect();
+        let context = &marker.context;
         let mut values = vec![Value::from(context.aggregate_sequence)];
         let filter = if is_shared_sequence(context.ordering_key().name) {
             values.extend([Value::from(context.aggregate_type.as_str()), Value::from(context.aggregate_id.as_str())]);
@@ -375,7 +360,8 @@ impl Erasures {
              WHERE consumer_name = $1 AND event_id = $2 AND reason IN ('failing', 'quarantined') AND attempt_count > 0",
             now = dialect.now()
         );
-        let (mut has_parked, mut intact) = (false, Vec::new());
+        let mut has_parked = false;
+        let mut intact = Vec::new();
         // Envelopes are read one at a time, because there may be many large ones.
         for event_id in tx.query_all_raw(self.scope.key_statement(list, &key, values)).await?.decode::<Uuid>()? {
             let Some(row) = tx.query_one_raw(self.scope.event_statement(select, event_id, [])).await? else { continue };
@@ -423,7 +409,7 @@ impl Erasures {
         let dialect = self.scope.dialect();
         let select = format!(
             "SELECT repair_id, original, replacement FROM consumer_repairs
-             WHERE {} AND aggregate_sequence < $3 AND kind NOT IN ('omit', 'omit_effects')",
+             WHERE {} AND aggregate_sequence < $3",
             self.of_aggregate()
         );
         let update = "UPDATE consumer_repairs SET original = $2, replacement = $3, reason = $4 WHERE repair_id = $1";

@@ -276,7 +276,8 @@ impl InstanceRow {
     /// Returns the peers with a heartbeat within [`INCIDENT_RETENTION`].
     pub(crate) async fn peers(&self, db: &DatabaseConnection) -> Result<Vec<Peer>, StoreError> {
         let dialect = self.scope.dialect();
-        let (heartbeat, started) = (dialect.millis_until("heartbeat_at"), dialect.millis_until("started_at"));
+        let heartbeat = dialect.millis_until("heartbeat_at");
+        let started = dialect.millis_until("started_at");
         let sql = format!(
             "SELECT instance_id, isolated_event, -{heartbeat} AS silence, {heartbeat} - {started} AS lifetime,
                running_events, {} AS has_crashed

@@ -53,11 +53,15 @@ pub(crate) async fn find_all(
     Ok(found)
 }
 
+pub(crate) async fn has_log(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    let statement = Dialect::of(db)?.table_exists("outbox_events");
+    Ok(autocommit::query_one(db, &statement).await?.is_some())
+}
+
 /// Returns whether the consumer omits the event. That is only known if `db` has a readable log with the event.
 pub(crate) async fn is_omitted(db: &DatabaseConnection, record: &Record, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    if record.aggregates.is_none() || autocommit::query_one(db, &dialect.table_exists("outbox_events")).await?.is_none()
-    {
+    if record.aggregates.is_none() || !has_log(db).await? {
         return Ok(false);
     }
     let sql = "SELECT sequence_name, event_type FROM outbox_events WHERE event_id = $1";

@@ -86,7 +86,8 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     {
         return Ok(false);
     }
-    let (context, key) = (&event.context, event.context.ordering_key().to_string());
+    let context = &event.context;
+    let key = event.context.ordering_key().to_string();
     let is_passed = context.aggregate_sequence <= Positions::new(scope.clone()).lock(tx, &key).await?;
     let sql = "SELECT missed_type FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
     let is_owed = match tx.query_one_raw(scope.event_statement(sql, context.event_id, [])).await? {
@@ -99,12 +100,14 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     if !is_owed {
         return Ok(false);
     }
-    let (erasures, parked) = (Erasures::new(scope.clone()), ParkedEvents::new(scope.clone(), RetryOrder::Sequence));
+    let erasures = Erasures::new(scope.clone());
+    let parked = ParkedEvents::new(scope.clone(), RetryOrder::Sequence);
     if is_erasure(event) {
         Box::pin(erasures.apply(tx, event)).await?;
     }
     let erased = erasures.erased_copy(tx, event).await?;
-    let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
+    let reason = ParkReason::BehindParked;
+    let retry_after = Some(Duration::ZERO);
     let state = ParkState { reason, attempts: 0, retry_after, error: None };
     let is_new = parked.insert(tx, erased.as_ref().unwrap_or(event), &state).await?;
     // A consumer that has passed the event without ordering may enforce the order by now.
@@ -125,7 +128,8 @@ pub(crate) async fn dismiss(
     audit: Option<[&str; 3]>,
 ) -> Result<u64, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
-    let (processed, parked) = (ProcessedEvents::new(scope.clone()), ParkedEvents::new(scope, RetryOrder::Sequence));
+    let processed = ProcessedEvents::new(scope.clone());
+    let parked = ParkedEvents::new(scope, RetryOrder::Sequence);
     let mut dismissed = 0;
     for chunk in ids.chunks(100) {
         let tx = begin(db, read_committed(db)).await?;

@@ -302,7 +302,8 @@ impl ParkedEvents {
     }
 
     fn select(&self, envelope: &str, filter: &str) -> String {
-        let (now, since) = (self.scope.dialect().now(), self.scope.dialect().millis_until("since"));
+        let now = self.scope.dialect().now();
+        let since = self.scope.dialect().millis_until("since");
         let declined = self.declined_by_another();
         format!(
             "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {envelope}, reason, attempt_count,
@@ -338,7 +339,8 @@ impl ParkedEvents {
     /// A full result is preceded by a few aggregates that became due after a short delay, so that a repair or a first
     /// retry does not wait for the whole backlog. These keys may be repeated or have no eligible event.
     pub(crate) async fn due_aggregates(&self, db: &DatabaseConnection, limit: u32) -> Result<Vec<String>, StoreError> {
-        let (now, eligible) = (self.scope.dialect().stable_now(), self.eligible_for_retry());
+        let now = self.scope.dialect().stable_now();
+        let eligible = self.eligible_for_retry();
         let order = match self.order {
             RetryOrder::Sequence => "ORDER BY retry_at",
             RetryOrder::DueTime | RetryOrder::Mixed => "GROUP BY ordering_key ORDER BY min(retry_at)",
@@ -365,7 +367,8 @@ impl ParkedEvents {
 
     /// Returns the next retry and whether the consumer is paused, so that an idle consumer needs only one query.
     pub(crate) async fn schedule(&self, db: &DatabaseConnection) -> Result<RetrySchedule, StoreError> {
-        let (remaining, eligible) = (self.scope.dialect().millis_until("min(retry_at)"), self.eligible_for_retry());
+        let remaining = self.scope.dialect().millis_until("min(retry_at)");
+        let eligible = self.eligible_for_retry();
         let declined = self.select_declined();
         let sql = format!(
             "SELECT CASE WHEN EXISTS ({declined}) THEN 0 ELSE {remaining} END AS wait,
@@ -467,7 +470,8 @@ impl ParkedEvents {
         // The server closes the connection if a statement exceeds `max_allowed_packet` (16 MiB on MariaDB).
         const IDS_PER_STATEMENT: usize = 10_000;
 
-        let (dialect, id_table) = (self.scope.dialect(), mysql::uuid_table("$2"));
+        let dialect = self.scope.dialect();
+        let id_table = mysql::uuid_table("$2");
         let select = format!(
             "SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED"
         );

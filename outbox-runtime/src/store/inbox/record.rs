@@ -162,12 +162,22 @@ pub(crate) struct ExpiredEvents {
     tiebreaker: (Uuid, i64),
 }
 
+/// By `<producer ID>/<name>` and event type, when the oldest lost event was recorded.
+pub(crate) type Losses = BTreeMap<String, BTreeMap<String, DateTime<Utc>>>;
+
+pub(crate) fn add_loss(losses: &mut Losses, prefix: &str, event_type: &str, recorded_at: DateTime<Utc>) {
+    let oldest = losses.entry(prefix.to_owned()).or_default().entry(event_type.to_owned()).or_insert(recorded_at);
+    *oldest = recorded_at.min(*oldest);
+}
+
 /// The summary of a [verification](crate::admin::verify).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// The consumer has processed every event that it needs and that was committed before the verification began.
+    ///
+    /// This excludes the [unchecked](crate::admin::verify::Report::unchecked) events.
     Complete,
     /// The consumer lacks events that will not arrive by themselves, or is a projection that needs a rebuild.
     Lost,
@@ -248,6 +258,8 @@ pub(crate) struct Record {
     /// By `<producer ID>/<name>`, the outbox's time up to which events need no evidence, because a verification was
     /// complete or an operator has acknowledged its result.
     pub(crate) settled: BTreeMap<String, DateTime<Utc>>,
+    /// The unsettled losses that only the log shows, so that its cleanup cannot hide them.
+    pub(crate) losses: Losses,
     /// Identifies the server from which this copy was read.
     #[serde(skip)]
     pub(crate) server: i64,
@@ -277,7 +289,7 @@ impl Record {
             self.tables.entry(name.clone()).or_insert(unfilled.contains(name));
         }
         for (name, is_wrong) in &self.tables {
-            let cause = format!("table `{name}`");
+            let cause = table_cause(name);
             if *is_wrong && declared.contains(name) {
                 self.needs_rebuild.insert(cause.clone(), format!("{cause} was added later, or has had another owner"));
             } else {
@@ -286,7 +298,17 @@ impl Record {
         }
     }
 
-    /// Returns the time after which repairs apply. Repairs from before its creation belong to a removed projection.
+    /// Withdraws one reason for a rebuild, because an operator has chosen to keep the tables.
+    pub(crate) fn waive_rebuild(&mut self, reason: &str) {
+        for (name, is_wrong) in &mut self.tables {
+            *is_wrong &= self.needs_rebuild.get(&table_cause(name)).is_none_or(|stored| stored != reason);
+        }
+        self.needs_rebuild.retain(|_, stored| stored.as_str() != reason);
+    }
+
+    /// Returns the cutoff for the repairs that a catch-up or rebuild repeats.
+    ///
+    /// Older repairs were dropped by `forget_repairs`, or belong to a removed projection that had the same name.
     pub(crate) fn repairs_since(&self) -> DateTime<Utc> {
         // A test's clock stands still, so a repair can have the time of the creation.
         self.repairs_forgotten_at.unwrap_or(self.created_at - Duration::from_micros(1))
@@ -505,10 +527,21 @@ impl Record {
         }
     }
 
+    pub(crate) fn add_losses(&mut self, found: &Losses) {
+        for (prefix, types) in found {
+            for (event_type, recorded_at) in types {
+                add_loss(&mut self.losses, prefix, event_type, *recorded_at);
+            }
+        }
+    }
+
     pub(crate) fn settle(&mut self, clocks: &BTreeMap<String, DateTime<Utc>>) {
         for (name, &clock) in clocks {
             let settled = self.settled.entry(name.clone()).or_default();
             *settled = clock.max(*settled);
+            if let Some(types) = self.losses.get_mut(name) {
+                types.retain(|_, recorded_at| *recorded_at > clock);
+            }
         }
     }
 
@@ -539,6 +572,11 @@ impl Record {
             ConsumerProgress::Live { lag }
         }
     }
+}
+
+/// Returns a table's key in [`Record::needs_rebuild`].
+fn table_cause(name: &str) -> String {
+    format!("table `{name}`")
 }
 
 fn prefix_of(key: OrderingKey<'_>) -> String {
@@ -587,6 +625,18 @@ mod tests {
         record.join_feed("shop", 7, BEGINNING);
         assert_eq!((record.subscription, record.stage), (Some(7), Stage::Reading));
         assert_eq!(record.catch_up.logs.get("shop"), Some(&Some(segments.to_vec())));
+    }
+
+    #[test]
+    fn waiver_covers_one_reason_and_survives_a_rollback() {
+        let tables = BTreeSet::from(["a".to_owned(), "b".to_owned()]);
+        let mut record = Record::default();
+        record.set_tables(&tables, &tables);
+        let reason = record.needs_rebuild.values().next().cloned().unwrap_or_default();
+        record.waive_rebuild(&reason);
+        record.set_tables(&BTreeSet::new(), &BTreeSet::new());
+        record.set_tables(&tables, &tables);
+        assert_eq!(record.needs_rebuild.into_keys().collect::<Vec<_>>(), ["table `b`"]);
     }
 
     #[test]

@@ -101,7 +101,8 @@ pub(crate) struct Fence {
 }
 
 fn select(dialect: Dialect, lease: &str, filter: &str) -> String {
-    let (now, server) = (dialect.now(), dialect.server());
+    let now = dialect.now();
+    let server = dialect.server();
     format!(
         "SELECT consumer_name, alias, record, applied_until, paused_at IS NOT NULL AS is_paused, reader_id,
            {lease} AS leased_until, {now} AS clock, {server} AS server

@@ -110,7 +110,7 @@ pub(crate) fn audit_statement(
 }
 
 /// Starts a row of `consumer_repairs` with the columns that every row has, except for `original`.
-pub(super) fn audit_entry(dialect: Dialect, owner: &str, event_id: Uuid, repair_id: Uuid, fields: [&str; 3]) -> Insert {
+fn audit_entry(dialect: Dialect, owner: &str, event_id: Uuid, repair_id: Uuid, fields: [&str; 3]) -> Insert {
     let [kind, actor, reason] = fields;
     Insert::new(dialect, "consumer_repairs")
         .default_now("repaired_at")
@@ -158,7 +158,18 @@ pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> 
 /// Returns the statements that remove a stopped consumer. Its repairs and erasures always stay.
 pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> Vec<Statement> {
     let tables: &[&str] = if deletes_inbox {
-        &["generations", "positions", "parked", "processed", "attempts", "effects", "tables", "instances", "registry"]
+        &[
+            "generations",
+            "positions",
+            "parked",
+            "processed",
+            "attempts",
+            "effects",
+            "omissions",
+            "tables",
+            "instances",
+            "registry",
+        ]
     } else {
         &["tables", "instances"]
     };
@@ -188,8 +199,10 @@ impl PositionReset {
         actor: &str,
         reason: &str,
     ) -> Result<Option<u64>, StoreError> {
-        let (scope, key) = (ConsumerScope::new(db, consumer)?, self.key.as_str());
-        let (dialect, positions) = (scope.dialect(), Positions::new(scope.clone()));
+        let scope = ConsumerScope::new(db, consumer)?;
+        let key = self.key.as_str();
+        let dialect = scope.dialect();
+        let positions = Positions::new(scope.clone());
         let mut tx = begin(db, read_committed(db)).await?;
         scope.set_timeouts(&tx).await?;
         let mut is_outdated = positions.lock(&tx, key).await? != self.position;
@@ -212,7 +225,8 @@ impl PositionReset {
             discarded += 1;
         }
         positions.reset(&tx, key, self.target).await?;
-        let (now, parked) = (dialect.now(), parked_for(dialect, "$2"));
+        let now = dialect.now();
+        let parked = parked_for(dialect, "$2");
         let sql = format!("UPDATE consumer_parked AS q SET retry_at = {now} WHERE {parked} AND reason = $3");
         tx.execute_raw(scope.key_statement(sql, key, ["sequence_conflict".into()])).await?;
         ParkedEvents::new(scope, RetryOrder::Sequence).unblock_head(&tx, key, self.target).await?;
@@ -370,14 +384,16 @@ impl ParkedRepair {
         let dialect = self.scope.dialect();
         let headers = self.row.envelope.as_ref().ok().map(|event| &event.context.headers);
         let key = aggregate_key(&self.row.ordering_key, &self.row.aggregate_type, &self.row.aggregate_id, headers);
-        let (consumer, event_id) = (self.scope.consumer(), self.row.event_id);
+        let consumer = self.scope.consumer();
+        let event_id = self.row.event_id;
         let insert = audit_entry(dialect, consumer, event_id, Uuid::now_v7(), [kind, actor, reason])
             .expr("original", original)
             .value("replacement", replacement)
             .value("aggregate_key", key)
             .value("aggregate_sequence", self.row.aggregate_sequence)
             .source(|row, params| {
-                let (name, id) = (params.bind(consumer), params.bind(dialect.uuid(event_id)));
+                let name = params.bind(consumer);
+                let id = params.bind(dialect.uuid(event_id));
                 format!("SELECT {row} FROM consumer_parked WHERE consumer_name = {name} AND event_id = {id}")
             });
         self.tx.execute_raw(insert).await.map(drop)

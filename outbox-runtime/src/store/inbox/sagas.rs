@@ -235,7 +235,8 @@ impl Sagas {
 
     /// Clears the reasons of an instance's repairs in the audit log, which outlives the instance.
     pub(crate) async fn erase_reasons(&self, tx: &impl ConnectionTrait, key: &str) -> Result<(), DbErr> {
-        let (dialect, subject) = (self.scope.dialect(), serde_json::json!([key]));
+        let dialect = self.scope.dialect();
+        let subject = serde_json::json!([key]);
         let select = "SELECT repair_id, original FROM consumer_repairs
                       WHERE consumer_name = $1 AND event_id = $2 AND kind LIKE 'saga%'";
         let update = "UPDATE consumer_repairs SET reason = $2 WHERE repair_id = $1";
@@ -305,7 +306,8 @@ impl Sagas {
         delay: Duration,
     ) -> Result<(), StoreError> {
         let dialect = self.scope.dialect();
-        let (now, deadline) = (dialect.now(), dialect.after("$4"));
+        let now = dialect.now();
+        let deadline = dialect.after("$4");
         let sql = format!(
             "UPDATE consumer_sagas SET stuck_reason = $3, stuck_since = COALESCE(stuck_since, {now}),
                deadline = {deadline}
@@ -404,7 +406,8 @@ pub(crate) async fn list(
     let dialect = Dialect::of(db)?;
     let mut params = Params::default();
     let (after_name, after_key) = filter.after.unwrap_or_default();
-    let (after_name, after_key) = (params.bind(after_name), params.bind(after_key));
+    let after_name = params.bind(after_name);
+    let after_key = params.bind(after_key);
     let name = params.and("saga_name =", filter.name);
     let phase = params.and("phase =", filter.phase.map(|phase| phase.to_string()));
     let stuck = if filter.stuck { " AND stuck_since IS NOT NULL" } else { "" };

@@ -25,7 +25,8 @@ pub(super) struct ConsumerScope {
 
 impl ConsumerScope {
     pub(super) fn new(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
-        let (dialect, timeouts) = (Dialect::of(db)?, timeouts_sql(None).into());
+        let dialect = Dialect::of(db)?;
+        let timeouts = timeouts_sql(None).into();
         Ok(Self { dialect, consumer: consumer.into(), timeouts })
     }
 

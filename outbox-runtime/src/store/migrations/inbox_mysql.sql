@@ -188,6 +188,24 @@ CREATE TABLE consumer_erasures (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The events of erased aggregates that a consumer has not fully applied.
+CREATE TABLE consumer_omissions (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- Whether the handlers ran, and only effects or the start of a saga were omitted.
+  only_effects boolean NOT NULL,
+  -- A UUIDv7, which orders the omissions.
+  omission_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  aggregate_key varchar(640) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  event_type longtext NOT NULL,
+  -- Whether an earlier external call has an unknown outcome.
+  in_doubt boolean NOT NULL,
+  PRIMARY KEY (consumer_name, event_id, only_effects),
+  KEY consumer_omissions_aggregate (aggregate_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- The latest failed attempts of each event.
 CREATE TABLE consumer_attempts (
   consumer_name varchar(255) NOT NULL,

@@ -177,6 +177,23 @@ CREATE TABLE consumer_erasures (
 CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
 CREATE INDEX consumer_erasures_scrub ON consumer_erasures (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
 
+-- The events of erased aggregates that a consumer has not fully applied.
+CREATE TABLE consumer_omissions (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- Whether the handlers ran, and only effects or the start of a saga were omitted.
+  only_effects boolean NOT NULL,
+  -- A UUIDv7, which orders the omissions.
+  omission_id uuid NOT NULL,
+  aggregate_key text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  event_type text NOT NULL,
+  -- Whether an earlier external call has an unknown outcome.
+  in_doubt boolean NOT NULL,
+  PRIMARY KEY (consumer_name, event_id, only_effects)
+);
+CREATE INDEX consumer_omissions_aggregate ON consumer_omissions (aggregate_key);
+
 -- The latest failed attempts of each event.
 CREATE TABLE consumer_attempts (
   consumer_name text NOT NULL,

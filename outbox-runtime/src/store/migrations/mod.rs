@@ -63,6 +63,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_repairs",
     "consumer_instances",
     "consumer_erasures",
+    "consumer_omissions",
     "consumer_attempts",
     "consumer_effects",
     "consumer_saga_definitions",

@@ -154,7 +154,8 @@ async fn record_late(tx: &TransactionGuard, dialect: Dialect, ids: &[Uuid], rete
     let longest = tx.query_one_raw(dialect.statement(sql, [])).await?.decode::<i64>()?.unwrap_or(0);
     let retention_ms = retention_ms.max(longest);
 
-    let (input, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
+    let input = dialect.uuid_table("$1");
+    let join = dialect.ordered_join();
     let sql = format!(
         "INSERT INTO outbox_published (event_id, published_at)
          SELECT e.event_id, {now} FROM {input} j

@@ -107,7 +107,8 @@ pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progres
     );
     let mut all = HashMap::new();
     for row in autocommit::query_all(db, || dialect.statement(&sql, [])).await? {
-        let (id, floor) = (row.get("subscription_id")?, row.get("reached")?);
+        let id = row.get("subscription_id")?;
+        let floor = row.get("reached")?;
         let progress = all.entry(id).or_insert_with(|| Progress::new(floor));
         if let Some(ttl) = row.get("ttl")? {
             progress.add(Cursor::from_row(&row)?, ttl);
@@ -123,7 +124,8 @@ pub(crate) async fn raise_floors(
     floors: &[(i64, i64)],
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let (table, condition) = (integer_table(dialect, &["id", "reached"]), write_condition(dialect));
+    let table = integer_table(dialect, &["id", "reached"]);
+    let condition = write_condition(dialect);
     let filter = format!("WHERE s.subscription_id = j.id AND s.next_position < j.reached AND {condition}");
     let sql = match dialect {
         // Locking in order prevents deadlocks between instances.

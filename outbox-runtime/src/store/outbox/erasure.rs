@@ -175,7 +175,8 @@ impl AggregateErasure<'_> {
             sequence.as_ref().is_some_and(SequenceRow::has_history) && !is_shared_sequence(self.sequence_name);
         let mut payloads = Payloads { marker, report };
         let mut names = BTreeSet::from([self.aggregate_type.to_owned(), self.sequence_name.to_owned()]);
-        let (mut after, mut last_without_tenant) = (0_i64, 0);
+        let mut after = 0_i64;
+        let mut last_without_tenant = 0;
         loop {
             let rows = Box::pin(self.lock_page(after)).await?;
             for row in &rows {
@@ -299,11 +300,13 @@ impl AggregateErasure<'_> {
 
     async fn erase_event(&self, row: &EventRow, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
         let EventRow { event_id, ref event_type, schema_version, .. } = *row;
-        let (id, original) = (self.dialect.uuid(event_id), parse(&row.payload));
+        let id = self.dialect.uuid(event_id);
+        let original = parse(&row.payload);
         let stored = serde_json::from_str::<Headers>(&row.headers).ok();
         let old_headers = stored.clone().unwrap_or_default();
         let event = payloads.erase(event_id, event_type, schema_version, &original, &old_headers)?;
-        let (has_new_payload, mut headers) = (event.payload != original, event.context.headers);
+        let has_new_payload = event.payload != original;
+        let mut headers = event.context.headers;
         if has_new_payload {
             let sql = "UPDATE outbox_events SET payload = $2 WHERE event_id = $1";
             self.execute(sql, vec![id.clone(), event.payload.into()]).await?;
@@ -355,7 +358,8 @@ impl AggregateErasure<'_> {
                 let headers: Headers = serde_json::from_str(&row.headers).unwrap_or_else(|_| tenant.clone());
                 let original = parse(&row.payload);
                 let event = payloads.erase(row.timer_id, &row.event_type, row.schema_version, &original, &headers)?;
-                let (payload, headers) = (event.payload, event.context.headers);
+                let payload = event.payload;
+                let headers = event.context.headers;
                 let values =
                     [row.name.into(), self.dialect.uuid(Uuid::now_v7()), payload.into(), json!(headers).into()];
                 self.execute(&update, key.iter().cloned().chain(values).collect()).await?;
@@ -369,7 +373,9 @@ impl AggregateErasure<'_> {
     async fn erase_hold(&self, event_id: Uuid) -> Result<(), DbErr> {
         let sql = "UPDATE outbox_holds SET last_error = $4, error_group = $5
                    WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 AND last_error IS NOT NULL";
-        let (name, id, event_id) = (self.sequence_name, &self.sequence_id, self.dialect.uuid(event_id));
+        let name = self.sequence_name;
+        let id = &self.sequence_id;
+        let event_id = self.dialect.uuid(event_id);
         let group = error_group(ERASED_TEXT);
         self.execute(sql, vec![name.into(), id.into(), event_id, ERASED_TEXT.into(), group.into()]).await
     }
@@ -420,7 +426,8 @@ pub(super) async fn try_exclude(
 
 /// Takes shared locks on the log rows of `events` and returns their IDs, except for those that are being erased.
 pub(super) async fn try_share_mysql(tx: &impl ConnectionTrait, events: &[Uuid]) -> Result<Vec<Uuid>, DbErr> {
-    let (dialect, select) = (Dialect::MySql, select_mysql_events());
+    let dialect = Dialect::MySql;
+    let select = select_mysql_events();
     let sql = format!("{select} /*M! LOCK IN SHARE MODE SKIP LOCKED */ /*!80001 FOR SHARE OF e SKIP LOCKED */");
     tx.query_all_raw(dialect.statement(sql, [dialect.uuids(events)])).await?.decode()
 }

@@ -128,7 +128,8 @@ pub(crate) async fn append(
     let id = BatchId { position: last.end, stamp: random_id(), ..last.id };
     let end = last.end + i64::try_from(event_ids.len()).unwrap_or(0);
     // An `INSERT` on MySQL would lock the events, and wait for an open erasure.
-    let (ids, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
+    let ids = dialect.uuid_table("$1");
+    let join = dialect.ordered_join();
     let oldest = format!(
         "SELECT COALESCE(min(e.recorded_at), {}) FROM {ids} j {join} outbox_events e ON e.event_id = j.event_id",
         dialect.now()

@@ -81,7 +81,8 @@ pub(crate) async fn due(
          ORDER BY fire_at, timer_id LIMIT {PAGE_ROWS}",
         dialect.now()
     );
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for timer in autocommit::fetch_all::<DueTimer>(Plan::Custom(db), &dialect.statement(sql, values)).await? {
         bytes += timer.size_bytes;
         page.push(timer);

@@ -142,7 +142,8 @@ impl LogRow {
     }
 
     fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
-        let (cursor, event_id) = (Cursor::decode(dialect, row)?, row.get("event_id")?);
+        let cursor = Cursor::decode(dialect, row)?;
+        let event_id = row.get("event_id")?;
         let omitted_bytes = payloads::omitted_bytes(row, 14)?;
         Ok(Self { cursor, event_id, event: envelope(row, event_id), omitted_bytes })
     }
@@ -169,7 +170,8 @@ pub(crate) async fn read(
 ) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
     let columns = LogRow::columns(dialect, PayloadColumns::new(dialect, "r", limit, max_bytes));
-    let ((condition, values), tiebreaker) = (range.condition(dialect), tiebreaker(dialect));
+    let (condition, values) = range.condition(dialect);
+    let tiebreaker = tiebreaker(dialect);
     let repair = route.repair_of("e.event_id");
     let by_sequence = filter.sql.contains("e.sequence_id");
     let index = if by_sequence { String::new() } else { dialect.force_index("outbox_events_recorded") };
@@ -310,7 +312,8 @@ pub(crate) fn sort_sequences(rows: &mut [LogRow]) {
         |rows: &[LogRow], index: usize| Some(rows.get(index)?.event.as_ref().ok()?.context.aggregate_sequence);
     for index in 0..rows.len() {
         let Some(Ok(event)) = rows.get(index).map(|row| &row.event) else { continue };
-        let (earlier, mut current) = (places.entry(event.context.ordering_key().to_string()).or_default(), index);
+        let earlier = places.entry(event.context.ordering_key().to_string()).or_default();
+        let mut current = index;
         for &place in earlier.iter().rev() {
             if sequence(rows, place) <= sequence(rows, current) {
                 break;

@@ -257,7 +257,9 @@ async fn write_failure(tx: &TransactionGuard, dialect: Dialect, hold: &NewHold) 
         .value("last_error", error.map(str::to_owned))
         .value("error_group", error.map(error_group))
         .source(|row, params| {
-            let (id, lane, replace) = (params.bind(dialect.uuid(event_id)), params.bind(key.lane), replace(dialect));
+            let id = params.bind(dialect.uuid(event_id));
+            let lane = params.bind(key.lane);
+            let replace = replace(dialect);
             format!("SELECT {row} FROM outbox_pending p WHERE p.event_id = {id} AND p.lane = {lane} {replace}")
         });
     tx.execute_raw(upsert).await.map(drop)
@@ -269,7 +271,8 @@ fn replace(dialect: Dialect) -> String {
         ["lane", "event_id", "aggregate_sequence", "state", "attempt_count", "retry_at", "last_error", "error_group"];
     let assignments = COLUMNS.map(|column| format!("{column} = {}", dialect.excluded(column))).join(", ");
     let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
-    let (now, new_head) = (dialect.now(), dialect.excluded("event_id"));
+    let now = dialect.now();
+    let new_head = dialect.excluded("event_id");
     // `since` comes first because on MySQL an assignment sees the preceding ones.
     format!(
         "{on_conflict} since = CASE WHEN outbox_holds.event_id <> {new_head} THEN {now} ELSE outbox_holds.since END,
@@ -372,7 +375,8 @@ pub(crate) async fn due(
     let values =
         [lanes, i64::try_from(limit).unwrap_or(i64::MAX).into(), dialect.timestamp(time), dialect.uuid(event_id)];
     let decode = |row: &QueryResult| -> Result<DueHold, StoreError> {
-        let (name, id): (String, String) = (row.get("hold_name")?, row.get("hold_id")?);
+        let name: String = row.get("hold_name")?;
+        let id: String = row.get("hold_id")?;
         Ok(DueHold {
             key: SequenceKey::new(row.get(0)?, &name, &id),
             event_id: row.get(2)?,
@@ -556,7 +560,8 @@ mod tests {
     }
 
     fn hold(sequence: u8, state: HoldState) -> NewHold {
-        let (key, event_id) = (SequenceKey::new(0, "order", "7"), Uuid::from_u128(sequence.into()));
+        let key = SequenceKey::new(0, "order", "7");
+        let event_id = Uuid::from_u128(sequence.into());
         NewHold {
             head: Head { key, lease: LEASE, event_id, version: None },
             sequence: sequence.into(),
@@ -571,7 +576,8 @@ mod tests {
 
     #[tokio::test]
     async fn repeated_write_keeps_a_repair() -> Result<(), BoxError> {
-        let (db, hold) = (outbox().await?, hold(1, HoldState::Quarantined));
+        let db = outbox().await?;
+        let hold = hold(1, HoldState::Quarantined);
         for _ in 0..2 {
             assert!(write(&db, RELAY, &[&hold], &[], false).await?.repaired.is_empty());
         }
@@ -589,7 +595,9 @@ mod tests {
 
     #[tokio::test]
     async fn repeated_release_keeps_the_hold_of_a_pending_head() -> Result<(), BoxError> {
-        let (db, first, second) = (outbox().await?, hold(1, HoldState::Retrying), hold(2, HoldState::Retrying));
+        let db = outbox().await?;
+        let first = hold(1, HoldState::Retrying);
+        let second = hold(2, HoldState::Retrying);
         write(&db, RELAY, &[&first], &[], false).await?;
         complete(&db, RELAY, &[LeasedEvent { lease: LEASE, event_id: first.head.event_id }], None, false, false)
             .await?;

@@ -64,7 +64,8 @@ pub(crate) async fn store_response(tx: &impl ConnectionTrait, key: &str, respons
 pub(crate) async fn delete_expired(db: &DatabaseConnection, retention: Duration) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let retention = millis(retention);
-    let (cutoff, bound) = (dialect.ago("$1"), dialect.cutoff("$1"));
+    let cutoff = dialect.ago("$1");
+    let bound = dialect.cutoff("$1");
 
     // The limit is a literal because a generic plan assumes that a parameter selects a tenth of the rows.
     let select = format!(

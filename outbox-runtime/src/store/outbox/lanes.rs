@@ -116,7 +116,8 @@ impl Lanes {
     /// Records a heartbeat and returns the state of the other relays.
     pub(crate) async fn heartbeat(&self, report: RelayReport) -> Result<Peers, StoreError> {
         let Self { db, dialect, relay_id, .. } = self;
-        let (now, until) = (dialect.now(), dialect.after("$2"));
+        let now = dialect.now();
+        let until = dialect.after("$2");
         let heartbeat = format!(
             "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms, standby, broker_unavailable, error)
              VALUES ($1, {until}, $3, $4, $5, $6) {}",
@@ -184,7 +185,9 @@ impl Lanes {
 
     async fn try_claim(&self, limit: usize, except: &[i16]) -> Result<Vec<ClaimRow>, StoreError> {
         let Self { db, dialect, relay_id, .. } = self;
-        let (now, until, excluded) = (dialect.now(), dialect.after("$4"), dialect.in_list("lane", "$2"));
+        let now = dialect.now();
+        let until = dialect.after("$4");
+        let excluded = dialect.in_list("lane", "$2");
         let free = format!(
             "WHERE (claimed_by IS NULL OR claim_until < {now} OR ($5 AND claimed_by = $1)) AND NOT {excluded}
              ORDER BY lane LIMIT $3"
@@ -210,7 +213,8 @@ impl Lanes {
             ),
         };
         let statement = || {
-            let (except, limit) = (dialect.list(except.iter().copied()), i64::try_from(limit).unwrap_or(i64::MAX));
+            let except = dialect.list(except.iter().copied());
+            let limit = i64::try_from(limit).unwrap_or(i64::MAX);
             let recover = self.has_unconfirmed_claim.swap(true, Ordering::Relaxed);
             dialect.statement(&sql, [relay_id.into(), except, limit.into(), millis(self.ttl).into(), recover.into()])
         };

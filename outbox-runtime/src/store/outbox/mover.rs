@@ -75,7 +75,8 @@ impl Mover {
                  FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1"
             )
         };
-        let (server, exists) = (dialect.server(), BatchId::exists(dialect));
+        let server = dialect.server();
+        let exists = BatchId::exists(dialect);
         let sql =
             format!("SELECT {COLUMNS}, {server} AS server, {exists} AS is_intact, {HAS_FANOUT} AS has_fanout, {rest}");
         let statement = dialect.statement(sql, known.values(if is_call { !self.has_moved } else { may_move }));

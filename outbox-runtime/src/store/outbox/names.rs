@@ -47,7 +47,8 @@ pub(crate) async fn declare(
     tenant_types: &BTreeSet<&str>,
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let (mut rows, mut params) = (Vec::new(), Params::default());
+    let mut rows = Vec::new();
+    let mut params = Params::default();
     for (&aggregate_type, &sequence_name) in names {
         let requires_tenant = tenant_types.contains(aggregate_type);
         rows.push(format!("({}, {}, {requires_tenant})", params.bind(aggregate_type), params.bind(sequence_name)));

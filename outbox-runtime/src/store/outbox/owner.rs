@@ -14,6 +14,9 @@ use crate::db::{Dialect, StoreError, autocommit, execute_audited};
 /// How often a relay compares itself with an owner that other starting relays keep changing.
 const MAX_CLAIM_ATTEMPTS: usize = 5;
 
+/// Ends the description of a conflict between identities. `doctor` looks for it in a relay's error.
+pub(crate) const OTHER_BROKER: &str = "it is another broker or has lost its data";
+
 /// Describes a relay. `outbox_owner` stores the combined profile of all relays.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -78,9 +81,7 @@ impl Profile {
             return Some(format!("this outbox is published to {recorded}, not to {ours}"));
         }
         let (recorded, found) = owner.identity.as_ref().zip(self.identity.as_ref()).filter(|(a, b)| a != b)?;
-        Some(format!(
-            "{ours} has the identity `{found}` instead of `{recorded}`, so it is another broker or has lost its data"
-        ))
+        Some(format!("{ours} has the identity `{found}` instead of `{recorded}`, so {OTHER_BROKER}"))
     }
 }
 
@@ -107,6 +108,11 @@ pub(crate) async fn is_claimed(db: &DatabaseConnection) -> Result<bool, StoreErr
 /// Returns the label of the recorded destination.
 pub(super) async fn destination(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
     Ok(read_owner(db).await?.and_then(|(owner, _)| owner.destination))
+}
+
+/// Returns the recorded identity of the broker.
+pub(crate) async fn identity(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+    Ok(read_owner(db).await?.and_then(|(owner, _)| owner.identity))
 }
 
 /// Describes the conflict if another name than `outbox_name` is recorded.

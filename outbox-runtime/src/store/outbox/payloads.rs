@@ -104,9 +104,12 @@ pub(super) async fn load<T: PayloadRow>(
     mut rows: Vec<T>,
     max_bytes: usize,
 ) -> Result<Page<T>, StoreError> {
-    let (mut kept, mut left) = (0, max_bytes.max(1));
+    let mut kept = 0;
+    let mut left = max_bytes.max(1);
     while kept < rows.len() && left > 0 {
-        let (mut large, mut stored, mut step) = (Vec::new(), 0_usize, 0);
+        let mut large = Vec::new();
+        let mut stored = 0_usize;
+        let mut step = 0;
         for row in rows.iter_mut().skip(kept) {
             step += 1;
             if let Some((envelope, Some(bytes))) = row.event_mut() {

@@ -358,7 +358,10 @@ pub(super) fn pending_row(row: &QueryResult) -> Result<PendingRow, StoreError> {
 /// Decodes columns 3 to 13 of [`columns`], and `stored_version`.
 pub(super) fn envelope(row: &QueryResult, event_id: Uuid) -> Result<Envelope, DbErr> {
     let text = |index| row.get::<String>(index);
-    let (aggregate_type, aggregate_id, name, id) = (text(3)?, text(4)?, text(12)?, text(13)?);
+    let aggregate_type = text(3)?;
+    let aggregate_id = text(4)?;
+    let name = text(12)?;
+    let id = text(13)?;
     let event_type = text(6)?;
     let mut envelope = Envelope {
         context: EventContext {

@@ -87,7 +87,9 @@ pub(crate) async fn retry_all(
     [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (now, table, (condition, values)) = (dialect.now(), selection.table(), selection.condition(dialect));
+    let now = dialect.now();
+    let table = selection.table();
+    let (condition, values) = selection.condition(dialect);
     // MySQL only allows a subquery on the table being updated if it is materialized, which `DISTINCT` ensures.
     let sql = format!(
         "UPDATE outbox_holds SET state = 'retrying', retry_at = {now}, attempt_count = 0

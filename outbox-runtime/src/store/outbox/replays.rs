@@ -101,7 +101,8 @@ pub(crate) async fn resolve(db: &DatabaseConnection, mut spec: ReplaySpec) -> Re
 pub(crate) async fn count_events(db: &DatabaseConnection, spec: &ReplaySpec) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let mut params = Params::default();
-    let (sequences, events) = (spec.sequence_filter(&mut params, "e"), spec.event_filter(&mut params, dialect));
+    let sequences = spec.sequence_filter(&mut params, "e");
+    let events = spec.event_filter(&mut params, dialect);
     let sql = format!("SELECT count(e.event_id) AS event_count FROM outbox_events e WHERE true {sequences} {events}");
     autocommit::fetch_one(db, &dialect.statement(sql, params.0)).await
 }
@@ -132,7 +133,8 @@ pub(crate) async fn publication_states(
     }
     let dialect = Dialect::of(db)?;
     let mut params = Params::default();
-    let (now, stalled_since) = (dialect.now(), dialect.ago(&params.bind(millis(STALLED_AFTER))));
+    let now = dialect.now();
+    let stalled_since = dialect.ago(&params.bind(millis(STALLED_AFTER)));
     let ids = ids.iter().map(|id| params.bind(dialect.uuid(*id))).collect::<Vec<_>>().join(", ");
     let is_pending = route.is_pending("e.event_id");
     let is_relay = route == Route::Relay;
@@ -173,7 +175,8 @@ pub(crate) async fn find_gap(db: &DatabaseConnection, spec: &ReplaySpec) -> Resu
         Some(_) => format!("(SELECT MIN(e.aggregate_sequence) {events} {})", spec.event_filter(&mut params, dialect)),
         None => spec.first_sequence.unwrap_or(1).to_string(),
     };
-    let (last, sequences) = (spec.last_sequence.unwrap_or(i64::MAX), spec.sequence_filter(&mut params, "s"));
+    let last = spec.last_sequence.unwrap_or(i64::MAX);
+    let sequences = spec.sequence_filter(&mut params, "s");
     let sql = format!(
         "WITH selected AS (
            SELECT s.sequence_name, s.sequence_id, {first} AS low,
@@ -195,7 +198,8 @@ pub(crate) async fn find_gap(db: &DatabaseConnection, spec: &ReplaySpec) -> Resu
          SELECT s.*, (SELECT MIN(e.aggregate_sequence) {events} AND e.aggregate_sequence > s.expected) AS next_found
          FROM gap s"
     );
-    let (statement, mut suspected) = (dialect.statement(sql, params.0), None);
+    let statement = dialect.statement(sql, params.0);
+    let mut suspected = None;
     // A read on MariaDB can see part of a concurrent commit, so a second read must confirm the gap.
     loop {
         let gap: Option<Gap> = autocommit::fetch_optional(Plan::Custom(db), &statement).await?;

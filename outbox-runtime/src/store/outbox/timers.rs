@@ -135,8 +135,8 @@ pub(crate) async fn apply(tx: &impl ConnectionTrait, owner: &Owner, change: &Tim
         upsert(tx, dialect, key, owner.sequence(), timer).await?;
     }
     let filter = if name.is_some() { "AND name = $3" } else { "" };
-    let (delete, mut deleted) =
-        (format!("DELETE FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 {filter}"), 0);
+    let delete = format!("DELETE FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 {filter}");
+    let mut deleted = 0;
     for key in keys {
         let statement = dialect.statement(&delete, key.into_iter().chain(name.map(Value::from)));
         deleted += tx.execute_raw(statement).await?.rows_affected();
@@ -153,11 +153,15 @@ async fn upsert(
 ) -> Result<(), DbErr> {
     let mut params = Params::default();
     let [key, sequence] = [key, sequence].map(|pair| pair.map(|value| params.bind(value)).join(", "));
-    let (name, timer_id) = (params.bind(name), params.bind(dialect.uuid(Uuid::now_v7())));
+    let name = params.bind(name);
+    let timer_id = params.bind(dialect.uuid(Uuid::now_v7()));
     let due_at = params.bind(dialect.timestamp(*due_at));
-    let (aggregate_type, aggregate_id) = (params.bind(event.aggregate_type), params.bind(&event.aggregate_id));
-    let (event_type, version) = (params.bind(event.event_type), params.bind(i32::from(event.schema_version)));
-    let (payload, headers) = (params.bind(event.payload.clone()), params.bind(json!(event.headers)));
+    let aggregate_type = params.bind(event.aggregate_type);
+    let aggregate_id = params.bind(&event.aggregate_id);
+    let event_type = params.bind(event.event_type);
+    let version = params.bind(i32::from(event.schema_version));
+    let payload = params.bind(event.payload.clone());
+    let headers = params.bind(json!(event.headers));
     let into = format!(
         "INTO outbox_timers (owner, aggregate_key, sequence_name, sequence_id, name, timer_id, due_at, fire_at,
            aggregate_type, aggregate_id, event_type, schema_version, payload, headers)
@@ -180,7 +184,8 @@ async fn upsert(
 
 /// Returns an aggregate's timers, earliest first. `lock` is the query's locking clause, or empty.
 pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &str) -> Result<Vec<Timer>, DbErr> {
-    let (dialect, mut timers) = (dialect_of(tx)?, Vec::<Timer>::new());
+    let dialect = dialect_of(tx)?;
+    let mut timers = Vec::<Timer>::new();
     // A writer may not read errors, which can quote payloads.
     let sql = format!("{SELECT}, NULL AS last_error FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 {lock}");
     for key in owner.keys() {
@@ -197,7 +202,8 @@ pub(crate) async fn list(
     tenant: Option<&str>,
     limit: u32,
 ) -> Result<Vec<Timer>, StoreError> {
-    let (dialect, mut params) = (Dialect::of(db)?, Params::default());
+    let dialect = Dialect::of(db)?;
+    let mut params = Params::default();
     let tenant = tenant.map(|tenant| dialect.is_of_tenant("aggregate_key", &params.bind(tenant_prefix(tenant))));
     let filter = tenant.unwrap_or_else(|| "1 = 1".into()) + &params.and("aggregate_id =", aggregate_id);
     let sql =
@@ -228,7 +234,8 @@ pub(crate) async fn intervene(
 ) -> Result<bool, StoreError> {
     let Some(timer) = find(db, timer_id).await? else { return Ok(false) };
     let dialect = Dialect::of(db)?;
-    let (id, now) = (dialect.uuid(timer_id), dialect.now());
+    let id = dialect.uuid(timer_id);
+    let now = dialect.now();
     let (kind, change) = match intervention {
         Intervention::Cancel => ("cancel_timer", "DELETE FROM outbox_timers".to_owned()),
         Intervention::MakeDue if timer.is_recurring => {

@@ -30,7 +30,8 @@ pub(crate) async fn throughput(db: &DatabaseConnection, consumer: Option<&str>) 
         Some(_) => ("consumer_processed WHERE consumer_name = $1 AND", "processed_at"),
     };
     let cutoff = dialect.cutoff(&THROUGHPUT_WINDOW.as_millis().to_string());
-    let (age, divide) = (millis_since(dialect, time), if dialect == Dialect::MySql { "DIV" } else { "/" });
+    let age = millis_since(dialect, time);
+    let divide = if dialect == Dialect::MySql { "DIV" } else { "/" };
     let sql = format!(
         "SELECT {age} {divide} 1000 AS age, count(*) AS events
          FROM (SELECT {time} FROM {rows} {time} > {cutoff} ORDER BY {time} DESC LIMIT {THROUGHPUT_ROWS}) recent GROUP BY 1"

@@ -122,7 +122,8 @@ async fn estimate_pending(db: &DatabaseConnection, dialect: Dialect) -> Result<u
 
 /// Returns the age of the oldest ready event at the front of the lanes.
 async fn ready_age(db: &DatabaseConnection, dialect: Dialect) -> Result<Option<Duration>, StoreError> {
-    let (age, max_age) = (millis_since(dialect, "e.recorded_at"), millis_since(dialect, "min(e.recorded_at)"));
+    let age = millis_since(dialect, "e.recorded_at");
+    let max_age = millis_since(dialect, "min(e.recorded_at)");
     let sql = match dialect {
         Dialect::Postgres => format!(
             "SELECT {max_age} AS age_ms
@@ -158,7 +159,8 @@ async fn ready_age(db: &DatabaseConnection, dialect: Dialect) -> Result<Option<D
 
 /// Returns the age of the oldest event under the oldest holds.
 async fn parked_age(db: &DatabaseConnection, dialect: Dialect) -> Result<Option<Duration>, StoreError> {
-    let (age, join) = (millis_since(dialect, "min(e.recorded_at)"), dialect.ordered_join());
+    let age = millis_since(dialect, "min(e.recorded_at)");
+    let join = dialect.ordered_join();
     let sql = format!(
         "SELECT {age} AS age_ms
          FROM (SELECT event_id FROM outbox_holds WHERE state <> 'releasing' ORDER BY since LIMIT $1) head

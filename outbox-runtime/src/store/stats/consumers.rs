@@ -203,7 +203,8 @@ fn add_instance(consumer: &mut ConsumerHealth, row: InstanceRow) {
     consumer.paused_for = row.paused_ms;
     consumer.has_lost_messages |= row.loss_ms.is_some_and(|loss| loss < INCIDENT_RETENTION);
 
-    let (silence, since_start) = (row.heartbeat_ms.unwrap_or_default(), row.started_ms.unwrap_or_default());
+    let silence = row.heartbeat_ms.unwrap_or_default();
+    let since_start = row.started_ms.unwrap_or_default();
     if state == ConsumerState::Stopped || silence >= HEARTBEAT_TIMEOUT {
         // A supervisor that keeps restarting a failing consumer must not hide that it has stopped.
         let is_failed_start = problem.is_some() && since_start.saturating_sub(silence) < HEARTBEAT_TIMEOUT;

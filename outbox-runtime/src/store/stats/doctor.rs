@@ -139,7 +139,11 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
         "DELETE FROM consumer_parked".into(),
         insert("consumer_positions", "consumer_name, ordering_key, last_sequence"),
         "UPDATE consumer_positions SET last_sequence = 0".into(),
-        insert("consumer_repairs", "repair_id, consumer_name, event_id, kind, original, actor, reason"),
+        insert(
+            "consumer_omissions",
+            "consumer_name, event_id, only_effects, omission_id, aggregate_key, aggregate_sequence, event_type, \
+             in_doubt",
+        ),
         "UPDATE consumer_repairs SET original = original".into(),
         insert(
             "consumer_erasures",

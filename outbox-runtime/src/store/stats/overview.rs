@@ -18,7 +18,7 @@ const MONITORED_TABLES: &str = "'outbox_events', 'outbox_pending', 'outbox_publi
     'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'consumer_processed', 'consumer_parked',
     'consumer_positions', 'consumer_effects', 'consumer_sagas', 'consumer_repairs', 'outbox_feed', 'outbox_audit',
     'outbox_timers', 'outbox_repairs', 'consumer_saga_buffer', 'consumer_saga_keys', 'consumer_attempts',
-    'consumer_erasures'";
+    'consumer_erasures', 'consumer_omissions'";
 
 #[derive(Debug, FromRow)]
 pub(crate) struct TableStats {
@@ -75,7 +75,8 @@ pub struct RelayInfo {
 /// Returns all registered relays, oldest first.
 pub(crate) async fn relays(db: &DatabaseConnection) -> Result<Vec<RelayInfo>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (now, age) = (dialect.now(), millis_since(dialect, "started_at"));
+    let now = dialect.now();
+    let age = millis_since(dialect, "started_at");
     let overdue = millis_since(dialect, "heartbeat_until");
     let sql = format!(
         "SELECT relay_id AS relay, standby AS is_standby, error, {age} AS age, heartbeat_until > {now} AS is_live,

@@ -127,7 +127,8 @@ fn ordering_key(row: &QueryResult) -> Result<String, DbErr> {
 /// Returns the events among `ids` that are in the log.
 pub(crate) async fn locate(db: &DatabaseConnection, ids: &[Uuid]) -> Result<Vec<Located>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (table, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
+    let table = dialect.uuid_table("$1");
+    let join = dialect.ordered_join();
     let sql = format!(
         "SELECT e.producer_id, e.sequence_name, e.sequence_id, e.aggregate_sequence, e.event_id, e.recorded_at
          FROM {table} j {join} outbox_events e ON e.event_id = j.event_id"
@@ -157,7 +158,9 @@ pub(crate) struct Outlook {
 
 pub(crate) async fn outlook(db: &DatabaseConnection, consumer: &str, within: Duration) -> Result<Outlook, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (now, cutoff, limit) = (dialect.now(), dialect.ago("$2"), dialect.after("$3"));
+    let now = dialect.now();
+    let cutoff = dialect.ago("$2");
+    let limit = dialect.after("$3");
     let active = format!(
         "SELECT 1 FROM consumer_instances i WHERE i.consumer_name = $1
            AND i.state NOT IN ('stopped', 'stalled') AND i.heartbeat_at > {cutoff}"
@@ -167,7 +170,10 @@ pub(crate) async fn outlook(db: &DatabaseConnection, consumer: &str, within: Dur
            EXISTS ({active} AND (i.drained_at IS NOT NULL OR i.lag_events > 0
              OR i.lag_events = 0 AND i.started_at > {cutoff})) AS may_drain,
            EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.retry_at <= {limit}
-             AND (q.reason IN ('failing', 'unavailable') OR q.retry_at <= {now})) AS will_retry
+             AND (q.reason IN ('failing', 'unavailable') OR q.retry_at <= {now})
+             AND (q.late OR NOT EXISTS (SELECT 1 FROM consumer_parked g WHERE g.consumer_name = $1
+               AND g.ordering_key = q.ordering_key AND g.aggregate_sequence < q.aggregate_sequence
+               AND g.reason = 'gap' AND g.retry_at IS NULL))) AS will_retry
          FROM consumer_registry r WHERE r.consumer_name = $1"
     );
     let values: [Value; 3] = [consumer.into(), millis(HEARTBEAT_TIMEOUT).into(), millis(within).into()];
@@ -187,7 +193,8 @@ pub(crate) async fn received_names(
 ) -> Result<BTreeSet<(String, String)>, StoreError> {
     let sql = "SELECT ordering_key FROM consumer_positions WHERE consumer_name = $1 AND ordering_key >= $2
                ORDER BY ordering_key LIMIT 1";
-    let (mut names, mut from) = (BTreeSet::new(), String::new());
+    let mut names = BTreeSet::new();
+    let mut from = String::new();
     while let Some(text) = fetch::<String>(db, sql, &[consumer.into(), from.as_str().into()]).await?.pop() {
         let key = parse_key("consumer_positions", &text)?;
         names.insert((key.producer_id.to_owned(), key.name.to_owned()));
@@ -277,7 +284,8 @@ pub(crate) async fn parked(
 ) -> Result<Vec<Option<bool>>, StoreError> {
     let dialect = Dialect::of(db)?;
     // Select the index `consumer_parked_order`.
-    let (hint, collation) = (dialect.force_index("consumer_parked_order"), dialect.bytewise());
+    let hint = dialect.force_index("consumer_parked_order");
+    let collation = dialect.bytewise();
     let join = format!(
         "consumer_parked q {hint}
          ON q.consumer_name = $1{collation} AND q.ordering_key = j.k AND q.aggregate_sequence = j.s"
@@ -292,7 +300,8 @@ pub(crate) async fn processed(
     ids: &[Uuid],
 ) -> Result<HashSet<Uuid>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (table, join) = (dialect.uuid_table("$2"), dialect.ordered_join());
+    let table = dialect.uuid_table("$2");
+    let join = dialect.ordered_join();
     let sql = format!(
         "SELECT e.event_id
          FROM {table} j {join} consumer_processed e ON e.consumer_name = $1 AND e.event_id = j.event_id"

@@ -18,6 +18,12 @@ use crate::{
 /// Maximum time that the slow consumer leaves a delivery unacknowledged.
 const SLOW_HANDLER_DELAY: Duration = Duration::from_secs(5);
 
+pub(super) enum Outcome {
+    Passed,
+    /// Contains the reason.
+    Skipped(&'static str),
+}
+
 fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), BoxError> {
     if condition { Ok(()) } else { Err(message().into()) }
 }
@@ -65,7 +71,8 @@ pub(super) async fn acknowledgement<B: Broker>(broker: &B) -> Result<(), BoxErro
     let aggregates = aggregate_ids(4);
     let mut subscription = session.subscribe().await?;
     let (published, received) = tokio::join!(publish(&session, &aggregates, 0, 5), subscription.receive(7));
-    let (mut expected, received) = (by_id(published?), received?);
+    let mut expected = by_id(published?);
+    let received = received?;
     // Receive one more event and never acknowledge it.
     let unacked = subscription.next().await?;
     subscription.close().await;
@@ -117,7 +124,8 @@ pub(super) async fn reconnect<B: Broker>(broker: &B) -> Result<(), BoxError> {
 pub(super) async fn duplicate<B: Broker>(broker: &B) -> Result<(), BoxError> {
     let session = Session::new(broker).await?;
     let mut subscription = session.subscribe().await?;
-    let (first, second) = (session.event("1", 1), session.event("1", 2));
+    let first = session.event("1", 1);
+    let second = session.event("1", 2);
     let publishing = async {
         for event in [&first, &first, &second, &first, &second] {
             session.publish(event).await?;
@@ -193,8 +201,10 @@ async fn round_trip<B: Broker>(session: &Session<'_, B>, expected: Vec<Envelope>
     Ok(())
 }
 
-pub(super) async fn too_large<B: Broker>(broker: &B) -> Result<(), BoxError> {
-    let Some(bytes) = broker.oversized_payload_bytes() else { return Ok(()) };
+pub(super) async fn too_large<B: Broker>(broker: &B) -> Result<Outcome, BoxError> {
+    let Some(bytes) = broker.oversized_payload_bytes() else {
+        return Ok(Outcome::Skipped("`Broker::oversized_payload_bytes` returns `None`"));
+    };
     let session = Session::new(broker).await?;
     let mut subscription = session.subscribe().await?;
     let mut large = session.event("large", 1);
@@ -214,18 +224,19 @@ pub(super) async fn too_large<B: Broker>(broker: &B) -> Result<(), BoxError> {
     published?;
     received?;
     subscription.close().await;
-    Ok(())
+    Ok(Outcome::Passed)
 }
 
-pub(super) async fn outage<B: Broker>(broker: &B) -> Result<(), BoxError> {
+pub(super) async fn outage<B: Broker>(broker: &B) -> Result<Outcome, BoxError> {
     let session = Session::new(broker).await?;
     let aggregates = aggregate_ids(6);
     let mut subscription = session.subscribe().await?;
     let (published, received) = tokio::join!(publish(&session, &aggregates, 0, 3), subscription.receive(18));
-    let (mut published, mut received) = (published?, received?);
+    let mut published = published?;
+    let mut received = received?;
     if !broker.interrupt().await? {
         subscription.close().await;
-        return Ok(());
+        return Ok(Outcome::Skipped("`Broker::interrupt` returns `false`"));
     }
     let limit =
         session.publisher().destination().client_timeout.unwrap_or(Duration::from_secs(10)) + Duration::from_secs(5);
@@ -261,7 +272,7 @@ pub(super) async fn outage<B: Broker>(broker: &B) -> Result<(), BoxError> {
     let mut subscription = session.subscribe().await?;
     subscription.receive_all(by_id(unread)).await?;
     subscription.close().await;
-    Ok(())
+    Ok(Outcome::Passed)
 }
 
 pub(super) async fn slow_consumer<B: Broker>(broker: &B) -> Result<(), BoxError> {
@@ -288,11 +299,11 @@ pub(super) async fn slow_consumer<B: Broker>(broker: &B) -> Result<(), BoxError>
     Ok(())
 }
 
-pub(super) async fn batch<B: Broker>(broker: &B) -> Result<(), BoxError> {
+pub(super) async fn batch<B: Broker>(broker: &B) -> Result<Outcome, BoxError> {
     let session = Session::new(broker).await?;
     let max_batch_size = session.publisher().max_batch_size();
     if max_batch_size < 2 {
-        return Ok(());
+        return Ok(Outcome::Skipped("`Publisher::max_batch_size` is 1"));
     }
     let aggregates = aggregate_ids(4);
     let count = i64::try_from(max_batch_size.min(100)).unwrap_or(100) * 5;
@@ -319,5 +330,5 @@ pub(super) async fn batch<B: Broker>(broker: &B) -> Result<(), BoxError> {
     let published = published.into_iter().flatten().collect();
     ensure(by_id(published) == by_id(received), || "received events differ from published events".into())?;
     subscription.close().await;
-    Ok(())
+    Ok(Outcome::Passed)
 }

@@ -91,7 +91,8 @@ impl<'b, B: Broker> Session<'b, B> {
 
     /// Cancels one call of `connect`, as a consumer does, and then retries while the broker is unavailable.
     pub(super) async fn connect(&self, source: &Mutex<B::Source>) -> Result<(), BoxError> {
-        let (mut source, consumer) = (source.lock().await, ConsumerInfo::new(&self.name));
+        let mut source = source.lock().await;
+        let consumer = ConsumerInfo::new(&self.name);
         drop(source.connect(&consumer).now_or_never());
         let connecting = async {
             while let Err(error) = source.connect(&consumer).await {

@@ -24,8 +24,9 @@ pub enum TestError {
     Cycle(String),
     /// A rebuild has changed a table. Rows are formatted as `column = value, …`.
     #[error(
-        "a rebuild has changed the columns {columns:?} of `{table}`; derive them only from the events, without the \
-         clock or other tables, or exclude generated ones as \"{table}.COLUMN\"\nbefore:\n{}\nafter:\n{}",
+        "a rebuild has changed the columns {columns:?} of `{table}`; if they held erased data, clear it in a handler \
+         for `Erased`. Otherwise derive them only from the events, without the clock or other tables, or exclude \
+         generated ones as \"{table}.COLUMN\"\nbefore:\n{}\nafter:\n{}",
         list(.only_live),
         list(.only_rebuilt)
     )]

@@ -103,9 +103,11 @@ async fn run<R: Rival>(rival: R, pool: PgPool, task: Task) -> Result<()> {
             for statement in ["VACUUM ANALYZE", "CHECKPOINT"] {
                 sqlx::raw_sql(statement).execute(&pool).await?;
             }
-            let (broker, started) = (Arc::<Broker>::default(), Instant::now());
+            let broker = Arc::<Broker>::default();
+            let started = Instant::now();
             let relay_task = tokio::spawn({
-                let (rival, broker) = (rival.clone(), Arc::clone(&broker));
+                let rival = rival.clone();
+                let broker = Arc::clone(&broker);
                 async move { rival.relay(broker, Some(1_000)).await }
             });
             broker.wait_for(events as usize).await;
@@ -116,7 +118,8 @@ async fn run<R: Rival>(rival: R, pool: PgPool, task: Task) -> Result<()> {
         Task::Latency { events } => {
             let broker = Arc::<Broker>::default();
             let relay_task = tokio::spawn({
-                let (rival, broker) = (rival.clone(), Arc::clone(&broker));
+                let rival = rival.clone();
+                let broker = Arc::clone(&broker);
                 async move { rival.relay(broker, None).await }
             });
             let mut committed = HashMap::new();
@@ -143,9 +146,12 @@ async fn run<R: Rival>(rival: R, pool: PgPool, task: Task) -> Result<()> {
 }
 
 async fn produce<R: Rival>(rival: &R, pool: &PgPool, connections: u32, events: u32, duration: Duration) -> Result<f64> {
-    let (started, mut tasks, mut written) = (Instant::now(), JoinSet::new(), 0);
+    let started = Instant::now();
+    let mut tasks = JoinSet::new();
+    let mut written = 0;
     for _ in 0..connections {
-        let (rival, pool) = (rival.clone(), pool.clone());
+        let rival = rival.clone();
+        let pool = pool.clone();
         tasks.spawn(async move {
             let mut written = 0_u32;
             while started.elapsed() < duration {

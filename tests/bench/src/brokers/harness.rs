@@ -74,7 +74,8 @@ impl BrokerHarness for Nats {
         let client = async_nats::connect(format!("127.0.0.1:{}", server.port)).await?;
         let context = jetstream::new(client.clone());
         for name in ["outbox", "client"] {
-            let (name, subjects) = (name.to_owned(), vec![format!("{name}.*")]);
+            let subjects = vec![format!("{name}.*")];
+            let name = name.to_owned();
             context.create_stream(jetstream::stream::Config { name, subjects, ..Default::default() }).await?;
         }
         Ok(Self { client, context, _server: server })
@@ -151,19 +152,23 @@ impl BrokerHarness for Rabbit {
 
     async fn start() -> Result<Self> {
         let server = env::var("OUTBOX_TEST_RABBITMQ").context("OUTBOX_TEST_RABBITMQ is not set")?;
-        let (address, exchange) = (format!("amqp://guest:guest@{server}"), format!("bench-{}", Uuid::now_v7()));
+        let address = format!("amqp://guest:guest@{server}");
+        let exchange = format!("bench-{}", Uuid::now_v7());
         let connection = lapin::Connection::connect(&address, lapin::ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
         channel.confirm_select(amqp::ConfirmSelectOptions::default()).await?;
         let name = format!("{exchange}.client");
-        let (durable, no_arguments) =
-            (amqp::QueueDeclareOptions { durable: true, ..Default::default() }, FieldTable::default());
+        let durable = amqp::QueueDeclareOptions { durable: true, ..Default::default() };
+        let no_arguments = FieldTable::default();
         let options = amqp::ExchangeDeclareOptions { durable: true, ..Default::default() };
         channel.exchange_declare(name.as_str().into(), ExchangeKind::Direct, options, no_arguments.clone()).await?;
         for partition in 0..PARTITIONS {
-            let (queue, key) = (format!("{name}.{partition}"), partition.to_string());
+            let queue = format!("{name}.{partition}");
+            let key = partition.to_string();
             channel.queue_declare(queue.as_str().into(), durable, no_arguments.clone()).await?;
-            let (queue, exchange, key) = (queue.as_str().into(), name.as_str().into(), key.as_str().into());
+            let queue = queue.as_str().into();
+            let exchange = name.as_str().into();
+            let key = key.as_str().into();
             channel.queue_bind(queue, exchange, key, amqp::QueueBindOptions::default(), no_arguments.clone()).await?;
         }
         Ok(Self { address, exchange, channel })
@@ -184,10 +189,12 @@ impl BrokerHarness for Rabbit {
         for (name, value) in &message.encoded.attributes {
             headers.insert(format!("ce-{name}").as_str().into(), AMQPValue::LongString(value.as_str().into()));
         }
-        let (exchange, key) = (format!("{}.client", self.exchange), partition_of(&message.aggregate_id).to_string());
+        let exchange = format!("{}.client", self.exchange);
+        let key = partition_of(&message.aggregate_id).to_string();
         let properties = BasicProperties::default().with_delivery_mode(2).with_headers(headers);
         let options = amqp::BasicPublishOptions { mandatory: true, ..Default::default() };
-        let (exchange, key) = (exchange.as_str().into(), key.as_str().into());
+        let exchange = exchange.as_str().into();
+        let key = key.as_str().into();
         let confirmed =
             self.channel.basic_publish(exchange, key, options, &message.encoded.body, properties).await?.await?;
         ensure!(matches!(confirmed, lapin::Confirmation::Ack(None)), "unexpected confirmation: {confirmed:?}");

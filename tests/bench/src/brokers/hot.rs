@@ -32,7 +32,8 @@ impl Publisher for OneByOne {
 }
 
 pub(super) async fn measure(BrokersArguments { events, options, .. }: &BrokersArguments) -> Result<()> {
-    let (events, server) = (events / 20, Server::redis().await?);
+    let events = events / 20;
+    let server = Server::redis().await?;
     let proxy = Proxy::start(("127.0.0.1".to_owned(), server.port), DELAY).await?;
     let publisher = RedisPublisher::new(redis::Client::open(format!("redis://127.0.0.1:{}/", proxy.port))?);
     let database = BenchDatabase::create(DatabaseKind::Postgres).await?;

@@ -73,15 +73,13 @@ pub(crate) async fn run(arguments: &BrokersArguments) -> Result<()> {
 
 async fn measure<H: BrokerHarness>(broker: &str, arguments: &BrokersArguments) -> Result<()> {
     let BrokersArguments { events, aggregates, options, .. } = arguments;
-    let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
-    database.fill_log(*events, *aggregates).await?;
-    database.conn.execute_unprepared(consumer::CREATE_EFFECTS).await?;
     let messages: Vec<Message> = consumer::generate_events(*events, *aggregates)?.iter().map(Message::from).collect();
     let name = format!("{events} events of {aggregates} aggregates through {broker}");
     let mut case = Case::new("brokers", name, "events/s", Variant::Effects, "commit to effect")
         .against(Variant::Published, "commit to broker, same run", Goal::ReportOnly)
         .against(Variant::Client, "client only, to broker", Goal::ReportOnly);
-    let (mut published, mut effects) = (Vec::new(), Vec::new());
+    let mut published = Vec::new();
+    let mut effects = Vec::new();
     for round in 0..options.round_count {
         for variant in case.run_order(round) {
             if variant == Variant::Published {
@@ -98,7 +96,7 @@ async fn measure<H: BrokerHarness>(broker: &str, arguments: &BrokersArguments) -
                 sends.buffer_unordered(256).try_collect::<()>().await?;
                 case.record(variant, rate(started.elapsed()));
             } else {
-                let (to_broker, to_effect) = run_pipeline(&harness, &database, arguments).await?;
+                let (to_broker, to_effect) = run_pipeline(&harness, arguments).await?;
                 case.record(Variant::Published, rate(to_broker));
                 case.record(variant, rate(to_effect));
                 published.push(to_broker.as_secs_f64());
@@ -112,18 +110,15 @@ async fn measure<H: BrokerHarness>(broker: &str, arguments: &BrokersArguments) -
         let bottleneck = if median(&effects) > 1.1 * median(&published) { "the consumer" } else { "publishing" };
         println!("bottleneck: {bottleneck}\n");
     }
-    database.drop().await
+    Ok(())
 }
 
 /// Returns the time until all events are published and the time until all are applied.
-async fn run_pipeline<H: BrokerHarness>(
-    harness: &H,
-    database: &BenchDatabase,
-    arguments: &BrokersArguments,
-) -> Result<(Duration, Duration)> {
-    // Each run has a new broker or topic.
-    database.clear(&["outbox_owner"]).await?;
-    database.clear(&["outbox_pending", "bench_effects", "consumer_processed", "consumer_positions"]).await?;
+async fn run_pipeline<H: BrokerHarness>(harness: &H, arguments: &BrokersArguments) -> Result<(Duration, Duration)> {
+    // Each run has a new broker or topic, so the relay and the consumer must not have state from the previous one.
+    let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
+    database.fill_log(arguments.events, arguments.aggregates).await?;
+    database.conn.execute_unprepared(consumer::CREATE_EFFECTS).await?;
     let events = u64::from(arguments.events);
     let db = connect_with(&database.url, 18).await?;
     let consumer = Consumer::builder(db.clone(), "bench").start_from(StartFrom::Beginning);
@@ -141,7 +136,8 @@ async fn run_pipeline<H: BrokerHarness>(
             .poll(Duration::from_millis(5), Duration::from_millis(20))
             .start()
             .await?;
-        let (mut sent, mut applied) = (relay.status(), applied.clone());
+        let mut sent = relay.status();
+        let mut applied = applied.clone();
         sent.wait_for(|status| status.caught_up).await?;
         database.queue_all().await?;
         let started = Instant::now();
@@ -155,5 +151,6 @@ async fn run_pipeline<H: BrokerHarness>(
     let elapsed = consumer.run_until(tokio::time::timeout(limit, work)).await?;
     let elapsed = elapsed.context("events not applied within ten minutes")??;
     db.close().await?;
+    database.drop().await?;
     Ok(elapsed)
 }

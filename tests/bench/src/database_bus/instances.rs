@@ -47,7 +47,8 @@ async fn measure(replicas: u32, notify: bool, requests: u32) -> Result<f64> {
     let database = Consumers::ONE.database().await?;
     let db = &database.conn;
     let service = Consumers::ONE.start(db, notify).await?;
-    let (mut children, mut times) = (Vec::new(), Vec::new());
+    let mut children = Vec::new();
+    let mut times = Vec::new();
     for _ in 1..replicas {
         children.push(spawn_replica(&database.url, notify).await?);
     }

@@ -105,7 +105,8 @@ async fn count_transactions(options: &RunOptions) -> Result<()> {
 async fn compare_logs(arguments: &DatabaseBusArguments) -> Result<()> {
     let name = format!("end to end with {} events in the log", arguments.large);
     let mut case = Case::pair(SUITE, name, "events/s", "large log", "empty log", Goal::AtLeast(0.8));
-    let (large, empty) = (Consumers::ONE.database().await?, Consumers::ONE.database().await?);
+    let large = Consumers::ONE.database().await?;
+    let empty = Consumers::ONE.database().await?;
     large.fill_published(arguments.large).await?;
     large.conn.execute_unprepared("VACUUM ANALYZE outbox_events").await?;
     large.checkpoint(arguments.large.into()).await?;

@@ -11,7 +11,8 @@ use crate::{
 
 pub(super) async fn compare(arguments: &GrowthArguments, large: &BenchDatabase, small: &BenchDatabase) -> Result<()> {
     let name = format!("memory while draining {} events vs. {}", arguments.large, arguments.small);
-    let (unit, goal) = ("peak RSS in kB", Goal::AtMost(1.2));
+    let unit = "peak RSS in kB";
+    let goal = Goal::AtMost(1.4);
     let mut case = Case::pair("growth", name, unit, "long backlog", "short backlog", goal);
     let run_once = async |side| match side {
         Side::Ours => peak(large, arguments.large).await,

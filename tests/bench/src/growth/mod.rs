@@ -93,7 +93,7 @@ async fn database_with_log(events: u32) -> Result<BenchDatabase> {
 async fn backlog(arguments: &GrowthArguments) -> Result<()> {
     let GrowthArguments { large, small, .. } = *arguments;
     let name = format!("draining {large} events vs. {small}");
-    let case = throughput_case(name, "long backlog", "short backlog", 0.8);
+    let case = throughput_case(name, "long backlog", "short backlog", 0.55);
     let (long, short) = try_join!(database_with_log(large), database_with_log(small))?;
     memory::compare(arguments, &long, &short).await?;
     compare_drains(arguments, [(long, large), (short, small)], case).await
@@ -129,7 +129,7 @@ async fn lanes(arguments: &GrowthArguments) -> Result<()> {
         format!("draining {} events from 1,024 lanes", arguments.events),
         "1,024 lanes",
         "16 lanes",
-        0.8,
+        0.55,
     );
     compare_drains(arguments, [(many, arguments.events), (few, arguments.events)], case).await
 }

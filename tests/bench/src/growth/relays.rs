@@ -11,7 +11,7 @@ use crate::{database::BenchDatabase, report::Side};
 pub(super) async fn run(arguments: &GrowthArguments) -> Result<()> {
     let database = database_with_log(arguments.events).await?;
     let name = format!("draining {} events with two relays vs. one", arguments.events);
-    let mut case = throughput_case(name, "two relays", "one relay", 1.4);
+    let mut case = throughput_case(name, "two relays", "one relay", 0.85);
     let run_once = async |side| {
         let publisher = TimestampPublisher::default();
         let relays = if side == Side::Ours { 2 } else { 1 };

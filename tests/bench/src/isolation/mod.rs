@@ -37,7 +37,8 @@ pub(crate) async fn run(arguments: &IsolationArguments) -> Result<()> {
         let case = |metric: &str, goal| {
             Case::pair("isolation", format!("{metric}, {name}"), "ms", "incident", "no incident", goal)
         };
-        let (mut tail, mut onset) = (case("p99", Goal::AtMost(3.0)), case("longest initial wait", Goal::ReportOnly));
+        let mut tail = case("p99", Goal::AtMost(3.0));
+        let mut onset = case("longest initial wait", Goal::ReportOnly);
         let run_once = async |side| {
             let (initial, steady) = Box::pin(measure(arguments, incident, side)).await.context(name)?;
             onset.record(side, percentile(&initial, 100));
@@ -106,7 +107,8 @@ impl HealthyLoad<'_> {
 
     async fn save_until_quarantine(&mut self) -> Result<()> {
         let sql = "SELECT EXISTS (SELECT 1 FROM consumer_parked WHERE reason = 'quarantined')";
-        let (pool, started) = (self.database.conn.get_postgres_connection_pool(), Instant::now());
+        let pool = self.database.conn.get_postgres_connection_pool();
+        let started = Instant::now();
         while !sqlx::query_scalar::<_, bool>(sql).fetch_one(pool).await? {
             ensure!(started.elapsed() < TIMEOUT, "the fatal event was not quarantined within {TIMEOUT:?}");
             self.save(5).await?;
@@ -117,7 +119,8 @@ impl HealthyLoad<'_> {
 
     /// Waits for the events saved since the last call, and returns their latencies. Fails if one is lost or repeated.
     async fn take_latencies(&mut self) -> Result<Vec<f64>> {
-        let (saved, started) = (self.saved, Instant::now());
+        let saved = self.saved;
+        let started = Instant::now();
         loop {
             self.replicas.restart_crashed()?;
             let applied = count_applied(self.database).await?;

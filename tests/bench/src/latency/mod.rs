@@ -192,7 +192,8 @@ async fn commit_to_publish(db: &DatabaseConnection, writers: u32, pacer: Pacer) 
 pub(crate) async fn write(db: &DatabaseConnection, writers: u32, pacer: Pacer) -> Result<Vec<(Uuid, Instant)>> {
     let mut tasks = JoinSet::new();
     for _ in 0..writers {
-        let (db, mut pacer) = (db.clone(), pacer);
+        let db = db.clone();
+        let mut pacer = pacer;
         tasks.spawn(async move {
             let mut committed = Vec::new();
             pacer.reset();

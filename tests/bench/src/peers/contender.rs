@@ -10,7 +10,10 @@ use anyhow::{Context as _, Result, ensure};
 use sea_orm::{ConnectionTrait as _, sqlx};
 use tokio::process::Command;
 
-use super::protocol::{Outcome, Settings, Workload};
+use super::{
+    commits::Commits,
+    protocol::{Outcome, Settings, Workload},
+};
 use crate::{
     cost::measure_cost,
     database::{BenchDatabase, DatabaseKind},
@@ -63,6 +66,7 @@ impl Contender {
         self,
         programs: &Path,
         mut settings: Settings,
+        commits: Commits,
         network_delay: Option<Duration>,
     ) -> Result<Measurement> {
         let database = BenchDatabase::empty(DatabaseKind::Postgres).await?;
@@ -75,6 +79,7 @@ impl Contender {
             vacuum_backlog(&database).await?;
             database.checkpoint(events.into()).await?;
         }
+        commits.configure(&database).await?;
         let mut proxy = None;
         if let Some(delay) = network_delay {
             let server = database.conn.get_postgres_connection_pool().connect_options();
@@ -148,7 +153,8 @@ pub(super) async fn build() -> Result<PathBuf> {
 
 /// Vacuums and analyzes the large tables, as autovacuum would. Statistics of empty tables would lead to slow plans.
 async fn vacuum_backlog(database: &BenchDatabase) -> Result<()> {
-    let sql = "SELECT CAST(relname AS text) FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 1000000";
+    let sql = "SELECT CAST(relname AS text) FROM pg_stat_user_tables \
+        WHERE pg_relation_size(relid) > 1000000 OR n_live_tup >= 3000";
     let tables: Vec<String> = sqlx::query_scalar(sql).fetch_all(database.conn.get_postgres_connection_pool()).await?;
     for table in tables {
         database.conn.execute_unprepared(&format!("VACUUM ANALYZE {table}")).await?;

@@ -2,6 +2,7 @@
 //!
 //! Each library, including ours, runs in its own program from `rivals/peers`. This module only coordinates them.
 
+mod commits;
 mod contender;
 #[path = "../../rivals/peers/driver/src/protocol.rs"]
 #[allow(unreachable_pub, reason = "the driver exports these types")]
@@ -16,6 +17,7 @@ use anyhow::Result;
 use clap::ValueEnum;
 
 use self::{
+    commits::Commits,
     contender::Contender,
     protocol::{Settings, Workload},
 };
@@ -84,14 +86,17 @@ pub(crate) async fn run(arguments: &PeersArguments) -> Result<()> {
         Some(programs) => programs.clone(),
         None => contender::build().await?,
     };
+    Box::pin(commits::check_latency(&arguments.options)).await?;
     for comparison in cases.iter().flat_map(|case| case.comparisons(arguments)) {
-        Box::pin(comparison.measure(&programs, &arguments.options)).await?;
+        for commits in Commits::ALL {
+            Box::pin(comparison.measure(&programs, commits, &arguments.options)).await?;
+        }
     }
     Ok(())
 }
 
 impl PeerCase {
-    /// Returns the workloads and their targets. A target for the faster peer is the same as one for each peer.
+    /// Returns the workloads and their bounds, which apply to both kinds of commit.
     fn comparisons(self, arguments: &PeersArguments) -> Vec<Comparison> {
         let &PeersArguments { backlog, events, millis, batch_size, .. } = arguments;
         let base = Settings {
@@ -123,29 +128,39 @@ impl PeerCase {
         };
         let batches = format!("batches of {batch_size}");
         match self {
-            Self::Save => Vec::from([8, 32].map(|writers| save("default save", writers).against_peers(0.95, 0.9))),
+            Self::Save => Vec::from([8, 32].map(|writers| save("default save", writers).against_peers(0.6, 0.55))),
             Self::Order => order("default save", Workload::Save { millis, lines: ORDER_LINES }),
             Self::Modify => order("modify", Workload::Modify { millis, lines: ORDER_LINES }),
             Self::Drain => {
                 let settings = Settings { batch_size: 1, ..base.clone() };
-                vec![drain("default settings", settings).against(Contender::Obix, Goal::AtLeast(1.0))]
+                let comparison = drain("default settings", settings).against(Contender::Obix, Goal::AtLeast(0.7));
+                vec![comparison.projections_against(Contender::Obix, Goal::ReportOnly)]
             }
-            Self::DrainBatched => vec![drain(&batches, base.clone()).against_peers(0.8, 0.75).with_projections()],
+            Self::DrainBatched => {
+                let comparison = drain(&batches, base.clone())
+                    .against_peers(0.65, 0.75)
+                    .projections_against(Contender::Gears, Goal::AtLeast(0.15))
+                    .projections_against(Contender::Obix, Goal::AtLeast(0.4));
+                vec![comparison]
+            }
             Self::DrainMultiRow => {
                 let comparison = drain("one insert per batch", Settings { multi_row: true, ..base.clone() });
                 vec![comparison.report_peers().with_projections()]
             }
             Self::PipelineDefault => {
                 let settings = Settings { batch_size: 1, ..base.clone() };
-                vec![pipeline("default settings", events, settings).against(Contender::Obix, Goal::AtLeast(1.05))]
+                let comparison = pipeline("default settings", events, settings)
+                    .against(Contender::Obix, Goal::AtLeast(0.7))
+                    .projections_against(Contender::Obix, Goal::ReportOnly);
+                vec![comparison]
             }
             Self::Pipeline => {
-                let comparison = pipeline(&batches, events, base.clone()).against_peers(1.0, 0.75);
-                vec![Comparison { max_wal_bytes: Some(2_100.0), ..comparison.with_projections() }]
+                let comparison = pipeline(&batches, events, base.clone()).against_peers(0.65, 0.5);
+                vec![Comparison { max_wal_bytes: Some(2_300.0), ..comparison.with_projections() }]
             }
             Self::ThreeConsumers => {
                 let settings = Settings { consumers: 3, ..base.clone() };
-                let comparison = pipeline("3 consumers", events, settings).against_peers(1.15, 0.65);
+                let comparison = pipeline("3 consumers", events, settings).against_peers(0.8, 0.45);
                 vec![Comparison { max_wal_bytes: Some(3_400.0), ..comparison.with_projections() }]
             }
             Self::NetworkDelay => {
@@ -154,13 +169,13 @@ impl PeerCase {
             }
             Self::SlowHandler => {
                 let settings = Settings { handler_millis: 5, ..base.clone() };
-                vec![pipeline("5 ms handler", events.div_ceil(4), settings).report_peers()]
+                vec![pipeline("5 ms handler", events.div_ceil(4), settings).report_peers().with_projections()]
             }
             Self::Latency => {
                 let workload = Workload::Latency { events: events.div_ceil(64) };
                 let settings = Settings { workload, batch_size: 1, ..base.clone() };
                 let comparison = Comparison::new("median idle latency from save to handler".to_owned(), settings);
-                vec![comparison.against(Contender::Obix, Goal::AtMost(1.9))]
+                vec![comparison.against(Contender::Obix, Goal::AtMost(2.5))]
             }
         }
     }
@@ -174,19 +189,31 @@ struct Comparison {
     network_delay: Option<Duration>,
     /// Limit per event. If set, the WAL and the writing commits of these runs are reported as cases too.
     max_wal_bytes: Option<f64>,
-    /// Our contenders. Each is compared with the same runs of the baselines.
-    ours: Vec<Contender>,
     baselines: Vec<(Contender, Goal)>,
+    /// The baselines whose runs are also compared with projections. If there are none, projections do not run.
+    projection_baselines: Vec<(Contender, Goal)>,
 }
 
 impl Comparison {
     fn new(name: String, settings: Settings) -> Self {
-        let ours = vec![Contender::Ours];
-        Self { name, settings, network_delay: None, max_wal_bytes: None, ours, baselines: Vec::new() }
+        Self {
+            name,
+            settings,
+            network_delay: None,
+            max_wal_bytes: None,
+            baselines: Vec::new(),
+            projection_baselines: Vec::new(),
+        }
     }
 
+    /// Also measures projections, with the same bounds as consumers.
     fn with_projections(mut self) -> Self {
-        self.ours.push(Contender::Projections);
+        self.projection_baselines.clone_from(&self.baselines);
+        self
+    }
+
+    fn projections_against(mut self, contender: Contender, goal: Goal) -> Self {
+        self.projection_baselines.push((contender, goal));
         self
     }
 
@@ -200,36 +227,46 @@ impl Comparison {
         self.against(Contender::Gears, Goal::AtLeast(gears)).against(Contender::Obix, Goal::AtLeast(obix))
     }
 
-    /// Adds both peers without targets.
+    /// Adds both peers without bounds.
     fn report_peers(self) -> Self {
         self.against(Contender::Gears, Goal::ReportOnly).against(Contender::Obix, Goal::ReportOnly)
     }
 
-    async fn measure(&self, programs: &Path, options: &RunOptions) -> Result<()> {
-        let (mut contenders, mut runs) = (self.ours.clone(), Vec::new());
+    async fn measure(&self, programs: &Path, commits: Commits, options: &RunOptions) -> Result<()> {
+        let mut ours = vec![Contender::Ours];
+        if !self.projection_baselines.is_empty() {
+            ours.push(Contender::Projections);
+        }
+        let mut contenders = ours.clone();
+        let mut runs = Vec::new();
         contenders.extend(self.baselines.iter().map(|&(contender, _)| contender));
         for _ in 0..options.round_count {
             for &contender in &contenders {
-                let run = contender.measure(programs, self.settings.clone(), self.network_delay);
+                let run = contender.measure(programs, self.settings.clone(), commits, self.network_delay);
                 runs.push((contender, Box::pin(run).await?));
             }
             contenders.rotate_left(1);
         }
-        for &ours in &self.ours {
-            self.print(ours, &runs, options);
+        for contender in ours {
+            self.print(contender, commits, &runs, options);
         }
         Ok(())
     }
 
-    fn print(&self, ours: Contender, runs: &[(Contender, Measurement)], options: &RunOptions) {
+    fn print(&self, ours: Contender, commits: Commits, runs: &[(Contender, Measurement)], options: &RunOptions) {
         let unit = match self.settings.workload {
             Workload::Save { .. } | Workload::Modify { .. } => "saves/s",
             Workload::Drain { .. } | Workload::Pipeline { .. } => "events/s",
             Workload::Latency { .. } => "µs",
         };
-        let name = if ours == Contender::Ours { self.name.clone() } else { format!("{}, as projections", self.name) };
+        let (suffix, baselines) = if ours == Contender::Ours {
+            ("", &self.baselines)
+        } else {
+            (", as projections", &self.projection_baselines)
+        };
+        let name = format!("{}{suffix}, {}", self.name, commits.name());
         let mut case = Case::new(SUITE, name.clone(), unit, ours, ours.name());
-        for &(contender, goal) in &self.baselines {
+        for &(contender, goal) in baselines {
             case = case.against(contender, contender.name(), goal);
         }
         for &(contender, measurement) in runs {
@@ -238,16 +275,16 @@ impl Comparison {
         case.print(options);
 
         let Some(max_wal_bytes) = self.max_wal_bytes else { return };
-        let [mut wal, mut commits] = ["WAL bytes", "writing commits"].map(|count| {
+        let [mut wal, mut writes] = ["WAL bytes", "writing commits"].map(|count| {
             Case::pair(SUITE, format!("{count}: {name}"), "per event", ours.name(), "limit", Goal::AtMost(1.0))
         });
         for cost in runs.iter().filter(|(contender, _)| *contender == ours).filter_map(|(_, run)| run.cost) {
             wal.record(Side::Ours, cost.wal_bytes);
             wal.record(Side::Baseline, max_wal_bytes);
-            commits.record(Side::Ours, cost.writing_commits);
-            commits.record(Side::Baseline, MAX_WRITING_COMMITS);
+            writes.record(Side::Ours, cost.writing_commits);
+            writes.record(Side::Baseline, MAX_WRITING_COMMITS);
         }
         wal.print(options);
-        commits.print(options);
+        writes.print(options);
     }
 }

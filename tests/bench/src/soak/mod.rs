@@ -127,11 +127,12 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
         (0..PIPELINES).map(|_| spawn_child("pipeline", &database.url, 0)).collect::<Result<Vec<_>>>()?;
     let mut writer = spawn_child("writer", &database.url, arguments.rate)?;
     let duration = if arguments.quick { Duration::from_secs(6) } else { Duration::from_mins(1) * arguments.minutes };
-    let (started, mut faults, mut effects, mut sequences) = (Instant::now(), 0_u32, 0, 0);
-    let (mut sample_ticks, mut fault_ticks) = (
-        tokio::time::interval(duration / sample_count),
-        tokio::time::interval(Duration::from_secs(arguments.fault_every.max(1).into())),
-    );
+    let started = Instant::now();
+    let mut faults = 0_u32;
+    let mut effects = 0;
+    let mut sequences = 0;
+    let mut sample_ticks = tokio::time::interval(duration / sample_count);
+    let mut fault_ticks = tokio::time::interval(Duration::from_secs(arguments.fault_every.max(1).into()));
     sample_ticks.tick().await;
     fault_ticks.tick().await;
     let mut samples: Vec<Sample> = Vec::new();
@@ -158,7 +159,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
             }
             _ = fault_ticks.tick() => {
                 faults += 1;
-                if faults % 4 == 0 {
+                if faults.is_multiple_of(4) {
                     let disconnect_all = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
                         WHERE datname = current_database() AND pid <> pg_backend_pid()";
                     db.execute_unprepared(disconnect_all).await?;
@@ -223,7 +224,8 @@ fn print_trends(samples: &[Sample]) {
         values.get(values.len() / 2).copied().unwrap_or_default()
     };
     for (name, unit, value) in SERIES {
-        let (second, last) = (median(second, value), median(last, value));
+        let second = median(second, value);
+        let last = median(last, value);
         println!("{name}: {second:.1} {unit} in the second quarter, {last:.1} in the last: {:.2}", last / second);
     }
 }

@@ -471,6 +471,23 @@ CREATE TABLE consumer_erasures (
 CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
 CREATE INDEX consumer_erasures_scrub ON consumer_erasures (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
 
+-- The events of erased aggregates that a consumer has not fully applied.
+CREATE TABLE consumer_omissions (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- Whether the handlers ran, and only effects or the start of a saga were omitted.
+  only_effects INTEGER NOT NULL,
+  -- A UUIDv7, which orders the omissions.
+  omission_id TEXT NOT NULL,
+  aggregate_key TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  event_type TEXT NOT NULL,
+  -- Whether an earlier external call has an unknown outcome.
+  in_doubt INTEGER NOT NULL,
+  PRIMARY KEY (consumer_name, event_id, only_effects)
+);
+CREATE INDEX consumer_omissions_aggregate ON consumer_omissions (aggregate_key);
+
 -- The latest failed attempts of each event.
 CREATE TABLE consumer_attempts (
   consumer_name TEXT NOT NULL,

@@ -131,7 +131,8 @@ async fn disabling_queues_the_whole_log_in_its_lanes() {
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn changing_the_publication_pauses_cleanup_and_forces_a_new_snapshot() {
-    let (db, slot) = (postgres().await, format!("shop_{}", std::process::id()));
+    let db = postgres().await;
+    let slot = format!("shop_{}", std::process::id());
     let count = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     debezium::enable(&db.conn, &slot).await.unwrap();
     let create_slot = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");

@@ -190,7 +190,8 @@ async fn repairs_apply_and_only_three_failures_are_listed(db: TestDb) {
         .await;
     }
     let report = check(&db).await;
-    let (repaired, newer) = (count_of(&report, "order.raised", 1), count_of(&report, "order.raised", 9));
+    let repaired = count_of(&report, "order.raised", 1);
+    let newer = count_of(&report, "order.raised", 9);
     assert_eq!((report.counts.len(), repaired.events, repaired.failed), (2, 1, 0));
     assert_eq!((newer.failed, newer.failures.len()), (4, 3));
 }

@@ -26,7 +26,7 @@ async fn doctor_notes_the_size_and_the_permanent_tables(db: TestDb) {
     let [size, permanent]: [Finding; 2] = findings(&db, "disk").await.try_into().unwrap();
     assert_eq!((size.severity, permanent.severity), (Severity::Note, Severity::Note));
     let sizes = (size.found.matches(" MB").count(), permanent.found.matches(" MB").count());
-    assert_eq!(sizes, if db.kind == Kind::Sqlite { (1, 0) } else { (4, 6) }, "{size:?} {permanent:?}");
+    assert_eq!(sizes, if db.kind == Kind::Sqlite { (1, 0) } else { (4, 7) }, "{size:?} {permanent:?}");
     assert!(!size.found.contains(" 0.0 MB") && !size.found.contains(" under "), "{size:?}");
     assert!(!permanent.found.contains("(0.0 MB"), "{permanent:?}");
     for table in [
@@ -35,6 +35,7 @@ async fn doctor_notes_the_size_and_the_permanent_tables(db: TestDb) {
         "consumer_positions",
         "consumer_repairs",
         "consumer_erasures",
+        "consumer_omissions",
         "consumer_saga_keys",
     ] {
         assert!(permanent.found.contains(table), "{permanent:?}");

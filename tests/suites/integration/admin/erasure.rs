@@ -247,7 +247,9 @@ impl Clinic {
     }
 
     async fn omissions(&self) -> Vec<String> {
-        self.db.texts("SELECT kind FROM consumer_repairs WHERE kind LIKE 'omit%' ORDER BY aggregate_sequence").await
+        let sql = "SELECT CASE WHEN only_effects THEN 'omit_effects' ELSE 'omit' END FROM consumer_omissions
+                   ORDER BY aggregate_sequence";
+        self.db.texts(sql).await
     }
 
     /// Returns a consumer without ordering or handlers.
@@ -277,7 +279,8 @@ impl Clinic {
     }
 
     async fn repair(&self, event: &Envelope, change: Change) {
-        let (target, id) = (Target::Consumer("clinic"), event.context.event_id);
+        let target = Target::Consumer("clinic");
+        let id = event.context.event_id;
         Box::pin(repair::apply(&self.db.conn, target, id, None, change, QUOTING_AUDIT)).await.unwrap();
     }
 
@@ -482,7 +485,8 @@ async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
     let relay = Box::pin(rejecting().start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 2).await;
     relay.stop().await.unwrap();
-    let (id, change) = (db.log().await[3].event_id.parse().unwrap(), replace(&admitted(2)));
+    let id = db.log().await[3].event_id.parse().unwrap();
+    let change = replace(&admitted(2));
     Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, change, QUOTING_AUDIT)).await.unwrap();
     let relay = Box::pin(long_lease_relay(&db.conn, Recorder::new()).start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 2).await;
@@ -530,7 +534,8 @@ async fn replacement_does_not_hide_that_the_original_is_undecodable(db: TestDb) 
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays_readable(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     admit(&db, 1, &[1, 2, 2, 1]).await;
     let events = publish(&db, 4).await;
     clinic.consume(&events, &["2 quarantined 1", "3 behind_parked 0", "4 behind_parked 0"]).await;
@@ -580,7 +585,8 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
 
 #[databases(sqlite, postgres, mariadb)]
 async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     admit(&db, 1, &[1]).await;
     let publisher = Gated::new();
     let relay = Box::pin(long_lease_relay(&db.conn, publisher.clone()).start()).await.unwrap();
@@ -619,7 +625,8 @@ impl outbox_runtime::transport::Publisher for Quoting {
 #[databases(sqlite, postgres, mariadb)]
 async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: Kind) {
     let quarantined = "SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'";
-    let (db, gate) = (TestDb::new(kind).await, Gated::new());
+    let db = TestDb::new(kind).await;
+    let gate = Gated::new();
     admit(&db, 1, &[1]).await;
     let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
         .retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
@@ -641,13 +648,15 @@ async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: 
 /// SQLite allows one writer at a time.
 #[databases(postgres, mariadb)]
 async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(kind: Kind) {
-    let (db, gate) = (TestDb::new(kind).await, Gated::new());
+    let db = TestDb::new(kind).await;
+    let gate = Gated::new();
     admit(&db, 1, &[1]).await;
     let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
         .retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
     let relay = Box::pin(relay.start()).await.unwrap();
     within(gate.wait_for_arrivals(1)).await;
-    let (eraser, recorded) = (db.connect().await, "SELECT count(*) FROM outbox_holds");
+    let eraser = db.connect().await;
+    let recorded = "SELECT count(*) FROM outbox_holds";
     let erasing = transact(&eraser, TxPolicy::default(), async |tx: &Tx| {
         Patient::erase(tx, 1_i64).await?;
         gate.let_through(100);
@@ -715,7 +724,8 @@ async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     admit(&db, 1, &[1]).await;
     let original = publish(&db, 1).await.remove(0);
     // The consumer's own struct must suffice.
@@ -738,7 +748,8 @@ async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
         Outpatient::append_all(tx, [(2_i64, admitted(1)), (1, admitted(2)), (2, admitted(3))]).await?;
         Ok::<(), Failed>(())
@@ -760,7 +771,8 @@ async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) 
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn exported_erasures_are_repeated_after_a_restore(kind: Kind) {
-    let (db, restored) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let db = TestDb::new(kind).await;
+    let restored = TestDb::new(kind).await;
     for id in [1, 2] {
         admit(&db, id, &[1, 2]).await;
         admit(&restored, id, &[1]).await;
@@ -796,7 +808,8 @@ async fn exported_erasures_are_repeated_after_a_restore(kind: Kind) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn report_names_the_subscribers_whose_inboxes_it_has_not_examined(kind: Kind) {
-    let (db, other) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let db = TestDb::new(kind).await;
+    let other = TestDb::new(kind).await;
     admit(&db, 1, &[1]).await;
     erase(&db.conn, 1).await.unwrap();
     db.run("INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) VALUES ('remote', 1, 0)")
@@ -815,7 +828,8 @@ async fn report_names_the_subscribers_whose_inboxes_it_has_not_examined(kind: Ki
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn undeclared_keys_are_cleared_even_if_the_payload_does_not_decode(db: TestDb) {
     admit(&db, 1, &[1, 1]).await;
-    let (mut extra, mut misspelt) = (json!(admitted(1)), json!(admitted(1)));
+    let mut extra = json!(admitted(1));
+    let mut misspelt = json!(admitted(1));
     extra["emial"] = SECRET.into();
     misspelt["emial"] = misspelt.as_object_mut().unwrap().remove("email").unwrap();
     for (sequence, payload) in [(1, extra), (2, misspelt)] {
@@ -831,7 +845,8 @@ async fn undeclared_keys_are_cleared_even_if_the_payload_does_not_decode(db: Tes
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     admit(&db, 1, &[1, 1]).await;
     let mut mistyped = json!(admitted(1));
     mistyped["ward"] = SECRET.into();
@@ -852,7 +867,8 @@ async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn older_program_does_not_erase_a_field_of_a_compatible_version(db: TestDb) {
     admit(&db, 1, &[1, 1]).await;
-    let (mut newer, headers) = (json!(admitted(1)), json!({ "compatibleversion": "3" }));
+    let mut newer = json!(admitted(1));
+    let headers = json!({ "compatibleversion": "3" });
     newer["bed"] = 12.into();
     db.run(&format!(
         "UPDATE outbox_events SET schema_version = 4, payload = '{newer}', headers = '{headers}' \
@@ -866,7 +882,8 @@ async fn older_program_does_not_erase_a_field_of_a_compatible_version(db: TestDb
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
         let events: Vec<(i64, Admitted)> = (1..=4).map(|ward| (1, admitted(ward))).collect();
         Inmate::append_all(tx, events).await?;
@@ -895,7 +912,8 @@ async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     admit(&db, 1, &[1, 2]).await;
     let mut events = publish(&db, 2).await;
     db.run("DELETE FROM outbox_events").await;
@@ -911,7 +929,8 @@ async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kin
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(kind: Kind) {
     for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1", "2 behind_parked 0"][..])] {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        let db = TestDb::new(kind).await;
+        let clinic = Box::pin(Clinic::new(kind)).await;
         let consumer = || {
             Consumer::builder(clinic.db.conn.clone(), "clinic")
                 .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
@@ -948,7 +967,8 @@ async fn attempt_that_an_erasure_overtakes_is_scrubbed(kind: Kind) {
         let consumer = || {
             let barrier = Arc::clone(&barrier);
             clinic.unordered().effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
-                let (first, second) = (event.email.clone(), event.email.clone());
+                let first = event.email.clone();
+                let second = event.email.clone();
                 let slow = async move || {
                     barrier.wait().await;
                     barrier.wait().await;
@@ -981,7 +1001,8 @@ async fn step_that_starts_after_an_erasure_is_scrubbed(kind: Kind) {
     let consumer = || {
         let barrier = Arc::clone(&barrier);
         clinic.unordered().effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
-            let (first, second) = (event.email.clone(), event.email);
+            let first = event.email.clone();
+            let second = event.email;
             barrier.wait().await;
             barrier.wait().await;
             effects.at_least_once("mail", async move || Ok::<String, CallError>(first)).await?;
@@ -1094,9 +1115,11 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
     let clinic = Box::pin(Clinic::new(kind)).await;
     let events = Box::pin(original_and_marker(kind, 1)).await;
     let (original, marker) = events.split_at(1);
-    let (step, commit) = (Arc::new(Barrier::new(2)), Arc::new(Barrier::new(2)));
+    let step = Arc::new(Barrier::new(2));
+    let commit = Arc::new(Barrier::new(2));
     let consumer = || {
-        let (step, commit) = (Arc::clone(&step), Arc::clone(&commit));
+        let step = Arc::clone(&step);
+        let commit = Arc::clone(&commit);
         configure(clinic.unordered())
             .effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
                 step.wait().await;
@@ -1249,7 +1272,8 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     for (tenant, ward) in [("acme", 1), ("acme", 2), ("zeta", 3), ("zeta", 4)] {
         let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
             Outpatient::append(tx, 1_i64, admitted(ward)).await?;
@@ -1274,11 +1298,13 @@ async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn only_the_current_shard_appends_the_marker(kind: Kind) {
-    let (old, new) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let old = TestDb::new(kind).await;
+    let new = TestDb::new(kind).await;
     admit(&old, 1, &[1]).await;
     erase(&new.conn, 1).await.unwrap();
     for (source, target) in [(&old, &new), (&new, &old), (&old, &new)] {
-        let (from, to) = (source.begin().await, target.begin().await);
+        let from = source.begin().await;
+        let to = target.begin().await;
         admin::copy_sequence::<Patient>(&from, &to, 1).await.unwrap();
         to.commit().await.unwrap();
         from.commit().await.unwrap();
@@ -1316,7 +1342,8 @@ async fn erasure_updates_the_stored_size(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn event_that_a_reset_has_discarded_is_cleared(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     admit(&db, 1, &[1, 1, 1]).await;
     let mut events = publish(&db, 3).await;
     events.remove(1);
@@ -1348,7 +1375,8 @@ async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
     for flag in ["--json", "--skip-rejected", "--reveal"] {
         let argv = ["outbox", "--database-url", &db.url, "replay", "--all-consumers", "--to", "bus", "--yes", flag];
         let command = <outbox_cli::Cli as outbox_cli::clap::Parser>::try_parse_from(argv).unwrap();
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         Box::pin(outbox_cli::run_to(command.publisher("bus", publisher.clone()), &mut out, &mut err)).await;
         let text = String::from_utf8([out, err].concat()).unwrap();
         assert_eq!(text.contains(SECRET), flag == "--reveal", "{text}");
@@ -1358,7 +1386,8 @@ async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn debezium_receives_only_the_marker() {
-    let (db, slot) = (TestDb::new(Kind::Postgres).await, format!("erasure_{}", std::process::id()));
+    let db = TestDb::new(Kind::Postgres).await;
+    let slot = format!("erasure_{}", std::process::id());
     debezium::enable(&db.conn, &slot).await.unwrap();
     admit(&db, 1, &[1, 2]).await;
     db.run(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await;
@@ -1380,7 +1409,8 @@ async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
     let clinic = Box::pin(Clinic::new(kind)).await;
     let events = Box::pin(original_and_marker(kind, 1)).await;
     clinic.consume(&events[1..], &["2 gap 0"]).await;
-    let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
+    let target = Target::Consumer("clinic");
+    let marker = events[1].context.event_id;
     let result = repair::apply(&clinic.db.conn, target, marker, None, Change::Discard, AUDIT).await;
     clinic.consume(&events[..1], &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
@@ -1417,7 +1447,8 @@ async fn skipped_marker_leaves_no_response(kind: Kind) {
             .on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("no good")))
     };
     Box::pin(clinic.run(consumer(), &events, &["2 quarantined 1"])).await;
-    let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
+    let target = Target::Consumer("clinic");
+    let marker = events[1].context.event_id;
     repair::apply(&clinic.db.conn, target, marker, None, Change::Skip, crate::support::RETRY).await.unwrap();
     Box::pin(clinic.run(consumer(), &[], &[])).await;
     assert_eq!(clinic.steps().await, 1);
@@ -1446,7 +1477,8 @@ async fn delete_contacts(tx: &Tx) -> Result<(), HandlerError> {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     let projection = || {
         Projection::builder(clinic.db.conn.clone(), "contacts")
             .table("contacts")
@@ -1476,7 +1508,8 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
 
 #[databases(sqlite, postgres, mariadb)]
 async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     let consumer = || {
         Consumer::builder(clinic.db.conn.clone(), "clinic")
             .retries(fast_retries())
@@ -1503,7 +1536,8 @@ async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: K
 
 #[databases(sqlite, postgres, mariadb)]
 async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     admit(&db, 1, &[1]).await;
     examine(&db).await;
     erase(&db.conn, 1).await.unwrap();
@@ -1519,7 +1553,8 @@ async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind)
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn intact_event_blocks_the_marker_and_keeps_its_response_until_it_is_repaired(kind: Kind) {
-    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
     examine(&db).await;
     erase(&db.conn, 1).await.unwrap();
     let events = publish(&db, 2).await;
@@ -1545,5 +1580,6 @@ async fn erased_event_starts_no_saga(db: TestDb) {
     shop.broker.settle(&event).await;
     shop.stop().await;
     assert_eq!(db.rows("outbox_events").await, 0);
-    assert_eq!(db.texts("SELECT kind FROM consumer_repairs").await, ["omit_effects"]);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_omissions WHERE only_effects").await, 1);
+    assert_eq!((db.rows("consumer_omissions").await, db.rows("consumer_repairs").await), (1, 0));
 }

@@ -169,7 +169,8 @@ async fn saga_is_erased_unless_it_is_running(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
-    let (db, inbox) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let db = TestDb::new(kind).await;
+    let inbox = TestDb::new(kind).await;
     let consumer =
         || Consumer::builder(inbox.conn.clone(), "mailer").effects(async |_: Enrolled, _: Delivery, _: Effects| Ok(()));
     let command = ["erasures", "donor", "1", "--inbox", &inbox.url, "--json"];

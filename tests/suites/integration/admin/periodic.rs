@@ -49,7 +49,8 @@ async fn consumer_that_another_replica_has_claimed_is_not_verified(db: TestDb) {
     run_and_stop(billing(&db), &[]).await;
     db.run("UPDATE consumer_registry SET record = json_set(record, '$.verify_claimed_at', '2999-01-01T00:00:00Z')")
         .await;
-    let ((_first, claimed), (_second, free)) = (Broker::new(), Broker::new());
+    let (_first, claimed) = Broker::new();
+    let (_second, free) = Broker::new();
     let builder = Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()))
         .add_consumer(billing(&db), claimed)
         .add_consumer(Consumer::builder(db.conn.clone(), "mail").on(ignore), free);

@@ -57,7 +57,8 @@ async fn id_is_published_and_stays_with_its_sequence(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn change_during_first_save_does_not_split_its_sequence(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let (other, previous) = (db.connect().await, producer_id(&db.conn).await.unwrap());
+    let other = db.connect().await;
+    let previous = producer_id(&db.conn).await.unwrap();
     let txn = db.conn.begin().await.unwrap();
     let saved = Order::place(1).save(&NotCancelSafe(&txn)).await.unwrap();
     let commit = async {

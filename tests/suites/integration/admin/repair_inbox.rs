@@ -66,7 +66,8 @@ async fn setup_quarantine(db: &DatabaseConnection) -> Fixture {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    let (first, second) = (event("a", 1), event("a", 2));
+    let first = event("a", 1);
+    let second = event("a", 2);
     broker.settle(&first).await;
     broker.settle(&second).await;
     until(&mut status, |status| status.quarantined == 1).await;
@@ -241,7 +242,8 @@ async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    let (nine, ten) = (event("a", 9), event("a", 10));
+    let nine = event("a", 9);
+    let ten = event("a", 10);
     for delivery in [&event("a", 7), &ten, &nine] {
         broker.settle(delivery).await;
     }
@@ -267,7 +269,8 @@ async fn either_event_of_a_sequence_conflict_can_be_skipped(db: TestDb) {
     tokio::spawn(consumer.run(source));
     for (nth, skips_first) in [(1, true), (2, false)] {
         let aggregate = format!("a{nth}");
-        let (mut first, second) = (event(&aggregate, 5), event(&aggregate, 5));
+        let mut first = event(&aggregate, 5);
+        let second = event(&aggregate, 5);
         first.payload = json!({ "amount": "x" });
         for delivery in [&event(&aggregate, 4), &first, &second, &event(&aggregate, 6)] {
             broker.settle(delivery).await;

@@ -199,7 +199,8 @@ async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
     order.raise(2);
     order.raise(3);
     let saved = order.save(&db.conn).await.unwrap();
-    let (corrupt, intact) = (saved.events[1].event_id, saved.events[2].event_id);
+    let corrupt = saved.events[1].event_id;
+    let intact = saved.events[2].event_id;
     db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_sequence = 2").await;
 
     let refused = repair::apply(&db.conn, Target::Outbox, intact, None, repair::Change::Skip, AUDIT).await;
@@ -259,7 +260,8 @@ async fn retry_all_publishes_quarantined_events_in_order(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn repair_does_not_affect_another_database(db_a: TestDb) {
     let db_b = TestDb::new(db_a.kind).await;
-    let (publisher, other_publisher) = (rejecting_publisher(), rejecting_publisher());
+    let publisher = rejecting_publisher();
+    let other_publisher = rejecting_publisher();
     let mut relays = Vec::new();
     for (db, publisher) in [(&db_a, &publisher), (&db_b, &other_publisher)] {
         fixtures::create_tables(db).await;

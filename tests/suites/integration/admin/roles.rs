@@ -115,7 +115,10 @@ async fn doctor_reports_what_a_role_cannot_do() {
                 &["outbox_operator"],
                 "save events, run a relay, delete expired events, erase personal data, run a consumer",
             ),
-            (&["outbox_relay", "outbox_consumer"], "repair the outbox, delete expired events, erase personal data"),
+            (
+                &["outbox_relay", "outbox_consumer"],
+                "repair the outbox, delete expired events, erase personal data, repair parked events",
+            ),
         ];
         for (roles, denied) in cases {
             let client = fixture.login_as(roles).await;

@@ -43,7 +43,8 @@ const PARK_ALL_EVENTS: &str = "INSERT INTO consumer_parked (consumer_name, event
 
 #[tokio::test]
 async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
-    let (db, recorder) = (TestDb::new(Kind::Sqlite).await, DebuggingRecorder::new());
+    let db = TestDb::new(Kind::Sqlite).await;
+    let recorder = DebuggingRecorder::new();
     run_and_stop(billing(&db), &[]).await;
     for (field, expected) in [("waiting", 1.0), ("unknown", 0.0), ("needs_rebuild", 1.0)] {
         let why = if field == "needs_rebuild" { r#"{"type": "why"}"# } else { r#""why""# };
@@ -55,7 +56,8 @@ async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn lanes_need_no_relay_until_one_is_added_to_the_feed(db: TestDb) {
-    let (sampler, recorder) = (Sampler::new(db.conn.clone()), DebuggingRecorder::new());
+    let sampler = Sampler::new(db.conn.clone());
+    let recorder = DebuggingRecorder::new();
     crate::bus::fixture::subscribe(&db, "billing").await.unwrap();
     sample(&sampler, &recorder).await;
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
@@ -65,6 +67,18 @@ async fn lanes_need_no_relay_until_one_is_added_to_the_feed(db: TestDb) {
     admin::retire_relay(&db.conn, false, super::verify::AUDIT).await.unwrap();
     sample(&sampler, &recorder).await;
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn unused_outbox_needs_no_relay_until_it_has_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let sampler = Sampler::new(db.conn.clone());
+    let recorder = DebuggingRecorder::new();
+    sample(&sampler, &recorder).await;
+    assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
+    save_orders(&db, 1, 1).await;
+    sample(&sampler, &recorder).await;
+    assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 64.0);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -116,7 +130,8 @@ fn by_database(recorder: &DebuggingRecorder, name: &str) -> BTreeMap<String, f64
 
 #[databases(sqlite, postgres, mariadb)]
 async fn copies_with_one_producer_id_have_separate_series(kind: Kind) {
-    let (stalled, healthy) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let stalled = TestDb::new(kind).await;
+    let healthy = TestDb::new(kind).await;
     let recorder = DebuggingRecorder::new();
     stalled.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
     healthy.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
@@ -134,7 +149,8 @@ async fn copies_with_one_producer_id_have_separate_series(kind: Kind) {
 #[ignore = "requires PostgreSQL"]
 async fn tenant_schemas_have_separate_series() {
     let db = TestDb::new(Kind::Postgres).await;
-    let (first, recorder) = (db.schema("first", 2).await, DebuggingRecorder::new());
+    let first = db.schema("first", 2).await;
+    let recorder = DebuggingRecorder::new();
     db.schema("second", 2).await;
     let mut options = ConnectOptions::new(db.url.clone());
     options.set_schema_search_path("second");
@@ -152,9 +168,11 @@ async fn tenant_schemas_have_separate_series() {
 
 #[tokio::test]
 async fn failed_sample_is_reported_until_one_succeeds() {
-    let (db, recorder) = (TestDb::empty(Kind::Sqlite).await, DebuggingRecorder::new());
+    let db = TestDb::empty(Kind::Sqlite).await;
+    let recorder = DebuggingRecorder::new();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
-    let (sampler, name) = (Sampler::new(db.conn.clone()), admin::unstable::database_name(&db.conn));
+    let sampler = Sampler::new(db.conn.clone());
+    let name = admin::unstable::database_name(&db.conn);
     sampler.sample().await.unwrap_err();
     assert_eq!(by_database(&recorder, metrics::SAMPLE_FAILED)[&name], 1.0);
     db.migrate().await;

@@ -347,6 +347,7 @@ async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(d
     expire(&db, consumer()).await;
     assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 5);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
+    assert_eq!(verify(&db).await.unchecked, 4);
 
     advance_clock(&db.conn, HOUR).await.unwrap();
     save_orders(&db, 1, 1).await;
@@ -358,6 +359,68 @@ async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(d
         assert_eq!(verify(&db).await.verdict(), Verdict::Unknown);
     }
     acknowledge(&db).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn expired_loss_cannot_be_acknowledged_while_another_is_still_in_the_log(db: TestDb) {
+    let (_, live) = shop(&db, 1, 1).await;
+    let start = StartFrom::At(Utc::now() - TimeDelta::hours(24));
+    run_and_stop(billing(&db).start_from(start).join_mid_stream(true), &live).await;
+    let check = verification(&db).outbox(db.conn.clone());
+    for has_expired_loss in [false, true] {
+        advance_clock(&db.conn, HOUR).await.unwrap();
+        save_orders(&db, 1, 1).await;
+        publish(&db).await;
+        let report = verify(&db).await;
+        assert_eq!(report.count(EventState::Missing), 1);
+        let result = Box::pin(check.resolve(&report, Action::Acknowledge, AUDIT)).await;
+        if has_expired_loss {
+            assert!(matches!(result, Err(AdminError::UnresolvedEvents)), "{result:?}");
+        } else {
+            assert_eq!(result.unwrap(), 0);
+        }
+        advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+        Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap();
+        assert_eq!(verify(&db).await.verdict(), Verdict::Unknown);
+    }
+    acknowledge(&db).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn verification_does_not_wait_for_a_due_event_behind_a_gap(db: TestDb) {
+    let (_, events) = shop(&db, 1, 3).await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(billing(&db).run(source));
+    for event in numbered(&events, &[2, 3]) {
+        broker.settle(&event).await;
+    }
+    // A repair parks each event as due.
+    db.run("UPDATE consumer_parked SET retry_at = since WHERE aggregate_sequence = 3").await;
+    let report = within(verification(&db).outbox(db.conn.clone()).wait(HOUR).run()).await.unwrap();
+    assert_eq!(report.count(EventState::Pending), 2);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn resolved_loss_does_not_make_expired_history_unknown(db: TestDb) {
+    let (ids, _) = shop(&db, 2, 2).await;
+    let start = Utc::now() - TimeDelta::hours(24);
+    for column in ["occurred_at", "recorded_at"] {
+        crate::relay::age(&db, "outbox_events", column, 48, "1 = 1").await;
+    }
+    let consumer = || billing(&db).start_from(StartFrom::At(start));
+    raise(&db.conn, ids[0], 1).await;
+    run_and_stop(consumer(), &publish(&db).await).await;
+    expire(&db, consumer()).await;
+    assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 5);
+
+    save_orders(&db, 1, 1).await;
+    let lost = publish(&db).await;
+    for _ in 0..2 {
+        assert_report(&verify(&db).await, Verdict::Lost, &["1 missing"]);
+    }
+    run_and_stop(consumer(), &lost).await;
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
@@ -401,7 +464,8 @@ async fn events_may_be_in_the_broker_until_the_consumer_has_drained_it(db: TestD
 
 #[tokio::test]
 async fn omitted_outbox_is_not_a_success() {
-    let (db, inbox) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
+    let db = TestDb::new(Kind::Sqlite).await;
+    let inbox = TestDb::new(Kind::Sqlite).await;
     admin::set_producer_id(&db.conn, "orders").await.unwrap();
     let (_, live) = shop(&db, 1, 2).await;
     run_and_stop(billing(&inbox), &numbered(&live, &[1])).await;
@@ -500,7 +564,8 @@ async fn regular_verification_stays_complete_across_both_cleanups(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
-    let (inbox, other) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
+    let inbox = TestDb::new(Kind::Sqlite).await;
+    let other = TestDb::new(Kind::Sqlite).await;
     run_and_stop(billing(&inbox), &shop(&other, 1, 1).await.1).await;
     admin::set_producer_id(&db.conn, "notes").await.unwrap();
     if db.kind == Kind::MariaDb {

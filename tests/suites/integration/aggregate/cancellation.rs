@@ -32,7 +32,8 @@ use crate::{
 async fn cancelled_save_leaves_no_open_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     let pool = db.connect_with(1).await;
-    let (mut completed, mut cancelled) = (0, 0);
+    let mut completed = 0;
+    let mut cancelled = 0;
     for id in 0..300 {
         let mut tally = Tally::open(id, 0);
         let saved = if id % 3 == 0 {
@@ -258,7 +259,8 @@ async fn tx_commits_after_cancelled_statement(db: TestDb) {
 async fn cancelled_savepoint_never_discards_earlier_writes_silently(db: TestDb) {
     fixtures::create_tables(&db).await;
     for (id, polls) in (1..).zip(1..200) {
-        let (pool, finished) = (cold_pool(&db).await, AtomicBool::new(false));
+        let pool = cold_pool(&db).await;
+        let finished = AtomicBool::new(false);
         let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             // Leaves a savepoint with the same name as the next one, to which a stray rollback would return.
             tx.begin().await?.rollback().await?;

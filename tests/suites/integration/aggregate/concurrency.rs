@@ -98,7 +98,8 @@ async fn concurrent_saves_get_distinct_sequence_numbers(db: TestDb) {
     // These roots were read without a lock. They change no column, so none of them becomes stale.
     let row = fixtures::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
     let emitters = (0..WRITERS).map(|_| {
-        let (conn, row) = (db.conn.clone(), row.clone());
+        let conn = db.conn.clone();
+        let row = row.clone();
         tokio::spawn(async move {
             let mut tally = loaded(Tally::new(row)).unwrap();
             tally.close();

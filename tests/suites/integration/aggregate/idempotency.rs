@@ -69,7 +69,8 @@ async fn concurrent_duplicates_commit_once(db: TestDb) {
     for (nth, level) in levels.into_iter().enumerate() {
         let start = Arc::new(Barrier::new(16));
         let requests = (0..16).map(|_| {
-            let (pool, start) = (pool.clone(), Arc::clone(&start));
+            let pool = pool.clone();
+            let start = Arc::clone(&start);
             tokio::spawn(async move {
                 let policy = level.map_or(many_retries(), |level| many_retries().isolation(level));
                 let request = IdempotencyKey::new(format!("concurrent {nth}"), "5");
@@ -87,7 +88,8 @@ async fn concurrent_duplicates_commit_once(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn waiting_duplicate_runs_when_first_request_fails(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let (runs, pool) = (Arc::new(AtomicU32::new(0)), db.connect_with(4).await);
+    let runs = Arc::new(AtomicU32::new(0));
+    let pool = db.connect_with(4).await;
     let waiting = db.by_kind(
         "SELECT 3",
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'",
@@ -96,7 +98,9 @@ async fn waiting_duplicate_runs_when_first_request_fails(db: TestDb) {
     );
     let db = Arc::new(db);
     let requests = (0..4).map(|_| {
-        let (pool, runs, db) = (pool.clone(), Arc::clone(&runs), Arc::clone(&db));
+        let pool = pool.clone();
+        let runs = Arc::clone(&runs);
+        let db = Arc::clone(&db);
         tokio::spawn(async move {
             transact_once(&pool, IdempotencyKey::new("key", "5"), many_retries(), async move |tx: &Tx| {
                 let id = Order::place(5).save(tx).await?.id;
@@ -119,7 +123,8 @@ async fn waiting_duplicate_runs_when_first_request_fails(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn retry_after_cancellation_commits_once(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let (mut completed, mut done) = (0, 0);
+    let mut completed = 0;
+    let mut done = 0;
     for step in 0..40 {
         let key = format!("cancelled at {step}");
         let first = drop_after(step, step % 2 == 0, place(&db.conn, &key, 5)).await;
@@ -228,8 +233,10 @@ async fn borrowing_closure_works_in_spawned_task(db: TestDb) {
     fixtures::create_tables(&db).await;
     let conn = db.conn.clone();
     let task = tokio::spawn(async move {
-        let (prices, name) = (vec![1, 2, 3], String::from("place"));
-        let (borrowed, word) = (&prices, name.as_str());
+        let prices = vec![1, 2, 3];
+        let name = String::from("place");
+        let borrowed = &prices;
+        let word = name.as_str();
         transact_once(&conn, IdempotencyKey::new("key", word), TxPolicy::default(), async |tx: &Tx| {
             for cents in borrowed {
                 Order::place(*cents).save(tx).await?;

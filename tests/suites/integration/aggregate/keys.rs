@@ -52,7 +52,8 @@ async fn every_key_type_converts_to_aggregate_id(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn text_keys_allow_up_to_255_characters(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let (longest, too_long) = ("🦀".repeat(255), "🦀".repeat(256));
+    let longest = "🦀".repeat(255);
+    let too_long = "🦀".repeat(256);
     for id in ["", " ", "a/b", "~", "a~1b", "日本", "e\u{301}", "é", "'; --", "%_", "\"", "null", longest.as_str()] {
         let saved = parcel(id).save(&db.conn).await.unwrap_or_else(|error| panic!("{id:?}: {error:?}"));
         assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));

@@ -155,7 +155,8 @@ async fn find_or_create_returns_the_row_that_won_the_race(db: TestDb) {
     // At this level on MySQL, the first query's gap lock would block the rival.
     cases.extend((db.kind == Kind::Postgres).then_some(("bob", IsolationLevel::RepeatableRead, 2)));
     for (name, level, expected_attempts) in cases {
-        let (attempts, pool) = (AtomicUsize::new(0), &db.conn);
+        let attempts = AtomicUsize::new(0);
+        let pool = &db.conn;
         let work = async |tx: &Tx| -> Result<(), SaveError> {
             attempts.fetch_add(1, Ordering::Relaxed);
             let create = || {

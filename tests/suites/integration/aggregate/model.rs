@@ -246,7 +246,8 @@ async fn write(db: DatabaseConnection, mut rng: StdRng, commands: usize, done: w
 /// Checks repeatedly, while the writers run, that sequences have no gaps and that every event has a pending row.
 /// Returns the number of checks.
 async fn check_during_writes(db: &TestDb, mut done: watch::Receiver<usize>, total: usize) -> usize {
-    let (mut checks, mut next) = (0, 0);
+    let mut checks = 0;
+    let mut next = 0;
     loop {
         let seen = *done.wait_for(|done| *done >= next).await.unwrap();
         let gaps = db
@@ -273,7 +274,8 @@ async fn check_during_writes(db: &TestDb, mut done: watch::Receiver<usize>, tota
 
 /// Computes the expected tally and account rows from the event log.
 fn fold(log: &[crate::support::log::Logged]) -> (BTreeMap<i64, (i64, bool)>, BTreeMap<i64, i64>) {
-    let (mut tallies, mut accounts) = (BTreeMap::new(), BTreeMap::new());
+    let mut tallies = BTreeMap::new();
+    let mut accounts = BTreeMap::new();
     let mut sequences = BTreeMap::new();
     for event in log {
         let id: i64 = event.aggregate_id.parse().unwrap();
@@ -313,7 +315,8 @@ async fn rows_match_events_under_concurrent_writes(db: TestDb) {
     {
         eprintln!("OUTBOX_TEST_SEED={seed}");
     }
-    let (writers, commands) = (32, crate::drill::scale(50, 200));
+    let writers = 32;
+    let commands = crate::drill::scale(50, 200);
     let mut seeds = StdRng::seed_from_u64(seed);
     let pool = db.connect_with(24).await;
     let done = watch::Sender::new(0);

@@ -131,7 +131,8 @@ async fn caller_transaction_does_not_commit_partial_save(db: TestDb) {
 async fn cancelled_save_makes_transact_return_unfinished(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
-    let (mut dropped, mut saved) = (0, 0);
+    let mut dropped = 0;
+    let mut saved = 0;
     // The number of polls per save varies between machines. Cancellation must be safe after any of them.
     for polls in (1..24).cycle().take(2_000) {
         let finished = std::sync::atomic::AtomicBool::new(false);

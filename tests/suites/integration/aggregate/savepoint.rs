@@ -24,7 +24,8 @@ async fn open_savepoint_rejects_save_on_outer_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-        let (mut new, mut stored) = (Tally::open(2, 0), Tally::load(tx, 1).await?);
+        let mut new = Tally::open(2, 0);
+        let mut stored = Tally::load(tx, 1).await?;
         stored.close();
         let savepoint = tx.begin().await?;
         assert!(is_savepoint_open_error(new.save(tx).await));
@@ -150,7 +151,8 @@ async fn rejected_save_sends_no_statement() {
     let (tap, pool) = Wiretap::on(&db).await;
     transact(&pool, TxPolicy::default(), async move |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
-        let (mut tally, mut stored) = (Tally::open(1, 0), loaded(Tally::open(2, 0)).unwrap());
+        let mut tally = Tally::open(1, 0);
+        let mut stored = loaded(Tally::open(2, 0)).unwrap();
         tap.take();
         assert!(is_savepoint_open_error(tally.save(tx).await));
         assert!(is_savepoint_open_error(stored.delete(tx).await));

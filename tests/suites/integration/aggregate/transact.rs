@@ -97,10 +97,11 @@ async fn conflict_is_retried_up_to_max_attempts(db: TestDb) {
 async fn borrowing_closure_works_in_spawned_task(db: TestDb) {
     fixtures::create_tables(&db).await;
     let conn = db.conn.clone();
-    let ids = vec![1, 2, 3];
     let task = tokio::spawn(async move {
-        let (ids, name) = (ids, String::from("raise"));
-        let (borrowed, word) = (&ids, name.as_str());
+        let ids = vec![1, 2, 3];
+        let name = String::from("raise");
+        let borrowed = &ids;
+        let word = name.as_str();
         transact(&conn, fast_retries(), async |tx: &Tx| -> Result<usize, Failed> {
             for id in borrowed {
                 Tally::open(*id, 0).save(tx).await?;
@@ -167,11 +168,15 @@ async fn retry_depends_on_sqlstate_not_message() {
 async fn serialization_failure_at_commit_is_retried() {
     let db = TestDb::new(Kind::Postgres).await;
     create_two_tallies(&db).await;
-    let (barrier, runs) = (Arc::new(Barrier::new(2)), Arc::new(AtomicU32::new(0)));
+    let barrier = Arc::new(Barrier::new(2));
+    let runs = Arc::new(AtomicU32::new(0));
     let committed = Arc::new(Semaphore::new(0));
     let withdraw = |id: i64| {
-        let (conn, barrier, runs) = (db.conn.clone(), Arc::clone(&barrier), Arc::clone(&runs));
-        let (committed, other_committed) = (Arc::clone(&committed), Arc::clone(&committed));
+        let conn = db.conn.clone();
+        let barrier = Arc::clone(&barrier);
+        let runs = Arc::clone(&runs);
+        let committed = Arc::clone(&committed);
+        let other_committed = Arc::clone(&committed);
         tokio::spawn(async move {
             let policy = fast_retries().isolation(IsolationLevel::Serializable);
             let withdrawn = transact(&conn, policy, async move |tx: &Tx| -> Result<bool, Failed> {
@@ -215,9 +220,12 @@ async fn assert_deadlock_is_retried(in_savepoint: bool) {
     let db = TestDb::new(Kind::Postgres).await;
     create_two_tallies(&db).await;
     let pool = db.connect_with(4).await;
-    let (barrier, runs) = (Arc::new(Barrier::new(2)), Arc::new(AtomicU32::new(0)));
+    let barrier = Arc::new(Barrier::new(2));
+    let runs = Arc::new(AtomicU32::new(0));
     let raise_both = |order: [i64; 2]| {
-        let (conn, barrier, runs) = (pool.clone(), Arc::clone(&barrier), Arc::clone(&runs));
+        let conn = pool.clone();
+        let barrier = Arc::clone(&barrier);
+        let runs = Arc::clone(&runs);
         tokio::spawn(async move {
             transact(&conn, fast_retries(), async move |tx: &Tx| -> Result<(), Failed> {
                 let is_first_attempt = runs.fetch_add(1, Ordering::SeqCst) < 2;

@@ -6,14 +6,16 @@ use std::{
     time::Duration,
 };
 
+use lapin::options::{ExchangeDeleteOptions, QueueDeleteOptions};
 use outbox_brokers::{
     NatsPublisher, NatsSource, RabbitConnector, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, async_nats,
     lapin,
     redis::{AsyncConnectionConfig, Client, aio::MultiplexedConnection},
 };
-use outbox_runtime::{BoxError, testing::conformance::Broker};
-
-use lapin::options::{ExchangeDeleteOptions, QueueDeleteOptions};
+use outbox_runtime::{
+    BoxError,
+    testing::conformance::{Broker, Case},
+};
 
 pub use super::kafka::Kafka;
 use crate::support::{
@@ -81,6 +83,10 @@ impl Broker for Nats {
 
     fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(1 << 20)
+    }
+
+    fn skipped_cases(&self) -> &[Case] {
+        &[Case::Batch]
     }
 }
 
@@ -243,5 +249,9 @@ impl Broker for Rabbit {
 
     fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(1 << 20)
+    }
+
+    fn skipped_cases(&self) -> &[Case] {
+        &[Case::Batch]
     }
 }

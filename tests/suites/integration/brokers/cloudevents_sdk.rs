@@ -105,7 +105,8 @@ async fn sdk_parses_kafka_message() {
         let headers = message.headers().unwrap().iter();
         let headers: BTreeMap<String, String> =
             headers.map(|header| (header.key.to_owned(), text(header.value))).collect();
-        let (key, body) = (text(message.key()), text(message.payload()));
+        let key = text(message.key());
+        let body = text(message.payload());
         parse_with_sdk(&json!({ "binding": "kafka", "headers": headers, "key": key, "body": body }))
     });
     assert_matches_event(&event, &parsed.await.unwrap());

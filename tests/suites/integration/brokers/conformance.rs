@@ -28,7 +28,7 @@ use crate::{
 };
 
 async fn kafka_for(case: Case) -> Kafka {
-    if matches!(case, Case::Outage | Case::Batch) { Kafka::private().await } else { Kafka::start().await }
+    if case == Case::Outage { Kafka::private().await } else { Kafka::start().await }
 }
 
 macro_rules! each_case {
@@ -152,6 +152,10 @@ impl Broker for ProxiedBus {
         }
         Ok(())
     }
+
+    fn skipped_cases(&self) -> &[Case] {
+        if self.link.is_some() { &[Case::TooLarge] } else { &[Case::TooLarge, Case::Outage] }
+    }
 }
 
 async fn check_database_bus(db: &TestDb, case: Case) {
@@ -192,7 +196,8 @@ impl Publisher for FlakyBatchPublisher {
     }
 
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
-        let (mut acknowledged, mut failed) = (0, None);
+        let mut acknowledged = 0;
+        let mut failed = None;
         for event in events {
             match self.publish(event).await {
                 Ok(()) => acknowledged += usize::from(failed.is_none()),
@@ -232,4 +237,50 @@ async fn suite_detects_batch_that_continues_after_failure() {
     check(&FlakyBatchPublisher::new(false), Case::Batch).await.unwrap();
     let error = check(&FlakyBatchPublisher::new(true), Case::Batch).await.unwrap_err();
     assert!(error.to_string().contains("is out of order"), "{error}");
+}
+
+/// Has no size limit, outages or batches.
+struct MinimalBroker {
+    bus: LocalBus,
+    skipped: Vec<Case>,
+}
+
+impl MinimalBroker {
+    fn skipping(cases: &[Case]) -> Self {
+        Self { bus: LocalBus::new(["tests"]).unwrap(), skipped: cases.to_vec() }
+    }
+}
+
+impl Broker for MinimalBroker {
+    type Publisher = LocalBus;
+    type Source = LocalSource;
+
+    async fn publisher(&self) -> Result<LocalBus, BoxError> {
+        Ok(self.bus.clone())
+    }
+
+    async fn source(&self, _group: &str) -> Result<LocalSource, BoxError> {
+        Ok(self.bus.source("tests")?)
+    }
+
+    fn skipped_cases(&self) -> &[Case] {
+        &self.skipped
+    }
+}
+
+#[tokio::test]
+async fn skipped_case_fails_unless_it_is_declared() {
+    for (case, method) in
+        [(Case::TooLarge, "oversized_payload_bytes"), (Case::Outage, "interrupt"), (Case::Batch, "max_batch_size")]
+    {
+        let error = check(&MinimalBroker::skipping(&[]), case).await.unwrap_err().to_string();
+        assert!(error.contains(method) && error.contains("add it to `Broker::skipped_cases`"), "{error}");
+        check(&MinimalBroker::skipping(&[case]), case).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn declared_skip_fails_if_the_case_runs() {
+    let error = check(&MinimalBroker::skipping(&[Case::Order]), Case::Order).await.unwrap_err();
+    assert_eq!(error.to_string(), "`Case::Order` ran; remove it from `Broker::skipped_cases`");
 }

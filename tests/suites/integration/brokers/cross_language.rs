@@ -40,12 +40,14 @@ async fn psql(db: &TestDb, sql: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and Python"]
 async fn python_validates_events_from_psql_against_exported_schemas() {
-    let (db, receiver) = (TestDb::empty(Kind::Postgres).await, Receiver::start().await);
+    let db = TestDb::empty(Kind::Postgres).await;
+    let receiver = Receiver::start().await;
     run(outbox_command().args(["migrate", "--part", "outbox", "--database-url", &db.url])).await;
     let relay = RelayProcess::start(&mut relay_command(&db, &receiver.url())).await;
 
     psql(&db, "SELECT outbox_declare_aggregate('order')").await;
-    let (mut ids, mut expected) = (Vec::new(), BTreeMap::new());
+    let mut ids = Vec::new();
+    let mut expected = BTreeMap::new();
     for (version, payload, violations) in EVENTS {
         let sql = format!("SELECT outbox_append('order', '7', 'order.placed', {version}, '{payload}')");
         let id = psql(&db, &sql).await;

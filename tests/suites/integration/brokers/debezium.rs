@@ -101,7 +101,8 @@ async fn clean_up(db: &TestDb) -> Result<u64, CleanupError> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_applies_every_event_through_a_restart_and_a_lost_slot() {
     const IS_STREAMING: &str = "EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')";
-    let (server, kafka) = (DatabaseServer::start(Kind::Postgres).await, Kafka::private().await);
+    let server = DatabaseServer::start(Kind::Postgres).await;
+    let kafka = Kafka::private().await;
     let db = TestDb::empty_on(Kind::Postgres, server.url()).await;
     db.migrate().await;
     fixtures::create_tables(&db).await;
@@ -117,7 +118,8 @@ async fn consumer_applies_every_event_through_a_restart_and_a_lost_slot() {
         for _ in 0..count {
             let event = timeout(Duration::from_mins(2), applied.recv()).await.unwrap().unwrap();
             let (_, stored) = admin::unstable::events::find(&db.conn, event.context.event_id).await.unwrap().unwrap();
-            let (context, key) = (&event.context, event.context.ordering_key());
+            let context = &event.context;
+            let key = event.context.ordering_key();
             assert_eq!(
                 (key.producer_id, key.name, key.id),
                 (&*stored.producer_id, &*stored.sequence_name, &*stored.sequence_id)

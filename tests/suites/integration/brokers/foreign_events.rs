@@ -59,7 +59,8 @@ fn sdk_messages(binding: &str) -> Vec<Message> {
 }
 
 async fn record(reading: Reading, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
-    let (headers, subject) = (delivery.headers(), delivery.aggregate_id());
+    let headers = delivery.headers();
+    let subject = delivery.aggregate_id();
     let data = json!([reading.value, reading.data, reading.data_base64]);
     let line = format!("{} {} ({subject}) {data}", headers["id"], headers["source"]);
     tx.execute(Query::insert().into_table("readings").columns(["line"]).values([line.into()])?).await?;
@@ -141,7 +142,8 @@ async fn sdk_events_are_applied_once_from_rabbitmq() {
         let durable = QueueDeclareOptions { durable: true, ..Default::default() };
         channel.queue_declare(queue.as_str().into(), durable, FieldTable::default()).await.unwrap();
         for message in sdk_messages(binding) {
-            let (mut properties, mut headers) = (BasicProperties::default(), FieldTable::default());
+            let mut properties = BasicProperties::default();
+            let mut headers = FieldTable::default();
             for (name, value) in &message.headers {
                 if name == "content-type" {
                     properties = properties.with_content_type(value.as_str().unwrap().into());
@@ -151,7 +153,8 @@ async fn sdk_events_are_applied_once_from_rabbitmq() {
                     headers.insert(name.as_str().into(), AMQPValue::LongLongInt(value.as_i64().unwrap()));
                 }
             }
-            let (options, properties) = (BasicPublishOptions::default(), properties.with_headers(headers));
+            let options = BasicPublishOptions::default();
+            let properties = properties.with_headers(headers);
             let sent = channel.basic_publish("".into(), queue.as_str().into(), options, &message.body, properties);
             sent.await.unwrap().await.unwrap();
         }
@@ -161,7 +164,8 @@ async fn sdk_events_are_applied_once_from_rabbitmq() {
         let db = TestDb::new(Kind::Sqlite).await;
         let other = from_beginning(db.conn.clone(), "search").accept_foreign_events(true).on(record);
         let error = within(other.run(rabbit.source("search").await.unwrap().plain_queue(&queue))).await.unwrap_err();
-        let (error, exchange) = (format!("{:#}", anyhow::Error::from(error)), format!("{queue}.reader"));
+        let error = format!("{:#}", anyhow::Error::from(error));
+        let exchange = format!("{queue}.reader");
         assert!(error.contains(&format!("delete the exchange `{exchange}`")), "{error}");
         channel.exchange_delete(exchange.as_str().into(), ExchangeDeleteOptions::default()).await.unwrap();
         channel.queue_delete(queue.as_str().into(), QueueDeleteOptions::default()).await.unwrap();

@@ -60,7 +60,8 @@ async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
     tokio::spawn(consumer.run(redis.source("ledger").await.unwrap()));
     crate::consumer::fixture::until(&mut status, |status| status.applied == 1 && status.quarantined == 4).await;
 
-    let (target, mut events) = (Target::Consumer("ledger"), Vec::new());
+    let target = Target::Consumer("ledger");
+    let mut events = Vec::new();
     for listed in repair::list(&db.conn, target, None, 10).await.unwrap() {
         events.push(repair::envelope(&db.conn, target, listed.event_id).await.unwrap().unwrap());
     }

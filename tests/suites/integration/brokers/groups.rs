@@ -30,7 +30,8 @@ pub(super) async fn accept(_: Added, _: Delivery, _: &Tx) -> Result<(), outbox_r
 
 /// The consumers have separate databases, so only the broker can reveal the conflict.
 async fn assert_second_consumer_is_refused(broker: &impl Broker) {
-    let (first, second) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
+    let first = TestDb::new(Kind::Sqlite).await;
+    let second = TestDb::new(Kind::Sqlite).await;
     let publisher = broker.publisher().await.unwrap();
     let mail = Consumer::builder(first.conn.clone(), "mail").on(accept);
     let mut status = mail.status();
@@ -81,7 +82,8 @@ async fn second_consumer_is_refused_on_kafka() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn start_from_now_skips_nothing_after_the_group_is_lost() {
-    let (nats, db) = (Nats::start().await, TestDb::new(Kind::Sqlite).await);
+    let nats = Nats::start().await;
+    let db = TestDb::new(Kind::Sqlite).await;
     let publisher = nats.publisher().await.unwrap();
     for group in ["lost", "replacement"] {
         let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
@@ -148,7 +150,8 @@ async fn lost_group_resumes_at_the_first_start_on_kafka() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn lost_group_omits_older_events_if_kafka_cannot_look_up_timestamps() {
-    let (kafka, db) = (Kafka::mock().await, TestDb::new(Kind::Sqlite).await);
+    let kafka = Kafka::mock().await;
+    let db = TestDb::new(Kind::Sqlite).await;
     start_between_events(&kafka, &db).await;
     let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
     let mut status = mail.status();
@@ -162,7 +165,8 @@ async fn lost_group_omits_older_events_if_kafka_cannot_look_up_timestamps() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kafka_source_that_left_its_group_does_not_restart_at_the_oldest_event() {
     let kafka = Kafka::start().await;
-    let (mut config, publisher) = (kafka.config(), kafka.publisher().await.unwrap());
+    let mut config = kafka.config();
+    let publisher = kafka.publisher().await.unwrap();
     config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500").set("max.poll.interval.ms", "6000");
     let mut source = KafkaSource::new(config, &[kafka.topic()]).unwrap();
     let mut info = ConsumerInfo::new(kafka.group("mail"));
@@ -183,7 +187,8 @@ async fn kafka_source_that_left_its_group_does_not_restart_at_the_oldest_event()
 }
 
 async fn assert_each_consumer_has_its_own_group<S: Source + 'static>(broker: &impl Broker, source: impl Fn() -> S) {
-    let (db, publisher) = (TestDb::new(Kind::Sqlite).await, broker.publisher().await.unwrap());
+    let db = TestDb::new(Kind::Sqlite).await;
+    let publisher = broker.publisher().await.unwrap();
     let mut statuses = ["mail", "search"].map(|name| {
         let consumer = Consumer::builder(db.conn.clone(), format!("{name}-{}", std::process::id())).on(accept);
         let status = consumer.status();
@@ -205,7 +210,9 @@ async fn assert_each_consumer_has_its_own_group<S: Source + 'static>(broker: &im
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn sources_take_their_group_from_the_consumer() {
-    let (nats, redis, rabbit) = (Nats::start().await, Redis::start().await, Rabbit::start().await);
+    let nats = Nats::start().await;
+    let redis = Redis::start().await;
+    let rabbit = Rabbit::start().await;
     let client = nats.client().await;
     assert_each_consumer_has_its_own_group(&nats, || NatsSource::new(client.clone())).await;
     assert_each_consumer_has_its_own_group(&redis, || RedisSource::new(redis.client())).await;
@@ -247,12 +254,14 @@ async fn consumers_that_start_together_do_not_share_a_group_on_kafka() {
 
 /// The first instance stops before it has received anything, so only subscribing can have stored its position.
 async fn assert_start_from_now_skips_only_older_events(broker: &impl Broker) {
-    let (db, publisher) = (TestDb::new(Kind::Sqlite).await, broker.publisher().await.unwrap());
+    let db = TestDb::new(Kind::Sqlite).await;
+    let publisher = broker.publisher().await.unwrap();
     for id in 0..8 {
         // RabbitMQ refuses an event that no queue receives.
         let _ = publisher.publish(&event(&id.to_string(), 1)).await;
     }
-    let (mut first, mut info) = (broker.source("mail").await.unwrap(), ConsumerInfo::new("mail"));
+    let mut first = broker.source("mail").await.unwrap();
+    let mut info = ConsumerInfo::new("mail");
     info.start_from = StartFrom::Now;
     within(async { while first.connect(&info).await.is_err() {} }).await;
     drop(first);

@@ -30,7 +30,8 @@ use crate::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn stopped_nats_consumer_does_not_block_its_partition() {
-    let (nats, db) = (Nats::start().await, TestDb::new(Kind::Postgres).await);
+    let nats = Nats::start().await;
+    let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let publisher = nats.publisher().await.unwrap();
     for sequence in 1..=3 {
@@ -80,7 +81,8 @@ async fn pausable_proxy(port: u16, mut paused: watch::Receiver<bool>) -> u16 {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn dropped_nats_source_returns_a_message_that_arrives_late() {
-    let (nats, (pause, paused)) = (Nats::start().await, watch::channel(false));
+    let nats = Nats::start().await;
+    let (pause, paused) = watch::channel(false);
     let publisher = nats.publisher().await.unwrap();
     let source = |client| NatsSource::new(client).group("ledger").ack_wait(Duration::from_mins(5));
     let mut first = source(Nats::at(pausable_proxy(nats.port(), paused).await).client().await);
@@ -113,7 +115,9 @@ async fn nats_rebalance_keeps_the_subscriptions_of_retained_partitions() {
     let leaving = join(nats.client().await).await;
     let mut staying = join(client).await;
     tokio::spawn(async move { staying.next().await.map(drop) });
-    let (mut leaving, mut subjects, mut subscriptions) = (Some(leaving), BTreeSet::new(), BTreeSet::new());
+    let mut leaving = Some(leaving);
+    let mut subjects = BTreeSet::new();
+    let mut subscriptions = BTreeSet::new();
     loop {
         let request = if subjects.len() < 32 {
             within(requests.next()).await
@@ -136,7 +140,8 @@ async fn nats_rebalance_keeps_the_subscriptions_of_retained_partitions() {
 async fn nats_source_returns_a_redelivery_only_if_the_first_delivery_was_dropped() {
     let nats = Nats::start().await;
     nats.publisher().await.unwrap().publish(&event("a", 1)).await.unwrap();
-    let (ack_wait, quiet) = (Duration::from_millis(100), Duration::from_secs(1));
+    let ack_wait = Duration::from_millis(100);
+    let quiet = Duration::from_secs(1);
     let mut source = NatsSource::new(nats.client().await).group("ledger").ack_wait(ack_wait);
     let first = within(source.next()).await.unwrap().unwrap();
     assert!(timeout(quiet, source.next()).await.is_err());

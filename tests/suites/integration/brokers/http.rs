@@ -107,7 +107,8 @@ async fn request_has_idempotency_key_and_valid_signature() {
 #[tokio::test]
 async fn signature_covers_every_attribute_and_requires_a_long_key() {
     let secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
-    let (receiver, event) = (Receiver::start().await, event("1", 1));
+    let receiver = Receiver::start().await;
+    let event = event("1", 1);
     let unsigned = HttpPublisher::new(receiver.url()).unwrap();
     let signed = unsigned.clone().signed(secret).unwrap();
     for publisher in [signed.clone(), signed.format(outbox_runtime::event::CloudEvents::default())] {

@@ -5,7 +5,7 @@ use std::{collections::HashSet, time::Duration};
 use outbox_brokers::{HttpPublisher, RedisPublisher, async_nats::jetstream, redis};
 use outbox_runtime::{
     Relay,
-    admin::{self, repair::Audit},
+    admin::{self, repair::Audit, unstable::Severity},
     testing::conformance::Broker,
     transport::{ConsumerInfo, Publisher, Source as _},
 };
@@ -15,6 +15,7 @@ use super::{
     http::Receiver,
 };
 use crate::{
+    admin::fanout::finding,
     consumer::fixture::within,
     fixtures,
     relay::{fast_relay, long_lease_relay, pending, save_orders},
@@ -66,7 +67,8 @@ async fn assert_refused(db: &TestDb, publisher: impl Publisher) {
 
 /// Reads the broker from its beginning until `count` distinct events have arrived.
 async fn receive(broker: &impl Broker, count: usize) {
-    let (mut source, mut ids) = (broker.source("billing").await.unwrap(), HashSet::new());
+    let mut source = broker.source("billing").await.unwrap();
+    let mut ids = HashSet::new();
     while ids.len() < count {
         let incoming = within(Box::pin(source.next())).await.unwrap().unwrap();
         ids.insert(incoming.envelope().context.event_id);
@@ -85,11 +87,10 @@ async fn assert_events_are_not_split<B: Broker>(recorded: &B, other: &B) {
     db.until("SELECT count(profile ->> 'identity') FROM outbox_owner", 1).await;
     publish_one(&db).await;
     let second = builder(other.publisher().await.unwrap()).start().await.unwrap();
-    drop(within(second.status().wait_for(|status| status.lanes == 32)).await.unwrap());
+    until_refused(&second).await;
+    drop(within(second.status().wait_for(|status| status.standby && status.lanes == 0)).await.unwrap());
 
     save_orders(&db, 50, 2).await;
-    until_refused(&second).await;
-    // The second relay leaves its lanes to the first only after several lease renewals.
     drop(within(first.status().wait_for(|status| status.published >= 101)).await.unwrap());
     db.until(PENDING, 0).await;
     receive(recorded, 101).await;
@@ -102,7 +103,8 @@ async fn assert_events_are_not_split<B: Broker>(recorded: &B, other: &B) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Redis"]
 async fn relays_with_different_redis_servers_do_not_split_the_events() {
-    let (recorded, other) = (Redis::start().await, Redis::start().await);
+    let recorded = Redis::start().await;
+    let other = Redis::start().await;
     Box::pin(assert_events_are_not_split(&recorded, &other)).await;
 }
 
@@ -111,14 +113,16 @@ async fn relays_with_different_redis_servers_do_not_split_the_events() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Kafka"]
 async fn relays_with_different_kafka_clusters_do_not_split_the_events() {
-    let (recorded, other) = (Kafka::mock().await, Kafka::mock().await);
+    let recorded = Kafka::mock().await;
+    let other = Kafka::mock().await;
     Box::pin(assert_events_are_not_split(&recorded, &other)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Redis"]
 async fn redis_is_recognized_at_another_address_after_a_restart() {
-    let (redis, db) = (Redis::start().await, outbox().await);
+    let redis = Redis::start().await;
+    let db = outbox().await;
     let relay = start_relay(&db, redis.client()).await;
     publish_one(&db).await;
     relay.stop().await.unwrap();
@@ -156,7 +160,9 @@ async fn emptied_redis_is_refused_until_the_owner_is_reset(db: TestDb) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Redis"]
 async fn resetting_the_owner_switches_to_another_redis() {
-    let (old, new, db) = (Redis::start().await, Redis::start().await, outbox().await);
+    let old = Redis::start().await;
+    let new = Redis::start().await;
+    let db = outbox().await;
     let relay = start_relay(&db, old.client()).await;
     publish_one(&db).await;
     relay.stop().await.unwrap();
@@ -176,13 +182,23 @@ async fn resetting_the_owner_switches_to_another_redis() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Redis"]
-async fn redis_user_without_get_or_set_still_publishes() {
+async fn redis_user_without_get_or_set_needs_a_broker_name() {
     for denied in ["-get", "-set"] {
-        let (redis, db) = (Redis::start().await, outbox().await);
+        let redis = Redis::start().await;
+        let db = outbox().await;
         let mut connection = redis.connection().await;
         redis::cmd("ACL").arg("SETUSER").arg("default").arg(denied).exec_async(&mut connection).await.unwrap();
+        save_orders(&db, 1, 1).await;
         let relay = start_relay(&db, redis.client()).await;
-        publish_one(&db).await;
+        let names_remedy = |error: &str| error.contains("allow `GET` and `SET`") && error.contains("`broker_name`");
+        let mut status = relay.status();
+        drop(within(status.wait_for(|status| status.last_error.as_deref().is_some_and(names_remedy))).await.unwrap());
+        relay.stop().await.unwrap();
+        assert_eq!(pending(&db).await, 1);
+
+        let named = long_lease_relay(&db.conn, RedisPublisher::new(redis.client())).broker_name("production");
+        let relay = named.start().await.unwrap();
+        db.until(PENDING, 0).await;
         relay.stop().await.unwrap();
 
         redis::cmd("ACL").arg("SETUSER").arg("default").arg("+@all").exec_async(&mut connection).await.unwrap();
@@ -244,6 +260,29 @@ async fn webhook_may_change_its_token_but_not_its_receiver(db: TestDb) {
     assert!(other.requests().is_empty());
     let unchecked = Box::pin(long_lease_relay(&db.conn, Recorder::new()).start()).await.unwrap_err().to_string();
     assert!(unchecked.contains("not to `Destination::unchecked()`"), "{unchecked}");
+}
+
+#[tokio::test]
+async fn relay_with_a_changed_webhook_path_stands_by_until_the_owner_is_reset() {
+    let db = outbox().await;
+    let receiver = Receiver::start().await;
+    let old = HttpPublisher::new(receiver.url().replace('?', "/old?")).unwrap();
+    let old = long_lease_relay(&db.conn, old).start().await.unwrap();
+    db.until("SELECT count(profile ->> 'identity') FROM outbox_owner", 1).await;
+    old.stop().await.unwrap();
+
+    // The state is visible before any event has failed.
+    let relay = long_lease_relay(&db.conn, HttpPublisher::new(receiver.url()).unwrap()).start().await.unwrap();
+    until_refused(&relay).await;
+    db.until("SELECT count(*) FROM outbox_relays WHERE standby", 1).await;
+    drop(within(relay.status().wait_for(|status| status.lanes == 0)).await.unwrap());
+    assert_eq!(finding(&db, "identity is not the recorded one").await.unwrap().severity, Severity::Problem);
+
+    admin::reset_owner(&db.conn, Audit::new("ada", "new URL")).await.unwrap();
+    publish_one(&db).await;
+    assert_eq!(receiver.requests().len(), 1);
+    assert_eq!(finding(&db, "identity is not the recorded one").await, None);
+    relay.stop().await.unwrap();
 }
 
 #[tokio::test]

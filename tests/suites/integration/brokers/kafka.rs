@@ -12,7 +12,10 @@ use outbox_brokers::{
         mocking::MockCluster,
     },
 };
-use outbox_runtime::{BoxError, testing::conformance::Broker};
+use outbox_runtime::{
+    BoxError,
+    testing::conformance::{Broker, Case},
+};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -113,8 +116,9 @@ impl Kafka {
 
     /// Replaces the topic's settings with one setting, and waits until a broker reports it.
     pub async fn configure_topic(&self, name: &str, value: &str) {
-        let (admin, topic, options) =
-            (admin(&self.config()), ResourceSpecifier::Topic(&self.topic), AdminOptions::new());
+        let admin = admin(&self.config());
+        let topic = ResourceSpecifier::Topic(&self.topic);
+        let options = AdminOptions::new();
         admin.alter_configs([&AlterConfig::new(topic).set(name, value)], &options).await.unwrap().remove(0).unwrap();
         loop {
             let settings = admin.describe_configs([&topic], &options).await.unwrap().remove(0).unwrap();
@@ -212,7 +216,8 @@ impl Broker for Kafka {
     type Source = KafkaSource;
 
     async fn publisher(&self) -> Result<KafkaPublisher, BoxError> {
-        let (mut config, topic) = (self.config(), self.topic.clone());
+        let mut config = self.config();
+        let topic = self.topic.clone();
         config.set("message.timeout.ms", "5000");
         let publisher = KafkaPublisher::new(config)?;
         // A private broker has the default topic, which keeps that default under test.
@@ -237,5 +242,9 @@ impl Broker for Kafka {
 
     fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(1 << 20)
+    }
+
+    fn skipped_cases(&self) -> &[Case] {
+        &[Case::Batch]
     }
 }

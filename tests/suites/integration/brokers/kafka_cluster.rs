@@ -51,7 +51,8 @@ impl Pipeline {
         let kafka = Kafka::on(Server::start_kafka_cluster().await).with_topic(4).await;
         let db = TestDb::new(Kind::Postgres).await;
         make_ledger(&db.conn).await;
-        let (conn, (is_writing, continues)) = (db.connect_with(1).await, watch::channel(true));
+        let conn = db.connect_with(1).await;
+        let (is_writing, continues) = watch::channel(true);
         let writer = tokio::spawn(async move {
             let append = r#"SELECT outbox_append('tally', id::text, 'ledger.added', 1, '{"amount": 1}')
                             FROM generate_series(1, 37) id"#;
@@ -79,7 +80,8 @@ impl Pipeline {
         for protocol in PROTOCOLS {
             let consumer =
                 from_beginning(self.db.connect().await, protocol).start_from(StartFrom::Beginning).on(add::<1>);
-            let (mut status, task) = (consumer.status(), tokio::spawn(consumer.run(self.kafka.member_with(protocol))));
+            let mut status = consumer.status();
+            let task = tokio::spawn(consumer.run(self.kafka.member_with(protocol)));
             until(&mut status, |status| status.applied > 0).await;
             self.members.push(Member { status, task });
         }
@@ -148,7 +150,8 @@ async fn delivery_continues_without_a_killed_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_wait_in_the_outbox_while_the_quorum_is_lost() {
     let pipeline = Pipeline::start().await;
-    let (db, lost) = (&pipeline.db, &pipeline.kafka.nodes()[..2]);
+    let db = &pipeline.db;
+    let lost = &pipeline.kafka.nodes()[..2];
     join_all(lost.iter().map(Server::kill)).await;
     let saved = db.rows("outbox_events").await;
     // Exceeds the publish timeout and the relay's lease.
@@ -225,7 +228,8 @@ async fn size_limit_of_the_topic_rejects_only_the_large_event() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnected_source_has_left_its_group() {
     let kafka = Kafka::private().await;
-    let (publisher, admin) = (KafkaPublisher::new(kafka.config()).unwrap(), admin(&kafka.config()));
+    let publisher = KafkaPublisher::new(kafka.config()).unwrap();
+    let admin = admin(&kafka.config());
     within(async { while publisher.publish(&event("first", 1)).await.is_err() {} }).await;
     let members = || {
         let list = admin.inner().fetch_group_list(Some("billing"), Duration::from_secs(20)).unwrap();

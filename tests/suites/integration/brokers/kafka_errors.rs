@@ -36,7 +36,8 @@ async fn assert_unavailable(publisher: &KafkaPublisher, cause: &str) {
 #[stage(kafka)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compacted_topic_is_refused_until_its_policy_changes() {
-    let (kafka, db) = (Kafka::start().await, TestDb::new(Kind::Sqlite).await);
+    let kafka = Kafka::start().await;
+    let db = TestDb::new(Kind::Sqlite).await;
     for policy in ["delete,compact", "compact"] {
         kafka.configure_topic("cleanup.policy", policy).await;
         assert_unavailable(&kafka.publisher().await.unwrap(), &format!("`cleanup.policy={policy}`")).await;

@@ -44,7 +44,8 @@ async fn assert_survives_kills(broker: &str, port: u16, destination: &str) {
     let seed = std::env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     report(&format!("OUTBOX_TEST_SEED={seed}"));
     let mut rng = StdRng::seed_from_u64(seed);
-    let (producer, consumer) = (TestDb::new(Kind::Postgres).await, TestDb::new(Kind::Postgres).await);
+    let producer = TestDb::new(Kind::Postgres).await;
+    let consumer = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&producer).await;
     consumer.run("CREATE TABLE effects (nth bigserial PRIMARY KEY, aggregate_id text, sequence bigint)").await;
     let pipeline = Pipeline { broker, port: port.to_string(), destination, producer: &producer, consumer: &consumer };
@@ -75,7 +76,8 @@ async fn assert_survives_kills(broker: &str, port: u16, destination: &str) {
     second.kill().await;
     // Two new consumers apply the remaining events. Count them in the database, because a commit from a killed consumer
     // may still complete.
-    let (mut first, mut second) = (pipeline.start("consumer", "0").await, pipeline.start("consumer", "1").await);
+    let mut first = pipeline.start("consumer", "0").await;
+    let mut second = pipeline.start("consumer", "1").await;
     while consumer.count("SELECT count(*) FROM effects").await < total {
         let has_applied = |line: &str| line.starts_with("applied ");
         tokio::select! {
@@ -94,7 +96,8 @@ async fn assert_survives_kills(broker: &str, port: u16, destination: &str) {
          OVER (PARTITION BY aggregate_id ORDER BY nth) AS step
          FROM effects) e WHERE step <> 1",
     );
-    let (inversions, parked) = (inversions.await, count("SELECT count(*) FROM consumer_parked").await);
+    let inversions = inversions.await;
+    let parked = count("SELECT count(*) FROM consumer_parked").await;
     report(&format!(
         "{broker}: committed={total} lost={lost} inversions={inversions} double_effects={duplicates} parked={parked}"
     ));

@@ -98,7 +98,8 @@ async fn redis_reports_its_progress() {
 #[ignore = "requires a broker"]
 async fn emptied_and_deleted_redis_streams_are_drained() {
     let broker = Redis::start().await;
-    let (source, mut connection) = (connect(&broker).await, broker.connection().await);
+    let source = connect(&broker).await;
+    let mut connection = broker.connection().await;
     publish(&broker, 3).await;
     assert!(!is_drained(&until_lag(&source, 3, false).await));
     let keys: Vec<_> = (0..PARTITIONS).map(|partition| format!("{{outbox}}:{partition}")).collect();

@@ -20,7 +20,8 @@ async fn assert_resumes_without_loss(broker: &impl Broker, disconnect: bool) {
     // The rate limit keeps deliveries in the consumer's buffer when the pause begins.
     let builder = Consumer::builder(db.conn.clone(), "billing").rate_limit(4).on(add::<1>);
     let consumer = within(builder.start(broker.source("billing").await.unwrap())).await.unwrap();
-    let (mut status, publisher) = (consumer.status(), broker.publisher().await.unwrap());
+    let mut status = consumer.status();
+    let publisher = broker.publisher().await.unwrap();
     until(&mut status, |status| status.source_connected).await;
     for sequence in 1..=20 {
         if sequence == 17 {

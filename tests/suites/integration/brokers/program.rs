@@ -31,7 +31,8 @@ fn child_process() {
         let mut options = ConnectOptions::new(setting("URL"));
         options.max_connections(10).sqlx_logging(false);
         let db = Database::connect(options).await.unwrap();
-        let (broker, port) = (setting("BROKER"), setting("PORT").parse().unwrap());
+        let broker = setting("BROKER");
+        let port = setting("PORT").parse().unwrap();
         let instance = setting("INSTANCE").parse().unwrap();
         let is_relay = setting("ROLE") == "relay";
         match &*broker {
@@ -80,7 +81,8 @@ async fn consume(db: DatabaseConnection, source: impl Source) {
 }
 
 async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let (id, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
+    let id = delivery.aggregate_id();
+    let sequence = delivery.aggregate_sequence();
     tx.execute_unprepared(&format!("INSERT INTO effects (aggregate_id, sequence) VALUES ('{id}', {sequence})")).await?;
     Ok(())
 }

@@ -12,7 +12,8 @@ use crate::{
 };
 
 async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
-    let (db, publisher) = (TestDb::new(Kind::Postgres).await, broker.publisher().await.unwrap());
+    let db = TestDb::new(Kind::Postgres).await;
+    let publisher = broker.publisher().await.unwrap();
     // Only the log has the first two events of each order.
     let (ids, _) = shop(&db, 10, 2).await;
     let totals = || {

@@ -116,7 +116,8 @@ async fn service_starts_while_its_broker_is_down() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn service_creates_its_stream_and_delivers_once_nats_is_up() {
-    let (db, server) = (TestDb::new(Kind::Sqlite).await, Server::start(Software::Nats).await);
+    let db = TestDb::new(Kind::Sqlite).await;
+    let server = Server::start(Software::Nats).await;
     server.kill().await;
     let service = Box::pin(start_during_outage(&db, nats_transport(server.port).await.stream("shop"))).await;
     server.restart().await;

@@ -24,7 +24,8 @@ impl Member {
     fn join(kafka: &Kafka, db: &TestDb) -> Self {
         let source = kafka.member().group(kafka.group("ledger"));
         let consumer = from_beginning(db.conn.clone(), "ledger").on(add::<1>);
-        let (status, (stop, stopped)) = (consumer.status(), oneshot::channel());
+        let status = consumer.status();
+        let (stop, stopped) = oneshot::channel();
         Self { status, stop, run: tokio::spawn(consumer.run_until(source, stopped)) }
     }
 
@@ -39,7 +40,8 @@ impl Member {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn kafka_group_member_resumes_after_another_leaves() {
-    let (kafka, db) = (Kafka::start().await, TestDb::new(Kind::Postgres).await);
+    let kafka = Kafka::start().await;
+    let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let publisher = kafka.publisher().await.unwrap();
     let publish = async |sequences: std::ops::RangeInclusive<i64>| {
@@ -67,9 +69,11 @@ async fn kafka_group_member_resumes_after_another_leaves() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn kafka_rebalance_applies_events_once_and_in_order() {
-    let (kafka, db) = (Kafka::start().await, TestDb::new(Kind::Postgres).await);
+    let kafka = Kafka::start().await;
+    let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
-    let (publisher, mut sequence) = (kafka.publisher().await.unwrap(), 0);
+    let publisher = kafka.publisher().await.unwrap();
+    let mut sequence = 0;
     let join = || Member::join(&kafka, &db);
     let mut publish_round = async || {
         sequence += 1;

@@ -58,7 +58,8 @@ async fn busy_consumer_renews_lease_and_keeps_streams() {
         publisher.publish(&event(&aggregate.to_string(), 1)).await.unwrap();
     }
     let source = || RedisSource::new(redis.client()).group("orders");
-    let (mut busy, mut idle) = (source(), source());
+    let mut busy = source();
+    let mut idle = source();
     // The source buffers further messages, but is not polled again.
     let first = busy.next().await.unwrap().unwrap();
     // Each group member's score is its lease expiry in milliseconds.
@@ -108,7 +109,8 @@ async fn source_limits_the_bytes_of_a_read() {
 #[ignore = "requires a broker"]
 async fn failed_batch_lets_no_later_event_through() {
     let redis = Redis::start().await;
-    let (publisher, stream) = (redis.publisher().await.unwrap(), format!("{{outbox}}:{}", partition_of("a")));
+    let publisher = redis.publisher().await.unwrap();
+    let stream = format!("{{outbox}}:{}", partition_of("a"));
     let mut events: Vec<_> = (1..=5).map(|sequence| event("a", sequence)).collect();
     // Redis reports the first error inside the reply to `EXEC`, and the second one when it queues a command.
     for (cause, remedy) in [

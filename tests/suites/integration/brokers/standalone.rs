@@ -57,11 +57,13 @@ pub struct RelayProcess {
 impl RelayProcess {
     /// Starts the process and waits until it serves HTTP.
     pub async fn start(command: &mut Command) -> Self {
-        let (stderr, client) = (NamedTempFile::new().unwrap(), reqwest::Client::builder().no_proxy().build().unwrap());
+        let stderr = NamedTempFile::new().unwrap();
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(stderr.reopen().unwrap()).spawn().unwrap();
         let serving = async {
             loop {
-                let (exit, log) = (child.try_wait().unwrap(), read(&stderr));
+                let exit = child.try_wait().unwrap();
+                let log = read(&stderr);
                 assert_eq!(exit, None, "{log}");
                 let rest = log.split_once("serving HTTP endpoints address=").map_or("", |(_, rest)| rest);
                 if let Some((address, _)) = rest.split_once('\n') {
@@ -79,7 +81,8 @@ impl RelayProcess {
         let polling = async {
             loop {
                 let response = self.client.get(format!("http://{}{path}", self.address)).send().await.unwrap();
-                let (actual, body) = (response.status(), response.text().await.unwrap());
+                let actual = response.status();
+                let body = response.text().await.unwrap();
                 if actual == status && body.contains(text) {
                     return body;
                 }
@@ -139,7 +142,8 @@ async fn slow_webhook(arrived: CancellationToken, respond: CancellationToken) ->
 #[databases(sqlite, postgres, mariadb)]
 async fn sigterm_finishes_publishes_and_releases_lanes(kind: Kind) {
     let db = outbox_with(kind, 1, 1).await;
-    let (arrived, respond) = (CancellationToken::new(), CancellationToken::new());
+    let arrived = CancellationToken::new();
+    let respond = CancellationToken::new();
     let url = slow_webhook(arrived.clone(), respond.clone()).await;
     let relay = RelayProcess::start(relay_command(&db, &url).args(["--relay-id", "sidecar"])).await;
     timeout(DEADLINE, arrived.cancelled()).await.unwrap();
@@ -170,7 +174,8 @@ async fn shutdown_timeout_leaves_unacknowledged_event_pending() {
 #[tokio::test]
 async fn webhook_format_and_retention_options_apply() {
     let secret = "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
-    let (db, receiver) = (outbox_with(Kind::Sqlite, 1, 1).await, Receiver::start().await);
+    let db = outbox_with(Kind::Sqlite, 1, 1).await;
+    let receiver = Receiver::start().await;
     let mut command = relay_command(&db, &receiver.url());
     command.env("OUTBOX_WEBHOOK_SECRET", secret).env("OUTBOX_STRUCTURED", "true").env("OUTBOX_SOURCE", "urn:ignored");
     command.args(["--source", "urn:shop", "--retention", "1h", "--log-level", "trace"]);
@@ -188,8 +193,10 @@ async fn webhook_format_and_retention_options_apply() {
 #[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unavailable_databases_do_not_stop_the_others() {
-    let (first, second) = (outbox_with(Kind::Sqlite, 1, 1).await, outbox_with(Kind::Sqlite, 2, 1).await);
-    let (late, receiver) = (TestDb::empty(Kind::Sqlite).await, Receiver::start().await);
+    let first = outbox_with(Kind::Sqlite, 1, 1).await;
+    let second = outbox_with(Kind::Sqlite, 2, 1).await;
+    let late = TestDb::empty(Kind::Sqlite).await;
+    let receiver = Receiver::start().await;
     let urls = format!("postgres://ada:hunter2@127.0.0.1:1/shop {} {} {}", late.url, first.url, second.url);
     let relay = RelayProcess::start(relay_command(&first, &receiver.url()).env("DATABASE_URL", urls)).await;
     first.until(PENDING, 0).await;
@@ -312,7 +319,8 @@ async fn relay_with_another_destination_is_refused() {
 
 #[tokio::test]
 async fn startup_errors_set_exit_code_and_omit_secrets() {
-    let (db, empty) = (TestDb::new(Kind::Sqlite).await, TestDb::empty(Kind::Sqlite).await);
+    let db = TestDb::new(Kind::Sqlite).await;
+    let empty = TestDb::empty(Kind::Sqlite).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let occupied = listener.local_addr().unwrap().to_string();
     let cases: &[(&[&str], i32, &str)] = &[

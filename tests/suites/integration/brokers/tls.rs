@@ -122,7 +122,8 @@ fn acceptor(dir: &Path) -> TlsAcceptor {
 #[ignore = "requires a broker"]
 async fn nats_authenticates_and_rejects_untrusted_certificate() {
     let server = Server::start_tls(Software::Nats).await;
-    let (dir, address) = (server.dir(), url("tls", PASSWORD, server.port));
+    let dir = server.dir();
+    let address = url("tls", PASSWORD, server.port);
     // This comes first, while the process has no default crypto provider.
     assert_fails(connect_nats(&address, ConnectOptions::new().connection_timeout(DEADLINE)).await, UNTRUSTED);
     let options = |tls: TlsConfig| tls.nats_options().unwrap().connection_timeout(DEADLINE);
@@ -140,7 +141,8 @@ async fn nats_authenticates_and_rejects_untrusted_certificate() {
 #[ignore = "requires a broker"]
 async fn redis_authenticates_and_rejects_untrusted_certificate() {
     let server = Server::start_tls(Software::Redis).await;
-    let (dir, address) = (server.dir(), url("rediss", PASSWORD, server.port));
+    let dir = server.dir();
+    let address = url("rediss", PASSWORD, server.port);
     let publisher = RedisPublisher::new;
     // This comes first, while the process has no default crypto provider.
     assert_unavailable(publisher(redis::Client::open(address.as_str()).unwrap()), UNTRUSTED).await;
@@ -165,7 +167,8 @@ async fn redis_source_rejects_untrusted_certificate_without_default_provider() {
 #[ignore = "requires a broker"]
 async fn rabbitmq_authenticates_and_rejects_untrusted_certificate() {
     let server = Server::start_tls(Software::RabbitMq).await;
-    let (dir, address) = (server.dir(), url("amqps", PASSWORD, server.port));
+    let dir = server.dir();
+    let address = url("amqps", PASSWORD, server.port);
     let connector = RabbitConnector::with_tls(&address, &trusted(dir)).unwrap();
     let source = RabbitSource::new(connector.clone()).group("billing");
     assert_delivers(RabbitPublisher::new(connector), source, &address, dir).await;
@@ -184,8 +187,10 @@ async fn rabbitmq_authenticates_and_rejects_untrusted_certificate() {
 async fn webhook_authenticates_and_rejects_untrusted_certificate() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (files, receiver) = (configure_tls(port).await, Receiver::start().await);
-    let (dir, backend) = (files.path(), receiver.address);
+    let files = configure_tls(port).await;
+    let receiver = Receiver::start().await;
+    let dir = files.path();
+    let backend = receiver.address;
     let acceptor = acceptor(dir);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {

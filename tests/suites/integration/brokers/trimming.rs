@@ -29,7 +29,8 @@ use crate::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn events_trimmed_while_consumer_was_stopped_are_repaired() {
-    let (broker, db) = (Redis::start().await, TestDb::new(Kind::Sqlite).await);
+    let broker = Redis::start().await;
+    let db = TestDb::new(Kind::Sqlite).await;
     let publisher = broker.publisher().await.unwrap();
     let (_, events) = shop(&db, 200, 1).await;
     let (trimmed, kept) = events.split_at(180);
@@ -63,7 +64,8 @@ async fn events_trimmed_while_consumer_was_stopped_are_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn loss_differs_from_lag_on_a_busy_kafka_topic() {
-    let (broker, db) = (Kafka::start().await.subscribing(), TestDb::new(Kind::Sqlite).await);
+    let broker = Kafka::start().await.subscribing();
+    let db = TestDb::new(Kind::Sqlite).await;
     let publisher = broker.publisher().await.unwrap();
     let (_, events) = shop(&db, 1, 3).await;
     for event in &events[..2] {

@@ -26,7 +26,8 @@ enum PriceEvent {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn consumer_upcasts_event_from_broker() {
-    let (db, nats) = (TestDb::new(Kind::Sqlite).await, Nats::start().await);
+    let db = TestDb::new(Kind::Sqlite).await;
+    let nats = Nats::start().await;
     let mut event = Envelope::new("price.set", 1, serde_json::json!({ "amount": 4_200 }));
     event.context.event_id = Uuid::now_v7();
     event.context.aggregate_type = "item".into();

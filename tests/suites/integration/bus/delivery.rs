@@ -11,6 +11,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{self, Cleanup},
+    consumer::ConsumerError,
     transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, LagFuture, Publisher as _, Source, SourceError},
 };
 use tokio::sync::{Notify, Semaphore};
@@ -121,10 +122,13 @@ async fn events_that_are_moved_twice_are_applied_once(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(kind: Kind) {
     // A handler on SQLite blocks all writes to its database, so the inbox is in another.
-    let (db, inbox) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let db = TestDb::new(kind).await;
+    let inbox = TestDb::new(kind).await;
     create_tables(&inbox).await;
-    let (entered, gate) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
-    let (notify, permits) = (Arc::clone(&entered), Arc::clone(&gate));
+    let entered = Arc::new(Notify::new());
+    let gate = Arc::new(Semaphore::new(0));
+    let notify = Arc::clone(&entered);
+    let permits = Arc::clone(&gate);
     let slow = Consumer::builder(inbox.conn.clone(), "billing").on(
         async move |event: TallyEvent, delivery: Delivery, tx: &Tx| {
             notify.notify_one();
@@ -153,7 +157,8 @@ async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(
 async fn instances_divide_the_aggregates_and_take_over_after_a_stop(db: TestDb) {
     // Only a clean handover can finish in time.
     let bus = bus(&db).lease(Duration::from_hours(1));
-    let (mut first, mut second) = (connect(&bus, "billing").await, connect(&bus, "billing").await);
+    let mut first = connect(&bus, "billing").await;
+    let mut second = connect(&bus, "billing").await;
     until_instances(&db, 2).await;
     let events: Vec<_> = (0..40).map(|id| envelope(&id.to_string(), 1)).collect();
     for event in &events {
@@ -208,7 +213,8 @@ async fn envelopes_arrive_unchanged_and_dropped_ones_are_delivered_again(db: Tes
 async fn handlers_of_one_consumer_use_two_threads_at_once(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
-    let (blocked, have_met) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+    let blocked = Arc::new(AtomicUsize::new(0));
+    let have_met = Arc::new(AtomicBool::new(false));
     let billing = consumer(&db.conn, "billing").on(async move |_: Envelope, _: Delivery, _: &Tx| {
         while !have_met.load(SeqCst) {
             have_met.fetch_or(blocked.fetch_add(1, SeqCst) == 1, SeqCst);
@@ -310,6 +316,10 @@ struct OneDelivery {
 }
 
 impl Source for OneDelivery {
+    fn database(&self) -> Option<sea_orm::DatabaseConnection> {
+        self.source.database()
+    }
+
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.source.connect(consumer).await
     }
@@ -323,4 +333,34 @@ impl Source for OneDelivery {
     }
 
     async fn disconnect(&mut self) {}
+}
+
+/// Forwards only the required methods.
+struct IncompleteWrapper(DatabaseSource);
+
+impl Source for IncompleteWrapper {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.0.connect(consumer).await
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        self.0.next().await
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        self.0.lag()
+    }
+
+    async fn disconnect(&mut self) {
+        self.0.disconnect().await;
+    }
+}
+
+#[tokio::test]
+async fn wrapper_that_omits_the_database_is_refused_before_it_subscribes() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let error = within(consumer(&db.conn, "billing").run(IncompleteWrapper(bus(&db).source()))).await.unwrap_err();
+    let ConsumerError::Source(SourceError::Fatal { source, .. }) = &error else { panic!("{error:?}") };
+    assert_eq!(source.to_string(), "a wrapper of `DatabaseSource` must forward `Source::database`");
+    assert_eq!(db.rows("outbox_subscriptions").await, 0);
 }

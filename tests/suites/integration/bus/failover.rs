@@ -39,7 +39,9 @@ async fn produce(db: &DatabaseConnection, stop: &CancellationToken) {
 /// Starts a consumer and a projection whose handlers wait until `limit` has reached the round of their event.
 async fn start(db: &TestDb, limit: watch::Receiver<i64>) -> Service {
     let handler = async move |_: Visited, delivery: Delivery, tx: &Tx| {
-        let (consumer, id, round) = (delivery.consumer(), delivery.event_id(), delivery.aggregate_sequence());
+        let consumer = delivery.consumer();
+        let id = delivery.event_id();
+        let round = delivery.aggregate_sequence();
         limit.clone().wait_for(|limit| round <= *limit).await.map(drop)?;
         tx.execute_unprepared(&format!("INSERT INTO applied VALUES ('{consumer}', '{id}')")).await?;
         Ok::<_, HandlerError>(())
@@ -63,8 +65,10 @@ async fn promoted_standby_continues_from_a_consistent_earlier_state(kind: Kind) 
     old.run("CREATE TABLE applied (consumer text NOT NULL, event_id uuid NOT NULL)").await;
     let standby = primary.start_copy().await;
     let link = Link::to(primary.address().to_string()).await;
-    let (new, linked) = (connect_at(&old, standby.address()).await, connect_at(&old, link.address).await);
-    let (limit, stop) = (watch::Sender::new(0), CancellationToken::new());
+    let new = connect_at(&old, standby.address()).await;
+    let linked = connect_at(&old, link.address).await;
+    let limit = watch::Sender::new(0);
+    let stop = CancellationToken::new();
     let service = Box::pin(start(&linked, limit.subscribe())).await;
     let apply_until = async |db: &TestDb, round: i64| {
         limit.send_replace(round);

@@ -31,7 +31,8 @@ const SHORT_LEASE: Duration = Duration::from_millis(200);
 const MOVE: &str = "SELECT outbox_move(512, false)";
 
 async fn save_uncommitted(db: &TestDb, id: i64) -> DatabaseTransaction {
-    let (mut tally, tx) = (Tally::open(id, 0), db.begin().await);
+    let mut tally = Tally::open(id, 0);
+    let tx = db.begin().await;
     tally.save(&NotCancelSafe(&tx)).await.unwrap();
     tx
 }
@@ -99,7 +100,8 @@ async fn contending_writers_and_movers_keep_one_order_without_duplicates(db: Tes
     .await;
     let mut orders = Vec::new();
     for source in &mut sources {
-        let (mut order, mut positions) = (Vec::new(), HashMap::<String, i64>::new());
+        let mut order = Vec::new();
+        let mut positions = HashMap::<String, i64>::new();
         for _ in 0..200 {
             let incoming = next(source).await;
             let context = &incoming.envelope().context;
@@ -308,7 +310,8 @@ async fn instance_takes_over_from_one_that_freezes_during_a_move(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn processes_divide_the_slots_and_each_slot_keeps_its_cursor(db: TestDb) {
     let bus = || bus(&db).lease(Duration::from_secs(5));
-    let (mut fast, mut stuck) = (connect(&bus(), "billing").await, connect(&bus(), "billing").await);
+    let mut fast = connect(&bus(), "billing").await;
+    let mut stuck = connect(&bus(), "billing").await;
     db.until("SELECT count(*) FROM outbox_subscribers WHERE slots NOT IN (0, -1)", 2).await;
     visit(&db, 1..=40).await;
     let mut outstanding = Vec::new();
@@ -381,7 +384,8 @@ async fn feed_works_through_a_pooler_in_transaction_mode(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn trimming_keeps_batches_that_are_recent_unread_in_the_log_or_last(db: TestDb) {
     let bus = bus(&db).lease(SHORT_LEASE);
-    let (mut fast, mut slow) = (connect(&bus, "fast").await, connect(&bus, "slow").await);
+    let mut fast = connect(&bus, "fast").await;
+    let mut slow = connect(&bus, "slow").await;
     for sequence in 1..=5 {
         append(&db.conn, &envelope("1", sequence)).await.unwrap();
         receive(&mut fast, 1).await;
@@ -446,7 +450,8 @@ async fn redelivery_takes_effect_only_in_its_recipient(db: TestDb) {
 #[databases(sqlite)]
 async fn bus_publishes_only_redeliveries_of_its_log(db: TestDb) {
     subscribe(&db, "billing").await.unwrap();
-    let (logged, mut unknown) = (envelope("1", 1), envelope("2", 1));
+    let logged = envelope("1", 1);
+    let mut unknown = envelope("2", 1);
     append(&db.conn, &logged).await.unwrap();
     unknown.context.headers.insert("outbox-redelivery".into(), "again".into());
     assert!(matches!(bus(&db).publish(&logged).await, Err(PublishError::Unavailable { .. })));

@@ -207,8 +207,11 @@ pub fn envelope(aggregate: &str, sequence: i64) -> Envelope {
 
 /// Inserts an event into the log and the queue, wherever it is missing. Unlike a save, this wakes no reader.
 pub async fn append(db: &DatabaseConnection, event: &Envelope) -> Result<(), DbErr> {
-    let (backend, context, key) = (db.get_database_backend(), &event.context, event.context.ordering_key());
-    let (payload, headers) = (event.payload.to_string(), serde_json::to_string(&context.headers).unwrap());
+    let backend = db.get_database_backend();
+    let context = &event.context;
+    let key = event.context.ordering_key();
+    let payload = event.payload.to_string();
+    let headers = serde_json::to_string(&context.headers).unwrap();
     let (size, parameters) = if backend == DbBackend::Postgres {
         (", size_bytes", "$1, $2, $3, $4, $5, $6, $7::jsonb, $8::jsonb, $9, octet_length($7) + octet_length($8)")
     } else {
@@ -219,7 +222,9 @@ pub async fn append(db: &DatabaseConnection, event: &Envelope) -> Result<(), DbE
         DbBackend::MySql => (context.occurred_at.naive_utc().into(), "ON DUPLICATE KEY UPDATE event_id = event_id"),
         _ => (context.occurred_at.timestamp_micros().into(), "ON CONFLICT DO NOTHING"),
     };
-    let (id, sequence, version) = (context.event_id, context.aggregate_sequence, event.schema_version);
+    let id = context.event_id;
+    let sequence = context.aggregate_sequence;
+    let version = event.schema_version;
     let log = format!(
         "INSERT INTO outbox_events (event_id, aggregate_sequence, schema_version, event_type, aggregate_type,
            aggregate_id, producer_id, sequence_name, sequence_id, payload, headers, occurred_at{size})

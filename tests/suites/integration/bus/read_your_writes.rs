@@ -49,7 +49,8 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
         builder("strict").on(reject_second).start(bus.source()).await.unwrap(),
     ];
     let mut tally = open(&db, 1, 1).await;
-    let (second, third) = (raise(&db, &mut tally).await, raise(&db, &mut tally).await);
+    let second = raise(&db, &mut tally).await;
+    let third = raise(&db, &mut tally).await;
 
     assert_eq!(wait_for_consumer(&remote.conn, "remote", third, LONG).await.unwrap(), Consumption::Applied);
     assert_eq!(remote.rows("applied").await, 3);

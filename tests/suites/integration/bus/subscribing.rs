@@ -29,7 +29,8 @@ async fn history(db: &TestDb, events: usize) -> Tally {
 #[databases(sqlite, postgres, mariadb)]
 async fn new_consumer_starts_at_the_beginning_or_now(db: TestDb) {
     let mut tally = history(&db, 3).await;
-    let (all_calls, new_calls) = (Calls::default(), Calls::default());
+    let all_calls = Calls::default();
+    let new_calls = Calls::default();
     let all = all_calls.attach(consumer(&db.conn, "all")).start(bus(&db).source()).await.unwrap();
     let new = new_calls.attach(consumer(&db.conn, "new")).start_from(StartFrom::Now);
     let new = new.start(bus(&db).source()).await.unwrap();

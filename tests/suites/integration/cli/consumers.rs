@@ -218,7 +218,8 @@ async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
 
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .on(async |_: Added, _: Delivery, _: &Tx| Err(outbox_runtime::consumer::permanent("too little")));
-    let ((mut broker, source), bad) = (Broker::new(), event("a", 1));
+    let (mut broker, source) = Broker::new();
+    let bad = event("a", 1);
     let run = tokio::spawn(consumer.run(source));
     broker.settle(&bad).await;
     drop(broker);
@@ -234,7 +235,8 @@ async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
         .spawn()
         .unwrap();
     within(skip.stdout.as_mut().unwrap().read_u8()).await.unwrap();
-    let (target, payload) = (Target::Consumer("billing"), serde_json::json!({ "amount": 7 }));
+    let target = Target::Consumer("billing");
+    let payload = serde_json::json!({ "amount": 7 });
     let replacement = repair::Replacement::unchecked("ledger.added", 1, &payload).unwrap();
     repair::apply(&db.conn, target, id, None, Change::Replace(replacement), crate::support::RETRY).await.unwrap();
     let output = String::from_utf8(within(skip.wait_with_output()).await.unwrap().stdout).unwrap();

@@ -79,7 +79,8 @@ fn commands_with_a_reason_or_dry_run_accept_yes() {
 /// Runs the CLI and returns its exit code and combined stdout and stderr.
 pub async fn run_cli(args: &[&str]) -> (ExitCode, String) {
     let cli = Cli::try_parse_from(["outbox"].iter().chain(args)).unwrap_or_else(|error| panic!("{error}"));
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     let code = outbox_cli::run_to(cli, &mut stdout, &mut stderr).await;
     (code, String::from_utf8([stdout, stderr].concat()).unwrap())
 }

@@ -39,7 +39,8 @@ pub async fn outbox(db: &TestDb, args: &[&str]) -> CliOutput {
     let argv = ["outbox", "--database-url", &db.url].into_iter().chain(args.iter().copied());
     let cli = cli::Cli::try_parse_from(argv).unwrap_or_else(|error| panic!("{error}"));
     let cli = cli.publisher("bus", Recorder::new());
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
     CliOutput { code, stdout: String::from_utf8(stdout).unwrap(), stderr: String::from_utf8(stderr).unwrap() }
 }
@@ -265,7 +266,8 @@ async fn old_events_are_replayed_and_cleaned(db: TestDb) {
     let recorder = Recorder::new();
     let argv = ["outbox", "--database-url", &db.url].into_iter().chain(one).chain(["--yes", "--json"]);
     let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", recorder.clone());
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
     assert_eq!(code, ExitCode::SUCCESS, "{}", String::from_utf8_lossy(&stderr));
     assert_eq!(serde_json::from_slice::<Value>(&stdout).unwrap()["events"], 2);
@@ -306,7 +308,8 @@ async fn replay_prints_resume_point_before_sending(db: TestDb) {
     let gated = Gated::new();
     let argv = ["outbox", "--database-url", &db.url, "replay", "--all-consumers", "--to", "bus", "--yes"];
     let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", gated.clone());
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     tokio::select! {
         code = cli::run_to(cli, &mut stdout, &mut stderr) => panic!("the replay ended with {code:?}"),
         () = gated.wait_for_arrivals(1) => {}
@@ -439,7 +442,8 @@ fn replay_must_state_its_recipients() {
         cli::Cli::try_parse_from(argv).is_ok()
     };
     let id = "0193d7f0-0000-7000-8000-000000000000";
-    let (all, one) = ("--all-consumers", "--consumer=billing");
+    let all = "--all-consumers";
+    let one = "--consumer=billing";
     assert!(parses(&[all]) && parses(&[one]) && parses(&["--resume", id]));
     assert!(!parses(&[]) && !parses(&[all, one]));
     assert!(!parses(&[all, "--resume", id]) && !parses(&[one, "--resume", id]));

@@ -15,7 +15,8 @@ use crate::{
 async fn unavailable_database_does_not_hide_the_others(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 3, 1).await;
-    let (other, empty) = (TestDb::new(db.kind).await, TestDb::empty(Kind::Sqlite).await);
+    let other = TestDb::new(db.kind).await;
+    let empty = TestDb::empty(Kind::Sqlite).await;
     let missing = if db.kind == Kind::Sqlite { empty.url.clone() } else { format!("{}_missing", db.url) };
     let more = ["--database-url", missing.as_str(), "--database-url", other.url.as_str()];
 
@@ -37,7 +38,8 @@ async fn unavailable_database_does_not_hide_the_others(db: TestDb) {
 
 #[tokio::test]
 async fn invalid_lists_of_databases_are_refused() {
-    let (db, other) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
+    let db = TestDb::new(Kind::Sqlite).await;
+    let other = TestDb::new(Kind::Sqlite).await;
     for (url, command, message) in [
         (other.url.as_str(), "migrate", "takes one database"),
         (db.url.as_str(), "status", "pass each URL once"),

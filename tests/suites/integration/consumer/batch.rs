@@ -32,7 +32,8 @@ type Log = Arc<Mutex<Vec<String>>>;
 async fn prefilled_source(events: &[Envelope], log: &Log) -> mpsc::Receiver<Incoming> {
     let (deliveries, source) = mpsc::channel(events.len());
     for event in events {
-        let (log, name) = (Arc::clone(log), name(event));
+        let log = Arc::clone(log);
+        let name = name(event);
         let acknowledge = async move || {
             log.lock().unwrap().push(format!("ack {name}"));
             Ok(())
@@ -72,7 +73,8 @@ async fn batch_commits_in_one_transaction_before_acknowledging(db: TestDb) {
     let mut events: Vec<_> = (1..=4).flat_map(|sequence| ["b", "a", "c"].map(|id| event(id, sequence))).collect();
     // A duplicate within the batch.
     events.push(events[4].clone());
-    let (log, outside) = (Log::default(), db.connect().await);
+    let log = Log::default();
+    let outside = db.connect().await;
     let source = prefilled_source(&events, &log).await;
     let seen = Arc::clone(&log);
     let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(
@@ -150,7 +152,8 @@ async fn batch_handles_duplicates_and_gaps_individually(db: TestDb) {
     let log = Log::default();
     let old = [event("old", 1), event("old", 2)];
     let run = |events: Vec<Envelope>| {
-        let (db, log) = (db.conn.clone(), Arc::clone(&log));
+        let db = db.conn.clone();
+        let log = Arc::clone(&log);
         async move {
             let source = prefilled_source(&events, &log).await;
             let consumer = Consumer::builder(db, "billing").concurrency(1).batch_size(50).on(add::<1>);
@@ -312,7 +315,8 @@ async fn hanging_handler_costs_the_rest_of_its_batch_no_attempt(db: TestDb) {
     let db = with_patient_batches(db).await;
     make_ledger(&db.conn).await;
     let events = ["a", "b", "c", "d"].map(|id| event(id, 1));
-    let (log, source) = (Log::default(), prefilled_source(&events, &Log::default()).await);
+    let log = Log::default();
+    let source = prefilled_source(&events, &Log::default()).await;
     let seen = Arc::clone(&log);
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .retries(fast_retries().max_attempts(1))
@@ -348,7 +352,8 @@ async fn locked_row_delays_only_its_own_event() {
             add(event, delivery, tx).await
         },
     );
-    let (status, run) = (consumer.status(), tokio::spawn(consumer.run(source)));
+    let status = consumer.status();
+    let run = tokio::spawn(consumer.run(source));
     db.until("SELECT count(*) FROM ledger", 5).await;
     lock.rollback().await.unwrap();
     within(run).await.unwrap().unwrap();

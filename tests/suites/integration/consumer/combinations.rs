@@ -63,7 +63,8 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
         );
         let source = backlog(10).await;
         soon(consumer.run(source)).await.unwrap();
-        let (applied, waiting) = (effects(&db.conn, "a").await, parked(&db.conn, "a").await);
+        let applied = effects(&db.conn, "a").await;
+        let waiting = parked(&db.conn, "a").await;
         let is_parked = |sequence: i64| waiting.iter().any(|row| row.starts_with(&format!("{sequence} ")));
         let lost: Vec<i64> = (1..=10_i64).filter(|n| !applied.contains(n) && !is_parked(*n)).collect();
         assert!(

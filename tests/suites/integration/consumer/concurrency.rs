@@ -98,7 +98,8 @@ async fn next_retry_time_is_queried_only_when_nothing_is_due() {
     until(&mut status, |status| status.applied == PARKED).await;
     let statements = tap.take();
     let count = |fragment: &str| statements.iter().filter(|statement| statement.contains(fragment)).count();
-    let (polls, deadline_queries) = (count("ORDER BY retry_at"), count("min(retry_at)"));
+    let polls = count("ORDER BY retry_at");
+    let deadline_queries = count("min(retry_at)");
     assert!(polls >= 4 && deadline_queries * 2 <= polls, "{polls} polls, {deadline_queries} deadline queries");
 }
 
@@ -179,7 +180,8 @@ async fn handler_transactions_have_idle_timeout() {
     make_ledger(&db.conn).await;
     db.run("CREATE TABLE limits (delivery text, silence text)").await;
     let record_timeout = async |_: Added, delivery: Delivery, tx: &Tx| {
-        let (sequence, attempt) = (delivery.aggregate_sequence(), delivery.attempt());
+        let sequence = delivery.aggregate_sequence();
+        let attempt = delivery.attempt();
         tx.execute_unprepared(&format!(
             "INSERT INTO limits VALUES ('{sequence} {attempt}', current_setting('idle_in_transaction_session_timeout'))"
         ))

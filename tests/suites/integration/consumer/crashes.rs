@@ -54,7 +54,8 @@ async fn supervise(db: &TestDb, mode: &str, replicas: usize, is_done: impl Async
     let settings = [("URL", db.url.as_str()), ("MODE", mode)];
     let start = || Child::start_program("consumer::crashes::child_process", &settings, &[]);
     let mut children: Vec<_> = (0..replicas).map(|_| start()).collect();
-    let (started_at, mut crashes) = (Instant::now(), 0);
+    let started_at = Instant::now();
+    let mut crashes = 0;
     while !is_done().await {
         assert!(started_at.elapsed() < Duration::from_mins(3), "not done after {crashes} crashes");
         for child in &mut children {

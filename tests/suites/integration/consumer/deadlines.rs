@@ -58,7 +58,8 @@ async fn idle_consumer_resumes_after_silent_failover(db: TestDb) {
 async fn statements_and_commits_in_flight_are_retried_after_silent_failover(db: TestDb) {
     make_ledger(&db.conn).await;
     let (link, pool) = Box::pin(connect(&db)).await;
-    let ((arrive, mut arrivals), (release, gate)) = (watch::channel(0_usize), watch::channel(false));
+    let (arrive, mut arrivals) = watch::channel(0_usize);
+    let (release, gate) = watch::channel(false);
     let handler = async move |event: Added, delivery: Delivery, tx: &Tx| {
         let has_statement = delivery.aggregate_id().starts_with("statement");
         add(event, delivery, tx).await?;

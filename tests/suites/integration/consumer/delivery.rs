@@ -15,7 +15,8 @@ async fn duplicate_is_applied_once(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    let (one, two) = (event("a", 1), event("a", 2));
+    let one = event("a", 1);
+    let two = event("a", 2);
     for delivery in [&one, &one, &two, &one, &two] {
         broker.settle(delivery).await;
     }
@@ -96,7 +97,9 @@ async fn redelivered_parked_event_is_duplicate(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    let (one, three, four) = (event("a", 1), event("a", 3), event("a", 4));
+    let one = event("a", 1);
+    let three = event("a", 3);
+    let four = event("a", 4);
     for delivery in [&one, &three, &four, &three, &four, &one] {
         broker.settle(delivery).await;
     }
@@ -111,7 +114,9 @@ async fn reused_sequence_is_parked_as_conflict(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    let (one, two, conflicting) = (event("a", 1), event("a", 2), event("a", 1));
+    let one = event("a", 1);
+    let two = event("a", 2);
+    let conflicting = event("a", 1);
     for delivery in [&one, &two, &conflicting, &conflicting, &two, &event("a", 3)] {
         broker.settle(delivery).await;
     }

@@ -32,7 +32,8 @@ fn built_delivery_returns_its_settings() {
     assert_eq!((default.event_type(), default.schema_version()), ("account.credited", 1));
     assert_eq!((default.aggregate_sequence(), default.attempt()), (1, 1));
 
-    let (event_id, instant) = (Uuid::now_v7(), chrono::DateTime::UNIX_EPOCH);
+    let event_id = Uuid::now_v7();
+    let instant = chrono::DateTime::UNIX_EPOCH;
     let delivery = DeliveryBuilder::new::<Credited>("seat", ("a/b", 3))
         .event_id(event_id)
         .aggregate_sequence(4)

@@ -136,7 +136,8 @@ async fn event_that_the_inbox_has_lost_uses_its_stored_response(db: TestDb) {
     let gateway = Gateway::start().await;
     let responses = Arc::new(Mutex::new(Vec::new()));
     for _ in 0..2 {
-        let (client, responses) = (gateway.client(), Arc::clone(&responses));
+        let client = gateway.client();
+        let responses = Arc::clone(&responses);
         let call = async move |event: Added, _: Delivery, effects: Effects| {
             let receipt: Receipt =
                 effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;

@@ -108,7 +108,8 @@ async fn interruption_at_any_point_charges_once(db: TestDb) {
         (Point::Handler, "succeeded", 1),
         (Point::Commit, "succeeded", 1),
     ] {
-        let (event, breakpoint) = (event(&format!("{point:?}"), 1), Breakpoint::new(point));
+        let event = event(&format!("{point:?}"), 1);
+        let breakpoint = Breakpoint::new(point);
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(billing(db.connect().await, gateway.client(), breakpoint.clone(), source));
         broker.deliver(&event).await;
@@ -171,7 +172,8 @@ async fn duplicates_and_events_after_gap_make_no_calls(db: TestDb) {
     let gateway = Gateway::start().await;
     let (mut broker, source) = Broker::new();
     tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
-    let (one, three) = (event("a", 1), event("a", 3));
+    let one = event("a", 1);
+    let three = event("a", 3);
     for event in [&one, &one, &three, &three] {
         broker.settle(event).await;
     }
@@ -205,7 +207,8 @@ fn reconciling_billing(
 async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
     make_ledger(&db.conn).await;
     let gateway = Gateway::start().await;
-    let (one, entered) = (event("a", 1), watch::Sender::new(0));
+    let one = event("a", 1);
+    let entered = watch::Sender::new(0);
     gateway.inject(Fault::Hangs);
     let (broker, source) = Broker::new();
     let first = tokio::spawn(reconciling_billing(db.connect().await, gateway.client(), entered.clone(), source));
@@ -233,7 +236,8 @@ async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
 async fn competing_instances_charge_once(db: TestDb) {
     make_ledger(&db.conn).await;
     let gateway = Gateway::start().await;
-    let (one, entered) = (event("a", 1), watch::Sender::new(0));
+    let one = event("a", 1);
+    let entered = watch::Sender::new(0);
     gateway.inject(Fault::Hangs);
     let mut brokers = Vec::new();
     for _ in 0..2 {
@@ -254,7 +258,8 @@ async fn competing_instances_charge_once(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn idempotent_step_waits_for_the_call_of_another_instance(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (gateway, one) = (Gateway::start().await, event("a", 1));
+    let gateway = Gateway::start().await;
+    let one = event("a", 1);
     let (pool, statements) = db.connect_recording().await;
     let mut brokers = [db.connect().await, pool].map(|connection| {
         let (broker, source) = Broker::new();

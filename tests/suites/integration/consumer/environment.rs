@@ -73,7 +73,8 @@ async fn assert_no_error_is_swallowed(kind: Kind, rows: u32) {
                 Ok(())
             },
         );
-        let ((broker, source), mut status) = (Broker::new(), consumer.status());
+        let (broker, source) = Broker::new();
+        let mut status = consumer.status();
         tokio::spawn(consumer.run(source));
         assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
         assert_eq!(db.count("SELECT CAST(sum(count) AS bigint) FROM total").await, 100, "{rows} rows");
@@ -126,7 +127,8 @@ async fn assert_session_lock_is_released(kind: Kind) {
                 Ok(())
             },
         );
-        let ((broker, source), mut status) = (Broker::new(), consumer.status());
+        let (broker, source) = Broker::new();
+        let mut status = consumer.status();
         tokio::spawn(consumer.run(source));
         let other = db.begin().await;
         other.execute_unprepared("UPDATE total SET count = 0 WHERE id = 0").await.unwrap();
@@ -168,7 +170,8 @@ async fn connection_of_an_interrupted_handler_is_closed() {
                 .handler_timeout(limit)
                 .retries(fast_retries().max_attempts(2))
                 .on(async move |_: Added, _: Delivery, tx: &Tx| lock_and_stop(kind, interruption, tx).await);
-            let ((broker, source), mut status) = (Broker::new(), consumer.status());
+            let (broker, source) = Broker::new();
+            let mut status = consumer.status();
             let run = tokio::spawn(consumer.run(source));
             broker.deliver(&event(interruption, 1)).await;
             if interruption == "drop" {
@@ -201,7 +204,8 @@ async fn local_setting_does_not_reach_other_events() {
         tx.execute_unprepared(&format!("INSERT INTO notes (id) VALUES ({id})")).await?;
         Ok(())
     });
-    let ((broker, source), mut status) = (Broker::new(), consumer.status());
+    let (broker, source) = Broker::new();
+    let mut status = consumer.status();
     tokio::spawn(consumer.run(source));
     deliver_backlog(&broker, &mut status).await;
     let with_tenant = "SELECT count(*) FROM notes WHERE tenant = 'acme' AND id % 2 =";
@@ -218,7 +222,8 @@ async fn each_event_has_its_own_transaction_by_default(db: TestDb) {
             add(event, delivery, tx).await
         },
     );
-    let ((broker, source), mut status) = (Broker::new(), consumer.status());
+    let (broker, source) = Broker::new();
+    let mut status = consumer.status();
     tokio::spawn(consumer.run(source));
     assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
 }
@@ -284,7 +289,8 @@ async fn write_after_a_swallowed_batch_deadlock_is_not_repeated() {
             add(event, delivery, tx).await
         },
     );
-    let ((broker, source), mut status) = (Broker::new(), consumer.status());
+    let (broker, source) = Broker::new();
+    let mut status = consumer.status();
     tokio::spawn(consumer.run(source));
     for id in 0..200 {
         broker.deliver(&event(&id.to_string(), 1)).await;

@@ -64,7 +64,8 @@ impl Broker {
     }
 
     pub async fn deliver(&self, event: &Envelope) {
-        let (id, acknowledger) = (event.context.event_id, self.acknowledger.clone());
+        let id = event.context.event_id;
+        let acknowledger = self.acknowledger.clone();
         let acknowledge =
             async move || acknowledger.send(id).map_err(outbox_runtime::transport::SourceError::unavailable);
         within(self.deliveries.send(Incoming::new(event.clone(), acknowledge)))
@@ -122,8 +123,10 @@ pub async fn make_ledger(db: &DatabaseConnection) {
 
 /// Handles an event by inserting one ledger row.
 pub async fn add<const NEWEST: u16>(event: Added<NEWEST>, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let (consumer, aggregate) = (delivery.consumer(), delivery.aggregate_id());
-    let (sequence, amount) = (delivery.aggregate_sequence(), event.amount);
+    let consumer = delivery.consumer();
+    let aggregate = delivery.aggregate_id();
+    let sequence = delivery.aggregate_sequence();
+    let amount = event.amount;
     let sql = format!(
         "INSERT INTO ledger (consumer, aggregate, seq, amount) \
          VALUES ('{consumer}', '{aggregate}', {sequence}, {amount})"

@@ -46,7 +46,8 @@ fn start(db: &TestDb, order: OrderPolicy) -> (Broker, watch::Receiver<ConsumerSt
             anyhow::ensure!(!id.starts_with("broken") && (id != "flaky" || delivery.attempt() > 1), "failed");
             add(event, delivery, tx).await
         });
-    let ((broker, source), status) = (Broker::new(), consumer.status());
+    let (broker, source) = Broker::new();
+    let status = consumer.status();
     tokio::spawn(consumer.run(source));
     (broker, status)
 }
@@ -88,7 +89,8 @@ fn damaged_outbox_event_is_not_foreign() {
     let custom = CloudEvents::default().source("/shop");
     let cases = [(custom.clone(), 0..1), (custom.clone(), 1..2), (custom, 0..4), (CloudEvents::default(), 0..5)];
     for (format, lost) in cases {
-        let (mut message, lost) = (format.encode(&event("a", 1)), &extensions[lost]);
+        let mut message = format.encode(&event("a", 1));
+        let lost = &extensions[lost];
         message.attributes.retain(|(name, _)| !lost.contains(&&**name));
         assert!(CloudEvents::decode(message.attributes, &message.content_type, &message.body).is_err(), "{lost:?}");
     }

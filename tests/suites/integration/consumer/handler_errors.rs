@@ -139,10 +139,12 @@ async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
     // The upgraded instance must not wait for this interval.
     let hour = std::time::Duration::from_hours(1);
     let old = Consumer::builder(db.conn.clone(), "billing").upgrade_retry_interval(hour).on(add::<1>);
-    let (old_status, (mut broker, source)) = (old.status(), Broker::new());
+    let old_status = old.status();
+    let (mut broker, source) = Broker::new();
     let run = tokio::spawn(old.run(source));
     let new = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
-    let (mut status, (_broker, source)) = (new.status(), Broker::new());
+    let mut status = new.status();
+    let (_broker, source) = Broker::new();
     tokio::spawn(new.run(source));
     until(&mut status, |status| status.running).await;
     broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
@@ -159,7 +161,8 @@ async fn unknown_type_can_be_parked_until_upgrade(db: TestDb) {
     make_ledger(&db.conn).await;
     let strict = || Consumer::builder(db.conn.clone(), "billing").park_unknown_types(true);
     let old = strict().on(add::<1>);
-    let (status, (mut broker, source)) = (old.status(), Broker::new());
+    let status = old.status();
+    let (mut broker, source) = Broker::new();
     let run = tokio::spawn(old.run(source));
     // The marker for a skipped event does not count as an unknown type.
     broker.settle(&event_of(outbox_runtime::event::SKIPPED_EVENT, 1, "a", 1)).await;
@@ -176,7 +179,8 @@ async fn unknown_type_can_be_parked_until_upgrade(db: TestDb) {
         assert_eq!(delivery.attempt(), 1);
         Ok(())
     });
-    let (mut status, (_broker, source)) = (new.status(), Broker::new());
+    let mut status = new.status();
+    let (_broker, source) = Broker::new();
     tokio::spawn(new.run(source));
     until(&mut status, |status| status.applied == 2).await;
     assert_eq!(last_sequence(&db.conn, "a").await, Some(3));

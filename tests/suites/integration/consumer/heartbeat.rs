@@ -67,7 +67,8 @@ impl Source for Lagging {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
-    let ((_first, old), (_second, new)) = (start(&db).await, start(&db).await);
+    let (_first, old) = start(&db).await;
+    let (_second, new) = start(&db).await;
     until_health(&db, |health| health.ready_instances() == 2).await;
     within(old.stop()).await.unwrap();
     let health = until_health(&db, |health| health.instances.len() == 1).await;

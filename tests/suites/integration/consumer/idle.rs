@@ -22,7 +22,8 @@ async fn idle_consumer_runs_one_statement_per_second() {
     tap.take();
     let started = Instant::now();
     db.run("SELECT pg_sleep(3)").await;
-    let (statements, elapsed) = (tap.take(), started.elapsed());
+    let statements = tap.take();
+    let elapsed = started.elapsed();
     // These two queries run once a minute.
     let (scrubs, statements): (Vec<_>, Vec<_>) =
         statements.into_iter().partition(|sql| sql.contains("scrub_at <=") || sql.contains("SELECT expires_at"));

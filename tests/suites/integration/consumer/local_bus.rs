@@ -61,7 +61,8 @@ async fn publish_is_unavailable_unless_all_consumers_acknowledge() {
 async fn cancelled_publish_leaves_no_queued_copy() {
     let bus = LocalBus::new(["a"]).expect("bus");
     let mut a = bus.source("a").expect("source");
-    let (first, second) = (event("x", 1), event("x", 2));
+    let first = event("x", 1);
+    let second = event("x", 2);
     for _ in 0..1_000 {
         let publishing = bus.publish(&first);
         let dropped = tokio::select! { biased; _ = publishing => false, () = std::future::ready(()) => true };
@@ -89,7 +90,8 @@ async fn failing_consumer_does_not_affect_others(db: TestDb) {
             add(event, delivery, tx).await
         },
     );
-    let (mut first, mut second) = (billing.status(), loyalty.status());
+    let mut first = billing.status();
+    let mut second = loyalty.status();
     let runs = [
         tokio::spawn(billing.run(bus.source("billing").expect("source"))),
         tokio::spawn(loyalty.run(bus.source("loyalty").expect("source"))),

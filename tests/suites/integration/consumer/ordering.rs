@@ -19,7 +19,8 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
-    let (three, six) = (event("a", 3), event("a", 6));
+    let three = event("a", 3);
+    let six = event("a", 6);
     for event in [&event("a", 1), &three, &three, &event("a", 4), &six] {
         broker.settle(event).await;
     }
@@ -167,7 +168,8 @@ async fn gap_ends_with_the_order_policy(db: TestDb) {
     make_ledger(&db.conn).await;
     let bus = outbox_runtime::testing::LocalBus::new(["billing"]).unwrap();
     let ordered = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-    let (mut status, run) = (ordered.status(), tokio::spawn(ordered.run(bus.source("billing").unwrap())));
+    let mut status = ordered.status();
+    let run = tokio::spawn(ordered.run(bus.source("billing").unwrap()));
     bus.publish(&event("a", 2)).await.unwrap();
     until(&mut status, |status| status.parked == 1).await;
     run.abort();

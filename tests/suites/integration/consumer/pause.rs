@@ -79,7 +79,8 @@ async fn reply_that_arrives_during_a_pause_precedes_its_deadline(db: TestDb) {
 #[tokio::test]
 async fn paused_service_stays_ready_and_has_a_gauge() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let ((_broker, source), consumer) = (Broker::new(), Consumer::builder(db.conn.clone(), "billing").on(add::<1>));
+    let (_broker, source) = Broker::new();
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
     let mut status = consumer.status();
     let service = within(ServiceBuilder::default().add_consumer(consumer, source).start()).await.unwrap();
     admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();

@@ -22,7 +22,8 @@ async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db:
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
-    let (first, late) = (event_from("staging", "b", 1), event_from("staging", "c", 7));
+    let first = event_from("staging", "b", 1);
+    let late = event_from("staging", "c", 7);
     let events = [event_from("shop", "a", 1), first.clone(), late.clone(), event_from("shop", "a", 2)];
     for event in &events {
         broker.deliver(event).await;
@@ -35,7 +36,8 @@ async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db:
         assert!(last_errors(&db.conn, aggregate).await[0].contains("does not accept producer `staging`"));
     }
 
-    let (target, audit) = (Target::Consumer("billing"), Audit::new("ada", "sent by staging"));
+    let target = Target::Consumer("billing");
+    let audit = Audit::new("ada", "sent by staging");
     repair::apply(&db.conn, target, late.context.event_id, None, Change::Skip, audit).await.unwrap();
     db.until("SELECT count(*) FROM consumer_parked", 1).await;
     drop(broker);

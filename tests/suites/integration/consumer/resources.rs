@@ -21,6 +21,10 @@ async fn consumers_sharing_a_pool_leave_a_connection_free(db: TestDb) {
         let handler_pool = pool.clone();
         let consumer = Consumer::builder(pool.clone(), name).retries(fast_retries()).on(
             async move |_: Added, delivery: Delivery, _: &Tx| {
+                if delivery.attempt() == 1 && delivery.aggregate_key::<i64, _>()? == 0 {
+                    // On SQLite, heartbeats now wait for this transaction, and each holds a connection.
+                    tokio::time::sleep(Duration::from_millis(1_500)).await;
+                }
                 handler_pool.execute_unprepared("SELECT 1").await?;
                 if delivery.attempt() == 1 {
                     anyhow::bail!("first attempt failed");
@@ -144,10 +148,13 @@ async fn nine_consumers_on_a_default_pool_name_the_size_that_they_need() {
             let log = tempfile::NamedTempFile::new().unwrap();
             let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false);
             let _guard = subscriber.finish().set_default();
-            let (pool, gate) = (db.connect_with(size).await, Gate::new(|_| true));
-            let (mut builder, mut brokers) = (outbox_runtime::ServiceBuilder::default(), Vec::new());
+            let pool = db.connect_with(size).await;
+            let gate = Gate::new(|_| true);
+            let mut builder = outbox_runtime::ServiceBuilder::default();
+            let mut brokers = Vec::new();
             for index in 0..9 {
-                let (gate, (broker, source)) = (gate.clone(), Broker::new());
+                let gate = gate.clone();
+                let (broker, source) = Broker::new();
                 let consumer = Consumer::builder(pool.clone(), format!("consumer-{size}-{index}")).batch_size(1);
                 let consumer = consumer.on(async move |_: Added, delivery: Delivery, _: &Tx| {
                     gate.pass(&delivery).await;
@@ -223,7 +230,8 @@ async fn consumer_gets_a_connection_next_to_two_that_hang() {
     for kind in [Kind::Postgres, Kind::MariaDb] {
         let db = TestDb::new(kind).await;
         make_ledger(&db.conn).await;
-        let (pool, mut brokers) = (db.connect_with(10).await, Vec::new());
+        let pool = db.connect_with(10).await;
+        let mut brokers = Vec::new();
         for (name, handlers) in [("billing", 7), ("loyalty", 1)] {
             let gate = Gate::new(|_| true);
             let handler_gate = gate.clone();
@@ -242,7 +250,8 @@ async fn consumer_gets_a_connection_next_to_two_that_hang() {
             brokers.push(broker);
         }
         let consumer = Consumer::builder(pool.clone(), "search").on(add::<1>);
-        let ((broker, source), mut status) = (Broker::new(), consumer.status());
+        let (broker, source) = Broker::new();
+        let mut status = consumer.status();
         tokio::spawn(consumer.run(source));
         for aggregate in 0..100 {
             broker.deliver(&event(&aggregate.to_string(), 1)).await;
@@ -261,7 +270,8 @@ async fn consumer_is_not_ready_while_others_hold_a_pool_that_is_too_small() {
     let [(_idle, mut waiting), (hanging, _)] = ["search", "billing"].map(|name| {
         let consumer = Consumer::builder(pool.clone(), name).handler_timeout(Duration::MAX);
         let consumer = consumer.on(async |_: Added, _: Delivery, _: &Tx| std::future::pending().await);
-        let ((broker, source), status) = (Broker::new(), consumer.status());
+        let (broker, source) = Broker::new();
+        let status = consumer.status();
         tokio::spawn(consumer.run(source));
         (broker, status)
     });
@@ -300,7 +310,8 @@ async fn one_hung_handler_does_not_silently_stop_a_consumer_among_idle_ones() {
                 Ok(())
             },
         );
-        let ((mut broker, source), status) = (Broker::new(), consumer.status());
+        let (mut broker, source) = Broker::new();
+        let status = consumer.status();
         tokio::spawn(consumer.run(source));
         broker.settle(&event("warm", 1)).await;
         consumers.push((broker, status));

@@ -42,7 +42,8 @@ fn spawn_failing_consumer(
 #[databases(sqlite, postgres, mariadb)]
 async fn max_attempts_is_shared_between_instances(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (gate, attempts) = (Gate::new(|delivery| delivery.attempt() > 1), Arc::new(AtomicU32::new(0)));
+    let gate = Gate::new(|delivery| delivery.attempt() > 1);
+    let attempts = Arc::new(AtomicU32::new(0));
     let mut brokers = Vec::new();
     for _ in 0..3 {
         let (broker, source) = Broker::new();
@@ -68,7 +69,8 @@ async fn max_attempts_is_shared_between_instances(db: TestDb) {
 #[databases(postgres, mariadb)]
 async fn retry_on_other_instance_does_not_block_batch(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (gate, attempts) = (Gate::new(|delivery| delivery.attempt() > 1), Arc::new(AtomicU32::new(0)));
+    let gate = Gate::new(|delivery| delivery.attempt() > 1);
+    let attempts = Arc::new(AtomicU32::new(0));
     let (mut broker, source) = Broker::new();
     spawn_failing_consumer(db.connect().await, (gate.clone(), attempts), source);
     broker.settle(&event("a", 1)).await;

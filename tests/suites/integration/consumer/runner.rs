@@ -75,7 +75,8 @@ async fn aggregates_run_concurrently_and_keep_their_order(db: TestDb) {
     make_ledger(&db.conn).await;
     let gate = Arc::new(Semaphore::new(0));
     let started = Arc::new(Mutex::new(Vec::new()));
-    let (handler_gate, log) = (Arc::clone(&gate), Arc::clone(&started));
+    let handler_gate = Arc::clone(&gate);
+    let log = Arc::clone(&started);
     let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(2).on(
         async move |_: Added, delivery: Delivery, _: &Tx| {
             log.lock().expect("log").push((delivery.aggregate_id().to_owned(), delivery.aggregate_sequence()));
@@ -88,7 +89,8 @@ async fn aggregates_run_concurrently_and_keep_their_order(db: TestDb) {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     if db.conn.get_database_backend() == sea_orm::DbBackend::Postgres {
-        let (slow_1, slow_2) = (event("slow", 1), event("slow", 2));
+        let slow_1 = event("slow", 1);
+        let slow_2 = event("slow", 2);
         broker.deliver(&slow_1).await;
         broker.deliver(&slow_2).await;
         broker.settle(&event("quick", 1)).await;
@@ -157,7 +159,8 @@ async fn graceful_stop_finishes_only_in_flight_deliveries(db: TestDb) {
         let _ = confirm_stop.send(());
     };
     let run = tokio::spawn(consumer.run_until(source, stopped));
-    let (one, two) = (event("a", 1), event("a", 2));
+    let one = event("a", 1);
+    let two = event("a", 2);
     broker.deliver(&one).await;
     broker.deliver(&two).await;
     within(inside).await.expect("handler did not start");
@@ -239,7 +242,8 @@ fn audit(
     db: sea_orm::DatabaseConnection,
     source: impl Source + 'static,
 ) -> impl Future<Output = Result<(), ConsumerError>> + Send {
-    let (greeting, counter) = (String::from("seen"), Arc::new(Mutex::new(0)));
+    let greeting = String::from("seen");
+    let counter = Arc::new(Mutex::new(0));
     Consumer::builder(db, "audit")
         .on(add::<1>)
         .on(async |_: Added<2>, _: Delivery, _: &Tx| Ok(()))

@@ -50,7 +50,8 @@ async fn unavailable_tenant_does_not_block_healthy_events(db: TestDb) {
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn failing_backlog_is_retried_at_a_bounded_rate_and_recovers(db: TestDb) {
     const BACKLOG: u32 = 1_000;
-    let (is_up, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let is_up = Arc::new(AtomicBool::new(false));
+    let calls = Arc::new(AtomicU32::new(0));
     let api = (Arc::clone(&is_up), Arc::clone(&calls));
     let builder =
         Consumer::builder(db.conn.clone(), "billing").on(async move |_: Added, delivery: Delivery, _: &Tx| {
@@ -108,8 +109,10 @@ async fn backlog_of_100_000_has_bounded_calls_and_writes_and_recovers() {
     const WRITES: &str = "SELECT CAST(sum(n_tup_ins + n_tup_upd + n_tup_del) AS bigint) FROM pg_stat_user_tables";
 
     let db = TestDb::new(Kind::Postgres).await;
-    let (is_up, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-    let (api, pool) = ((Arc::clone(&is_up), Arc::clone(&calls)), db.connect_with(10).await);
+    let is_up = Arc::new(AtomicBool::new(false));
+    let calls = Arc::new(AtomicU32::new(0));
+    let api = (Arc::clone(&is_up), Arc::clone(&calls));
+    let pool = db.connect_with(10).await;
     let builder = Consumer::builder(pool, "billing").on(async move |_: Added, delivery: Delivery, _: &Tx| {
         if delivery.aggregate_id().starts_with("down") && !api.0.load(Ordering::SeqCst) {
             api.1.fetch_add(1, Ordering::SeqCst);
@@ -122,10 +125,12 @@ async fn backlog_of_100_000_has_bounded_calls_and_writes_and_recovers() {
     let mut status = consumer.status();
     park_unavailable(&db, 100_000).await;
 
-    let (started, before) = (Instant::now(), db.count(WRITES).await);
+    let started = Instant::now();
+    let before = db.count(WRITES).await;
     calls.store(0, Ordering::SeqCst);
     tokio::time::sleep(Duration::from_secs(15)).await;
-    let (writes, retries) = (db.count(WRITES).await.abs_diff(before), u64::from(calls.load(Ordering::SeqCst)));
+    let writes = db.count(WRITES).await.abs_diff(before);
+    let retries = u64::from(calls.load(Ordering::SeqCst));
     let limit = FAILURES_PER_SECOND * (started.elapsed().as_secs() + 3);
     drill::report(&format!("{retries} calls and {writes} written rows in {:?}", started.elapsed()));
     assert!((FAILURES_PER_SECOND..=limit).contains(&retries), "{retries} calls");
@@ -208,7 +213,8 @@ async fn blocked_thread_is_reported_while_other_aggregates_continue() {
             });
         let (broker, source) = Broker::new();
         let consumer = within(builder.start(source)).await.unwrap();
-        let (mut status, stuck) = (consumer.status(), event("stuck", 1));
+        let mut status = consumer.status();
+        let stuck = event("stuck", 1);
         broker.deliver(&stuck).await;
         until(&mut status, |status| status.blocked_by_handler).await;
         deliver_to_each(&broker, "healthy", 60).await;

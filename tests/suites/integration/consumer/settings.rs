@@ -84,7 +84,8 @@ fn unknown_keys_and_policies_are_errors() {
 #[test]
 fn omitted_nested_keys_keep_the_values_set_in_code() {
     let hour = Duration::from_hours(1);
-    let (retries, cleanup) = (RetryPolicy::default().backoff(hour, hour), CleanupConfig::default().interval(hour));
+    let retries = RetryPolicy::default().backoff(hour, hour);
+    let cleanup = CleanupConfig::default().interval(hour);
     let coded = || billing().inbox_retention(hour).retries(retries).cleanup_config(cleanup);
     let settings = json!({ "retries": { "max_attempts": 3 }, "cleanup_config": { "pause_factor": 0 } });
     let expected = coded().retries(retries.max_attempts(3)).cleanup_config(cleanup.pause_factor(0));

@@ -32,7 +32,8 @@ pub async fn book(change: Change, delivery: Delivery, tx: &Tx) -> Result<(), Han
         Change::Placed(placed) => placed.total_cents,
         Change::Raised(raised) => raised.by_cents,
     };
-    let (aggregate, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
+    let aggregate = delivery.aggregate_id();
+    let sequence = delivery.aggregate_sequence();
     tx.execute_unprepared(&format!(
         "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('live', '{aggregate}', {sequence}, {amount})"
     ))

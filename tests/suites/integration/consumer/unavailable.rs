@@ -26,7 +26,8 @@ const HOUR: Duration = Duration::from_hours(1);
 #[databases(sqlite, postgres, mariadb)]
 async fn long_outage_quarantines_nothing_and_resumes_in_order(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (is_up, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let is_up = Arc::new(AtomicBool::new(false));
+    let calls = Arc::new(AtomicU32::new(0));
     let api = (Arc::clone(&is_up), Arc::clone(&calls));
     let builder = Consumer::builder(db.conn.clone(), "billing")
         .retries(fast_retries().max_attempts(1))
@@ -119,7 +120,8 @@ async fn retries_do_not_keep_deliveries_from_being_parked() {
 #[tokio::test]
 async fn new_event_overtakes_due_retries() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (failures, failures_at_success) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+    let failures = Arc::new(AtomicU32::new(0));
+    let failures_at_success = Arc::new(AtomicU32::new(0));
     let counters = (Arc::clone(&failures), Arc::clone(&failures_at_success));
     let retries = fast_retries().backoff(Duration::from_millis(100), Duration::from_millis(100));
     let builder = Consumer::builder(db.conn.clone(), "billing").concurrency(1).retries(retries).on(

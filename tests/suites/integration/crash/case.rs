@@ -484,7 +484,8 @@ impl Pipeline {
 
     /// Waits until every committed event is applied, or until there has been no progress for [`TIMEOUT`].
     async fn drain(&mut self) {
-        let (mut last, mut changed) = ((0, 0), Instant::now());
+        let mut last = (0, 0);
+        let mut changed = Instant::now();
         while changed.elapsed() < TIMEOUT {
             self.restart_exited();
             let committed: i64 = checker::committed(&self.stack.producer).await.values().sum();

@@ -129,7 +129,8 @@ pub async fn backlog(stack: &Stack) -> i64 {
 pub async fn check(stack: &Stack, cleaned: bool, replayed: &BTreeMap<String, i64>) -> Report {
     let committed = committed(&stack.producer).await;
     let mut report = Report { committed: committed.values().sum(), stuck: backlog(stack).await, ..Report::default() };
-    let (commits, rows) = (lost_commits(stack).await, mismatched_orders(stack, &committed).await);
+    let commits = lost_commits(stack).await;
+    let rows = mismatched_orders(stack, &committed).await;
     report.add_lost("commits", commits);
     report.add_lost("rows", rows);
     if !cleaned {
@@ -182,7 +183,8 @@ async fn pairs(db: &TestDb, sql: &str) -> Vec<(String, i64)> {
 
 /// Counts lost, phantom and duplicate events in `seen`. Also returns how many first appeared before their predecessor.
 fn compare(committed: &BTreeMap<String, i64>, seen: &[(String, i64)]) -> (Report, i64) {
-    let (mut report, mut inversions) = (Report::default(), 0);
+    let mut report = Report::default();
+    let mut inversions = 0;
     let mut by_aggregate: BTreeMap<&str, BTreeSet<i64>> = BTreeMap::new();
     for (aggregate, sequence) in seen {
         let before = by_aggregate.entry(aggregate).or_default();

@@ -62,7 +62,8 @@ pub async fn read_kafka(kafka: &Kafka) -> Journal {
     let topic = kafka.topic().to_owned();
     tokio::task::spawn_blocking(move || {
         let consumer: BaseConsumer = config.create().unwrap();
-        let (mut list, mut message_count) = (TopicPartitionList::new(), 0);
+        let mut list = TopicPartitionList::new();
+        let mut message_count = 0;
         for partition in 0..3 {
             list.add_partition_offset(&topic, partition, Offset::Beginning).unwrap();
             message_count += consumer.fetch_watermarks(&topic, partition, TIMEOUT).unwrap().1;
@@ -129,10 +130,12 @@ pub async fn bind(rabbit: &Rabbit) {
     let mut arguments = FieldTable::default();
     arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
     for partition in 0..PARTITIONS {
-        let (consumer_queue, key) = (format!("{}.{partition}", rabbit.exchange()), partition.to_string());
+        let consumer_queue = format!("{}.{partition}", rabbit.exchange());
+        let key = partition.to_string();
         channel.queue_declare(consumer_queue.as_str().into(), durable, arguments.clone()).await.unwrap();
         for queue in [&consumer_queue, &queue(rabbit)] {
-            let (options, no_arguments) = (QueueBindOptions::default(), FieldTable::default());
+            let options = QueueBindOptions::default();
+            let no_arguments = FieldTable::default();
             let exchange = rabbit.exchange().into();
             channel
                 .queue_bind(queue.as_str().into(), exchange, key.as_str().into(), options, no_arguments)

@@ -63,7 +63,8 @@ fn seed() -> u64 {
 
 /// Runs every case whose name matches the filter.
 async fn run(mut cases: Vec<Case>) {
-    let (seed, filter) = (seed(), case_filter());
+    let seed = seed();
+    let filter = case_filter();
     cases.retain(|case| case.to_string().contains(&filter));
     assert!(!cases.is_empty(), "no case matches {filter:?}");
     // A projection applies one event at a time, so it cannot keep up with its writer if other cases use the cores.

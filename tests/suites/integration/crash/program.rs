@@ -289,7 +289,8 @@ async fn consume(db: DatabaseConnection, source: impl Source) {
 }
 
 async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let (id, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
+    let id = delivery.aggregate_id();
+    let sequence = delivery.aggregate_sequence();
     let is_batching = setting("BATCH").is_some();
     if is_batching {
         record_batch(tx).await?;

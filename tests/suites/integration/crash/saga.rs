@@ -49,11 +49,13 @@ fn without_compensations() -> Saga {
 async fn child_process() {
     let setting = |name| env::var(format!("OUTBOX_CHILD_{name}"));
     let Ok(role) = setting("ROLE") else { return };
-    let (db, nats) = (connect(setting("URL").unwrap()).await, Nats::at(setting("PORT").unwrap().parse().unwrap()));
+    let db = connect(setting("URL").unwrap()).await;
+    let nats = Nats::at(setting("PORT").unwrap().parse().unwrap());
     let relay = Relay::builder(db.clone(), nats.publisher().await.unwrap())
         .lease(Duration::from_secs(8))
         .publish_timeout(Duration::from_millis(6_200));
-    let (consumer, source) = (Consumer::builder(db, &role), nats.source(&role).await.unwrap());
+    let consumer = Consumer::builder(db, &role);
+    let source = nats.source(&role).await.unwrap();
     let consumer = consumer.start_from(outbox_runtime::transport::StartFrom::Beginning);
     let service = ServiceBuilder::default().add_relay(relay);
     let service = match &*role {
@@ -72,10 +74,13 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
     let mut random = StdRng::seed_from_u64(seed());
     let nats = Nats::start().await;
     let new_database = || TestDb::new(Kind::Postgres);
-    let (shop, warehouse, payments) = (new_database().await, new_database().await, new_database().await);
+    let shop = new_database().await;
+    let warehouse = new_database().await;
+    let payments = new_database().await;
     warehouse::create_tables(&warehouse.conn, INITIAL_STOCK).await.unwrap();
     payments::create_tables(&payments.conn).await.unwrap();
-    let (port, compensate) = (nats.port().to_string(), compensate.to_string());
+    let port = nats.port().to_string();
+    let compensate = compensate.to_string();
     let start = |index: usize| {
         let url = &[&shop, &shop, &warehouse, &payments][index].url;
         let settings = [("ROLE", ROLES[index]), ("URL", url), ("PORT", &port), ("COMPENSATE", &compensate)];
@@ -84,7 +89,9 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
     let mut children = [0, 1, 2, 3].map(start);
 
     let settled = "SELECT count(*) FROM consumer_sagas WHERE deadline IS NULL";
-    let (mut kills, mut victims, mut last_kill) = (0, Vec::new(), Instant::now());
+    let mut kills = 0;
+    let mut victims = Vec::new();
+    let mut last_kill = Instant::now();
     for order in 1..=orders {
         // A longer backlog would make every step time out.
         until(&shop, Duration::from_mins(2), settled, |count| count + 100 >= i64::from(order)).await;
@@ -109,7 +116,8 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
 
     let keys = async |db: &TestDb, sql: &str| BTreeSet::from_iter(db.texts(sql).await);
     let sagas = async |condition| keys(&shop, &format!("SELECT saga_key FROM consumer_sagas WHERE {condition}")).await;
-    let (completed, stuck) = (sagas("phase = 'completed'").await, sagas("stuck_reason IS NOT NULL").await);
+    let completed = sagas("phase = 'completed'").await;
+    let stuck = sagas("stuck_reason IS NOT NULL").await;
     let compensated = sagas("phase = 'compensated'").await.len();
     report(&format!(
         "sagas={orders} kills={kills} completed={} compensated={compensated} stuck={}",

@@ -38,7 +38,8 @@ fn flaky(db: &TestDb, failures: u32) -> ConsumerBuilder {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn errors_survive_a_successful_retry_until_they_are_erased(db: TestDb) {
-    let (consumer, event) = (flaky(&db, 6), charge("a", 1, 5));
+    let consumer = flaky(&db, 6);
+    let event = charge("a", 1, 5);
     let (mut broker, source) = Broker::new();
     let consumer = consumer.start(source).await.unwrap();
     let mut status = consumer.status();
@@ -50,8 +51,10 @@ async fn errors_survive_a_successful_retry_until_they_are_erased(db: TestDb) {
     assert!(attempts[0].label.is_some());
     assert_eq!(attempts[0].label, admin::consumer_health(&db.conn).await.unwrap()[0].instances[0].label);
 
-    let (site, id) = (Site::start(&db.conn).await, event.context.event_id.to_string());
-    let (path, args) = (format!("event?id={id}"), ["consumers", "attempts", "billing", id.as_str(), "--reveal"]);
+    let site = Site::start(&db.conn).await;
+    let id = event.context.event_id.to_string();
+    let path = format!("event?id={id}");
+    let args = ["consumers", "attempts", "billing", id.as_str(), "--reveal"];
     for text in [site.get("admin", &path).await.body, outbox_ok(&db, &args[..4]).await.stdout] {
         assert!(text.contains(SAFE) && !text.contains(SECRET), "{text}");
     }
@@ -79,7 +82,8 @@ async fn history_is_redacted_and_labels_are_escaped(db: TestDb) {
     for table in ["consumer_instances", "consumer_attempts"] {
         db.run(&format!("UPDATE {table} SET instance_label = '<web> 1.4\u{1b}'")).await;
     }
-    let (site, parked) = (Site::start(&db.conn).await, format!("quarantined-event?consumer=billing&id={id}"));
+    let site = Site::start(&db.conn).await;
+    let parked = format!("quarantined-event?consumer=billing&id={id}");
     for path in [parked.as_str(), "consumer?name=billing"] {
         site.get("reader", path).await.assert(200, "&lt;web&gt; 1.4");
     }
@@ -94,7 +98,8 @@ async fn history_is_redacted_and_labels_are_escaped(db: TestDb) {
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn attempts_expire_after_seven_days(db: TestDb) {
-    let (mut billing, mut ids) = (Billing::start(&db), Vec::new());
+    let mut billing = Billing::start(&db);
+    let mut ids = Vec::new();
     for (card, days) in [("a", 2), ("b", 6)] {
         ids.push(billing.poison(card).await);
         advance_clock(&db.conn, Duration::from_hours(24 * days)).await.unwrap();

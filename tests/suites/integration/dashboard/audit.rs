@@ -24,7 +24,8 @@ fn link(page: &Page, text: &str) -> Option<String> {
 
 /// Returns the events that have their own row, from the page at `path` to the last page.
 async fn listed_events(site: &Site, path: &str) -> Vec<String> {
-    let (mut next, mut ids) = (Some(path.to_owned()), Vec::new());
+    let mut next = Some(path.to_owned());
+    let mut ids = Vec::new();
     while let Some(path) = next {
         let page = site.get("reader", &path).await;
         ids.extend(page.body.split("event?id=").skip(1).map(|rest| rest[..36].to_owned()));

@@ -24,7 +24,8 @@ async fn submit(site: &Site, user: &str, action: &str) -> Page {
 #[tokio::test]
 async fn stopped_consumer_is_shown_and_removed() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (site, billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let billing = Billing::start(&db);
     until_health(&db, |health| health.ready_instances() == 1).await;
     site.get("reader", PAGE).await.assert(200, "1 of 1");
     submit(&site, "operator", "remove").await.assert(409, "it is running");
@@ -43,7 +44,8 @@ async fn stopped_consumer_is_shown_and_removed() {
 #[tokio::test]
 async fn consumer_is_paused_and_resumed() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (site, billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let billing = Billing::start(&db);
     until_health(&db, |_| true).await;
     assert!(!site.get("reader", PAGE).await.body.contains("<form"));
     for action in ["pause", "resume"] {

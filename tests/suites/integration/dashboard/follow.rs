@@ -33,12 +33,14 @@ async fn mirror(db: &TestDb, ids: &[&str]) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn event_links_to_its_consumers_its_cause_and_what_it_caused(db: TestDb) {
-    let (first, unrelated) = (append(&db, "a", 1).await, append(&db, "b", 1).await);
+    let first = append(&db, "a", 1).await;
+    let unrelated = append(&db, "b", 1).await;
     let foreign = uuid::Uuid::new_v4().to_string();
     mirror(&db, &[first.as_str(), foreign.as_str()]).await;
     let sql =
         "SELECT CAST(event_id AS text) FROM outbox_events WHERE aggregate_id = 'mirror' ORDER BY aggregate_sequence";
-    let (caused, site) = (db.texts(sql).await, Site::start(&db.conn).await);
+    let caused = db.texts(sql).await;
+    let site = Site::start(&db.conn).await;
     let link = |id: &str| format!("href=\"event?id={id}\"");
 
     for (cause, own, other) in [(&first, &caused[0], &caused[1]), (&foreign, &caused[1], &caused[0])] {
@@ -72,7 +74,9 @@ async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
     for sequence in 1..=4 {
         append(&db, "a", sequence).await;
     }
-    let (live, redelivered, mut billing) = (Recorder::new(), Recorder::new(), Billing::start(&db));
+    let live = Recorder::new();
+    let redelivered = Recorder::new();
+    let mut billing = Billing::start(&db);
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
@@ -117,13 +121,15 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     let db = TestDb::new(crate::support::Kind::Sqlite).await;
     append(&db, "a", 1).await;
     let id = append(&db, "a", 2).await;
-    let (live, mut billing) = (Recorder::new(), Billing::start(&db));
+    let live = Recorder::new();
+    let mut billing = Billing::start(&db);
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
     crate::bus::fixture::subscribe(&db, "billing").await.unwrap();
     billing.broker.settle(&live.log()[1]).await;
-    let (site, fields) = (Site::start(&db.conn).await, [("consumer", "billing"), ("id", id.as_str())]);
+    let site = Site::start(&db.conn).await;
+    let fields = [("consumer", "billing"), ("id", id.as_str())];
     Page::fetch(site.form("reader", "redeliver", &fields)).await.assert(403, "");
     // The subscription is a leftover while the consumer reads a broker.
     Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(422, "no publisher");
@@ -166,7 +172,8 @@ async fn search_without_a_required_tenant_shows_a_warning() {
     let db = TestDb::new(crate::support::Kind::Sqlite).await;
     append(&db, "a", 1).await;
     let site = Site::start(&db.conn).await;
-    let (search, notice) = ("events?aggregate_type=card&aggregate_id=a", "This aggregate type has tenants");
+    let search = "events?aggregate_type=card&aggregate_id=a";
+    let notice = "This aggregate type has tenants";
     assert!(!site.get("reader", search).await.body.contains(notice));
     db.run(
         "REPLACE INTO outbox_aggregates (aggregate_type, sequence_name, requires_tenant) VALUES ('card', 'card', 1)",

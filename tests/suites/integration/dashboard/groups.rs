@@ -133,7 +133,8 @@ async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
     large.payload["x"] = vec![json!({ "a": 0 }); 11_000].into();
     billing.broker.settle(&large).await;
     billing.stop().await;
-    let (id, long) = (large.context.event_id, "e".repeat(100_000));
+    let id = large.context.event_id;
+    let long = "e".repeat(100_000);
     db.run(&format!("UPDATE consumer_parked SET last_error = '{long}'")).await;
 
     let (pool, statements) = db.connect_recording().await;
@@ -152,7 +153,8 @@ async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
     let stored = repair::envelope(&db.conn, BILLING, id).await.unwrap().unwrap();
     let text = admin::unstable::events::unparsed(&stored.payload).unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(text).unwrap(), large.payload);
-    let (site, path) = (Site::start(&db.conn).await, format!("quarantined-event?consumer=billing&id={id}"));
+    let site = Site::start(&db.conn).await;
+    let path = format!("quarantined-event?consumer=billing&id={id}");
     let page = site.get("operator", &path).await;
     assert!(page.body.contains("too large to redact") && !page.body.contains(SECRET), "{page:?}");
     let page = site.get("admin", &format!("{path}&reveal=true")).await;

@@ -66,7 +66,8 @@ async fn check_dashboard(db: &TestDb, id: &str) {
     let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let line = BufReader::new(child.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
     let base = serde_json::from_str::<serde_json::Value>(&line).unwrap()["url"].as_str().unwrap().to_owned();
-    let (site, status) = (Site { base, client: client() }, format!("/proc/{}/status", child.id().unwrap()));
+    let site = Site { base, client: client() };
+    let status = format!("/proc/{}/status", child.id().unwrap());
     let check = |action: &str| {
         let status = std::fs::read_to_string(&status).unwrap();
         let peak: u64 = status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse().unwrap();

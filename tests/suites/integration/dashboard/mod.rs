@@ -64,13 +64,15 @@ impl Billing {
                 anyhow::ensure!(event.cents >= 0, permanent(format!("<script>error</script> {}", event.number)));
                 Ok(())
             });
-        let ((broker, source), status) = (Broker::new(), consumer.status());
+        let (broker, source) = Broker::new();
+        let status = consumer.status();
         Self { broker, status, task: tokio::spawn(consumer.run(source)) }
     }
 
     /// Quarantines the first event of `card` and returns its ID. A second event waits behind it.
     async fn poison(&mut self, card: &str) -> String {
-        let (first, expected) = (charge(card, 1, -1), self.status.borrow().quarantined + 1);
+        let first = charge(card, 1, -1);
+        let expected = self.status.borrow().quarantined + 1;
         self.broker.settle(&first).await;
         self.broker.settle(&charge(card, 2, 5)).await;
         until(&mut self.status, |status| status.quarantined == expected).await;
@@ -93,7 +95,8 @@ struct Page {
 impl Page {
     async fn fetch(request: RequestBuilder) -> Self {
         let response = request.send().await.unwrap();
-        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
         Self { status, headers, body: response.text().await.unwrap() }
     }
 

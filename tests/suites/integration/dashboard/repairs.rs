@@ -16,7 +16,8 @@ use crate::{
 
 #[databases(sqlite, postgres, mariadb)]
 async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(db: TestDb) {
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
     site.get("reader", "overview").await.assert(200, "Open the quarantine");
     site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await.assert(200, "#2");
@@ -24,7 +25,8 @@ async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(
         let fields = [("action", action), ("reason", reason), ("confirm", confirm), ("payload", payload)];
         Page::fetch(site.repair(user, "billing", &id, &fields).await).await
     };
-    let (before, valid) = (quarantined_events(&db).await, json!({ "cents": 1, "number": "", "note": "" }).to_string());
+    let before = quarantined_events(&db).await;
+    let valid = json!({ "cents": 1, "number": "", "note": "" }).to_string();
     for action in ["skip", "replace", "accept_gap"] {
         submit("admin", action, "typo", "false", &valid).await.assert(422, "confirm this repair");
         submit("admin", action, " ", "true", &valid).await.assert(422, "Enter a reason");
@@ -48,7 +50,8 @@ async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(
 
 #[databases(sqlite, postgres, mariadb)]
 async fn double_click_and_stale_form_respond_with_409(db: TestDb) {
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
     let stale = site.repair("admin", "billing", &id, &SKIP).await;
     let retry = site.repair("operator", "billing", &id, &[("action", "retry"), ("reason", "again")]).await;
@@ -62,7 +65,8 @@ async fn double_click_and_stale_form_respond_with_409(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn events_with_the_same_error_are_retried_together_and_gaps_are_accepted(db: TestDb) {
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
     billing.poison("a").await;
     billing.poison("b").await;
     let after_gap = charge("c", 3, 1);
@@ -132,7 +136,9 @@ async fn search_and_timeline_lead_to_the_event_that_blocks_the_relay(db: TestDb)
 async fn paging_lists_every_event_once(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 2, 60).await;
-    let (site, mut path, mut listed) = (Site::start(&db.conn).await, Some("events".to_owned()), Vec::new());
+    let site = Site::start(&db.conn).await;
+    let mut path = Some("events".to_owned());
+    let mut listed = Vec::new();
     while let Some(current) = path {
         let body = site.get("reader", &current).await.body;
         listed.extend(body.split("href=\"event?id=").skip(1).map(|link| link[..36].to_owned()));
@@ -147,7 +153,8 @@ async fn paging_lists_every_event_once(db: TestDb) {
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn stuck_saga_is_shown_and_resolved(db: TestDb) {
-    let (site, mut shop) = (Site::start(&db.conn).await, Orchestrator::start(&db.conn, saga()).await);
+    let site = Site::start(&db.conn).await;
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.fail_refund(1).await;
     let path = "saga?name=checkout&key=1";
     site.get("reader", "overview").await.assert(200, "Show stuck sagas");
@@ -208,7 +215,8 @@ async fn timeline_shows_the_event_that_blocks_a_consumer() {
         anyhow::Ok(())
     };
     transact(&db.conn, TxPolicy::default(), append).await.unwrap();
-    let (recorder, mut billing) = (Recorder::new(), Billing::start(&db));
+    let recorder = Recorder::new();
+    let mut billing = Billing::start(&db);
     let _relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
     recorder.wait_for(2).await;
     let site = Site::start(&db.conn).await;
@@ -222,7 +230,8 @@ async fn timeline_shows_the_event_that_blocks_a_consumer() {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn wild_sequence_is_discarded(db: TestDb) {
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
     let wild = charge("a", i64::MAX, 1);
     billing.broker.settle(&wild).await;
     let id = wild.context.event_id.to_string();
@@ -236,7 +245,8 @@ async fn wild_sequence_is_discarded(db: TestDb) {
 #[tokio::test]
 async fn conflict_keeps_the_edit_and_the_overview_counts_a_consumers_quarantine() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
     site.get("reader", "overview").await.assert(200, "Quarantined</span><strong>1<");
     let fields = [("action", "replace"), ("reason", "my reason"), ("confirm", "true"), ("payload", "my edit")];
@@ -250,7 +260,8 @@ async fn conflict_keeps_the_edit_and_the_overview_counts_a_consumers_quarantine(
 #[tokio::test]
 async fn repair_is_refused_on_incompatible_tables() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
     let skip = site.repair("operator", "billing", &id, &SKIP).await;
     db.run("UPDATE consumer_meta SET revision = 3, compatible_revision = 2").await;
@@ -261,7 +272,8 @@ async fn repair_is_refused_on_incompatible_tables() {
 #[tokio::test]
 async fn missing_schema_responds_with_404() {
     let db = TestDb::empty(Kind::Sqlite).await;
-    let (site, id) = (Site::start(&db.conn).await, uuid::Uuid::now_v7().to_string());
+    let site = Site::start(&db.conn).await;
+    let id = uuid::Uuid::now_v7().to_string();
     site.get("reader", "overview").await.assert(404, "");
     for consumer in ["", "billing"] {
         site.get("reader", &format!("quarantined-event?consumer={consumer}&id={id}")).await.assert(404, "");

@@ -18,7 +18,8 @@ use crate::{
 #[tokio::test]
 async fn unauthorized_requests_are_rejected_and_change_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (site, id) = (Site::start(&db.conn).await, Billing::start(&db).poison("a").await);
+    let site = Site::start(&db.conn).await;
+    let id = Billing::start(&db).poison("a").await;
     let before = quarantined_events(&db).await;
     for user in ["anonymous", "blank"] {
         for path in PAGES.into_iter().chain(["event", "quarantined-event", "saga", "timer", "style.css"]) {
@@ -49,7 +50,8 @@ async fn unauthorized_requests_are_rejected_and_change_nothing() {
 #[databases(sqlite, postgres, mariadb)]
 async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db: TestDb) {
     const CARD: &str = "<script>id</script>";
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
     let id = billing.poison(CARD).await;
     // The decoder's error quotes the value of a field with the wrong type.
     let mut mistyped = charge("b", 1, 1);
@@ -178,8 +180,10 @@ async fn publisher_errors_are_hidden_until_a_permitted_user_reveals_them() {
     save_orders(&db, 1, 2).await;
     let decide = |_: &Envelope| Err(PublishError::unavailable(SECRET));
     let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide });
-    let (_relay, site) = (relay.start().await.unwrap(), Site::start(&db.conn).await);
-    let (revealed, hidden) = ("overview?reveal=true", "overview?reveal=false");
+    let _relay = relay.start().await.unwrap();
+    let site = Site::start(&db.conn).await;
+    let revealed = "overview?reveal=true";
+    let hidden = "overview?reveal=false";
     while !site.get("admin", revealed).await.body.contains(SECRET) {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }

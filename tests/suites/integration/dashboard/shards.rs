@@ -9,7 +9,8 @@ use crate::support::{Kind, TestDb};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn unavailable_database_does_not_hide_the_others(db: TestDb) {
-    let (other, down) = (TestDb::new(Kind::Sqlite).await, db.connect().await);
+    let other = TestDb::new(Kind::Sqlite).await;
+    let down = db.connect().await;
     down.close_by_ref().await.unwrap();
     let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;

@@ -10,7 +10,8 @@ use crate::{
 #[tokio::test]
 async fn stopped_subscription_is_listed_and_removed() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (site, service) = (Site::start(&db.conn).await, start_billing(&db).await);
+    let site = Site::start(&db.conn).await;
+    let service = start_billing(&db).await;
     let page = site.get("reader", "subscriptions").await;
     page.assert(200, r#"stopped</span></td><td data-label="Instances">0</td><td data-label="Backlog">3</td>"#);
     page.assert(200, r#"running</span></td><td data-label="Instances">1</td><td data-label="Backlog">0</td>"#);

@@ -42,7 +42,8 @@ async fn large_backlog_is_reported_and_drains_in_order() {
     let connections = db.count(connections).await - test_connections;
     recorder.wait_for(usize::try_from(EVENTS).unwrap()).await;
     relay.status().wait_for(|status| status.caught_up && status.published == 200_000).await.unwrap();
-    let (elapsed, statements) = (started.elapsed(), tap.take().len());
+    let elapsed = started.elapsed();
+    let statements = tap.take().len();
     relay.stop().await.unwrap();
     let after = admin::unstable::backlog(&db.conn).await.unwrap();
     assert_eq!((after.pending, after.oldest, after.is_estimated), (0, None, false));
@@ -50,11 +51,10 @@ async fn large_backlog_is_reported_and_drains_in_order() {
     let counts = assert_once_and_in_order(&recorder.log());
     assert!(counts.len() == 2_000 && counts.values().all(|n| *n == EVENTS / 2_000));
     #[allow(clippy::cast_precision_loss, reason = "approximate rates")]
-    let (rate, per_second, per_event) = (
-        EVENTS as f64 / elapsed.as_secs_f64(),
-        statements as f64 / elapsed.as_secs_f64(),
-        statements as f64 / EVENTS as f64,
-    );
+    let (event_count, statement_count) = (EVENTS as f64, statements as f64);
+    let rate = event_count / elapsed.as_secs_f64();
+    let per_second = statement_count / elapsed.as_secs_f64();
+    let per_event = statement_count / event_count;
     report(&format!(
         "drained {EVENTS} events (oldest {oldest_age:?}) in {elapsed:?}: {rate:.0} events/s, \
          {per_second:.0} statements/s, {connections} connections"

@@ -11,9 +11,10 @@ use crate::{
 
 /// Returns the environment that shifts a process's clock by `offset` using libfaketime, which `tests/run` installs.
 pub fn faketime_env(offset: &str) -> Vec<(&'static str, String)> {
-    let arch = std::env::consts::ARCH;
-    let library = format!("/usr/lib/{arch}-linux-gnu/faketime/libfaketimeMT.so.1");
-    assert!(std::path::Path::new(&library).exists(), "faketime is not installed: start the tests with `tests/run`");
+    let locate = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/locate");
+    let output = std::process::Command::new(locate).arg("libfaketime").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let library = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
     // Timers use the monotonic clock, which real clock skew does not affect.
     vec![("LD_PRELOAD", library), ("FAKETIME", offset.to_owned()), ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into())]
 }

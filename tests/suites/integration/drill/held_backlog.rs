@@ -137,7 +137,8 @@ async fn blocked_events_do_not_increase_poll_cost() {
     // Subtract two runs to cancel out the startup sweep, which reads each held row once.
     let polls = async || {
         cost_of_polling(&db, &tap, 1).await;
-        let (few, many) = (cost_of_polling(&db, &tap, 20).await, cost_of_polling(&db, &tap, 80).await);
+        let few = cost_of_polling(&db, &tap, 20).await;
+        let many = cost_of_polling(&db, &tap, 80).await;
         [many[0] - few[0], many[1] - few[1]]
     };
     let empty = polls().await;

@@ -62,7 +62,8 @@ async fn blocked_events_are_released_in_order_during_writes(db: TestDb) {
 
     report(&format!("{:?}: all rows are held", db.kind));
     let is_writing = Arc::new(AtomicBool::new(true));
-    let (keep_writing, conn) = (Arc::clone(&is_writing), db.connect_with(2).await);
+    let keep_writing = Arc::clone(&is_writing);
+    let conn = db.connect_with(2).await;
     let writer = tokio::spawn(async move {
         let mut written = 0;
         while keep_writing.load(Ordering::SeqCst) {

@@ -85,7 +85,8 @@ async fn hot_aggregate_is_prefetched_with_fast_broker() {
     assert_eq!(assert_once_and_in_order(&recorder.log())["1"], 20_000);
     let statements = tap.take();
     let count = |part: &str| statements.iter().filter(|sql| sql.contains(part)).count();
-    let (prefetches, scans) = (count("aggregate_sequence > $3"), count("AS known (event_id)"));
+    let prefetches = count("aggregate_sequence > $3");
+    let scans = count("AS known (event_id)");
     report(&format!("{prefetches} prefetches, {scans} lane scans"));
     assert!(prefetches > 20, "{prefetches} prefetches, {scans} lane scans");
 }

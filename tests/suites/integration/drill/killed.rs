@@ -15,7 +15,8 @@ use crate::{
 async fn assert_no_events_lost(kind: Kind, kills: usize, total: i64) {
     let mut db = TestDb::new(kind).await;
     fixtures::create_tables(&db).await;
-    let (mut sent, mut relay_ids) = (HashSet::new(), HashSet::new());
+    let mut sent = HashSet::new();
+    let mut relay_ids = HashSet::new();
     let orders_per_process = (total / 2 / i64::try_from(kills).unwrap()).to_string();
     for _ in 0..kills {
         let mut child = Child::start(&[("URL", &db.url), ("LEASE", "500"), ("EMIT", &orders_per_process)]);

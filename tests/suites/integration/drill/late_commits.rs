@@ -35,7 +35,8 @@ async fn late_commits_are_published_once(db: TestDb) {
         .unwrap();
     let shared = save_orders(&db, 4, 1).await;
     let tasks = (0..writers).map(|writer| {
-        let (pool, shared) = (pool.clone(), shared.clone());
+        let pool = pool.clone();
+        let shared = shared.clone();
         tokio::spawn(async move {
             let mut ids = Vec::new();
             for event in 0..events {

@@ -51,7 +51,8 @@ async fn broker_outage_uses_no_attempts_and_few_statements() {
         relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
     }
     tap.take();
-    let (started, outage_duration) = (Instant::now(), scale(Duration::from_secs(6), Duration::from_mins(1)));
+    let started = Instant::now();
+    let outage_duration = scale(Duration::from_secs(6), Duration::from_mins(1));
     // Keep committing events during the outage.
     let mut commits = tokio::time::interval(Duration::from_millis(500));
     let mut late = 0;
@@ -60,7 +61,8 @@ async fn broker_outage_uses_no_attempts_and_few_statements() {
         save_orders(&db, 10, 3).await;
         late += 30;
     }
-    let (elapsed, statements) = (started.elapsed(), tap.take());
+    let elapsed = started.elapsed();
+    let statements = tap.take();
     assert_eq!(db.rows("outbox_holds").await, 0, "the outage counted as a failed attempt");
     assert_eq!(db.count("SELECT count(*) FROM outbox_pending WHERE held").await, 0);
     let total = 3_000 + late;

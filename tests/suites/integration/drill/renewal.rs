@@ -46,7 +46,8 @@ async fn busy_relay_renews_all_leases_in_one_statement() {
     assert_eq!(assert_once_and_in_order(&publisher.recorder.log()).len(), 2);
     let statements = tap.take();
     let count = |text: &str| statements.iter().filter(|sql| sql.contains(text)).count();
-    let (renewals, heartbeats) = (count(RENEWAL), count("INTO outbox_relays"));
+    let renewals = count(RENEWAL);
+    let heartbeats = count("INTO outbox_relays");
     assert!(renewals >= 9, "{renewals} renewals in four leases");
     // The relay has no leases to renew at its first heartbeat.
     assert_eq!(renewals + 1, heartbeats, "one statement must renew all 64 lanes");

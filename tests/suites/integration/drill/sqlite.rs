@@ -28,7 +28,8 @@ async fn concurrent_writers_and_relay_get_no_busy_error() {
     let mut writers = Vec::new();
     for index in 0..WRITERS {
         // Give each writer its own pool to simulate separate processes.
-        let (pool, ids) = (db.connect_with(2).await, ids.clone());
+        let pool = db.connect_with(2).await;
+        let ids = ids.clone();
         writers.push(tokio::spawn(async move {
             for round in 0..rounds {
                 let id = ids[(index + round) % WRITERS];

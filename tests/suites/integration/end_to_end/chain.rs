@@ -34,7 +34,8 @@ async fn event_emitted_by_handler_reaches_next_consumer(db: TestDb) {
             .await?;
         Ok(())
     });
-    let (mut ledger_status, mut audit_status) = (ledger.status(), audit.status());
+    let mut ledger_status = ledger.status();
+    let mut audit_status = audit.status();
     tokio::spawn(ledger.run(bus.source("ledger").unwrap()));
     tokio::spawn(audit.run(bus.source("audit").unwrap()));
     let relay = fast_relay(&db.conn, bus).start().await.unwrap();

@@ -60,7 +60,8 @@ async fn resumes_on_new_primary(kind: Kind) {
     let consumer = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
     let shared = full_pool(&url).await;
     let relay = Relay::builder(shared.clone(), bus.clone()).start().await.unwrap();
-    let (saving, transacting) = (full_pool(&url).await, full_pool(&url).await);
+    let saving = full_pool(&url).await;
+    let transacting = full_pool(&url).await;
     consumed.wait_for(|status| status.health().ready).await.unwrap();
 
     if kind == Kind::Postgres {

@@ -44,7 +44,8 @@ async fn headers_reach_handler_and_are_forwarded_only_explicitly(db: TestDb) {
         .on(async move |_: Envelope, delivery: Delivery, _: &Tx| Ok(sender.send(delivery.headers().clone())?));
     tokio::spawn(consumer.run(bus.source("audit").unwrap()));
     let relay = fast_relay(&db.conn, bus).start().await.unwrap();
-    let (tenant, request) = (("tenant", "acme"), ("correlationid", "request-17"));
+    let tenant = ("tenant", "acme");
+    let request = ("correlationid", "request-17");
     for expected in [
         headers(&[tenant, request, ("actor", "inner"), ("X-Region", "eu")]),
         headers(&[tenant, request, ("actor", ACTOR)]),

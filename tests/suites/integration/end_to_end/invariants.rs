@@ -98,7 +98,8 @@ fn start_consumers(db: &DatabaseConnection, bus: &impl Transport) -> [RunningCon
                 }
                 Ok(())
             });
-        let (source, status) = (bus.source(name).unwrap(), consumer.status());
+        let source = bus.source(name).unwrap();
+        let status = consumer.status();
         let task = tokio::spawn(async move {
             consumer.run(source).await.unwrap();
         });
@@ -198,7 +199,9 @@ impl Progress {
         seeds: &mut StdRng,
     ) -> Vec<JoinHandle<Ledger>> {
         let writer = |mut rng: StdRng| {
-            let (db, ids, progress) = (db.clone(), ids.to_vec(), self.clone());
+            let db = db.clone();
+            let ids = ids.to_vec();
+            let progress = self.clone();
             async move {
                 let ledger = Mutex::default();
                 let mut phase = progress.phase.subscribe();

@@ -87,7 +87,8 @@ impl Source for MemorySource {
         loop {
             if let Some((offset, event)) = self.peek() {
                 self.offset = offset + 1;
-                let (state, consumer) = (self.state.clone(), self.consumer.clone());
+                let state = self.state.clone();
+                let consumer = self.consumer.clone();
                 let acknowledge = move || {
                     state.send_modify(|state| drop(state.queues.get_mut(&consumer).unwrap().remove(&offset)));
                     std::future::ready(Ok::<(), SourceError>(()))

@@ -151,7 +151,8 @@ impl Publisher for FaultyPublisher {
 
 /// Fails unless the ledger has the row of the event that caused a bill.
 async fn require_billed_row(bill_id: usize, tx: &Tx) -> Result<(), HandlerError> {
-    let (id, sequence) = (order_id(bill_id / 1_000 - 1), bill_id % 1_000);
+    let id = order_id(bill_id / 1_000 - 1);
+    let sequence = bill_id % 1_000;
     let sql = format!(
         "SELECT 1 FROM read_models WHERE consumer = 'ledger' AND aggregate_id = '{id}' AND sequence = {sequence}"
     );
@@ -173,7 +174,9 @@ struct Application {
 
 impl Application {
     async fn project(&self, cents: i64, delivery: &Delivery, tx: &Tx) -> Result<(), HandlerError> {
-        let (consumer, id, sequence) = (delivery.consumer(), delivery.aggregate_id(), delivery.aggregate_sequence());
+        let consumer = delivery.consumer();
+        let id = delivery.aggregate_id();
+        let sequence = delivery.aggregate_sequence();
         let sql = format!(
             "INSERT INTO read_models (consumer, aggregate_id, sequence, cents) \
              VALUES ('{consumer}', '{id}', {sequence}, {cents})"
@@ -361,7 +364,8 @@ impl Pipeline {
     /// Checks that no personal data precedes an erasure in the log, or in a consumer that has received the erasure.
     async fn assert_erased(&self, reference: &Reference) {
         for order in (0..ORDERS).filter(|order| reference.order(*order).erased_at() > 0) {
-            let (id, sequence) = (order_id(order), reference.order(order).erased_at());
+            let id = order_id(order);
+            let sequence = reference.order(order).erased_at();
             let earlier = format!("aggregate_id = '{id}' AND aggregate_sequence < {sequence}");
             let logged = format!("outbox_events WHERE {earlier} AND CAST(headers AS text)");
             let mut sources = vec![logged];
@@ -673,7 +677,8 @@ impl Pipeline {
         // A subscription prevents cleanup until shortly after its catch-up.
         let protecting = "SELECT consumer_name FROM outbox_subscriptions WHERE protected_at IS NOT NULL";
         queued.extend(self.db.texts(protecting).await);
-        let (parked, read_models) = (self.db.texts(parked).await, self.db.texts(rows).await);
+        let parked = self.db.texts(parked).await;
+        let read_models = self.db.texts(rows).await;
         let mut all = Snapshot { queued, parked, read_models, ..Snapshot::default() };
         for event in log {
             let line = format!("{} {}", event.aggregate_id, event.sequence);

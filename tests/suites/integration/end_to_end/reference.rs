@@ -360,7 +360,8 @@ impl Subscriber {
             let payload = streams[&key].payloads(self.is_local)[sequence - 1];
             self.inboxes.entry(key).or_default().receive(sequence, payload);
         }
-        let (handler, mut billable) = (self.handler(), BTreeSet::new());
+        let handler = self.handler();
+        let mut billable = BTreeSet::new();
         // Orders sort before bills.
         for (&key, inbox) in &mut self.inboxes {
             let lacks_row = role == Role::Ledger && matches!(key, Key::Bill { .. }) && !billable.contains(&key);
@@ -426,7 +427,9 @@ impl Reference {
     }
 
     pub fn next_step(&self) -> BoxedStrategy<Step> {
-        let (orders, roles, flags): (Vec<usize>, _, _) = ((0..ORDERS).collect(), Role::ALL, [false, true]);
+        let orders: Vec<usize> = (0..ORDERS).collect();
+        let roles = Role::ALL;
+        let flags = [false, true];
         let changes = pairs(&orders, &[1, 2, 3]);
         let timer_changes = [
             TimerChange::Advance,
@@ -519,7 +522,8 @@ impl Reference {
     }
 
     pub fn apply(&mut self, step: Step) {
-        let (published, quarantined) = (self.published(), self.quarantines());
+        let published = self.published();
+        let quarantined = self.quarantines();
         match step {
             Step::Change { order, events, outcome: TxOutcome::Commit } => {
                 let stream = self.order_mut(order);

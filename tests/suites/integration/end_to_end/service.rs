@@ -52,9 +52,12 @@ impl Publisher for GatedBus {
 #[databases(sqlite, postgres, mariadb)]
 async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
     db.create_table(order::Entity).await;
-    let (bus, gate) = (LocalBus::new(["billing", "audit"]).unwrap(), Gated::new());
-    let (conn, publisher) = (db.conn.clone(), GatedBus(gate.clone(), bus.clone()));
-    let (token, (started, check)) = (CancellationToken::new(), oneshot::channel());
+    let bus = LocalBus::new(["billing", "audit"]).unwrap();
+    let gate = Gated::new();
+    let conn = db.conn.clone();
+    let publisher = GatedBus(gate.clone(), bus.clone());
+    let token = CancellationToken::new();
+    let (started, check) = oneshot::channel();
     let shutdown = token.clone();
     let task = tokio::spawn(async move {
         let billing = Consumer::builder(conn.clone(), "billing").on(accept);
@@ -148,7 +151,8 @@ async fn refused_subscription_ends_the_service_before_it_publishes() {
 
         async fn disconnect(&mut self) {}
     }
-    let (db, trigger) = (TestDb::new(Kind::Sqlite).await, CancellationToken::new());
+    let db = TestDb::new(Kind::Sqlite).await;
+    let trigger = CancellationToken::new();
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();
     let builder = ServiceBuilder::default()
@@ -204,7 +208,8 @@ async fn relay_startup_error_or_panic_is_returned() {
 #[tokio::test]
 async fn relay_failure_is_reported_instead_of_its_closed_bus() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (bus, pool) = (LocalBus::new(["billing"]).unwrap(), db.connect().await);
+    let bus = LocalBus::new(["billing"]).unwrap();
+    let pool = db.connect().await;
     let builder = ServiceBuilder::default()
         .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), bus.source("billing").unwrap())
         .add_relay(Relay::builder(pool.clone(), bus));
@@ -257,7 +262,9 @@ async fn relay_waits_until_every_source_has_connected(db: TestDb) {
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();
     for recovers in [false, true] {
-        let (up, gate, (_broker, source)) = (CancellationToken::new(), Gated::new(), Broker::new());
+        let up = CancellationToken::new();
+        let gate = Gated::new();
+        let (_broker, source) = Broker::new();
         let builder = ServiceBuilder::default()
             .add_relay(Relay::builder(db.conn.clone(), gate.clone()))
             .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), source)
@@ -390,7 +397,8 @@ impl outbox_runtime::transport::Transport for SharedGroups {
 /// Even with separate sources, the shared inbox would make each consumer discard the events that the other applied.
 #[tokio::test]
 async fn repeated_name_of_an_added_consumer_is_rejected() {
-    let (db, bus) = (TestDb::new(Kind::Sqlite).await, LocalBus::new(["first", "second"]).unwrap());
+    let db = TestDb::new(Kind::Sqlite).await;
+    let bus = LocalBus::new(["first", "second"]).unwrap();
     let billing = || Consumer::builder(db.conn.clone(), "billing").on(accept);
     let builder = ServiceBuilder::default()
         .add_consumer(billing(), bus.source("first").unwrap())

@@ -46,7 +46,8 @@ async fn shard(kind: Kind, producer_id: &str) -> TestDb {
 }
 
 async fn move_tally(source: &TestDb, target: &TestDb, id: i64) {
-    let (from, to) = (source.begin().await, target.begin().await);
+    let from = source.begin().await;
+    let to = target.begin().await;
     let row = tally::Entity::find_by_id(id).one(&from).await.unwrap().unwrap();
     tally::Entity::insert(tally::ActiveModel::from(row)).exec_without_returning(&to).await.unwrap();
     assert!(admin::copy_sequence::<Tally>(&from, &to, id).await.unwrap().is_some());
@@ -56,7 +57,8 @@ async fn move_tally(source: &TestDb, target: &TestDb, id: i64) {
 }
 
 async fn record(_: TallyEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let (key, sequence) = (delivery.ordering_key().to_string(), delivery.aggregate_sequence());
+    let key = delivery.ordering_key().to_string();
+    let sequence = delivery.aggregate_sequence();
     tx.execute_unprepared(&format!("INSERT INTO seen VALUES ('{key} {sequence}')")).await?;
     Ok(())
 }
@@ -117,7 +119,9 @@ impl Inbox {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn moved_aggregate_stays_in_order_while_the_first_relay_is_behind(kind: Kind) {
-    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
+    let inbox = Inbox::new().await;
     let mut tally = open(&a, 1, 2).await;
     move_tally(&a, &b, 1).await;
     raise(&b, &mut tally).await;
@@ -134,7 +138,9 @@ async fn moved_aggregate_stays_in_order_while_the_first_relay_is_behind(kind: Ki
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn lost_events_of_a_moved_aggregate_are_repaired_from_each_log(kind: Kind) {
-    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
+    let inbox = Inbox::new().await;
     let mut tally = open(&a, 1, 2).await;
     move_tally(&a, &b, 1).await;
     raise(&b, &mut tally).await;
@@ -149,7 +155,8 @@ async fn lost_events_of_a_moved_aggregate_are_repaired_from_each_log(kind: Kind)
 
 #[databases(sqlite, postgres, mariadb)]
 async fn batch_keeps_the_producer_of_each_sequence(kind: Kind) {
-    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
     let mut moved = open(&a, 1, 1).await;
     move_tally(&a, &b, 1).await;
     moved.raise(1);
@@ -159,14 +166,16 @@ async fn batch_keeps_the_producer_of_each_sequence(kind: Kind) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
-    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
     let mut tally = open(&a, 1, 1).await;
     move_tally(&a, &b, 1).await;
     raise(&b, &mut tally).await;
     let _ = open(&a, 2, 2).await;
     let _ = open(&b, 2, 1).await;
 
-    let (from, to) = (a.begin().await, b.begin().await);
+    let from = a.begin().await;
+    let to = b.begin().await;
     for (id, reason) in [(1, "already moved"), (2, "another aggregate")] {
         let error = admin::copy_sequence::<Tally>(&from, &to, id).await.unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
@@ -178,7 +187,8 @@ async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
-    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
     let _ = open(&a, 1, 1).await;
     move_tally(&a, &b, 1).await;
     // One event and several events use different statements.
@@ -191,7 +201,8 @@ async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
     assert_eq!((a.rows("tallies").await, a.rows("outbox_events").await), (0, 1));
 
     let third = shard(Kind::Sqlite, "c").await;
-    let (from, to) = (a.begin().await, third.begin().await);
+    let from = a.begin().await;
+    let to = third.begin().await;
     let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
     assert!(error.to_string().contains("already moved"), "{error}");
 }
@@ -209,7 +220,8 @@ async fn root_that_has_left_without_events_can_move_back(kind: Kind) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
-    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
     let _ = open(&a, 1, 2).await;
     move_tally(&a, &b, 1).await;
     let erase = transact(&a.conn, TxPolicy::default(), async |tx: &Tx| Tally::erase(tx, 1_i64).await);
@@ -220,12 +232,14 @@ async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn aggregate_cannot_move_while_it_has_a_timer(kind: Kind) {
-    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
     let mut tally = open(&a, 1, 1).await;
     tally.schedule_timer("raise", chrono::Utc::now() + chrono::TimeDelta::days(1), Raised { by: 1, total: 1 });
     tally.save(&a.conn).await.unwrap();
 
-    let (from, to) = (a.begin().await, b.begin().await);
+    let from = a.begin().await;
+    let to = b.begin().await;
     let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
     assert!(error.to_string().contains("has the timer `raise`"), "{error}");
     from.rollback().await.unwrap();
@@ -250,7 +264,9 @@ async fn copy_tables(from: &TestDb, to: &TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn sequences_continue_in_a_copy_without_the_meta_table(kind: Kind) {
-    let (old, new, inbox) = (shard(kind, "old").await, shard(kind, "new").await, Inbox::new().await);
+    let old = shard(kind, "old").await;
+    let new = shard(kind, "new").await;
+    let inbox = Inbox::new().await;
     let mut tally = open(&old, 1, 1).await;
     inbox.consume(&publish(&old).await, 1).await;
     copy_tables(&old, &new).await;
@@ -277,8 +293,11 @@ async fn split(a: &TestDb, b: &TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn other_half_of_a_split_is_not_accepted_as_lost(kind: Kind) {
-    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
-    let (_, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "a").await;
+    let inbox = Inbox::new().await;
+    let _ = open(&a, 1, 1).await;
+    let mut second = open(&a, 2, 1).await;
     inbox.project(&publish(&a).await, 2).await;
     split(&a, &b).await;
     raise(&b, &mut second).await;
@@ -296,8 +315,11 @@ async fn other_half_of_a_split_is_not_accepted_as_lost(kind: Kind) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn split_shards_continue_their_halves(kind: Kind) {
-    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
-    let (mut first, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "a").await;
+    let inbox = Inbox::new().await;
+    let mut first = open(&a, 1, 1).await;
+    let mut second = open(&a, 2, 1).await;
     inbox.consume(&publish(&a).await, 2).await;
     split(&a, &b).await;
     raise(&a, &mut first).await;
@@ -334,7 +356,8 @@ async fn poison_event_does_not_block_the_same_id_of_another_tenant(db: TestDb) {
     within(recorder.wait_for(2)).await;
     db.until("SELECT count(*) FROM outbox_holds WHERE sequence_id = 'acme/1' AND state = 'quarantined'", 1).await;
     relay.stop().await.unwrap();
-    let (events, inbox) = (recorder.log(), Inbox::new().await);
+    let events = recorder.log();
+    let inbox = Inbox::new().await;
     assert!(events.iter().all(|event| event.context.aggregate_id == "1"));
     let seen = inbox.consume(&events, 2).await;
     assert!(seen[0].ends_with("/tally/zeta/1 1") && seen[1].ends_with("/tally/zeta/1 2"), "{seen:?}");
@@ -502,9 +525,12 @@ async fn migrate_adds_but_never_clears_a_tenant_requirement(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
-    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
+    let inbox = Inbox::new().await;
     append_as(&a, "acme").await.unwrap();
-    let (from, to) = (a.begin().await, b.begin().await);
+    let from = a.begin().await;
+    let to = b.begin().await;
     with_tenant("acme", Box::pin(admin::copy_sequence::<Tally>(&from, &to, 1))).await.unwrap();
     to.commit().await.unwrap();
     from.commit().await.unwrap();
@@ -521,12 +547,15 @@ async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
-    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    let a = shard(kind, "a").await;
+    let b = shard(kind, "b").await;
+    let inbox = Inbox::new().await;
     let mut tally = open(&a, 1, 1).await;
     move_tally(&a, &b, 1).await;
     raise(&b, &mut tally).await;
     raise(&b, &mut tally).await;
-    let (early, late) = (publish(&a).await, publish(&b).await);
+    let early = publish(&a).await;
+    let late = publish(&b).await;
     let projected = Inbox::new().await;
 
     // The second shard's event is first parked, and then applied.

@@ -75,8 +75,10 @@ pub async fn transfer_concurrently(db: &TestDb, transfers_per_writer: usize) -> 
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
-    let (bus, applied) = (LocalBus::new(["audit"]).unwrap(), Arc::new(Mutex::new(Vec::new())));
-    let (inbox, journal) = (TestDb::new(Kind::Sqlite).await, Arc::clone(&applied));
+    let bus = LocalBus::new(["audit"]).unwrap();
+    let applied = Arc::new(Mutex::new(Vec::new()));
+    let inbox = TestDb::new(Kind::Sqlite).await;
+    let journal = Arc::clone(&applied);
     let consumer = Consumer::builder(inbox.conn.clone(), "audit").batch_size(16).on(
         async move |_: Booked, event: Delivery, _: &Tx| {
             assert!(event.aggregate_type() == "wallet" && event.aggregate_id().parse::<i64>().is_ok());
@@ -143,7 +145,8 @@ async fn searches_and_replays_see_the_real_aggregates(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
     fill(&db).await;
-    let (recorder, is_broken) = (Recorder::new(), Arc::new(AtomicBool::new(true)));
+    let recorder = Recorder::new();
+    let is_broken = Arc::new(AtomicBool::new(true));
     let broken = Arc::clone(&is_broken);
     let decide = move |event: &Envelope| match event.context.aggregate_id.as_str() {
         "2" if broken.load(Ordering::SeqCst) => Err(PublishError::rejected("poison")),

@@ -105,7 +105,8 @@ async fn one_trace_covers_request_retry_and_handler() {
     assert_eq!((&published[0].status, &published[1].status), (&Status::error(""), &Status::Unset));
     assert_eq!(attribute(published[0], "messaging.operation.type"), "send");
     assert_eq!(published[0].parent_span_id, context.span_id());
-    let (delivered, handled) = (spans(&all, "process order"), spans(&all, "outbox.handle"));
+    let delivered = spans(&all, "process order");
+    let handled = spans(&all, "outbox.handle");
     assert_eq!((delivered.len(), handled.len()), (2, 2));
     assert!(delivered.iter().chain(&handled).all(|span| span.span_context.trace_id() == trace));
     assert_eq!(handled[0].parent_span_id, delivered[0].span_context.span_id());

@@ -181,7 +181,8 @@ fn repair_validates_old_version_with_upcaster() {
 
 #[test]
 fn schema_lock_runs_examples_through_upcaster() {
-    let (directory, event) = (LockDir::new(), EventDescriptor::find("meter.read"));
+    let directory = LockDir::new();
+    let event = EventDescriptor::find("meter.read");
     directory.lock().add_missing(true).check_events(event).unwrap();
     let mut file: Value = serde_json::from_str(&directory.read("meter.read.json")).unwrap();
     file["1"]["examples"] = json!([{ "value": i64::MAX }]);
@@ -193,7 +194,8 @@ fn schema_lock_runs_examples_through_upcaster() {
 
 #[test]
 fn schema_lock_reports_missing_upcaster_unless_allowed() {
-    let (directory, event) = (LockDir::new(), EventDescriptor::find("toll.charged"));
+    let directory = LockDir::new();
+    let event = EventDescriptor::find("toll.charged");
     directory.lock().add_missing(true).allow_missing_upcasters(true).check_events(event).unwrap();
     let text = single_problem(directory.lock().check_events(event));
     assert!(text.starts_with("no upcaster converts `toll.charged` from version 3 "), "{text}");

@@ -308,7 +308,8 @@ async fn commit_before_notifier_is_first_polled_is_notified() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_reports_missing_notifications_and_polls() {
-    let (db, other_db) = (postgres().await, postgres().await);
+    let db = postgres().await;
+    let other_db = postgres().await;
     let recorder = Recorder::new();
     let relay = fast_relay(&db.conn, recorder.clone()).listen_on(other_db.conn.clone()).start().await.unwrap();
     wait_for_status(

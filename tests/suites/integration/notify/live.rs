@@ -46,7 +46,8 @@ impl Replica {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", socket.local_addr().unwrap());
         let app = Router::new().route("/", get(updates::subscribe)).with_state(updates.clone());
-        let ((start, started), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
+        let (start, started) = oneshot::channel();
+        let (stop, stopped) = oneshot::channel();
         let listening = Box::pin(updates.clone().run_until(url.to_owned(), stopped));
         let server = axum::serve(socket, app).with_graceful_shutdown(async move {
             started.await.unwrap();

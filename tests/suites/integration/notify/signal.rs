@@ -67,7 +67,8 @@ async fn polling_finds_commit_without_signal(kind: Kind) {
     let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
     relay.status().wait_for(|status| status.caught_up).await.unwrap();
     // Plain SQL bypasses the in-process signal.
-    let (id, json) = ("00000000-0000-7000-8000-0000000000aa", "'{\"by_cents\": 1}'");
+    let id = "00000000-0000-7000-8000-0000000000aa";
+    let json = "'{\"by_cents\": 1}'";
     let now = if kind == Kind::Sqlite { "0" } else { "now()" };
     db.run(&format!(
         "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \

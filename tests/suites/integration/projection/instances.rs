@@ -76,12 +76,14 @@ async fn concurrent_deliveries_create_no_multixacts() {
     let db = TestDb::empty_on(Kind::Postgres, server.url()).await;
     db.migrate().await;
     join(&db, 1..=32).await;
-    let (events, pool) = (shop::publish(&db).await, db.connect_with(40).await);
+    let events = shop::publish(&db).await;
+    let pool = db.connect_with(40).await;
     let projection = Projection::builder(pool.clone(), "totals").unmanaged_tables().order_by_aggregate();
     let kinds = [Consumer::builder(pool, "billing"), projection.into()];
     let before = db.count(MULTIXACTS).await;
     for builder in kinds {
-        let (gate, (broker, source)) = (Gate::new(|_| true), Broker::new());
+        let gate = Gate::new(|_| true);
+        let (broker, source) = Broker::new();
         let handler_gate = gate.clone();
         let builder = builder.concurrency(16).on(async move |_: Joined, delivery: Delivery, _: &Tx| {
             handler_gate.pass(&delivery).await;

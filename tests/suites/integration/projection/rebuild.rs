@@ -185,7 +185,8 @@ async fn failed_reset_changes_nothing_and_the_projection_continues(db: TestDb) {
 async fn moved_aggregate_is_rebuilt_only_from_both_shards(db: TestDb) {
     let other = TestDb::new(db.kind).await;
     seed(&db, 1).await;
-    let (from, to) = (db.begin().await, other.begin().await);
+    let from = db.begin().await;
+    let to = other.begin().await;
     assert_eq!(admin::copy_sequence::<Buy>(&from, &to, 1).await.unwrap(), Some(1));
     to.commit().await.unwrap();
     from.commit().await.unwrap();

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use outbox_runtime::{
     admin::{
+        ConsumerProgress,
         erasure::{self, ConsumerErasure, EraseOptions, ErasureState},
         repair::{self, Change, Reason, Target},
         verify::{Action, EventState, Verdict, Verify},
     },
     aggregate::NotCancelSafe,
     consumer::{RebuildError, RebuildReport, permanent},
+    event::Erased,
     prelude::*,
 };
 use sea_orm::ConnectionTrait as _;
@@ -167,4 +169,47 @@ async fn erasure_is_not_blocked_by_the_event_that_it_erases(db: TestDb) {
     let progress = erasure_of(&db, "2").await;
     assert_eq!(progress.state, Some(ErasureState::Scrubbing));
     assert_eq!(progress.omissions.iter().map(|omission| omission.event_id).collect::<Vec<_>>(), [event]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn late_erasure_handler_keeps_the_rows_of_expired_events(db: TestDb) {
+    let old = || streets(&db, |_| None);
+    let new = || {
+        old().on(async |_: Erased, _: Delivery, tx: &Tx| {
+            tx.execute_unprepared("DELETE FROM ledger WHERE aggregate = 'Birch'").await?;
+            Ok(())
+        })
+    };
+    house_renters(&db).await;
+    let instance = start(&db, old()).await;
+    until_current(&db).await;
+    erase(&db, "2").await;
+    until_current(&db).await;
+    until_read(&db).await;
+    within(instance.stop()).await.unwrap();
+    published_long_ago(&db).await;
+    assert_eq!(expire(&db).await, 4);
+
+    let instance = start(&db, new()).await;
+    until_progress(&db, |progress| matches!(progress, ConsumerProgress::NeedsRebuild { .. })).await;
+    let refusal = within(new().rebuild()).await.unwrap_err().to_string();
+    assert!(refusal.contains("permanently") && refusal.contains("--acknowledge"), "{refusal}");
+    let verify = Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO);
+    let report = verify.run().await.unwrap();
+    assert_eq!(verify.resolve(&report, Action::Acknowledge, AUDIT).await.unwrap(), 1);
+
+    // The waiver does not hide the missed erasure.
+    let report = verify.run().await.unwrap();
+    assert_eq!((report.verdict(), report.count(EventState::Unhandled)), (Verdict::Lost, 1));
+    assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Unconfirmed));
+    erase(&db, "2").await;
+    until_current(&db).await;
+    assert_eq!(verify.resolve(&report, Action::Dismiss, AUDIT).await.unwrap(), 1);
+    within(instance.stop()).await.unwrap();
+
+    // It survives a rollback and another deployment.
+    catch_up(&db, old()).await;
+    catch_up(&db, new()).await;
+    assert_eq!(applied(&db).await, "Ash Cedar");
+    assert_eq!(verify.run().await.unwrap().verdict(), Verdict::Complete);
 }

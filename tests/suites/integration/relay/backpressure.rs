@@ -13,7 +13,8 @@ use crate::{
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn burst_of_due_holds_does_not_overfill_buffer(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let (count, hour) = (1_500, Duration::from_hours(1));
+    let count = 1_500;
+    let hour = Duration::from_hours(1);
     save_orders(&db, count, 1).await;
     hold_for_an_hour(&db, "true").await;
     let gated = Gated::new();

@@ -294,7 +294,8 @@ async fn disabled_autocommit_is_refused_before_any_write() {
     assert_refused(consumer.run(crate::consumer::fixture::Broker::new().1).await.map_err(Into::into));
     assert_refused(outbox_runtime::migrate(&pool).await.map(drop).map_err(Into::into));
 
-    let (audit, everything) = (Audit::new("operator", "test"), RepairFilter::default());
+    let audit = Audit::new("operator", "test");
+    let everything = RepairFilter::default();
     assert_refused(admin::Cleanup::older_than(Duration::ZERO).run(&pool).await.map(drop).map_err(Into::into));
     assert_refused(admin::set_producer_id(&pool, "eu").await.map_err(Into::into));
     assert_refused(admin::unsubscribe(&pool, "billing", audit).await.map(drop).map_err(Into::into));

@@ -72,7 +72,8 @@ async fn failing_event_holds_only_its_aggregate(db: TestDb) {
     let ids = save_orders(&db, 60, 2).await;
     let bad = ids[0].to_string();
     let recovered = Arc::new(AtomicBool::new(false));
-    let (has_recovered, failing_id) = (Arc::clone(&recovered), bad.clone());
+    let has_recovered = Arc::clone(&recovered);
+    let failing_id = bad.clone();
     let publisher = Failing {
         recorder: Recorder::new(),
         decide: move |event: &Envelope| {

@@ -53,7 +53,8 @@ async fn stop_releases_holds_despite_transient_database_error(db: TestDb) {
     let ids = save_orders(&db, 10, 3).await;
     let rejected = Arc::new(Mutex::new(BTreeSet::new()));
     let decide = move |event: &Envelope| {
-        let (id, sequence) = (event.context.event_id, event.context.aggregate_sequence);
+        let id = event.context.event_id;
+        let sequence = event.context.aggregate_sequence;
         let is_bad = sequence == 1 && rejected.lock().unwrap().insert(id);
         if is_bad { Err(PublishError::rejected_retryable("not yet")) } else { Ok(()) }
     };

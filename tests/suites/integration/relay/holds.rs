@@ -32,7 +32,8 @@ fn rejecting(
     is_failing: &Arc<AtomicBool>,
     permanent: bool,
 ) -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone + use<>> {
-    let (bad, is_failing) = (bad.to_owned(), Arc::clone(is_failing));
+    let bad = bad.to_owned();
+    let is_failing = Arc::clone(is_failing);
     Failing {
         recorder: Recorder::new(),
         decide: move |event: &Envelope| match (
@@ -138,7 +139,8 @@ async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).fetch_size(200).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap().remove(0);
-    let (conn, stop) = (db.conn.clone(), watch::Sender::new(false));
+    let conn = db.conn.clone();
+    let stop = watch::Sender::new(false);
     let stopped = stop.subscribe();
     let emitting = tokio::spawn(async move {
         let mut emitted = 0;

@@ -24,7 +24,8 @@ async fn idle_relay_runs_fewer_than_two_statements_per_second() {
     let nth_heartbeat = |nth| tap.wait_until(move |statements| heartbeats(statements) >= nth);
     relay.status().wait_for(|status| status.caught_up).await.unwrap();
     nth_heartbeat(2).await;
-    let (before, started) = (tap.take().len(), Instant::now());
+    let before = tap.take().len();
+    let started = Instant::now();
     assert!(before > 0);
     let statements = nth_heartbeat(3).await;
     let elapsed = started.elapsed();
@@ -64,7 +65,8 @@ async fn idle_relay_keeps_one_connection_without_reconnecting() {
 async fn fifty_tenants_fit_a_default_server() {
     let connections = "SELECT count(*) FROM pg_stat_activity \
         WHERE datname = current_database() AND application_name IN ('tenant', 'outbox relay')";
-    let (db, recorder) = (TestDb::empty(Kind::Postgres).await, Recorder::new());
+    let db = TestDb::empty(Kind::Postgres).await;
+    let recorder = Recorder::new();
     let mut tenants = Vec::new();
     for number in 0..50 {
         let schema = format!("tenant_{number}");

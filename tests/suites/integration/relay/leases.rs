@@ -68,7 +68,8 @@ async fn failed_claim_does_not_discard_renewal_of_other_lanes(db: TestDb) {
     status.wait_for(violated_constraint).await.unwrap();
     let in_other_lane =
         |id: &Uuid| outbox_runtime::relay::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane > 0);
-    let (started, mut sent) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut sent = 0;
     // Keep publishing for the duration of two leases.
     while started.elapsed() < Duration::from_secs(3) {
         let id = std::iter::repeat_with(Uuid::now_v7).find(in_other_lane).unwrap();

@@ -36,7 +36,8 @@ async fn concurrent_claims_lock_disjoint_lanes() {
         let rows = tx.query_all_raw(claim.clone()).await.unwrap();
         rows.iter().map(|row| row.try_get("", "lane").unwrap()).collect()
     };
-    let (one, other) = (db.conn.begin().await.unwrap(), db.conn.begin().await.unwrap());
+    let one = db.conn.begin().await.unwrap();
+    let other = db.conn.begin().await.unwrap();
     assert_eq!(lanes(&one).await, (0..20).collect::<Vec<_>>());
     assert_eq!(lanes(&other).await, (20..40).collect::<Vec<_>>());
     one.rollback().await.unwrap();
@@ -60,7 +61,9 @@ async fn contending_writers_and_relays_publish_all_events_in_order() {
     }
     let pool = db.connect_with(16).await;
     let writers = (0..WRITERS).map(|nth| {
-        let (pool, mine, next) = (pool.clone(), ids[nth], ids[(nth + 1) % WRITERS]);
+        let pool = pool.clone();
+        let mine = ids[nth];
+        let next = ids[(nth + 1) % WRITERS];
         tokio::spawn(async move {
             for _ in 0..ROUNDS {
                 // Each transaction locks two aggregates, so that writers contend and can deadlock in a cycle.

@@ -37,8 +37,10 @@ async fn missing_topic_does_not_block_recovery_from_outage(db: TestDb) {
     let mut tallies: Vec<Tally> = (0..TALLIES).map(|id| Tally::open(id, 1)).collect();
     save_all(&mut tallies, &db.conn).await.unwrap();
     save_orders(&db, 30, 1).await;
-    let (is_down, failures) = (Arc::new(AtomicBool::new(true)), watch::Sender::new(0));
-    let (down, count) = (Arc::clone(&is_down), failures.clone());
+    let is_down = Arc::new(AtomicBool::new(true));
+    let failures = watch::Sender::new(0);
+    let down = Arc::clone(&is_down);
+    let count = failures.clone();
     let decide = move |event: &Envelope| {
         if event.context.aggregate_type == "tally" || down.load(Ordering::SeqCst) {
             count.send_modify(|failures| *failures += usize::from(event.context.aggregate_type == "order"));

@@ -52,7 +52,9 @@ async fn save_uncommitted(db: &TestDb, existing: Uuid) -> DatabaseTransaction {
 async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 6, 4).await;
-    let (failing, poison, skipped) = (ids[1].to_string(), ids[2].to_string(), ids[3].to_string());
+    let failing = ids[1].to_string();
+    let poison = ids[2].to_string();
+    let skipped = ids[3].to_string();
     let is_bad = Arc::new(AtomicBool::new(true));
     let bad = Arc::clone(&is_bad);
     let recorder = Recorder::new();

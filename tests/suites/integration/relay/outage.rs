@@ -113,7 +113,8 @@ async fn full_outage_is_not_attributed_to_one_aggregate_type(db: TestDb) {
 async fn open_circuit_sends_one_probe_at_a_time(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 100, 1).await;
-    let (current, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let current = Arc::new(AtomicUsize::new(0));
+    let peak = Arc::new(AtomicUsize::new(0));
     let calls = tokio::sync::watch::Sender::new(0_usize);
     let publisher = ProbeCounter { current: Arc::clone(&current), peak: Arc::clone(&peak), calls: calls.clone() };
     let relay = fast_relay(&db.conn, publisher).max_in_flight(20).start().await.unwrap();

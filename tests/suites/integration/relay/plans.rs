@@ -65,7 +65,8 @@ async fn relay_with_outdated_plans(
     }
     let mut options = sea_orm::ConnectOptions::new(&db.url);
     options.max_connections(connections).map_sqlx_postgres_opts(|options| options.application_name("outbox relay"));
-    let (pool, recorder) = (sea_orm::Database::connect(options).await.unwrap(), Recorder::new());
+    let pool = sea_orm::Database::connect(options).await.unwrap();
+    let recorder = Recorder::new();
     let relay = long_lease_relay(&pool, recorder.clone()).fetch_size(500).start().await.unwrap();
     // PostgreSQL caches a plan after five executions on a connection.
     for saved in 1..=30 {
@@ -133,7 +134,8 @@ async fn drains_by_index(analyze_empty_queue: bool) {
         fill_queue(&db).await;
         db.run_and_flush(ANALYZE).await;
     }
-    let (buffers, before) = (db.buffers("outbox_%").await, scanned(&db).await);
+    let buffers = db.buffers("outbox_%").await;
+    let before = scanned(&db).await;
     let pool = db.connect().await;
     let recorder = Recorder::new();
     let relay = fast_relay(&pool, recorder.clone()).fetch_size(500).start().await.unwrap();
@@ -172,7 +174,8 @@ async fn burst_with_many_holds_uses_indexes_after_quiet_period() {
     fixtures::create_tables(&db).await;
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = false)").await;
     db.run("ALTER TABLE outbox_holds SET (autovacuum_enabled = false)").await;
-    let (pool, recorder) = (db.connect().await, Recorder::new());
+    let pool = db.connect().await;
+    let recorder = Recorder::new();
     let relay = long_lease_relay(&pool, recorder.clone()).fetch_size(500).start().await.unwrap();
     // Save more events than a short read returns, so that the other read statements are planned too.
     for nth in 1..=20 {
@@ -214,7 +217,8 @@ async fn dead_pending_rows_do_not_slow_reads() {
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = false)").await;
     // The planner trusts the size of a small table only after a vacuum.
     db.run("VACUUM outbox_pending").await;
-    let (pool, recorder) = (db.connect().await, Recorder::new());
+    let pool = db.connect().await;
+    let recorder = Recorder::new();
     let relay = fast_relay(&pool, recorder.clone()).start().await.unwrap();
     for saved in 1..=SAVES {
         Order::place(1).save(&pool).await.unwrap();

@@ -44,7 +44,8 @@ async fn permuted_queue_drains_in_order_without_a_poll_per_event(db: TestDb) {
         for (batch, bytes) in [(2_000, usize::MAX), (16, usize::MAX), (2_000, 30_000)] {
             let ids = save_orders(&db, 2, 60).await;
             permute(&db, order).await;
-            let (recorder, poll) = (Recorder::new(), Duration::from_secs(3));
+            let recorder = Recorder::new();
+            let poll = Duration::from_secs(3);
             let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(batch).max_buffer_bytes(bytes);
             let relay = relay.poll(poll, poll).start().await.unwrap();
             let drained = tokio::time::timeout(poll * 10, recorder.wait_for(120)).await;

@@ -159,7 +159,8 @@ async fn concurrent_writers_and_relays_preserve_aggregate_order(db: TestDb) {
     let rounds: i64 = if db.kind == crate::support::Kind::Sqlite { 10 } else { 40 };
     let writers: Vec<_> = (0..16)
         .map(|writer: usize| {
-            let (db, id) = (db.conn.clone(), ids[writer % ids.len()]);
+            let db = db.conn.clone();
+            let id = ids[writer % ids.len()];
             tokio::spawn(async move {
                 for _ in 0..rounds {
                     outbox_runtime::transact(&db, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {

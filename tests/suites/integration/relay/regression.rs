@@ -77,7 +77,8 @@ async fn successes_in_same_lane_do_not_shorten_backoff(kind: Kind) {
     let bad = save_orders(&db, 1, 1).await[0].to_string();
     let attempts = Arc::new(Mutex::new(Vec::new()));
     let count = tokio::sync::watch::Sender::new(0);
-    let (log, counter) = (Arc::clone(&attempts), count.clone());
+    let log = Arc::clone(&attempts);
+    let counter = count.clone();
     let publisher = Failing {
         recorder: Recorder::new(),
         decide: move |event: &Envelope| {

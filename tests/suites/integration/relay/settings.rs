@@ -67,7 +67,8 @@ fn omitted_keys_keep_their_values() {
     let empty = json!({ "lease": null, "poll": {}, "retries": { "backoff": {} }, "cleanup_config": {} });
     assert_eq!(configured(empty), format!("{:?}", builder()));
 
-    let (second, minute) = (Duration::from_secs(1), Duration::from_mins(1));
+    let second = Duration::from_secs(1);
+    let minute = Duration::from_mins(1);
     let settings = from_value(json!({ "poll": { "max": "1m" } })).unwrap();
     let merged = builder().lease(minute).poll(second, second).settings(settings);
     assert_eq!(format!("{merged:?}"), format!("{:?}", builder().lease(minute).poll(second, minute)));
@@ -125,7 +126,8 @@ async fn start_validates_settings() {
 #[test]
 fn omitted_nested_keys_keep_the_values_set_in_code() {
     let hour = Duration::from_hours(1);
-    let (retries, cleanup) = (RetryPolicy::default().backoff(hour, hour), CleanupConfig::default().interval(hour));
+    let retries = RetryPolicy::default().backoff(hour, hour);
+    let cleanup = CleanupConfig::default().interval(hour);
     let coded = || builder().retention(Retention::Forever).retries(retries).cleanup_config(cleanup);
     let settings = json!({ "retries": { "max_attempts": 3 }, "cleanup_config": { "pause_factor": 0 } });
     let expected = coded().retries(retries.max_attempts(3)).cleanup_config(cleanup.pause_factor(0));

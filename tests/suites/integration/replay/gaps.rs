@@ -131,7 +131,8 @@ async fn resume_reports_no_gap_in_complete_log(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn time_range_may_start_late_but_must_be_contiguous(db: TestDb) {
     let ids = published_orders(&db).await;
-    let (now, hour) = (chrono::Utc::now(), chrono::TimeDelta::hours(1));
+    let now = chrono::Utc::now();
+    let hour = chrono::TimeDelta::hours(1);
     let selection = Selection::all().recorded(now - hour, now + hour);
     let replay = || Replay::publish(db.conn.clone(), selection.clone(), Recorder::new()).run();
     delete(&db, ids[1], "<= 2").await;

@@ -377,7 +377,8 @@ async fn replay_respects_retry_after_of_unavailable_publisher(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 1).await;
     db.run("DELETE FROM outbox_pending").await;
-    let (calls, delay) = (Arc::new(AtomicUsize::new(0)), Duration::from_millis(700));
+    let calls = Arc::new(AtomicUsize::new(0));
+    let delay = Duration::from_millis(700);
     let decide = move |_: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
         0 => Err(PublishError::unavailable("too many requests").retry_after(delay)),
         _ => Ok(()),
@@ -430,7 +431,8 @@ async fn concurrent_replays_and_relay_each_keep_order(db: TestDb) {
     let ids = save_orders(&db, 20, 5).await;
     let live = Recorder::new();
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
-    let (a, b) = (Recorder::new(), Recorder::new());
+    let a = Recorder::new();
+    let b = Recorder::new();
     let replay = |to: &Recorder| Replay::publish(db.conn.clone(), Selection::all(), to.clone()).run();
     let writing = async {
         for id in &ids {

@@ -64,7 +64,8 @@ async fn events_cleaned_from_inbox_are_omitted(db: TestDb) {
     within(running).await.unwrap().unwrap();
     age(&db, "outbox_events", "occurred_at", 24 * 365, "1 = 1").await;
     expire_inbox(&db, retention).await;
-    let (mut broker, order) = (start_billing(&db), ids[0].to_string());
+    let mut broker = start_billing(&db);
+    let order = ids[0].to_string();
     assert_eq!(redeliver(&db, &mut broker, Selection::all()).await, 4);
     assert_eq!(parked(&db.conn, &order).await, [""; 0]);
     // The omitted events do not block later ones.

@@ -31,7 +31,8 @@ fn links(page: &str) -> Vec<(&str, &str)> {
 
 #[test]
 fn cited_tests_exist() {
-    let (mut found, mut missing) = (0, Vec::new());
+    let mut found = 0;
+    let mut missing = Vec::new();
     let readme = fs::read_to_string(book_dir().join("../../README.md")).unwrap();
     let documents = pages().into_iter().map(|(name, page)| (book_dir(), name, page));
     for (dir, name, page) in documents.chain([(book_dir().join("../.."), "README.md".to_owned(), readme)]) {
@@ -68,7 +69,8 @@ fn default_tier_tests_every_guarantee_on_every_database() {
 
 #[test]
 fn every_page_is_included_in_doctests() {
-    let compiled = [include_str!("../../doctests.rs"), include_str!("../../aws/lib.rs")].concat();
+    let tutorial = include_str!("../../../scripts/tutorial");
+    let compiled = [include_str!("../../doctests.rs"), include_str!("../../aws/lib.rs"), tutorial].concat();
     let is_missing = |page: &String| !compiled.contains(&format!("book/src/{page}\""));
     let missing: Vec<String> = pages().into_keys().filter(|page| page != "SUMMARY.md").filter(is_missing).collect();
     assert!(missing.is_empty(), "not in tests/suites/doctests.rs: {missing:?}");
@@ -94,6 +96,22 @@ fn adoption_diff_matches_the_example() {
         let (_module_docs, code) = source.split_once("\n\n").unwrap();
         let shown = diff.lines().filter(|line| !line.starts_with(other_side)).map(|line| line.get(1..).unwrap_or(""));
         assert_eq!(shown.collect::<Vec<_>>(), code.lines().collect::<Vec<_>>(), "{file}");
+    }
+}
+
+/// The example runs the test and checks the snapshot. In the README, `...` stands for omitted lines.
+#[test]
+fn readme_ordering_mistake_matches_the_example() {
+    let read = |path: &str| fs::read_to_string(book_dir().join("../..").join(path)).unwrap();
+    let readme = read("README.md");
+    let section = readme.split_once("## Find ordering mistakes in tests").unwrap().1;
+    let mut blocks = section.split("```").skip(1).step_by(2);
+    for file in ["examples/testing/tests/mistakes/main.rs", "examples/testing/snapshots/assumed_order.txt"] {
+        let source = read(file);
+        let mut remaining = source.lines().map(str::trim);
+        for shown in blocks.next().unwrap().lines().skip(1).map(str::trim) {
+            assert!(shown == "..." || remaining.any(|line| line == shown), "{file} lacks `{shown}`");
+        }
     }
 }
 

@@ -60,7 +60,8 @@ fn dependencies(modules: &BTreeMap<String, String>) -> Graph {
     let reexport = Regex::new(r"pub\S* use [^;]*;").unwrap();
     let path = Regex::new(r"[$\w]+(::\w+)+").unwrap();
     let paths = |code: &str| path.find_iter(code).map(|found| found.as_str().to_owned()).collect::<BTreeSet<_>>();
-    let (mut mentioned, mut used) = (Graph::new(), Graph::new());
+    let mut mentioned = Graph::new();
+    let mut used = Graph::new();
     for (module, code) in modules {
         let mut code = code.clone();
         while group.is_match(&code) {

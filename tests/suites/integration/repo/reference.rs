@@ -42,7 +42,8 @@ fn implementor(line: &str) -> Option<&str> {
 #[test]
 fn every_builder_option_is_documented() {
     let reference = page("reference.md");
-    let (mut found, mut missing) = (0, Vec::new());
+    let mut found = 0;
+    let mut missing = Vec::new();
     visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime"), &mut |_, text| {
         let mut type_name = "";
         for line in text.lines() {
@@ -136,7 +137,8 @@ async fn every_table_and_column_is_documented() {
 #[test]
 fn every_error_variant_is_documented() {
     let errors = page("errors.md");
-    let (mut found, mut missing) = (0, Vec::new());
+    let mut found = 0;
+    let mut missing = Vec::new();
     visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime"), &mut |_, text| {
         for (_, after) in text.match_indices("thiserror::Error)]\n").map(|(at, _)| text.split_at(at)) {
             let (attributes, after) = after.split_once("pub ").unwrap_or_default();

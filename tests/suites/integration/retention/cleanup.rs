@@ -121,7 +121,8 @@ async fn randomized_cleanup_deletes_only_expired_published_events(db: TestDb) {
         let filter = format!("event_id = '{}'", event.event_id);
         let hours = random.random_range(0..6);
         age(&db, "outbox_events", "recorded_at", hours, &filter).await;
-        let (id, aggregate) = (&event.event_id, &event.aggregate_id);
+        let id = &event.event_id;
+        let aggregate = &event.aggregate_id;
         let hold = async |state: &str| {
             db.run(&format!("UPDATE outbox_pending SET held = {} WHERE {filter}", db.by_kind("1", "true", "1"))).await;
             db.run(&format!(

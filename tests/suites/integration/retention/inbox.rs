@@ -110,7 +110,9 @@ async fn duplicate_after_inbox_retention_is_dropped(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    let (one, two, three) = (event("a", 1), event("a", 2), event("a", 3));
+    let one = event("a", 1);
+    let two = event("a", 2);
+    let three = event("a", 3);
     broker.settle(&one).await;
     broker.settle(&two).await;
     age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;

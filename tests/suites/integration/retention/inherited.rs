@@ -3,7 +3,13 @@
 use std::{slice, time::Duration};
 
 use chrono::TimeDelta;
-use outbox_runtime::{Consumer, Service, admin, consumer::OrderPolicy, retention::Retention, testing::LocalBus};
+use outbox_runtime::{
+    Consumer, Service,
+    admin::{self, Consumption},
+    consumer::OrderPolicy,
+    retention::Retention,
+    testing::LocalBus,
+};
 
 use super::policy::{HOUR, age, fast_cleanup};
 use crate::{
@@ -38,17 +44,18 @@ async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db:
     run_and_stop(consumer("unordered").order(OrderPolicy::Ignore), &live).await;
     run_and_stop(consumer("foreign").accept_foreign_events(true), &live).await;
     run_and_stop(consumer("remote").on(add::<1>), &[event("a", 1)]).await;
+    run_and_stop(consumer("mixed").on(add::<1>), &[live[0].clone(), event("b", 1)]).await;
     for (event, days) in live.iter().zip([31, 8, 6]) {
         let filter = format!("event_id = '{}'", event.context.event_id);
         age(&db, "consumer_processed", "processed_at", days * 24, &filter).await;
     }
-    age(&db, "consumer_processed", "processed_at", 31 * 24, "consumer_name = 'remote'").await;
+    age(&db, "consumer_processed", "processed_at", 31 * 24, "consumer_name IN ('remote', 'mixed')").await;
 
     let month = within(service(30 * 24 * HOUR).start()).await.unwrap();
     let mut builder = service(HOUR);
     let mut brokers = Vec::new();
     let explicit = consumer("explicit").inbox_retention(Duration::MAX);
-    for added in ["billing", "unordered", "foreign", "remote"].map(consumer).into_iter().chain([explicit]) {
+    for added in ["billing", "unordered", "foreign", "remote", "mixed"].map(consumer).into_iter().chain([explicit]) {
         let (broker, source) = Broker::new();
         brokers.push(broker);
         builder = builder.add_consumer(added, source);
@@ -60,7 +67,7 @@ async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db:
     assert_eq!(rows_after_a_pass(&db).await, 1);
     hour.stop().await.unwrap();
     drop(brokers);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE consumer_name <> 'billing'").await, 10);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE consumer_name <> 'billing'").await, 12);
 }
 
 async fn assert_only_reuse_conflicts(db: &TestDb, batch_size: usize) {
@@ -105,4 +112,35 @@ async fn expired_inbox_distinguishes_a_duplicate_from_a_reused_number(db: TestDb
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn expired_batch_distinguishes_a_duplicate_from_a_reused_number(db: TestDb) {
     Box::pin(assert_only_reuse_conflicts(&db, 50)).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_that_becomes_unordered_does_not_repeat_an_expired_event(db: TestDb) {
+    let (ids, mut old) = shop(&db, 1, 1).await;
+    let order = ids[0].to_string();
+    let billing = || Consumer::builder(db.conn.clone(), "billing").on(book);
+    old[0].context.occurred_at -= TimeDelta::hours(4);
+    run_and_stop(billing(), &old).await;
+    expire_inbox(&db, HOUR).await;
+
+    raise(&db.conn, ids[0], 1).await;
+    old.extend(publish(&db).await);
+    run_and_stop(billing().order(OrderPolicy::Ignore), &old).await;
+    assert_eq!(parked(&db.conn, &order).await, ["1 quarantined 0"]);
+    assert_eq!(effects(&db.conn, &order).await, [1, 2]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn wait_ends_if_the_position_has_passed_an_expired_event(db: TestDb) {
+    let (_, live) = shop(&db, 1, 2).await;
+    let billing = || Consumer::builder(db.conn.clone(), "billing").on(book);
+    run_and_stop(billing(), &live[..1]).await;
+    age(&db, "outbox_events", "recorded_at", 3, "1 = 1").await;
+    expire_inbox(&db, HOUR).await;
+    let wait = |index: usize, limit| admin::wait_for_consumer(&db.conn, "billing", live[index].context.event_id, limit);
+    assert_eq!(within(wait(0, HOUR)).await.unwrap(), Consumption::Expired);
+    assert_eq!(wait(1, Duration::ZERO).await.unwrap(), Consumption::TimedOut);
+
+    run_and_stop(billing().order(OrderPolicy::Ignore), &[]).await;
+    assert_eq!(wait(0, Duration::ZERO).await.unwrap(), Consumption::TimedOut);
 }

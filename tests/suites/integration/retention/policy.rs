@@ -149,7 +149,8 @@ async fn longest_retention_of_running_relays_applies(db: TestDb) {
     }
     assert_eq!(db.rows("outbox_events").await, 40);
     forever.stop().await.unwrap();
-    let (mut first, mut second) = (day.status(), short.status());
+    let mut first = day.status();
+    let mut second = short.status();
     tokio::select! {
         _ = first.wait_for(|status| status.cleanup.deleted == 40) => {}
         _ = second.wait_for(|status| status.cleanup.deleted == 40) => {}

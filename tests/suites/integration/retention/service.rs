@@ -34,7 +34,8 @@ async fn until_read(db: &TestDb, subscriptions: i64) {
 async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
     create_tables(&db).await;
     let bus = bus(&db);
-    let (mut fast, mut slow) = (connect(&bus, "fast").await, connect(&bus, "slow").await);
+    let mut fast = connect(&bus, "fast").await;
+    let mut slow = connect(&bus, "slow").await;
     let _ = open(&db, 1, 2).await;
     receive(&mut fast, 2).await;
     receive(&mut slow, 2).await;

@@ -24,7 +24,8 @@ async fn unrelated_event_with_the_key_is_not_the_reply(db: TestDb) {
     shop.send(placed(1)).await;
     shop.send(StockReserved { order: 1 }).await;
     let before = find(&db.conn, 1).await;
-    let (plain, mut caused) = (envelope(&charged(1)), envelope(&charged(1)));
+    let plain = envelope(&charged(1));
+    let mut caused = envelope(&charged(1));
     caused.context.headers.insert(CAUSATION_HEADER.into(), Uuid::now_v7().to_string());
     for event in [&plain, &caused] {
         shop.broker.settle(event).await;
@@ -88,7 +89,8 @@ async fn parked_reply_holds_the_timeout_until_it_is_resolved(db: TestDb) {
     missing.context.aggregate_id.clone_from(&replies[1].context.aggregate_id);
     shop.broker.settle(&missing).await;
     wait_for(&db.conn, 2, "running ship").await;
-    let (audit, malformed) = (Audit::new("ada", "ticket 7"), replies[2].context.event_id);
+    let audit = Audit::new("ada", "ticket 7");
+    let malformed = replies[2].context.event_id;
     repair::apply(&db.conn, Target::Consumer("shop"), malformed, None, Change::Skip, audit).await.unwrap();
     sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Abort, audit).await.unwrap();
     wait_for(&db.conn, 1, "compensating charge").await;
@@ -131,7 +133,8 @@ async fn operator_can_start_a_used_key_with_a_delayed_event(db: TestDb) {
     held.context.occurred_at = Utc::now() - 48 * HOUR;
     shop.broker.settle(&held).await;
     assert_eq!(db.rows("consumer_parked").await, 1);
-    let (audit, event_id) = (Audit::new("ada", "it was held"), held.context.event_id);
+    let audit = Audit::new("ada", "it was held");
+    let event_id = held.context.event_id;
     repair::apply(&db.conn, Target::Consumer("shop"), event_id, None, Change::Retry, audit).await.unwrap();
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     assert_eq!(sent(&db, 1).await[2..], [ReserveStock::TYPE]);

@@ -70,7 +70,8 @@ async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
     }
     let mut outcomes = std::collections::BTreeSet::new();
     for order in 1..=ORDERS {
-        let (sent, progress) = (sent(&db, order).await, find(&db.conn, order).await.progress);
+        let sent = sent(&db, order).await;
+        let progress = find(&db.conn, order).await.progress;
         let expected = if progress.cause().is_some() { ReleaseStock::TYPE } else { Charge::TYPE };
         assert_eq!(sent, [ReserveStock::TYPE, expected], "order {order}");
         let changes = progress.history().iter().filter(|entry| !entry.description().starts_with("ignored"));
@@ -158,7 +159,8 @@ async fn fixed_start_is_inclusive(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn release_without_the_saga_parks_its_start_event(db: TestDb) {
     let shop = || Consumer::builder(db.conn.clone(), "shop").upgrade_retry_interval(HOUR);
-    let ((mut broker, source), (_broker, idle)) = (Broker::new(), Broker::new());
+    let (mut broker, source) = Broker::new();
+    let (_broker, idle) = Broker::new();
     let old = shop().on(async |_: Charged, _: Delivery, _: &Tx| Ok(())).start(source).await.unwrap();
     let new = shop().saga(saga()).start(idle).await.unwrap();
     broker.settle(&envelope(&placed(1))).await;

@@ -41,7 +41,8 @@ async fn old_versions_keep_their_descriptions_and_gain_new_redaction_rules() {
     locks.add("documented");
     locks.add("documented_v2");
     let document = export(&locks).await;
-    let (messages, schemas) = (&document["components"]["messages"], &document["components"]["schemas"]);
+    let messages = &document["components"]["messages"];
+    let schemas = &document["components"]["schemas"];
     assert_eq!(messages["locked.posted.v1"]["description"], "A note was posted.");
     assert_eq!(schemas["locked.posted.v1"]["properties"]["extra"]["description"], "Any JSON.");
     assert_eq!(schemas["locked.posted.v1"]["x-redact"], json!([{ "fields": ["author", "extra"] }]));
@@ -100,7 +101,8 @@ async fn unlinked_event_is_redacted_like_a_linked_one() {
     let listed = outbox_ok(&db, &["events", "list", "--json"]).await.json();
     let locks = LockDir::new();
     locks.add("sensitive");
-    let (id, directory) = (listed[0]["event_id"].as_str().unwrap(), locks.path().to_str().unwrap());
+    let id = listed[0]["event_id"].as_str().unwrap();
+    let directory = locks.path().to_str().unwrap();
     let args = ["events", "show", id, "--schemas", directory, "--json"];
     let show = async || outbox_ok(&db, &args).await.json()["payload"].clone();
 
@@ -179,7 +181,8 @@ async fn titles_are_unique_and_start_with_a_letter() {
         write_first_version(&locks, event_type, &json!({ "properties": { "headers": { "type": "object" } } }));
     }
     let document = export(&locks).await;
-    let (messages, schemas) = (&document["components"]["messages"], &document["components"]["schemas"]);
+    let messages = &document["components"]["messages"];
+    let schemas = &document["components"]["schemas"];
     assert_eq!(schemas["3d.printed.v1"]["title"], "Event3dPrintedV1");
     assert_eq!(schemas["mail.sent.v1"]["title"], "MailSentV1");
     assert_eq!(schemas["mail_sent.v1"]["title"], "MailSentV1_2");

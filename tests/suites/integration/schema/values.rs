@@ -108,7 +108,8 @@ fn edited_upcaster_fails_until_it_is_accepted() {
         let [problem] = &error.problems[..] else { panic!("{after}: {error}") };
         assert_contains(problem, "version 1 would be upcast to version 2 differently");
         let line = |label: &str| problem.lines().find(|line| line.starts_with(label)).unwrap();
-        let (locked, current) = (line("  locked:"), line("  now:"));
+        let locked = line("  locked:");
+        let current = line("  now:");
         // A sample that no longer upcasts has no field.
         assert!(problem.contains(&format!("differently at `{field}`")) || current.contains("overflow"), "{error}");
         assert!(locked.contains(old) && current.contains(new), "{error}");

@@ -188,7 +188,8 @@ async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn printed_sql_creates_an_up_to_date_schema(kind: Kind) {
-    let (first, second) = (TestDb::empty(kind).await, TestDb::empty(kind).await);
+    let first = TestDb::empty(kind).await;
+    let second = TestDb::empty(kind).await;
     let dialect = first.by_kind("sqlite", "postgres", "mysql");
     let mut unreachable = first.share();
     unreachable.url = String::new();

@@ -218,7 +218,8 @@ async fn service_runs_and_restarts_during_a_compatible_migration(db: TestDb) {
     create_tables(&db).await;
     let replica = Box::pin(start_replica(&db)).await;
     // The service prepares its statements before the tables change.
-    let (mut tally, mut events) = (open(&db, 1, 1).await, 1);
+    let mut tally = open(&db, 1, 1).await;
+    let mut events = 1;
     until_applied(&db, "billing", events).await;
     for statement in &statements {
         db.run(statement).await;

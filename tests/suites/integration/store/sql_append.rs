@@ -69,7 +69,8 @@ async fn renamed_aggregate_keeps_its_order_whichever_writes_first() {
     let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
     recorder.wait_for(22).await;
     relay.stop().await.unwrap();
-    let (published, producer) = (recorder.log(), admin::producer_id(&db.conn).await.unwrap());
+    let published = recorder.log();
+    let producer = admin::producer_id(&db.conn).await.unwrap();
     for id in [1, 2] {
         let key = format!("{producer}/dial/{id}");
         let events = published.iter().filter(|event| event.context.ordering_key().to_string() == key);
@@ -112,7 +113,9 @@ async fn input_at_the_limits_is_published_and_readable() {
 #[ignore = "requires PostgreSQL"]
 async fn invalid_input_is_rejected() {
     let db = TestDb::new(Kind::Postgres).await;
-    let (too_deep, too_many, too_large) = (nested(MAX_PAYLOAD_DEPTH + 1), headers(33, 2), headers(17, 241));
+    let too_deep = nested(MAX_PAYLOAD_DEPTH + 1);
+    let too_many = headers(33, 2);
+    let too_large = headers(17, 241);
     let invalid = [
         (0, "'undeclared'", "not declared"),
         // Two aggregates in `aggregate::append` disagree about this one's original name.

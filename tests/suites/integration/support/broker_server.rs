@@ -49,9 +49,11 @@ impl Server {
 
     /// Starts three NATS nodes. Each is named after its port.
     pub async fn start_nats_cluster() -> Vec<Self> {
-        let (routes, mut nodes) = ([(); 3].map(|()| format!("nats://127.0.0.1:{}", free_port())), Vec::new());
+        let routes = [(); 3].map(|()| format!("nats://127.0.0.1:{}", free_port()));
+        let mut nodes = Vec::new();
         for route in &routes {
-            let (port, all) = (free_port(), routes.join(","));
+            let port = free_port();
+            let all = routes.join(",");
             let arguments = format!("--name {port} --cluster_name outbox --cluster {route} --routes {all}");
             nodes.push(Self::start_with(Software::Nats, port, arguments.split(' ').map(Into::into).collect()).await);
         }
@@ -70,7 +72,8 @@ impl Server {
 
     /// Starts one Kafka node with further `settings`, one per line.
     pub async fn start_kafka(settings: &str) -> Self {
-        let (software, dir) = (Software::Kafka, tempfile::tempdir().unwrap());
+        let software = Software::Kafka;
+        let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("kafka.conf"), settings).unwrap();
         let server =
             Self { software, port: free_port(), dir, is_tls: false, arguments: Vec::new(), child: Mutex::default() };
@@ -85,7 +88,8 @@ impl Server {
 
     /// Starts a Sentinel that monitors `primary` as the service `outbox`.
     pub async fn start_sentinel(primary: &Self) -> Self {
-        let (software, dir) = (Software::Redis, tempfile::tempdir().unwrap());
+        let software = Software::Redis;
+        let dir = tempfile::tempdir().unwrap();
         let settings = format!(
             "sentinel monitor outbox 127.0.0.1 {} 1\nsentinel down-after-milliseconds outbox 2000\n\
              sentinel failover-timeout outbox 5000\n",
@@ -112,7 +116,8 @@ impl Server {
     }
 
     fn command(&self) -> (Command, &'static str) {
-        let (port, dir) = (self.port.to_string(), self.dir.path());
+        let port = self.port.to_string();
+        let dir = self.dir.path();
         let mut command;
         let ready = match self.software {
             Software::Kafka => {

@@ -146,7 +146,8 @@ impl TestDb {
 
     /// Returns a pool that is small enough for a relay to use directly, and the statements executed on it.
     pub async fn connect_recording(&self) -> (DatabaseConnection, std::sync::mpsc::Receiver<sea_orm::Statement>) {
-        let (mut pool, (sender, statements)) = (self.connect_with(3).await, std::sync::mpsc::channel());
+        let mut pool = self.connect_with(3).await;
+        let (sender, statements) = std::sync::mpsc::channel();
         pool.set_metric_callback(move |info| drop(sender.send(info.statement.clone())));
         (pool, statements)
     }

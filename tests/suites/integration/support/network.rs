@@ -39,10 +39,13 @@ impl Link {
             server: watch::Sender::new(server),
             failovers: watch::Sender::new(()),
         };
-        let (state, server, failovers) = (link.state.clone(), link.server.clone(), link.failovers.clone());
+        let state = link.state.clone();
+        let server = link.server.clone();
+        let failovers = link.failovers.clone();
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
-                let (mut state, mut failover) = (state.subscribe(), failovers.subscribe());
+                let mut state = state.subscribe();
+                let mut failover = failovers.subscribe();
                 let server = server.borrow().clone();
                 tokio::spawn(async move {
                     let forwarding = state.clone();
@@ -88,7 +91,8 @@ impl Link {
 
 async fn proxy(client: &mut TcpStream, server: String, state: watch::Receiver<LinkState>) -> io::Result<()> {
     let mut server = TcpStream::connect(server).await?;
-    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
     let upstream = async {
         let half_closed = async |mut state: watch::Receiver<LinkState>| {
             // The sender is dropped when the test ends.

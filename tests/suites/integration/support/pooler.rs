@@ -43,7 +43,7 @@ impl Pooler {
         let mut command = Command::new("pgbouncer");
         // pgbouncer cannot run as root.
         if fs::metadata("/proc/self").is_ok_and(|me| std::os::unix::fs::MetadataExt::uid(&me) == 0) {
-            command.args(["-u", "postgres"]);
+            command.args(["-u", "nobody"]);
         }
         let spawned = command.arg(&ini).env("PATH", path).stderr(Stdio::piped()).spawn();
         let mut child = spawned.expect("failed to spawn pgbouncer; `tests/run` installs it");

@@ -52,18 +52,25 @@ impl Wiretap {
             loses_reply: Arc::default(),
         };
         let loses_reply = Arc::clone(&tap.loses_reply);
-        let (statements, recorded, frozen) = (Arc::clone(&tap.statements), tap.recorded.clone(), tap.frozen.clone());
-        let (blocked, withhold, withheld) = (Arc::clone(&tap.blocked), tap.withhold.clone(), tap.withheld.clone());
+        let statements = Arc::clone(&tap.statements);
+        let recorded = tap.recorded.clone();
+        let frozen = tap.frozen.clone();
+        let blocked = Arc::clone(&tap.blocked);
+        let withhold = tap.withhold.clone();
+        let withheld = tap.withheld.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let upstream = TcpStream::connect(&server).await.unwrap();
                 let (mut from_client, mut to_client) = client.into_split();
                 let (mut from_server, mut to_server) = upstream.into_split();
-                let (mut freeze_replies, mut freeze_requests) = (frozen.subscribe(), frozen.subscribe());
+                let mut freeze_replies = frozen.subscribe();
+                let mut freeze_requests = frozen.subscribe();
                 let matched = Arc::new(AtomicBool::new(false));
-                let (has_match, mut withhold, withheld) =
-                    (Arc::clone(&matched), withhold.subscribe(), withheld.clone());
-                let (withhold_pattern, loses_reply) = (withhold.clone(), Arc::clone(&loses_reply));
+                let has_match = Arc::clone(&matched);
+                let mut withhold = withhold.subscribe();
+                let withheld = withheld.clone();
+                let withhold_pattern = withhold.clone();
+                let loses_reply = Arc::clone(&loses_reply);
                 let forward_replies = async move {
                     let mut chunk = vec![0; 65_536];
                     loop {
@@ -88,7 +95,9 @@ impl Wiretap {
                         Ok(()) = freeze_replies.changed() => std::future::pending().await,
                     }
                 });
-                let (statements, recorded, blocked) = (Arc::clone(&statements), recorded.clone(), Arc::clone(&blocked));
+                let statements = Arc::clone(&statements);
+                let recorded = recorded.clone();
+                let blocked = Arc::clone(&blocked);
                 tokio::spawn(async move {
                     let mut parser = FrontendParser::default();
                     let mut chunk = vec![0; 65_536];
@@ -224,11 +233,13 @@ impl FrontendParser {
             match message[0] {
                 b'Q' => executed.push(normalize(&text())),
                 b'P' => {
-                    let (name, sql) = (text(), text());
+                    let name = text();
+                    let sql = text();
                     self.prepared.insert(name, normalize(&sql));
                 }
                 b'B' => {
-                    let (portal, statement) = (text(), text());
+                    let portal = text();
+                    let statement = text();
                     let sql = self.prepared.get(&statement).cloned().unwrap_or_default();
                     self.bound.insert(portal, sql);
                 }

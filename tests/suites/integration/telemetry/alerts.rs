@@ -44,7 +44,8 @@ fn check_expression(expression: &str, template: &str) -> BTreeSet<&'static str> 
         let pattern = Regex::new(pattern).unwrap();
         pattern.captures_iter(text).map(|found| found[1].to_owned()).collect()
     };
-    let (mut found, mut known) = (BTreeSet::new(), BTreeSet::from(TARGET_LABELS));
+    let mut found = BTreeSet::new();
+    let mut known = BTreeSet::from(TARGET_LABELS);
     // Strip string literals first, because a quoted table name would match as a metric.
     for name in find_all(r"\b(outbox_\w+)", &Regex::new(r#""[^"]*""#).unwrap().replace_all(expression, "\"\"")) {
         let metric = metrics::ALL.iter().find(|metric| {

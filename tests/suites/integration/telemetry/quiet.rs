@@ -31,7 +31,8 @@ async fn assert_quiet(db: DatabaseConnection) {
     let backend = db.get_database_backend();
     db.execute(&Schema::new(backend).create_table_from_entity(order::Entity)).await.unwrap();
 
-    let (day, cleanup) = (Duration::from_hours(24), CleanupConfig::default().interval(Duration::from_millis(100)));
+    let day = Duration::from_hours(24);
+    let cleanup = CleanupConfig::default().interval(Duration::from_millis(100));
     let bus = LocalBus::new(["billing"]).unwrap();
     let consumer = Consumer::builder(db.clone(), "billing").inbox_retention(day);
     let mut consumed = consumer.status();

@@ -13,7 +13,8 @@ use crate::{
 
 /// Returns five purchases by two customers, which cause one tier upgrade.
 fn purchases() -> Vec<Purchase> {
-    let (date, discs) = (NaiveDate::default(), 1);
+    let date = NaiveDate::default();
+    let discs = 1;
     let amounts = [(7, 6_000), (8, 500), (7, 5_000), (8, 100), (7, 0)];
     let purchase = |(number, (customer, cents))| Purchase { number, customer, date, discs, cents };
     (1..).zip(amounts).map(purchase).collect()

@@ -70,6 +70,12 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     for event in events.iter().rev() {
         broker.settle(event).await;
     }
+    // An erased event that the handler keeps rejecting is omitted, and its row is then marked as missed.
+    let mut erased = event("e", 13);
+    erased.context.headers.insert(outbox_runtime::event::ERASED_HEADER.into(), "true".into());
+    broker.settle(&erased).await;
+    let missed = "SELECT count(missed_type) FROM consumer_processed WHERE consumer_name = 'search'";
+    fixture.db.until(missed, 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
     Sampler::new(db.clone()).sample().await.unwrap();
@@ -140,6 +146,7 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
     assert_eq!(saga::sent(&fixture.db, 3).await, ["stock.reserve", "prepaid.refund_due"]);
     client.merge_statements(&combined, "consumer_saga");
     client.merge_statements(&combined, "consumer_repairs");
+    client.merge_statements(&combined, "consumer_omissions");
 }
 
 #[stage(extended)]
@@ -165,6 +172,7 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
         "DELETE FROM consumer_positions",
         "DELETE FROM consumer_repairs",
         "DELETE FROM consumer_erasures",
+        "DELETE FROM consumer_omissions",
         "DROP TABLE consumer_processed",
     ];
     assert_minimal("outbox_consumer", full_workload, &denied).await;

@@ -58,7 +58,8 @@ pub fn parse(statement: &str) -> Vec<Grant> {
     let mut rest = privileges;
     while !rest.is_empty() {
         let end = rest.find([',', '(']).unwrap_or(rest.len());
-        let (name, after) = (rest[..end].trim(), &rest[end..]);
+        let name = rest[..end].trim();
+        let after = &rest[end..];
         let (columns, after) = match after.strip_prefix('(') {
             Some(listed) => listed.split_once(')').expect("the column list should be closed"),
             None => ("", after),

@@ -108,7 +108,8 @@ async fn handle(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), Ha
     if matches!(event, OrderEvent::OrderRaised(OrderRaised { by_cents: 13 })) {
         anyhow::bail!("unlucky");
     }
-    let (aggregate, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
+    let aggregate = delivery.aggregate_id();
+    let sequence = delivery.aggregate_sequence();
     let sql =
         format!("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('x', '{aggregate}', {sequence}, 0)");
     tx.execute_unprepared(&sql).await?;
@@ -194,7 +195,8 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
 
 /// Exercises a replay that waits for pending events, then a rebuild, which also needs the consumer role.
 async fn run_replays(fixture: &RoleFixture, operator: &Client) {
-    let (owner, db) = (&fixture.db, &operator.db);
+    let owner = &fixture.db;
+    let db = &operator.db;
     save_orders(owner, 1, 3).await;
     let replay = tokio::spawn(Replay::publish(db.clone(), Selection::of("order"), Recorder::new()).run());
     let relay = fast_relay(&owner.conn, Recorder::new()).start().await.unwrap();

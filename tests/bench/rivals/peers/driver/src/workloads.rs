@@ -79,7 +79,8 @@ fn changes(aggregates: Range<u32>, events: u32) -> Vec<Change> {
 
 /// Inserts or modifies rows concurrently, and returns the number of saves.
 async fn save_for<C: Contender>(contender: &Arc<C>, settings: &Settings, lines: u8, duration: Duration) -> Result<u32> {
-    let (deadline, mut tasks) = (Instant::now() + duration, JoinSet::new());
+    let deadline = Instant::now() + duration;
+    let mut tasks = JoinSet::new();
     let modifies = matches!(settings.workload, Workload::Modify { .. });
     for _ in 0..settings.writers {
         let contender = Arc::clone(contender);

@@ -76,7 +76,8 @@ impl Contender for Gears {
     }
 
     async fn save(&self, change: Change) -> Result<()> {
-        let (outbox, queues) = (Arc::clone(&self.outbox), Arc::clone(&self.queues));
+        let outbox = Arc::clone(&self.outbox);
+        let queues = Arc::clone(&self.queues);
         in_transaction::<_, (), anyhow::Error>(&self.db, move |tx| {
             Box::pin(async move {
                 write_row(tx, &change).await?;
@@ -114,7 +115,8 @@ impl Contender for Gears {
         for change in changes {
             records = records.push(partition(change), serde_json::to_vec(&change.event)?);
         }
-        let (outbox, records) = (Arc::clone(&self.outbox), records.build()?);
+        let outbox = Arc::clone(&self.outbox);
+        let records = records.build()?;
         in_transaction::<_, (), anyhow::Error>(&self.db, move |tx| {
             Box::pin(async move { Ok(((), outbox.enqueue_batch(tx, records).await?)) })
         })
@@ -188,7 +190,8 @@ impl TransactionalHandler for InsertRows {
 }
 
 async fn insert_rows(handler: Handler, tx: &DatabaseExecutor<'_>, messages: &[OutboxMessage]) -> Result<()> {
-    let (mut aggregates, mut sequences) = (Vec::<i32>::new(), Vec::<i32>::new());
+    let mut aggregates = Vec::<i32>::new();
+    let mut sequences = Vec::<i32>::new();
     for message in messages {
         let event: Event = serde_json::from_slice(&message.payload)?;
         aggregates.push(event.aggregate);

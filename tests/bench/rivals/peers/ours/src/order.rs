@@ -62,7 +62,8 @@ impl Order {
 /// Updates a row without reading it, as the other libraries do.
 pub async fn update(db: &DatabaseConnection, change: peer_driver::Change) -> Result<(), DbErr> {
     let row = ActiveModel { id: sea_orm::Unchanged(change.id), cents: sea_orm::Set(change.cents()) };
-    let (id, event) = (change.id, Changed::from(change.event));
+    let id = change.id;
+    let event = Changed::from(change.event);
     transact(db, TxPolicy::default(), async move |tx: &Tx| {
         row.update(tx).await?;
         Order::append(tx, id, event).await?;

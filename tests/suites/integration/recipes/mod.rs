@@ -1,0 +1,6 @@
+//! Recipes whose code the guide includes from these files.
+
+mod gap;
+mod order;
+mod publication;
+mod second_table;
