@@ -130,10 +130,17 @@ async fn stopped_consumer_is_removed_and_its_inbox_is_deleted_on_request(db: Tes
     assert_refused(&db, "remove billing --dry-run", "it is running").await;
     within(service.stop()).await.unwrap();
     age(&db, "consumer_instances", "heartbeat_at", 1, "1 = 1").await;
+    db.run(
+        "INSERT INTO consumer_omissions
+           (consumer_name, event_id, only_effects, omission_id, aggregate_key, aggregate_sequence, event_type, in_doubt)
+         SELECT consumer_name, event_id, TRUE, event_id, 'order', 1, 'order.placed', FALSE FROM consumer_processed",
+    )
+    .await;
     for (flags, expected) in [("--delete-inbox --dry-run", (2, 3)), ("--yes", (1, 3)), ("--delete-inbox --yes", (1, 0))]
     {
         assert_eq!(control(&db, &format!("remove billing {flags}")).await.json()["action"], "remove");
         assert_eq!((db.rows("outbox_subscriptions").await, db.rows("consumer_processed").await), expected, "{flags}");
+        assert_eq!(db.rows("consumer_omissions").await, expected.1, "{flags}");
     }
     assert_eq!(list(&db).await, json!([]));
 }

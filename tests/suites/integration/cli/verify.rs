@@ -7,6 +7,7 @@ use outbox_runtime::{
     Consumer,
     admin::{self, unstable::Severity},
 };
+use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use serde_json::json;
 
 use super::outbox::{CliOutput, outbox, outbox_ok};
@@ -124,6 +125,18 @@ async fn unavailable_outbox_gives_an_unknown_result_and_prevents_changes(db: Tes
     assert_eq!(output.json()["unavailable_outboxes"][0]["database"], admin::unstable::database_name(&empty.conn));
     assert_eq!(verify(&db, &format!("{flags} --repair --yes")).await.code, ExitCode::FAILURE);
     assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
+}
+
+#[databases(extended(postgres))]
+async fn unresponsive_outbox_gives_an_unknown_result(db: TestDb) {
+    let (_, live) = shop(&db, 1, 1).await;
+    run_and_stop(billing(&db), &live).await;
+    let locked = TestDb::new(db.kind).await;
+    let lock = locked.conn.begin().await.unwrap();
+    lock.execute_unprepared("LOCK TABLE outbox_meta").await.unwrap();
+    let output = verify(&db, &format!("--outbox {} --outbox {}", locked.url, db.url)).await;
+    assert_eq!(output.code, ExitCode::from(5), "{output:?}");
+    assert_eq!(output.json()["unavailable_outboxes"][0]["error"], "no response within 15s");
 }
 
 #[test]

@@ -103,11 +103,7 @@ impl Case {
         };
         let scenario_error = pipeline.inject_faults(self.scenario, &mut rng).await;
         pipeline.scenario_error = scenario_error.or(pipeline.scenario_error.take());
-        let has_batched = async |pipeline: &mut Pipeline| {
-            pipeline.restart_exited();
-            pipeline.stack.consumer.rows("batches").await > 0
-        };
-        if self.batching && !pipeline.until(has_batched).await {
+        if self.batching && !Box::pin(pipeline.until_batched()).await {
             pipeline.scenario_error.get_or_insert_with(|| "no transaction applied more than one event".into());
         }
         pipeline.stop_writing().await;
@@ -117,8 +113,7 @@ impl Case {
             replayed = checker::committed(&pipeline.stack.producer).await;
             pipeline.replay().await;
             // Write more events. Once they are applied, the replayed copies before them have been consumed too.
-            pipeline.writes = true;
-            pipeline.spawn(Role::Writer, 0, None, None);
+            pipeline.resume_writing().await;
             tokio::time::sleep(Duration::from_millis(1_500)).await;
             pipeline.stop_writing().await;
             pipeline.drain().await;
@@ -254,6 +249,22 @@ impl Pipeline {
     async fn until_read_locally(&mut self) -> bool {
         let committed = self.stack.producer.rows("changes").await;
         self.until(async |pipeline| checker::effects(&pipeline.stack.producer).await >= committed).await
+    }
+
+    /// Waits until a transaction has applied several events. Returns `false` on timeout.
+    async fn until_batched(&mut self) -> bool {
+        let has_batched = async |pipeline: &mut Self| {
+            pipeline.restart_exited();
+            pipeline.stack.consumer.rows("batches").await > 0
+        };
+        if !has_batched(self).await {
+            // A backlog can leave parked events in every aggregate. Those are applied one at a time, which can be slower
+            // than the writer, so that new events would keep being parked behind them.
+            self.stop_writing().await;
+            self.drain().await;
+            self.resume_writing().await;
+        }
+        self.until(has_batched).await
     }
 
     /// Waits until another process has aborted at its fault point, and restarts it. Returns `false` on timeout.
@@ -406,6 +417,10 @@ impl Pipeline {
             }
             Scenario::Broker => {
                 self.start(None);
+                // Joining a Kafka group takes longer than the pause, so the outages could precede every delivery.
+                if !self.until(async |pipeline| checker::effects(&pipeline.stack.consumer).await > 0).await {
+                    return Some("no event was applied before the outage".into());
+                }
                 for _ in 0..2 {
                     pause(1_000, 2_000).await;
                     self.stack.broker.interrupt().await;
@@ -479,6 +494,16 @@ impl Pipeline {
             if self.processes[index].role == Role::All {
                 self.restart(index);
             }
+        }
+    }
+
+    async fn resume_writing(&mut self) {
+        self.writes = true;
+        if let Some(index) = self.processes.iter().position(|process| process.role == Role::All) {
+            self.processes[index].child.kill().await;
+            self.restart(index);
+        } else {
+            self.spawn(Role::Writer, 0, None, None);
         }
     }
 
