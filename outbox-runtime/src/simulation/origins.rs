@@ -1,4 +1,4 @@
-//! Scenarios for the sources that the simulation does not model.
+//! Scenarios for the sources that the simulation does not model, and for timings that it rarely draws.
 
 use std::iter::from_fn;
 
@@ -22,12 +22,13 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Wait(u32),
+    WaitMillis(u32),
     Pause(bool),
     EndJob,
     Close,
     Shutdown,
 }
-use Step::{Close, EndJob, Pause, Shutdown, Wait};
+use Step::{Close, EndJob, Pause, Shutdown, Wait, WaitMillis};
 
 /// Starts the first of two events, and then compares the commands after each step.
 fn check(origin: Origin, steps: &[(Step, &str)]) {
@@ -46,6 +47,7 @@ fn check(origin: Origin, steps: &[(Step, &str)]) {
     for (step, expected) in [(Wait(0), "join start")].iter().chain(steps) {
         match *step {
             Wait(seconds) => block_on(sleep(SECOND * seconds)),
+            WaitMillis(millis) => block_on(sleep(SECOND * millis / 1_000)),
             Pause(is_paused) => state.set_paused(is_paused, now()),
             EndJob => {
                 let (key, _) = running.take().unwrap();
@@ -88,6 +90,11 @@ fn stalled_instance_leaves_its_broker_but_keeps_its_queue() {
 #[test]
 fn stopping_instance_leaves_its_broker_while_a_job_runs() {
     check(Origin::Broker, &[(Shutdown, ""), (Wait(1), "leave"), (EndJob, "exit")]);
+}
+
+#[test]
+fn shutdown_does_not_postpone_the_handover_of_a_pause() {
+    check(Origin::Feed, &[(Pause(true), ""), (WaitMillis(900), ""), (Shutdown, ""), (WaitMillis(100), "leave")]);
 }
 
 #[test]

@@ -332,6 +332,8 @@ impl<'a> LoopState<'a> {
             // The connection measures the lag, and keeps Kafka from deleting the offsets of an empty group.
             (Origin::Broker, Phase::Paused) => None,
             (_, Phase::Stalled) => Some(Handover::LeaveBy(now)),
+            // A shutdown must not postpone the handover that a pause has scheduled.
+            _ if matches!(self.handover, Some(Handover::LeaveBy(_))) => self.handover,
             _ => Some(Handover::LeaveBy(now + LEAVE_DELAY)),
         };
         if !self.keeps_events() {
