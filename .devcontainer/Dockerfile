@@ -4,10 +4,10 @@ COPY --from=docker.io/mambaorg/micromamba:2.3.3 /bin/micromamba /usr/local/bin/m
 RUN rustup component add clippy rust-src rustfmt
 
 # Installs the packages of the default tier. Other stages install theirs on first use, with sudo.
-COPY locate servers.sh tools.sh /tmp/scripts/
-RUN bash -ec 'source /tmp/scripts/tools.sh; source /tmp/scripts/servers.sh; \
+COPY locate servers.sh tools.sh /scripts/
+RUN bash -ec 'source /scripts/tools.sh; source /scripts/servers.sh; \
         require_build_tools; require_service_programs; require_packages sudo:sudo' \
-    && rm -rf /tmp/scripts /var/lib/apt/lists/*
+    && rm -rf /scripts /var/lib/apt/lists/*
 
 RUN useradd --create-home --shell /bin/bash developer \
     && echo 'developer ALL=(root) NOPASSWD: ALL' >/etc/sudoers.d/developer \

@@ -258,8 +258,8 @@ impl Pipeline {
             pipeline.stack.consumer.rows("batches").await > 0
         };
         if !has_batched(self).await {
-            // A backlog can leave parked events in every aggregate. Those are applied one at a time, which can be slower
-            // than the writer, so that new events would keep being parked behind them.
+            // A backlog can leave parked events in every aggregate. Parked events are not batched, so stop the writer
+            // until the consumer has applied them.
             self.stop_writing().await;
             self.drain().await;
             self.resume_writing().await;
