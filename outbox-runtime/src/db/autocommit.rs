@@ -14,6 +14,7 @@ use super::{
     error::{StoreError, TxError},
     failover::reconnect_if_read_only,
     pooler::is_behind_pooler,
+    quota::WaiterPermit,
     row::{Decode as _, FromRow},
     schemas::Schemas,
     transaction::{
@@ -215,6 +216,11 @@ fn qualify(db: &DatabaseConnection, mut statement: Statement) -> Statement {
     statement
 }
 
+/// Returns whether one of the library's SQLite statements changes rows. The keyword may follow a `WITH` clause.
+fn is_write(sql: &str) -> bool {
+    sql.split_ascii_whitespace().any(|word| matches!(word, "INSERT" | "REPLACE" | "UPDATE" | "DELETE"))
+}
+
 async fn run_with_retry<O: Operation>(
     plan: Plan<'_>,
     statement: impl Fn() -> Statement + Send,
@@ -230,6 +236,8 @@ async fn run_with_retry<O: Operation>(
         let result = if needs_transaction {
             Box::pin(run_in_transaction(db, statement, operation)).await
         } else {
+            let needs_write_lock = db.get_database_backend() == DbBackend::Sqlite && is_write(&statement.sql);
+            let _waiter = if needs_write_lock { WaiterPermit::acquire(db).await? } else { None };
             operation.run(ConnectionRef::pool(db), (!deadline::applies_to(db)).then_some(db), statement).await
         };
         match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {

@@ -90,11 +90,12 @@ pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
     ptr::from_ref(pool.options()).addr()
 }
 
-/// The identity and `max_connections` of a pool.
+/// The identity and limits of a pool.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PoolInfo {
     pub(super) address: usize,
     pub(super) size: usize,
+    pub(super) acquire_timeout: Duration,
 }
 
 impl PoolInfo {
@@ -107,13 +108,13 @@ impl PoolInfo {
             DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::new(db.get_mysql_connection_pool()),
             #[cfg(feature = "sqlite")]
             DatabaseConnectionType::SqlxSqlitePoolConnection(_) => Self::new(db.get_sqlite_connection_pool()),
-            _ => Self { address: 0, size: usize::MAX },
+            _ => Self { address: 0, size: usize::MAX, acquire_timeout: Duration::MAX },
         }
     }
 
     fn new<DB: Database>(pool: &Pool<DB>) -> Self {
         let size = usize::try_from(pool.options().get_max_connections()).unwrap_or(usize::MAX);
-        Self { address: address(pool), size }
+        Self { address: address(pool), size, acquire_timeout: pool.options().get_acquire_timeout() }
     }
 }
 

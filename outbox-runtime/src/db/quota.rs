@@ -7,18 +7,26 @@
 //!
 //! A permit covers one transaction, not an external call or a backoff. A running handler cannot give one back, so a few
 //! are kept for consumers that start later, and an idle consumer does not lend its own.
+//!
+//! On SQLite, a writer also holds a connection while it waits for the write lock. [`WaiterPermit`] limits their number.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
-use sea_orm::{DatabaseConnection, DbBackend};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use sea_orm::{ConnAcquireErr, ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
 
 use super::pool::PoolInfo;
 
 /// A permit cannot be taken from a running handler, so a quarter of them, up to this number, are kept for consumers
 /// that have not started yet.
 const MAX_LATE_CONSUMERS: usize = 3;
+
+/// The connections that waiting SQLite writers leave alone: one for the holder of the write lock, and one for reads.
+const RESERVED_CONNECTIONS: usize = 2;
 
 /// Permits for all but one of a pool's connections, or for its only connection. On SQLite, there is one permit.
 #[derive(Debug)]
@@ -31,6 +39,8 @@ pub(crate) struct PoolQuota {
     division: Mutex<Division>,
     /// The number of handlers that are running in a transaction.
     handlers: Counter,
+    /// The available [`WaiterPermit`]s.
+    waiters: Semaphore,
 }
 
 #[derive(Debug)]
@@ -60,8 +70,7 @@ impl PoolQuota {
             return quota;
         }
         let permits = pool.size.saturating_sub(1).clamp(1, Semaphore::MAX_PERMITS);
-        // SQLite has one writer. Further transactions would only hold connections while they wait for it, and a waiting
-        // heartbeat could then take the connection that the running handler needs.
+        // SQLite has one writer. Further transactions would only hold connections while they wait for it.
         let available = if db.get_database_backend() == DbBackend::Sqlite { 1 } else { permits };
         let quota = Arc::new(Self {
             db: db.clone(),
@@ -69,6 +78,7 @@ impl PoolQuota {
             shared: Semaphore::new(0),
             division: Mutex::new(Division { permits, consumers: 0, shared: 0 }),
             handlers: Counter::default(),
+            waiters: Semaphore::new(pool.size.saturating_sub(RESERVED_CONNECTIONS).min(Semaphore::MAX_PERMITS)),
         });
         quotas.push(Arc::downgrade(&quota));
         quota
@@ -92,6 +102,37 @@ impl PoolQuota {
 
     fn division(&self) -> MutexGuard<'_, Division> {
         self.division.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Permission to hold a connection while waiting for SQLite's write lock, which is returned on drop.
+#[must_use]
+pub(super) struct WaiterPermit(Arc<PoolQuota>);
+
+impl WaiterPermit {
+    /// Waits for a permit in order of arrival. Returns `None` if the pool is too small to reserve a connection.
+    ///
+    /// Fails after the pool's `acquire_timeout`, with the same error as an exhausted pool.
+    pub(super) fn acquire(db: &DatabaseConnection) -> BoxFuture<'_, Result<Option<Self>, DbErr>> {
+        Box::pin(async move {
+            let pool = PoolInfo::of(db);
+            if pool.size <= RESERVED_CONNECTIONS || db.is_mock_connection() {
+                return Ok(None);
+            }
+            let quota = PoolQuota::of(db);
+            // The semaphore is never closed.
+            let Ok(Ok(permit)) = timeout(pool.acquire_timeout, quota.waiters.acquire()).await else {
+                return Err(DbErr::ConnectionAcquire(ConnAcquireErr::Timeout));
+            };
+            permit.forget();
+            Ok(Some(Self(quota)))
+        })
+    }
+}
+
+impl Drop for WaiterPermit {
+    fn drop(&mut self) {
+        self.0.waiters.add_permits(1);
     }
 }
 

@@ -25,6 +25,7 @@ use crate::db::{
     deadline,
     error::TxError,
     pooler,
+    quota::WaiterPermit,
     schemas::{MARKER, Schemas},
 };
 
@@ -64,15 +65,21 @@ pub(crate) async fn begin(
     db: &DatabaseConnection,
     mut options: TransactionOptions,
 ) -> Result<TransactionGuard, TxError> {
-    if db.get_database_backend() == DbBackend::Sqlite && options.sqlite_transaction_mode.is_none() {
+    let mut waiter = None;
+    if db.get_database_backend() == DbBackend::Sqlite {
         // A deferred transaction that has read cannot acquire the write lock after another connection has written.
-        options.sqlite_transaction_mode = Some(SqliteTransactionMode::Immediate);
+        let mode = options.sqlite_transaction_mode.get_or_insert(SqliteTransactionMode::Immediate);
+        if !matches!(mode, SqliteTransactionMode::Deferred) {
+            waiter = WaiterPermit::acquire(db).await.map_err(TxError::Begin)?;
+        }
     }
     let pool = db;
     let db = db.clone();
     let future = Box::pin(async move {
         if !pooler::is_behind_pooler(&db) {
-            return db.begin_with_options(options).await.map(|tx| TransactionGuard::new(&db, tx));
+            let result = db.begin_with_options(options).await;
+            drop(waiter);
+            return result.map(|tx| TransactionGuard::new(&db, tx));
         }
         let preamble = pooler::transaction_preamble(options.isolation_level.take(), options.access_mode.take());
         let tx = db.begin_with_options(options).await?;

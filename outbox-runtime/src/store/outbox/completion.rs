@@ -79,9 +79,8 @@ pub(crate) async fn complete(
             select_owned(dialect)
         );
         let ids = dialect.list(events.iter().map(|event| event.event_id));
-        let deleted =
-            db.execute_raw(dialect.statement(sql, lease_values(dialect, relay, &leases).chain([ids]))).await?;
-        if deleted.rows_affected() == events.len() as u64 {
+        let delete = dialect.statement(sql, lease_values(dialect, relay, &leases).chain([ids]));
+        if autocommit::execute(db, &delete).await? == events.len() as u64 {
             return Ok(leases.iter().map(|lease| lease.lane).collect());
         }
     }

@@ -3,10 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    Consumer, Delivery, Tx,
+    Consumer, Delivery, Tx, TxError,
+    aggregate::{SaveError, TxPolicy, transact},
     transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
-use sea_orm::{ConnectOptions, ConnectionTrait as _, Database};
+use sea_orm::{
+    ConnectOptions, ConnectionTrait as _, Database, DbErr, TransactionTrait as _, sqlx::sqlite::SqliteJournalMode,
+};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::{fixture::*, shop::Gate};
@@ -22,7 +25,7 @@ async fn consumers_sharing_a_pool_leave_a_connection_free(db: TestDb) {
         let consumer = Consumer::builder(pool.clone(), name).retries(fast_retries()).on(
             async move |_: Added, delivery: Delivery, _: &Tx| {
                 if delivery.attempt() == 1 && delivery.aggregate_key::<i64, _>()? == 0 {
-                    // On SQLite, heartbeats now wait for this transaction, and each holds a connection.
+                    // On SQLite, heartbeats now wait for this transaction.
                     tokio::time::sleep(Duration::from_millis(1_500)).await;
                 }
                 handler_pool.execute_unprepared("SELECT 1").await?;
@@ -42,6 +45,68 @@ async fn consumers_sharing_a_pool_leave_a_connection_free(db: TestDb) {
     for (_, status) in &mut running {
         assert_eq!(until(status, |status| status.applied == 25).await.failures, 25);
     }
+}
+
+/// Returns a pool of three connections whose writers wait for the lock for longer than a test may take.
+async fn patient_sqlite_pool(db: &TestDb, acquire_timeout: Duration) -> sea_orm::DatabaseConnection {
+    let mut options = ConnectOptions::new(db.url.as_str());
+    options.max_connections(3).acquire_timeout(acquire_timeout).sqlx_logging(false);
+    options.map_sqlx_sqlite_opts(|options| {
+        options.journal_mode(SqliteJournalMode::Wal).busy_timeout(Duration::from_mins(10))
+    });
+    Database::connect(options).await.unwrap()
+}
+
+async fn take_write_lock(pool: sea_orm::DatabaseConnection) -> Result<(), SaveError> {
+    transact(&pool, TxPolicy::default().max_attempts(1), async |_: &Tx| Ok(())).await
+}
+
+/// Either the heartbeats or the application's transactions would be enough to fill the pool.
+#[databases(sqlite)]
+async fn writers_waiting_for_a_handler_leave_a_connection_free(db: TestDb) {
+    let pool = patient_sqlite_pool(&db, Duration::from_secs(15)).await;
+    let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
+    let mut running = Vec::new();
+    for name in ["billing", "loyalty", "search"] {
+        let gate = gate.clone();
+        let consumer = Consumer::builder(pool.clone(), name).on(async move |_: Added, delivery: Delivery, _: &Tx| {
+            gate.pass(&delivery).await;
+            Ok(())
+        });
+        let status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        broker.settle(&event("a", 1)).await;
+        running.push((broker, status));
+    }
+    let (broker, status) = &mut running[0];
+    broker.deliver(&event("a", 2)).await;
+    gate.wait_for_arrivals(1).await;
+    let writers: Vec<_> = (0..4).map(|_| tokio::spawn(take_write_lock(pool.clone()))).collect();
+    // Let a heartbeat of each consumer become due.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+
+    let read = pool.execute_unprepared("SELECT 1").await;
+    gate.open();
+    read.unwrap();
+    for writer in writers {
+        within(writer).await.unwrap().unwrap();
+    }
+    assert_eq!(until(status, |status| status.applied == 2).await.failures, 0);
+}
+
+#[databases(sqlite)]
+async fn writer_without_a_connection_fails_after_the_acquire_timeout(db: TestDb) {
+    let pool = patient_sqlite_pool(&db, Duration::from_secs(3)).await;
+    let holder = pool.begin().await.unwrap();
+    holder.execute_unprepared("DELETE FROM outbox_events").await.unwrap();
+    let mut writers: tokio::task::JoinSet<_> = (0..2).map(|_| take_write_lock(pool.clone())).collect();
+
+    let refused = within(writers.join_next()).await.unwrap().unwrap();
+    assert!(matches!(refused, Err(SaveError::Tx(TxError::Begin(DbErr::ConnectionAcquire(_))))), "{refused:?}");
+    holder.rollback().await.unwrap();
+    within(writers.join_next()).await.unwrap().unwrap().unwrap();
+    take_write_lock(pool).await.unwrap();
 }
 
 /// Either the handler timeout or the pool's timeout can expire first.
