@@ -290,8 +290,10 @@ pub(super) async fn lock_owned(
     Ok(tx.query_all_raw(dialect.statement(sql, lease_values(dialect, relay, leases))).await?.decode()?)
 }
 
+/// `IS TRUE` makes the planner check the owner after the join. If the table was analyzed while no lane was claimed, it
+/// would otherwise expect one row and compare every lane with every lease.
 const POSTGRES_JOIN: &str = "unnest($2::smallint[], $3::bigint[]) AS mine (number, fence)
-    WHERE l.lane = mine.number AND l.fence = mine.fence AND l.claimed_by = $1";
+    WHERE l.lane = mine.number AND (l.fence = mine.fence AND l.claimed_by = $1) IS TRUE";
 
 const MYSQL_JOIN: &str = "JSON_TABLE($2, '$[*]' COLUMNS (lane smallint PATH '$[0]', fence bigint PATH '$[1]')) mine
     STRAIGHT_JOIN outbox_lanes l FORCE INDEX (PRIMARY) ON l.lane = mine.lane";
