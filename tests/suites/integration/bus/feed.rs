@@ -14,8 +14,8 @@ use sea_orm::{ConnectionTrait as _, DatabaseTransaction, IsolationLevel, Transac
 
 use super::fixture::{
     append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, move_all, next, open,
-    raise, receive, record, register, subscribe, unread, until_applied, until_empty, until_instances, until_read,
-    within,
+    raise, receive, record, register, subscribe, unread, until_applied, until_divided, until_empty, until_instances,
+    until_read, within,
 };
 use crate::{
     fixtures::tally::{Tally, TallyEvent},
@@ -312,7 +312,7 @@ async fn processes_divide_the_slots_and_each_slot_keeps_its_cursor(db: TestDb) {
     let bus = || bus(&db).lease(Duration::from_secs(5));
     let mut fast = connect(&bus(), "billing").await;
     let mut stuck = connect(&bus(), "billing").await;
-    db.until("SELECT count(*) FROM outbox_subscribers WHERE slots NOT IN (0, -1)", 2).await;
+    until_divided(&db).await;
     visit(&db, 1..=40).await;
     let mut outstanding = Vec::new();
     for _ in 0..40 {
@@ -322,7 +322,9 @@ async fn processes_divide_the_slots_and_each_slot_keeps_its_cursor(db: TestDb) {
         }
     }
     assert!((1..40).contains(&outstanding.len()));
-    tokio::join!(fast.disconnect(), stuck.disconnect());
+    // If `stuck` left first, `fast` could take over its slots and position before storing the last acknowledgements.
+    fast.disconnect().await;
+    stuck.disconnect().await;
 
     let mut successor = connect(&bus(), "billing").await;
     for expected in &outstanding {

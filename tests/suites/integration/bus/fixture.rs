@@ -116,6 +116,12 @@ pub async fn until_instances(db: &TestDb, count: i64) {
     db.until(&format!("{} AND slots <> 0", instances_sql(db)), count).await;
 }
 
+/// Waits until two sources share the slots, and neither has claimed all of them for a whole lease.
+pub async fn until_divided(db: &TestDb) {
+    db.until(&format!("{} AND slots NOT IN (0, -1)", instances_sql(db)), 2).await;
+    db.until(&format!("{} AND slots = -1", instances_sql(db)), 0).await;
+}
+
 pub async fn record(_: TallyEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let consumer = delivery.consumer();
     tx.execute_unprepared(&format!("INSERT INTO applied VALUES ('{consumer}')")).await?;
