@@ -25,6 +25,7 @@ use crate::{
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub mod test_hooks {
     use tokio::sync::watch;
+    use tokio_util::sync::CancellationToken;
 
     use crate::{
         consumer::{ConsumerBuilder, ConsumerError, ConsumerStatus},
@@ -44,7 +45,13 @@ pub mod test_hooks {
         source: S,
         shutdown: impl Future,
     ) -> Result<(), ConsumerError> {
-        Box::pin(consumer.process(source, shutdown)).await
+        let stop = CancellationToken::new();
+        let mut running = consumer.process(Box::new(source), stop.clone());
+        tokio::select! {
+            result = &mut running => return result,
+            _ = shutdown => stop.cancel(),
+        }
+        running.await
     }
 }
 

@@ -11,7 +11,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, task::JoinError};
 use tokio_util::{
@@ -40,7 +40,7 @@ use crate::{
     },
     telemetry::{Health, chain},
     timers,
-    transport::{BoxPublisher, Publisher, Source, Transport},
+    transport::{Publisher, Source, Transport},
 };
 
 /// A failure of a [`Service`] or of one of its components.
@@ -201,7 +201,7 @@ pub struct ServiceBuilder<T = ()> {
 /// How the outbox in a service's database is published.
 #[derive(Debug)]
 enum Publishing {
-    Relay(Box<RelayBuilder<BoxPublisher>>),
+    Relay(Box<RelayBuilder>),
     Feed,
     Omitted,
     Failed(ServiceError),
@@ -252,7 +252,7 @@ impl<T: Transport> ServiceBuilder<T> {
     ///
     /// A [`DatabaseBus`](crate::transport::DatabaseBus) has no relay, so [`start`](Self::start) then fails unless
     /// this follows [`publish_to`](Self::publish_to).
-    pub fn relay(mut self, configure: impl FnOnce(RelayBuilder<BoxPublisher>) -> RelayBuilder<BoxPublisher>) -> Self {
+    pub fn relay(mut self, configure: impl FnOnce(RelayBuilder) -> RelayBuilder) -> Self {
         self.publishing = match self.publishing {
             Publishing::Relay(relay) => Publishing::Relay(Box::new(configure(*relay))),
             Publishing::Feed => Publishing::Failed(ServiceError::InvalidConfig(
@@ -372,7 +372,7 @@ impl<T: Transport> ServiceBuilder<T> {
 
 impl<T> ServiceBuilder<T> {
     /// Adds a relay with its own database and publisher. A service needs at most one per outbox.
-    pub fn add_relay<P: Publisher>(mut self, relay: RelayBuilder<P>) -> Self {
+    pub fn add_relay(mut self, relay: RelayBuilder) -> Self {
         self.components.add_relay(relay);
         self
     }
@@ -613,7 +613,7 @@ struct Components {
 }
 
 impl Components {
-    fn add_relay<P: Publisher>(&mut self, relay: RelayBuilder<P>) {
+    fn add_relay(&mut self, relay: RelayBuilder) {
         #[cfg(feature = "testing")]
         self.duties.push(relay.validate().map(|()| (relay.database().clone(), Duty::Relay)));
         #[cfg(feature = "testing")]
@@ -621,7 +621,7 @@ impl Components {
         if !relay.is_beside_feed() {
             self.relayed.push(relay.database().clone());
         }
-        self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
+        self.relays.push(relay.start_after(Some(self.connected.clone())));
     }
 
     /// Refuses a relay and a subscription that exclude each other. The relay starts last, so neither would notice.
@@ -683,7 +683,7 @@ impl Components {
                 self.consumers.push(AddedConsumer {
                     builder: consumer.inherit_retention().move_after(self.feed_connected.clone()),
                     feed: source.database(),
-                    into_task: Box::new(move |builder: ConsumerBuilder| builder.into_task(source)),
+                    into_task: Box::new(move |builder: ConsumerBuilder| builder.into_task(Box::new(source))),
                 });
             }
             Err(error) => self.error = self.error.take().or(Some(error)),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbBackend};
 
 use crate::{
@@ -112,17 +113,23 @@ impl MigrateOptions {
     /// # Errors
     /// Fails like [`migrate`], or if the number of lanes is out of range.
     pub async fn run(self, db: &DatabaseConnection) -> Result<Vec<Schema>, MigrateError> {
-        let changed = self.perform(db, Action::Create { lanes: self.lanes }).await?;
-        if self.schemas.contains(&Schema::Outbox) {
-            if let Some(name) = self.outbox_name
-                && let Some(problem) =
-                    StoreError::unless_denied(Box::pin(owner::compare_name(db, name)).await)?.flatten()
-            {
-                return Err(MigrateError::OtherService(problem));
+        self.run_boxed(db).await
+    }
+
+    fn run_boxed(self, db: &DatabaseConnection) -> BoxFuture<'_, Result<Vec<Schema>, MigrateError>> {
+        Box::pin(async move {
+            let changed = self.perform(db, Action::Create { lanes: self.lanes }).await?;
+            if self.schemas.contains(&Schema::Outbox) {
+                if let Some(name) = self.outbox_name
+                    && let Some(problem) =
+                        StoreError::unless_denied(Box::pin(owner::compare_name(db, name)).await)?.flatten()
+                {
+                    return Err(MigrateError::OtherService(problem));
+                }
+                Box::pin(declare_aggregates(db)).await?;
             }
-            Box::pin(declare_aggregates(db)).await?;
-        }
-        Ok(changed)
+            Ok(changed)
+        })
     }
 
     /// Returns the schemas that [`run`](Self::run) would change, without changing the database.

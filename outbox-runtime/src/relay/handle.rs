@@ -2,6 +2,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 use tokio::{
     sync::watch,
@@ -37,7 +38,7 @@ use crate::{
     },
     telemetry::{Health, quiet},
     timers,
-    transport::Publisher,
+    transport::{BoxPublisher, Publisher},
 };
 
 /// Maximum time to wait for the relay's own connections to close.
@@ -80,10 +81,10 @@ impl Relay {
     /// On PostgreSQL and MySQL, the relay uses at most three connections. If `db` allows more than three, the relay
     /// opens its own with the same options, so that application load cannot delay its lease renewals. SeaORM's metric
     /// callback does not see statements on those connections.
-    pub fn builder<P: Publisher>(db: DatabaseConnection, publisher: P) -> RelayBuilder<P> {
+    pub fn builder(db: DatabaseConnection, publisher: impl Publisher) -> RelayBuilder {
         RelayBuilder {
             db,
-            publisher,
+            publisher: publisher.boxed(),
             config: RelayConfig::default(),
             #[cfg(feature = "postgres")]
             listen: None,
@@ -180,15 +181,15 @@ impl Drop for Relay {
 /// The defaults suit a broker on the same network. The lease, timeout, poll and backoff durations are limited to a day.
 #[derive(Clone, Debug)]
 #[must_use = "a relay runs after `start().await`"]
-pub struct RelayBuilder<P> {
+pub struct RelayBuilder {
     db: DatabaseConnection,
-    publisher: P,
+    publisher: BoxPublisher,
     config: RelayConfig,
     #[cfg(feature = "postgres")]
     listen: Option<DatabaseConnection>,
 }
 
-impl<P: Publisher> RelayBuilder<P> {
+impl RelayBuilder {
     /// Sets the options that are present in `settings`, as if by calling their methods here. Other options keep their
     /// values. Limits are checked at startup, as usual.
     pub fn settings(mut self, settings: RelaySettings) -> Self {
@@ -422,7 +423,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// A setting that would silently stop the relay, such as row-level security, makes it [not ready](Relay::health)
     /// until the setting is corrected. The relay checks again after every four lease durations.
     pub async fn start(self) -> Result<Relay, RelayError> {
-        Box::pin(self.start_after(None)).await
+        self.start_after(None).await
     }
 
     pub(crate) fn database(&self) -> &DatabaseConnection {
@@ -450,7 +451,11 @@ impl<P: Publisher> RelayBuilder<P> {
     }
 
     /// Like [`start`](Self::start), but the relay claims no lanes until `gate` is cancelled.
-    pub(crate) async fn start_after(self, gate: Option<CancellationToken>) -> Result<Relay, RelayError> {
+    pub(crate) fn start_after(self, gate: Option<CancellationToken>) -> BoxFuture<'static, Result<Relay, RelayError>> {
+        Box::pin(self.spawn(gate))
+    }
+
+    async fn spawn(self, gate: Option<CancellationToken>) -> Result<Relay, RelayError> {
         self.validate()?;
         let gate = gate.filter(|gate| !gate.is_cancelled());
         let publisher = self.publisher;

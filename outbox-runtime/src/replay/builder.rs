@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -17,7 +18,7 @@ use crate::{
         migrations::{Schema, check_outbox},
         outbox::{history::Range, replays},
     },
-    transport::Publisher,
+    transport::{BoxPublisher, Publisher},
 };
 
 enum Start {
@@ -30,23 +31,23 @@ enum Start {
 #[doc(alias("backfill", "republish", "reprocess"))]
 #[derive(derive_more::Debug)]
 #[debug("Replay {{ id: {id}, .. }}")]
-pub struct Replay<P> {
+pub struct Replay {
     db: DatabaseConnection,
     id: Uuid,
     start: Start,
-    publisher: P,
+    publisher: BoxPublisher,
     config: ReplayConfig,
 }
 
-impl<P: Publisher> Replay<P> {
+impl Replay {
     /// Creates a replay that publishes the selected events, each with a
     /// [`REDELIVERY_HEADER`](crate::event::REDELIVERY_HEADER).
     ///
     /// A consumer processes the events after its start that it has missed, including their external effects. Use
     /// [`Selection::recipient`] to address only one consumer.
-    pub fn publish(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
+    pub fn publish(db: DatabaseConnection, selection: Selection, publisher: impl Publisher) -> Self {
         let start = Start::New(Box::new(selection));
-        Self { db, id: Uuid::now_v7(), start, publisher, config: ReplayConfig::default() }
+        Self { db, id: Uuid::now_v7(), start, publisher: publisher.boxed(), config: ReplayConfig::default() }
     }
 
     /// Continues a replay of the same database from any [`ReplayReport::resume_point`] that it has reported.
@@ -54,9 +55,9 @@ impl<P: Publisher> Replay<P> {
     /// Only the selection and the progress are restored. Set all other options again.
     ///
     /// Events that were deleted in the meantime are [gaps](Self::accept_gaps).
-    pub fn resume(db: DatabaseConnection, resume_point: impl Into<String>, publisher: P) -> Self {
+    pub fn resume(db: DatabaseConnection, resume_point: impl Into<String>, publisher: impl Publisher) -> Self {
         let start = Start::Resume(resume_point.into());
-        Self { db, id: Uuid::now_v7(), start, publisher, config: ReplayConfig::default() }
+        Self { db, id: Uuid::now_v7(), start, publisher: publisher.boxed(), config: ReplayConfig::default() }
     }
 
     /// Sets the timeout for one publish attempt. Defaults to 10 seconds.
@@ -130,8 +131,7 @@ impl<P: Publisher> Replay<P> {
     /// After a [`ReplayError`], resume from the last point that [`on_progress`](Self::on_progress) received. If it
     /// received none, this run has sent nothing.
     pub async fn run(self) -> Result<ReplayReport, ReplayError> {
-        // Box the large future so that it does not inflate the caller's.
-        Box::pin(self.run_inner(CancellationToken::new())).await
+        self.run_inner(CancellationToken::new()).await
     }
 
     /// Like [`run`](Self::run), but stops after the current event once `shutdown` completes. The replay can then be
@@ -142,7 +142,7 @@ impl<P: Publisher> Replay<P> {
     #[doc(alias("graceful shutdown", "stop"))]
     pub async fn run_until<F: IntoFuture>(self, shutdown: F) -> Result<ReplayReport, ReplayError> {
         let stop = CancellationToken::new();
-        let mut running = Box::pin(self.run_inner(stop.clone()));
+        let mut running = self.run_inner(stop.clone());
         tokio::select! {
             biased;
             _ = shutdown.into_future() => stop.cancel(),
@@ -151,31 +151,33 @@ impl<P: Publisher> Replay<P> {
         running.await
     }
 
-    async fn run_inner(self, shutdown: CancellationToken) -> Result<ReplayReport, ReplayError> {
-        let Self { db, id, start, publisher, config } = self;
-        if config.publish_timeout.is_zero() {
-            return Err(ReplayError::InvalidConfig("the publish timeout must be greater than zero".into()));
-        }
-        check_outbox(&db).await?;
-        if !publisher.destination().is_database() {
-            copy::check_transport(publisher.destination().is_broker())?;
-        }
-        Schema::Outbox.check_settings(&db).await?;
-        let mut point = match start {
-            Start::Resume(text) => ResumePoint::decode(&text)?,
-            Start::New(selection) => {
-                let spec = replays::resolve(&db, selection.0).await?;
-                if spec.sequence_name.as_deref().is_some_and(is_shared_sequence)
-                    && spec.sequence_id.as_ref().is_some_and(|id| id != SHARED_SEQUENCE_ID)
-                {
-                    let problem = "cannot select one aggregate of a shared sequence; omit the aggregate ID";
-                    return Err(ReplayError::InvalidConfig(problem.into()));
-                }
-                let range = Range::since(&db, spec.recorded_from.unwrap_or_default()).await?;
-                ResumePoint { spec, range }
+    fn run_inner(self, shutdown: CancellationToken) -> BoxFuture<'static, Result<ReplayReport, ReplayError>> {
+        Box::pin(async move {
+            let Self { db, id, start, publisher, config } = self;
+            if config.publish_timeout.is_zero() {
+                return Err(ReplayError::InvalidConfig("the publish timeout must be greater than zero".into()));
             }
-        };
-        point.spec.is_for_feed = publisher.destination().is_database();
-        Runner::new(db, publisher, config, id, point, shutdown).run().await
+            check_outbox(&db).await?;
+            if !publisher.destination().is_database() {
+                copy::check_transport(publisher.destination().is_broker())?;
+            }
+            Schema::Outbox.check_settings(&db).await?;
+            let mut point = match start {
+                Start::Resume(text) => ResumePoint::decode(&text)?,
+                Start::New(selection) => {
+                    let spec = replays::resolve(&db, selection.0).await?;
+                    if spec.sequence_name.as_deref().is_some_and(is_shared_sequence)
+                        && spec.sequence_id.as_ref().is_some_and(|id| id != SHARED_SEQUENCE_ID)
+                    {
+                        let problem = "cannot select one aggregate of a shared sequence; omit the aggregate ID";
+                        return Err(ReplayError::InvalidConfig(problem.into()));
+                    }
+                    let range = Range::since(&db, spec.recorded_from.unwrap_or_default()).await?;
+                    ResumePoint { spec, range }
+                }
+            };
+            point.spec.is_for_feed = publisher.destination().is_database();
+            Runner::new(db, publisher, config, id, point, shutdown).run().await
+        })
     }
 }

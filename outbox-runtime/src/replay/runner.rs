@@ -37,7 +37,7 @@ use crate::{
         quarantine::redacted_error,
     },
     telemetry,
-    transport::{PublishError, Publisher, publish_with_timeout},
+    transport::{BoxPublisher, PublishError, Publisher, publish_with_timeout},
 };
 
 const PAGE_SIZE: usize = 200;
@@ -47,9 +47,9 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
 /// Number of retryable rejections after which an event is treated as permanently rejected.
 const MAX_REJECTIONS: u32 = 8;
 
-pub(super) struct Runner<P> {
+pub(super) struct Runner {
     db: DatabaseConnection,
-    publisher: P,
+    publisher: BoxPublisher,
     config: ReplayConfig,
     point: ResumePoint,
     /// The number of each held sequence's first omitted event, by `<name>/<ID>`.
@@ -59,10 +59,10 @@ pub(super) struct Runner<P> {
     rate_limiter: RateLimiter,
 }
 
-impl<P: Publisher> Runner<P> {
+impl Runner {
     pub(super) fn new(
         db: DatabaseConnection,
-        publisher: P,
+        publisher: BoxPublisher,
         config: ReplayConfig,
         replay_id: Uuid,
         point: ResumePoint,

@@ -3,6 +3,8 @@
 
 // The `transport` feature compiles this module without a database, so its code may import only `event`.
 
+#[cfg(feature = "_database")]
+mod boxed;
 mod decode;
 mod destination;
 mod error;
@@ -13,6 +15,8 @@ pub(crate) mod share;
 mod source;
 mod timeout;
 
+#[cfg(feature = "_database")]
+pub(crate) use boxed::BoxSource;
 pub use decode::decode_message;
 pub use destination::Destination;
 pub use error::{PublishError, SourceError};

@@ -119,10 +119,7 @@ pub trait Publisher: Send + Sync + 'static {
     where
         Self: Sized,
     {
-        let max_batch_size = self.max_batch_size();
-        let max_in_flight = self.max_in_flight();
-        let destination = self.destination();
-        BoxPublisher { inner: Arc::new(self), max_batch_size, destination, max_in_flight }
+        BoxPublisher { inner: Arc::new(self) }
     }
 }
 
@@ -139,15 +136,15 @@ pub trait Publisher: Send + Sync + 'static {
 #[debug("BoxPublisher")]
 pub struct BoxPublisher {
     inner: Arc<dyn DynPublisher>,
-    max_batch_size: usize,
-    destination: Destination,
-    max_in_flight: Option<usize>,
 }
 
 /// A dyn-compatible version of [`Publisher`].
 trait DynPublisher: Send + Sync {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>>;
     fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)>;
+    fn max_batch_size(&self) -> usize;
+    fn destination(&self) -> Destination;
+    fn max_in_flight(&self) -> Option<usize>;
 }
 
 impl<P: Publisher> DynPublisher for P {
@@ -156,6 +153,15 @@ impl<P: Publisher> DynPublisher for P {
     }
     fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)> {
         Publisher::publish_batch(self, events).boxed()
+    }
+    fn max_batch_size(&self) -> usize {
+        Publisher::max_batch_size(self)
+    }
+    fn destination(&self) -> Destination {
+        Publisher::destination(self)
+    }
+    fn max_in_flight(&self) -> Option<usize> {
+        Publisher::max_in_flight(self)
     }
 }
 
@@ -167,13 +173,13 @@ impl Publisher for BoxPublisher {
         self.inner.publish_batch(events).await
     }
     fn max_batch_size(&self) -> usize {
-        self.max_batch_size
+        self.inner.max_batch_size()
     }
     fn destination(&self) -> Destination {
-        self.destination.clone()
+        self.inner.destination()
     }
     fn max_in_flight(&self) -> Option<usize> {
-        self.max_in_flight
+        self.inner.max_in_flight()
     }
     fn boxed(self) -> BoxPublisher {
         self
@@ -188,12 +194,12 @@ impl<P: Publisher> Publisher for Arc<P> {
         P::publish_batch(self, events)
     }
     fn max_batch_size(&self) -> usize {
-        P::max_batch_size(self)
+        <P as Publisher>::max_batch_size(self)
     }
     fn destination(&self) -> Destination {
-        P::destination(self)
+        <P as Publisher>::destination(self)
     }
     fn max_in_flight(&self) -> Option<usize> {
-        P::max_in_flight(self)
+        <P as Publisher>::max_in_flight(self)
     }
 }

@@ -1,12 +1,12 @@
 //! Configures, starts and stops a consumer.
 
 use std::{
-    future::pending,
     marker::PhantomData,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use sea_orm::{ConnectionTrait, DatabaseConnection, EntityName};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -40,7 +40,7 @@ use crate::{
     settings::apply_settings,
     store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry, tables::Table},
     telemetry::chain,
-    transport::{Source, StartFrom},
+    transport::{BoxSource, Source, StartFrom},
 };
 
 /// A handle to a background task that applies events to a database, exactly once and in order per aggregate.
@@ -264,8 +264,7 @@ pub struct ConsumerBuilder<K = Consumer> {
 /// Lets both kinds share a list. The result is still a projection, and fails to start with the options of a consumer.
 impl From<ProjectionBuilder> for ConsumerBuilder {
     fn from(projection: ProjectionBuilder) -> Self {
-        let ConsumerBuilder { db, name, config, status, handlers, .. } = projection;
-        Self { db, name, config, status, handlers, kind: PhantomData }
+        projection.into_consumer()
     }
 }
 
@@ -411,7 +410,7 @@ impl ConsumerBuilder<Projection> {
         if self.handlers.index.is_some() {
             return Err(RebuildError::ExternalIndex);
         }
-        Box::pin(rebuild::run(self.into_processor()?, reset)).await
+        Box::pin(rebuild::run(self.into_consumer().into_processor()?, reset)).await
     }
 }
 
@@ -990,13 +989,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// Returns an error if the configuration is invalid, or the tables are unusable or hidden.
     pub async fn start<S: Source + 'static>(self, source: S) -> Result<Consumer, ConsumerError> {
-        let (control, task) = self.into_task(source);
-        let mut consumer = Consumer { control, task: Some(AbortOnDropHandle::new(tokio::spawn(task))) };
-        let is_running = consumer.control.wait_for_startup().await;
-        if !is_running {
-            consumer.join().await?;
-        }
-        Ok(consumer)
+        self.into_consumer().spawn(Box::new(source)).await
     }
 
     /// Processes a finite source, such as an import. Handlers run in spawned tasks. Completes when the source is closed
@@ -1008,7 +1001,27 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// Returns the errors of [`start`](Self::start) and [`Consumer::stop`].
     pub fn run<S: Source>(self, source: S) -> impl Future<Output = Result<(), ConsumerError>> + Unpin {
-        Box::pin(self.process(source, pending::<()>()))
+        Box::pin(async move { self.into_consumer().process(Box::new(source), CancellationToken::new()).await })
+    }
+
+    fn into_consumer(self) -> ConsumerBuilder {
+        let Self { db, name, config, status, handlers, .. } = self;
+        ConsumerBuilder { db, name, config, status, handlers, kind: PhantomData }
+    }
+}
+
+// These methods run both kinds. Without the type parameter, applications do not compile them again.
+impl ConsumerBuilder {
+    fn spawn(self, source: BoxSource<'static>) -> BoxFuture<'static, Result<Consumer, ConsumerError>> {
+        Box::pin(async move {
+            let (control, task) = self.into_task(source);
+            let mut consumer = Consumer { control, task: Some(AbortOnDropHandle::new(tokio::spawn(task))) };
+            let is_running = consumer.control.wait_for_startup().await;
+            if !is_running {
+                consumer.join().await?;
+            }
+            Ok(consumer)
+        })
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
@@ -1016,27 +1029,32 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     /// Returns the future to spawn, and the handle that observes and stops it.
-    pub(crate) fn into_task<S: Source + 'static>(self, source: S) -> (ConsumerControl, ConsumerTask) {
+    pub(crate) fn into_task(self, source: BoxSource<'static>) -> (ConsumerControl, ConsumerTask) {
         let shutdown = CancellationToken::new();
         let control = ConsumerControl::new(self.name().into(), self.subscribe(), shutdown.clone());
-        let task: ConsumerTask = Box::pin(self.process(source, shutdown.cancelled_owned()));
-        (control, task)
+        (control, self.process(source, shutdown))
     }
 
-    pub(crate) async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
-        let _ended = self.status.end_guard();
-        let name = Arc::clone(&self.name);
-        let result = match self.into_processor() {
-            Ok(processor) => lifecycle::run(processor, source, shutdown).await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = &result {
-            // The result of a spawned task is often discarded.
-            let consumer = &*name;
-            let error = chain(error);
-            tracing::error!(consumer, error, "consumer terminated with an error");
-        }
-        result
+    pub(crate) fn process(
+        self,
+        source: BoxSource<'_>,
+        shutdown: CancellationToken,
+    ) -> BoxFuture<'_, Result<(), ConsumerError>> {
+        Box::pin(async move {
+            let _ended = self.status.end_guard();
+            let name = Arc::clone(&self.name);
+            let result = match self.into_processor() {
+                Ok(processor) => lifecycle::run(processor, source, shutdown).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = &result {
+                // The result of a spawned task is often discarded.
+                let consumer = &*name;
+                let error = chain(error);
+                tracing::error!(consumer, error, "consumer terminated with an error");
+            }
+            result
+        })
     }
 
     pub(crate) fn into_processor(self) -> Result<Processor, ConsumerError> {

@@ -50,7 +50,7 @@ use crate::{
         outbox::subscriptions,
     },
     telemetry::{chain, quiet},
-    transport::{ConsumerInfo, Source, StartFrom},
+    transport::{BoxSource, ConsumerInfo, StartFrom},
 };
 
 /// How much of a broker's history a new projection reads besides its logs. This covers the difference between their
@@ -99,14 +99,14 @@ enum Next {
     End,
 }
 
-/// Runs until the source closes, `shutdown` completes or a fatal error occurs, and then waits for running jobs.
+/// Runs until the source closes, `shutdown` is cancelled or a fatal error occurs, and then waits for running jobs.
 ///
 /// Reaching the shutdown timeout or dropping this future aborts the jobs, which rolls back their transactions and
 /// leaves them unacknowledged.
-pub(crate) async fn run<S: Source>(
+pub(crate) async fn run(
     processor: Processor,
-    source: S,
-    shutdown: impl Future,
+    source: BoxSource<'_>,
+    shutdown: CancellationToken,
 ) -> Result<(), ConsumerError> {
     let processor = Arc::new(processor);
     let instance = processor.instance();
@@ -115,14 +115,14 @@ pub(crate) async fn run<S: Source>(
     let mut running = pin!(with_deadlines(Box::pin(run_until_shutdown(&processor, reader, feed))));
     tokio::select! {
         result = &mut running => return result,
-        _ = shutdown => instance.shutdown.cancel(),
+        () = shutdown.cancelled() => instance.shutdown.cancel(),
     }
     running.await
 }
 
-async fn run_until_shutdown<S: Source>(
+async fn run_until_shutdown(
     processor: &Arc<Processor>,
-    mut reader: Reader<S>,
+    mut reader: Reader<'_>,
     feed: Option<DatabaseConnection>,
 ) -> Result<(), ConsumerError> {
     let instance = processor.instance();
@@ -262,7 +262,7 @@ impl<'a> Lifecycle<'a> {
         Backoff::new(MIN_POLL_INTERVAL, Duration::from_secs(1).min(self.instance.config.lease / 3))
     }
 
-    async fn take_turns<S: Source>(&self, reader: &mut Reader<S>) -> Result<(), ConsumerError> {
+    async fn take_turns(&self, reader: &mut Reader<'_>) -> Result<(), ConsumerError> {
         let Instance { db, config, status, .. } = self.instance;
         let mut polls = self.poll_delays();
         let mut retries = outage_backoff();
@@ -308,11 +308,7 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Subscribes, and decides what this instance does next.
-    pub(crate) async fn prepare<S: Source>(
-        &self,
-        reader: &mut Reader<S>,
-        kept: &mut TurnState,
-    ) -> Result<Role, TurnError> {
+    pub(crate) async fn prepare(&self, reader: &mut Reader<'_>, kept: &mut TurnState) -> Result<Role, TurnError> {
         let Instance { db, config, store, status, .. } = self.instance;
         let mut entry = store.registry.load(db).await?;
         status.set_paused(entry.is_paused);
@@ -379,7 +375,7 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Returns whether the declared tables are the projection's own. Otherwise it subscribes, but takes no events.
-    async fn claim_tables<S: Source>(&self, reader: &mut Reader<S>, entry: &mut Entry) -> Result<bool, TurnError> {
+    async fn claim_tables(&self, reader: &mut Reader<'_>, entry: &mut Entry) -> Result<bool, TurnError> {
         let Instance { db, store, status, shutdown, .. } = self.instance;
         let conflict = startup::claim_tables(self.instance, &entry.record).await?;
         if conflict != entry.record.table_conflict {
@@ -401,7 +397,7 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Moves the consumer if this instance reads a broker. Returns whether the instance may take events.
-    async fn leave_feed<S: Source>(&self, reader: &mut Reader<S>, entry: &mut Entry) -> Result<bool, TurnError> {
+    async fn leave_feed(&self, reader: &mut Reader<'_>, entry: &mut Entry) -> Result<bool, TurnError> {
         if !self.must_leave_feed(&entry.record) {
             return Ok(true);
         }
@@ -416,7 +412,7 @@ impl<'a> Lifecycle<'a> {
         Ok(true)
     }
 
-    async fn stand_by<S: Source>(&self, reader: &mut Reader<S>, entry: &Entry) {
+    async fn stand_by(&self, reader: &mut Reader<'_>, entry: &Entry) {
         let record = &entry.record;
         // A service takes standing by as proof of a subscription, and begins its cleanup.
         if self.findings.feed.is_none() || record.subscription.is_some() {
@@ -488,9 +484,9 @@ impl<'a> Lifecycle<'a> {
 
     /// Connects the source. For a new subscription, decides where the consumer starts and whether it must catch up.
     /// Returns `None` on shutdown.
-    async fn subscribe<S: Source>(
+    async fn subscribe(
         &self,
-        reader: &mut Reader<S>,
+        reader: &mut Reader<'_>,
         mut entry: Entry,
         kept: &mut TurnState,
     ) -> Result<Option<Entry>, TurnError> {
@@ -580,7 +576,7 @@ impl<'a> Lifecycle<'a> {
         })
     }
 
-    async fn take_turn<S: Source>(&self, reader: &mut Reader<S>, role: Role) -> Result<Next, TurnError> {
+    async fn take_turn(&self, reader: &mut Reader<'_>, role: Role) -> Result<Next, TurnError> {
         let record = match role {
             Role::Wait(limit) => return Ok(Next::Wait(limit)),
             Role::Retry(record, stop) => {
@@ -619,16 +615,16 @@ impl<'a> Lifecycle<'a> {
         Box::pin(async move {
             self.instance.begin_turn(record, true);
             let (source, feed) = catch_up::start(self.instance, logs, record);
-            let mut reader = Reader::new(source, self.instance.status.clone());
+            let mut reader = Reader::new(Box::new(source), self.instance.status.clone());
             let stop = self.instance.shutdown.child_token();
             Ok(self.work_during(&mut reader, record, &stop, quiet(feed)).await?.unwrap_or(Ok(()))?)
         })
     }
 
     /// Processes deliveries until `future` completes, and returns its output unless the work has ended first.
-    async fn work_during<S: Source, T>(
+    async fn work_during<T>(
         &self,
-        reader: &mut Reader<S>,
+        reader: &mut Reader<'_>,
         record: &Record,
         stop: &CancellationToken,
         future: impl Future<Output = T>,

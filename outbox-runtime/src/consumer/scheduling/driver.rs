@@ -27,7 +27,7 @@ use crate::{
         projection::indexer::Indexer,
     },
     store::inbox::record::Record,
-    transport::{Incoming, Source, SourceError},
+    transport::{Incoming, SourceError},
 };
 
 /// How long aborted jobs get to release their connections. A handler that blocks its thread cannot be aborted.
@@ -36,9 +36,9 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Processes events until the source closes or the turn ends, and then waits for running jobs.
 ///
 /// Cancelling `stop` ends the turn. If the turn ends for another reason than a closed source, this cancels `stop`.
-pub(crate) async fn work<S: Source>(
+pub(crate) async fn work(
     processor: &Arc<Processor>,
-    reader: &mut Reader<S>,
+    reader: &mut Reader<'_>,
     record: &Record,
     stop: &CancellationToken,
 ) -> Result<(), ConsumerError> {
@@ -75,19 +75,19 @@ pub(crate) async fn work<S: Source>(
     fatal.map_or(Ok(()), Err)
 }
 
-struct Driver<'a, 'r, S> {
+struct Driver<'a, 'r, 's> {
     instance: &'a Instance,
     context: &'a Arc<JobContext>,
     poller: &'a Poller<'r>,
     state: LoopState<'a>,
-    intake: Intake<'r, S>,
+    intake: Intake<'r, 's>,
     /// Each job runs in its own task, so that handlers use all threads.
     jobs: JoinSet<JobEnd>,
     operations: FuturesUnordered<BoxFuture<'a, Input>>,
     fatal: Option<ConsumerError>,
 }
 
-impl<S: Source> Driver<'_, '_, S> {
+impl Driver<'_, '_, '_> {
     async fn run(&mut self, stop: &CancellationToken) {
         let shutdown = &self.instance.shutdown;
         let resources = &self.context.resources;

@@ -12,22 +12,22 @@ use super::{
 };
 use crate::{
     consumer::{delivery::retry::UNRESPONSIVE_AFTER, instance::shared::Instance},
-    transport::{Incoming, Source, SourceError},
+    transport::{Incoming, SourceError},
 };
 
 /// The source of one turn.
-pub(crate) struct Intake<'a, S> {
+pub(crate) struct Intake<'a, 's> {
     instance: &'a Instance,
     origin: Origin,
     monitor: LagMonitor,
     /// `None` while `disconnecting` has it.
-    reader: Option<&'a mut Reader<S>>,
+    reader: Option<&'a mut Reader<'s>>,
     /// A broker's source may wait for its unacknowledged deliveries, so it disconnects while the loop continues.
-    disconnecting: Option<BoxFuture<'a, &'a mut Reader<S>>>,
+    disconnecting: Option<BoxFuture<'a, &'a mut Reader<'s>>>,
 }
 
-impl<'a, S: Source> Intake<'a, S> {
-    pub(crate) fn new(instance: &'a Instance, reader: &'a mut Reader<S>) -> Self {
+impl<'a, 's> Intake<'a, 's> {
+    pub(crate) fn new(instance: &'a Instance, reader: &'a mut Reader<'s>) -> Self {
         let origin = match reader.subscription() {
             Some(_) => Origin::Feed,
             None if instance.turn().is_catch_up => Origin::Logs,

@@ -15,7 +15,7 @@ use super::reader::Reader;
 use crate::{
     consumer::api::status::StatusReporter,
     telemetry::chain,
-    transport::{Incoming, LagFuture, Source, SourceError},
+    transport::{Incoming, LagFuture, SourceError},
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -86,9 +86,9 @@ impl LagMonitor {
     /// Connects, measures the lag, and returns the result of [`Reader::next`] if `can_read` is set. Cancel safe.
     ///
     /// `is_idle` tells whether every delivery so far has been processed.
-    pub(crate) async fn receive<S: Source>(
+    pub(crate) async fn receive(
         &mut self,
-        reader: &mut Reader<S>,
+        reader: &mut Reader<'_>,
         can_read: bool,
         is_idle: bool,
     ) -> Result<Option<Incoming>, SourceError> {

@@ -1,6 +1,6 @@
 //! Reads a source, with backoff while it is unavailable.
 
-use std::{pin::pin, time::Duration};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use sea_orm::DatabaseConnection;
@@ -13,7 +13,7 @@ use crate::{
         delivery::retry::{SOURCE_TIMEOUT, UNRESPONSIVE_AFTER, outage_backoff},
     },
     telemetry::chain,
-    transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError, Subscription},
+    transport::{BoxSource, ConsumerInfo, Incoming, LagFuture, SourceError, Subscription},
 };
 
 /// An idle broker does not signal its recovery, so it counts as available after this long without an error. Must exceed
@@ -23,8 +23,8 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(35);
 /// The database transport fails every read during an outage, without I/O, so one read shows whether it has recovered.
 const MAX_FEED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) struct Reader<S> {
-    source: S,
+pub(crate) struct Reader<'s> {
+    source: BoxSource<'s>,
     consumer: ConsumerInfo,
     status: StatusReporter,
     is_connected: bool,
@@ -42,8 +42,8 @@ pub(crate) struct Reader<S> {
     recovered_at: Option<Instant>,
 }
 
-impl<S: Source> Reader<S> {
-    pub(crate) fn new(source: S, status: StatusReporter) -> Self {
+impl<'s> Reader<'s> {
+    pub(crate) fn new(source: BoxSource<'s>, status: StatusReporter) -> Self {
         Self {
             source,
             consumer: ConsumerInfo::new(status.consumer()),
@@ -159,7 +159,7 @@ impl<S: Source> Reader<S> {
                 self.retry_at = None;
                 self.recovered_at = Some(Instant::now() + recovered_after);
             }
-            let mut next = pin!(self.source.next());
+            let mut next = self.source.next();
             let early = match self.recovered_at {
                 Some(deadline) => timeout_at(deadline, &mut next).await.ok(),
                 None => None,

@@ -75,7 +75,7 @@ impl Source for Subscribed {
 pub(crate) struct Stepper {
     processor: Arc<Processor>,
     findings: Findings,
-    reader: Reader<Subscribed>,
+    reader: Reader<'static>,
     kept: TurnState,
     mode: Mode,
     record: Record,
@@ -99,7 +99,7 @@ impl Stepper {
         let findings = lifecycle.into_findings();
         let Instance { name, db, store, status, .. } = processor.instance();
         stepping::remove_other_instances(db, name, store.heartbeat.id()).await.map_err(ConsumerError::Tables)?;
-        let reader = Reader::new(Subscribed::default(), status.clone());
+        let reader = Reader::new(Box::new(Subscribed::default()), status.clone());
         Ok(Self {
             processor,
             findings,
@@ -129,7 +129,7 @@ impl Stepper {
 
     /// Sets the source. Call this before the first turn.
     pub(crate) fn connect(&mut self, source: Subscribed) {
-        self.reader = Reader::new(source, self.instance().status.clone());
+        self.reader = Reader::new(Box::new(source), self.instance().status.clone());
     }
 
     /// Acts on the stored record, like a running instance. Returns the events of a catch-up, if one is unfinished.

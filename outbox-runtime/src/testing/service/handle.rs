@@ -231,9 +231,15 @@ impl TestService {
     ///
     /// Returns [`TestError::Invalid`] if no consumer on a broker handles the event.
     pub async fn receive_envelope(&self, event: Envelope) -> Result<(), TestError> {
-        let event = if event.context.event_id.is_nil() { into_foreign(event)? } else { event };
-        let mut engine = self.engine.lock().await;
-        Box::pin(engine.receive(event)).await
+        self.receive_boxed(event).await
+    }
+
+    fn receive_boxed(&self, event: Envelope) -> BoxFuture<'_, Result<(), TestError>> {
+        Box::pin(async move {
+            let event = if event.context.event_id.is_nil() { into_foreign(event)? } else { event };
+            let mut engine = self.engine.lock().await;
+            Box::pin(engine.receive(event)).await
+        })
     }
 
     /// Lets the projections catch up, rebuilds each of them over a year later, and compares their declared tables. The
@@ -260,20 +266,28 @@ impl TestService {
     /// [`TestError::AggregateRead`]. Returns [`TestError::Rebuild`] if a rebuild fails, or [`TestError::Invalid`]
     /// if no projection can be compared.
     pub async fn check_rebuilds(&self, excluded: &[&str]) -> Result<(), TestError> {
-        let excluded: Vec<_> = excluded.iter().copied().map(str::to_owned).collect();
-        let mut engine = self.engine.lock().await;
-        if Box::pin(engine.check_rebuilds(&excluded)).await? == 0 {
-            return Err(TestError::Invalid(
-                "no running projection has a log, all its handlers and only declared tables".into(),
-            ));
-        }
-        Ok(())
+        self.check_rebuilds_boxed(excluded).await
     }
 
-    async fn run(&self, goal: Goal) -> Result<Trace, TestError> {
-        let expected = mem::take(&mut *lock(&self.expected));
-        let mut engine = self.engine.lock().await;
-        Box::pin(engine.run(goal, &expected)).await
+    fn check_rebuilds_boxed<'a>(&'a self, excluded: &'a [&str]) -> BoxFuture<'a, Result<(), TestError>> {
+        Box::pin(async move {
+            let excluded: Vec<_> = excluded.iter().copied().map(str::to_owned).collect();
+            let mut engine = self.engine.lock().await;
+            if Box::pin(engine.check_rebuilds(&excluded)).await? == 0 {
+                return Err(TestError::Invalid(
+                    "no running projection has a log, all its handlers and only declared tables".into(),
+                ));
+            }
+            Ok(())
+        })
+    }
+
+    fn run(&self, goal: Goal) -> BoxFuture<'_, Result<Trace, TestError>> {
+        Box::pin(async move {
+            let expected = mem::take(&mut *lock(&self.expected));
+            let mut engine = self.engine.lock().await;
+            engine.run(goal, &expected).await
+        })
     }
 }
 
@@ -311,14 +325,25 @@ impl TestServiceBuilder {
     /// but has to wait is reported by the first call that settles. Returns [`TestError::Invalid`] if two services
     /// have the same consumer in one database.
     pub async fn start(self) -> Result<TestService, TestError> {
-        let mut services = Vec::new();
-        for service in self.services {
-            services.push(service.await?);
-        }
-        let engine = Box::pin(Engine::start(services, self.start, exploration::current_seed())).await?;
-        let engine = Arc::new(tokio::sync::Mutex::new(engine));
-        exploration::register(&engine);
-        Ok(TestService { engine, expected: Mutex::default(), producer_id: Uuid::now_v7(), sequences: Mutex::default() })
+        self.start_boxed().await
+    }
+
+    fn start_boxed(self) -> BoxFuture<'static, Result<TestService, TestError>> {
+        Box::pin(async move {
+            let mut services = Vec::new();
+            for service in self.services {
+                services.push(service.await?);
+            }
+            let engine = Box::pin(Engine::start(services, self.start, exploration::current_seed())).await?;
+            let engine = Arc::new(tokio::sync::Mutex::new(engine));
+            exploration::register(&engine);
+            Ok(TestService {
+                engine,
+                expected: Mutex::default(),
+                producer_id: Uuid::now_v7(),
+                sequences: Mutex::default(),
+            })
+        })
     }
 }
 

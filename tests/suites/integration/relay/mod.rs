@@ -40,7 +40,7 @@ use crate::{fixtures::order::Order, support::TestDb};
 pub use crate::{notify::listener::insert_without_notification, retention::policy::age};
 
 /// Configures a relay with short leases, backoffs and poll intervals, so that retries and handovers are fast.
-pub fn fast_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder<P> {
+pub fn fast_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder {
     Relay::builder(db.clone(), publisher)
         .lease(Duration::from_millis(1_500))
         .publish_timeout(Duration::from_secs(1))
@@ -50,7 +50,7 @@ pub fn fast_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayB
 }
 
 /// Configures a relay like [`fast_relay`], but with a lease and publish timeout that do not expire on a busy machine.
-pub fn long_lease_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder<P> {
+pub fn long_lease_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder {
     fast_relay(db, publisher).lease(Duration::from_mins(1)).publish_timeout(Duration::from_secs(40))
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, from_value, json};
 
 use crate::support::{Kind, TestDb, publisher::Recorder};
 
-fn builder() -> RelayBuilder<BoxPublisher> {
+fn builder() -> RelayBuilder {
     Relay::builder(DatabaseConnection::default(), Recorder::new().boxed())
 }
 

@@ -44,7 +44,7 @@ impl Points {
     }
 }
 
-pub(super) fn track<P: Publisher>(replay: Replay<P>) -> (Replay<P>, Points) {
+pub(super) fn track(replay: Replay) -> (Replay, Points) {
     let (sender, points) = watch::channel(String::new());
     (replay.on_progress(move |progress| drop(sender.send_replace(progress.resume_point.clone()))), Points(points))
 }

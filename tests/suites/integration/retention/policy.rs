@@ -26,7 +26,7 @@ pub fn fast_cleanup() -> CleanupConfig {
     CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0)
 }
 
-pub fn relay_with_retention<P: Publisher>(db: &TestDb, publisher: P, retention: Retention) -> RelayBuilder<P> {
+pub fn relay_with_retention<P: Publisher>(db: &TestDb, publisher: P, retention: Retention) -> RelayBuilder {
     fast_relay(&db.conn, publisher).retention(retention).cleanup_config(fast_cleanup())
 }
 
@@ -171,7 +171,7 @@ async fn longest_retention_of_running_relays_applies(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn zero_retention_is_rejected(db: TestDb) {
-    let config_error = async |builder: RelayBuilder<Recorder>| match builder.start().await {
+    let config_error = async |builder: RelayBuilder| match builder.start().await {
         Err(RelayError::InvalidConfig(text)) => text,
         other => panic!("{other:?}"),
     };
