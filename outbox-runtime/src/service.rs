@@ -40,8 +40,11 @@ use crate::{
     },
     telemetry::{Health, chain},
     timers,
-    transport::{Publisher, Source, Transport},
+    transport::{BoxPublisher, BoxSource, BoxTransport, DatabaseBus, Publisher, Source, Transport},
 };
+
+const SECOND_BROKER: &str =
+    "an outbox has one broker; call `publish_to` once, on a service with the database transport";
 
 /// A failure of a [`Service`] or of one of its components.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +101,7 @@ pub enum ServiceError {
 /// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
 /// async fn run(db: sea_orm::DatabaseConnection, shutdown: CancellationToken) -> anyhow::Result<()> {
-///     let service = Service::builder(db.clone(), DatabaseBus::new(db))
+///     let service = Service::builder(db)
 ///         .consumer("billing", |consumer| consumer.on(bill))
 ///         .start()
 ///         .await?;
@@ -115,21 +118,13 @@ pub struct Service {
 }
 
 impl Service {
-    /// Returns a builder for a service whose relay publishes the outbox in `db` through `transport`, and whose
-    /// consumers apply the events of `transport` to `db`.
+    /// Returns a builder for a service that delivers the events of the outbox in `db` to consumers in the same database.
     ///
-    /// A [`DatabaseBus`](crate::transport::DatabaseBus) needs no relay. The service then fires timers and applies its
-    /// [retention](ServiceBuilder::retention) itself.
-    ///
-    /// To combine components that have no transport in common, start with [`ServiceBuilder::default`].
-    pub fn builder<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
-        let publishing = match transport.publisher() {
-            Ok(publisher) if publisher.destination().is_database() => Publishing::Feed,
-            Ok(publisher) => Publishing::Relay(Box::new(Relay::builder(db.clone(), Publisher::boxed(publisher)))),
-            Err(error) => Publishing::Failed(ServiceError::Transport(error)),
-        };
+    /// The service uses the [database transport](DatabaseBus), unless [`transport`](ServiceBuilder::transport) selects a
+    /// broker. To combine components that have no database in common, start with [`ServiceBuilder::default`].
+    pub fn builder(db: DatabaseConnection) -> ServiceBuilder {
         let components = Components { outbox: Some(db.clone()), ..Components::default() };
-        ServiceBuilder { db, transport, publishing, retention: LogRetention::default(), components }
+        ServiceBuilder { components, ..ServiceBuilder::default() }
     }
 
     /// Returns a view of the components' status, which can outlive the service.
@@ -182,41 +177,54 @@ impl Service {
 /// Configures and starts a [`Service`].
 ///
 /// [`relay`](Self::relay) and [`consumer`](Self::consumer) use the service's database and transport. The `add_` methods
-/// accept components with any database, publisher or source. They are the only ones available on
-/// `ServiceBuilder::default()`, which has no database, transport or relay.
-#[derive(derive_more::Debug)]
+/// accept components with any database, publisher or source.
+///
+/// `ServiceBuilder::default()` has no database, transport or relay. It fails to start after a call that needs them.
+#[derive(Default, derive_more::Debug)]
+#[debug("ServiceBuilder {{ relay: {relay:?}, retention: {retention:?}, .. }}")]
 #[must_use = "a service runs after `start().await`"]
-pub struct ServiceBuilder<T = ()> {
-    /// Disconnected and unused if there is no transport.
-    db: DatabaseConnection,
-    #[debug(skip)]
-    transport: T,
-    publishing: Publishing,
+pub struct ServiceBuilder {
+    /// `None` selects the database transport with its default options.
+    transport: Option<BoxTransport>,
+    /// The broker of `publish_to`.
+    beside_feed: Option<Result<BoxPublisher, BoxError>>,
+    /// The options from `relay`. The transport may still change, so the relay gets its publisher at the start.
+    relay: Option<Box<RelayBuilder>>,
+    omits_relay: bool,
     /// Unused if there is a relay, which has its own copy.
     retention: LogRetention,
-    #[debug(skip)]
+    /// A consumer without a source gets one from the transport at the start.
+    consumers: Vec<(ConsumerBuilder, Option<BoxSource<'static>>)>,
     components: Components,
 }
 
-/// How the outbox in a service's database is published.
-#[derive(Debug)]
-enum Publishing {
-    Relay(Box<RelayBuilder>),
-    Feed,
-    Omitted,
-    Failed(ServiceError),
-}
-
-impl Default for ServiceBuilder {
-    fn default() -> Self {
-        let (db, retention, components) = Default::default();
-        Self { db, transport: (), publishing: Publishing::Omitted, retention, components }
+impl ServiceBuilder {
+    /// Sets the transport to which the service publishes, and from which its consumers and projections read. Defaults
+    /// to a [`DatabaseBus`] in the service's database, which needs no relay.
+    ///
+    /// The transport also applies to the consumers and relay options that precede this call. A later call replaces it.
+    /// To keep the consumers on the database transport, use [`publish_to`](Self::publish_to) instead.
+    ///
+    /// ```
+    /// # use outbox_runtime::{ServiceBuilder, prelude::*};
+    /// # async fn bill(_: Envelope, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
+    /// fn service(db: sea_orm::DatabaseConnection, broker: Option<impl Transport + 'static>) -> ServiceBuilder {
+    ///     let service = Service::builder(db).consumer("billing", |consumer| consumer.on(bill));
+    ///     match broker {
+    ///         Some(broker) => service.transport(broker),
+    ///         None => service,
+    ///     }
+    /// }
+    /// ```
+    #[doc(alias = "broker")]
+    pub fn transport(mut self, transport: impl Transport + 'static) -> Self {
+        self.database("transport");
+        self.transport = Some(Box::new(transport));
+        self
     }
-}
 
-impl<T: Transport> ServiceBuilder<T> {
     /// Also publishes the events to `broker`, while the service's consumers and projections continue to read its
-    /// [`DatabaseBus`](crate::transport::DatabaseBus). [`start`](Self::start) fails if the service already has a broker.
+    /// [`DatabaseBus`]. [`start`](Self::start) fails if the service already has a broker.
     ///
     /// This adds a relay [beside the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. The relay
     /// publishes the events since its first start. If the call is removed again, they wait for a relay until that is
@@ -225,44 +233,48 @@ impl<T: Transport> ServiceBuilder<T> {
     /// ```
     /// # use outbox_runtime::{prelude::*, transport::Transport};
     /// # async fn start(db: sea_orm::DatabaseConnection, kafka: impl Transport) -> anyhow::Result<Service> {
-    /// let service = Service::builder(db.clone(), DatabaseBus::new(db)).publish_to(kafka).start().await?;
+    /// let service = Service::builder(db).publish_to(kafka).start().await?;
     /// # Ok(service) }
     /// ```
     #[doc(alias("fan-out", "bridge", "forward"))]
     #[expect(clippy::needless_pass_by_value, reason = "a service owns its transports")]
     pub fn publish_to(mut self, broker: impl Transport) -> Self {
-        self.publishing = match self.publishing {
-            Publishing::Feed => match broker.publisher() {
-                Ok(publisher) => {
-                    let mut relay = Relay::builder(self.db.clone(), Publisher::boxed(publisher)).beside_feed();
-                    relay.retention_mut().clone_from(&self.retention);
-                    Publishing::Relay(Box::new(relay))
-                }
-                Err(error) => Publishing::Failed(ServiceError::Transport(error)),
-            },
-            Publishing::Relay(_) => Publishing::Failed(ServiceError::InvalidConfig(
-                "an outbox has one broker; call `publish_to` once, on a service with a `DatabaseBus`".into(),
-            )),
-            other => other,
-        };
+        self.database("publish_to");
+        if self.beside_feed.replace(broker.publisher().map(Publisher::boxed)).is_some() {
+            self.refuse(SECOND_BROKER.into());
+        }
         self
     }
 
     /// Sets the options of the service's relay, as in `.relay(|relay| relay.outbox_name("shop"))`.
     ///
-    /// A [`DatabaseBus`](crate::transport::DatabaseBus) has no relay, so [`start`](Self::start) then fails unless
-    /// this follows [`publish_to`](Self::publish_to).
+    /// [`start`](Self::start) fails unless [`transport`](Self::transport) or [`publish_to`](Self::publish_to) gives the
+    /// service a broker, because the database transport has no relay.
     pub fn relay(mut self, configure: impl FnOnce(RelayBuilder) -> RelayBuilder) -> Self {
-        self.publishing = match self.publishing {
-            Publishing::Relay(relay) => Publishing::Relay(Box::new(configure(*relay))),
-            Publishing::Feed => Publishing::Failed(ServiceError::InvalidConfig(
-                "`DatabaseBus` has no relay; call `publish_to` first, or remove `.relay(..)` and set the retention \
-                 on the service"
-                    .into(),
-            )),
-            other => other,
-        };
+        self.relay = Some(Box::new(configure(self.take_relay())));
         self
+    }
+
+    fn take_relay(&mut self) -> RelayBuilder {
+        if let Some(relay) = self.relay.take() {
+            return *relay;
+        }
+        let db = self.database("relay");
+        let mut relay = Relay::builder(db.clone(), DatabaseBus::new(db));
+        relay.retention_mut().clone_from(&self.retention);
+        relay
+    }
+
+    /// Returns the database that `method` needs. Without one, makes the start fail and returns a disconnected handle.
+    fn database(&mut self, method: &str) -> DatabaseConnection {
+        if self.components.outbox.is_none() {
+            self.refuse(format!("`{method}` needs the service's database; begin with `Service::builder(db)`"));
+        }
+        self.components.outbox.clone().unwrap_or_default()
+    }
+
+    fn refuse(&mut self, problem: String) {
+        self.components.error.get_or_insert(ServiceError::InvalidConfig(problem));
     }
 
     /// Omits the service's relay, for a process that only consumes or whose outbox is published by another process.
@@ -270,7 +282,7 @@ impl<T: Transport> ServiceBuilder<T> {
     /// With any transport, the service then fires no timers except its [recurring events](Self::recurring).
     /// It still applies its [retention](Self::retention).
     pub fn without_relay(mut self) -> Self {
-        self.publishing = Publishing::Omitted;
+        self.omits_relay = true;
         self
     }
 
@@ -285,17 +297,18 @@ impl<T: Transport> ServiceBuilder<T> {
     /// seven days. That excludes those with an [`inbox_retention`](ConsumerBuilder::inbox_retention), and those that
     /// have ever been unordered or accepted foreign events.
     pub fn retention(self, retention: Retention) -> Self {
-        self.set_retention(|settings| settings.policy = Some(retention))
+        self.set_retention("retention", |settings| settings.policy = Some(retention))
     }
 
     /// Sets the interval, batch size and throttling of the log's cleanup. See [`CleanupConfig`] for the defaults.
     pub fn cleanup_config(self, config: CleanupConfig) -> Self {
-        self.set_retention(|settings| settings.cleanup = config)
+        self.set_retention("cleanup_config", |settings| settings.cleanup = config)
     }
 
-    fn set_retention(mut self, set: impl Fn(&mut LogRetention)) -> Self {
+    fn set_retention(mut self, method: &str, set: impl Fn(&mut LogRetention)) -> Self {
+        self.database(method);
         set(&mut self.retention);
-        if let Publishing::Relay(relay) = &mut self.publishing {
+        if let Some(relay) = &mut self.relay {
             set(relay.retention_mut());
         }
         self
@@ -304,16 +317,16 @@ impl<T: Transport> ServiceBuilder<T> {
     /// Adds a consumer with the handlers and options that `configure` sets. See [`Consumer::builder`] for the
     /// requirements on `name`. [`start`](Self::start) fails if the name is repeated.
     pub fn consumer(mut self, name: &str, configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> Self {
-        let consumer = configure(Consumer::builder(self.db.clone(), name).in_service());
-        self.components.add_consumer(consumer, |name| self.transport.source(name));
+        let consumer = configure(Consumer::builder(self.database("consumer"), name).in_service());
+        self.consumers.push((consumer, None));
         self
     }
 
     /// Adds a [`Projection`], like [`consumer`](Self::consumer). With a broker, give it a [log](ConsumerBuilder::log)
     /// and call [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate).
     pub fn projection(mut self, name: &str, configure: impl FnOnce(ProjectionBuilder) -> ProjectionBuilder) -> Self {
-        let projection = configure(Projection::builder(self.db.clone(), name));
-        self.components.add_consumer(projection.into(), |name| self.transport.source(name));
+        let projection = configure(Projection::builder(self.database("projection"), name));
+        self.consumers.push((projection.into(), None));
         self
     }
 
@@ -345,7 +358,7 @@ impl<T: Transport> ServiceBuilder<T> {
     /// #[aggregate(name = "job", key = String, events(CleanupDue))]
     /// pub struct Job;
     ///
-    /// fn add_cleanup(service: ServiceBuilder<DatabaseBus>) -> ServiceBuilder<DatabaseBus> {
+    /// fn add_cleanup(service: ServiceBuilder) -> ServiceBuilder {
     ///     let hourly = |after: DateTime<Utc>| Some(after + TimeDelta::hours(1));
     ///     service.recurring(Job, "cleanup", Missed::Last, hourly, |due_at| CleanupDue { due_at })
     /// }
@@ -361,16 +374,14 @@ impl<T: Transport> ServiceBuilder<T> {
         event: impl Fn(DateTime<Utc>) -> E + Send + Sync + 'static,
     ) -> Self {
         if self.components.recurring.iter().any(|other| other.name() == name) {
-            let problem = format!("recurring event `{name}` is declared twice; give each its own name");
-            self.components.error.get_or_insert(ServiceError::InvalidConfig(problem));
+            self.refuse(format!("recurring event `{name}` is declared twice; give each its own name"));
         }
         let schedule = Schedule::new(missed, Box::new(schedule));
-        self.components.recurring.push(Declaration::new::<A, E>(self.db.clone(), name, schedule, event));
+        let db = self.database("recurring");
+        self.components.recurring.push(Declaration::new::<A, E>(db, name, schedule, event));
         self
     }
-}
 
-impl<T> ServiceBuilder<T> {
     /// Adds a relay with its own database and publisher. A service needs at most one per outbox.
     pub fn add_relay(mut self, relay: RelayBuilder) -> Self {
         self.components.add_relay(relay);
@@ -382,7 +393,7 @@ impl<T> ServiceBuilder<T> {
     /// [`start`](Self::start) fails if its name is repeated, because consumers with one name and one database would
     /// discard each other's events as duplicates. Use separate services to run one consumer on several databases.
     pub fn add_consumer<S: Source + 'static>(mut self, consumer: impl Into<ConsumerBuilder>, source: S) -> Self {
-        self.components.add_consumer(consumer.into(), |_| Ok(source));
+        self.consumers.push((consumer.into(), Some(Box::new(source))));
         self
     }
 
@@ -434,14 +445,20 @@ impl<T> ServiceBuilder<T> {
     ///
     /// Returns the first failure of a component, once the others have stopped.
     pub async fn start(self) -> Result<Service, ServiceError> {
-        let components = self.into_components()?;
-        Box::pin(components.start()).await
+        self.start_boxed().await
+    }
+
+    fn start_boxed(self) -> BoxFuture<'static, Result<Service, ServiceError>> {
+        Box::pin(async move {
+            let components = self.into_components()?;
+            components.start().await
+        })
     }
 
     /// Returns the consumers and projections, in the order in which they were added.
     #[cfg(feature = "testing")]
     pub(crate) fn consumers(&self) -> impl Iterator<Item = &ConsumerBuilder> {
-        self.components.consumers.iter().map(|consumer| &consumer.builder)
+        self.consumers.iter().map(|(consumer, _)| consumer)
     }
 
     /// Returns a future that checks the configuration like [`start`](Self::start), but starts nothing.
@@ -451,26 +468,51 @@ impl<T> ServiceBuilder<T> {
         Box::pin(async move { components?.into_blueprint().await })
     }
 
-    fn into_components(self) -> Result<Components, ServiceError> {
-        let Self { db, transport, publishing, retention, mut components } = self;
-        // A `LocalBus` must close when its relay stops.
-        drop(transport);
-        match publishing {
-            Publishing::Relay(relay) => {
-                components.add_relay(*relay);
-                // `ServiceStatus::relay` returns the first one.
-                components.relays.rotate_right(1);
-            }
-            Publishing::Feed => {
-                #[cfg(feature = "testing")]
-                components.duties.push(Ok((db.clone(), Duty::Feed)));
-                components.helpers.push(Box::pin(start_feed(db.clone())));
-                components.add_retention(db, retention)?;
-            }
-            Publishing::Omitted => components.add_retention(db, retention)?,
-            Publishing::Failed(error) => return Err(error),
+    /// Creates the publisher and the sources. Drops the transport, because a `LocalBus` must close when its relay stops.
+    fn into_components(mut self) -> Result<Components, ServiceError> {
+        if let Some(error) = self.components.error.take() {
+            return Err(error);
         }
-        components.error.take().map_or(Ok(components), Err)
+        let db = self.components.outbox.clone();
+        let transport =
+            self.transport.take().unwrap_or_else(|| Box::new(DatabaseBus::new(db.clone().unwrap_or_default())));
+        match db {
+            Some(db) if self.omits_relay => self.components.add_retention(db, self.retention.clone())?,
+            Some(db) => self.add_publishing(db, transport.publisher().map_err(ServiceError::Transport)?)?,
+            None => {}
+        }
+        for (consumer, source) in self.consumers {
+            self.components.reserve_names(&consumer)?;
+            let source = source.map_or_else(|| transport.source(consumer.first_name()), Ok);
+            self.components.add_consumer(consumer, source.map_err(ServiceError::Transport)?);
+        }
+        Ok(self.components)
+    }
+
+    /// Adds the component that publishes the outbox in `db`, given the publisher of the service's transport.
+    fn add_publishing(&mut self, db: DatabaseConnection, publisher: BoxPublisher) -> Result<(), ServiceError> {
+        let relay = match (publisher.destination().is_database(), self.beside_feed.take()) {
+            (false, None) => self.take_relay().with_broker(publisher),
+            (false, Some(_)) => return Err(ServiceError::InvalidConfig(SECOND_BROKER.into())),
+            (true, Some(broker)) => {
+                self.take_relay().with_broker(broker.map_err(ServiceError::Transport)?).beside_feed()
+            }
+            (true, None) if self.relay.is_some() => {
+                let problem = "the database transport has no relay; select a broker with `transport` or `publish_to`, \
+                               or remove `.relay(..)` and set the retention on the service";
+                return Err(ServiceError::InvalidConfig(problem.into()));
+            }
+            (true, None) => {
+                #[cfg(feature = "testing")]
+                self.components.duties.push(Ok((db.clone(), Duty::Feed)));
+                self.components.helpers.push(Box::pin(start_feed(db.clone())));
+                return self.components.add_retention(db, self.retention.clone());
+            }
+        };
+        self.components.add_relay(relay);
+        // `ServiceStatus::relay` returns the first one.
+        self.components.relays.rotate_right(1);
+        Ok(())
     }
 }
 
@@ -579,11 +621,10 @@ pub(crate) struct Blueprint {
     pub(crate) consumers: Vec<(ConsumerBuilder, Option<DatabaseConnection>)>,
 }
 
-/// A consumer and its source, whose type the closure hides.
 struct AddedConsumer {
     builder: ConsumerBuilder,
     feed: Option<DatabaseConnection>,
-    into_task: Box<dyn FnOnce(ConsumerBuilder) -> (ConsumerControl, ConsumerTask) + Send>,
+    source: BoxSource<'static>,
 }
 
 /// The components of a service before it starts.
@@ -600,7 +641,7 @@ struct Components {
     names: HashSet<String>,
     /// Notifiers, timer tasks and cleanup, which cannot fail once they have started.
     helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
-    /// The first error from adding a consumer or a recurring event.
+    /// The first mistake in the builder's calls.
     error: Option<ServiceError>,
     /// Cancelled once every source has connected, which lets the relays publish.
     connected: CancellationToken,
@@ -661,33 +702,23 @@ impl Components {
         Ok(())
     }
 
-    fn add_consumer<S: Source + 'static>(
-        &mut self,
-        consumer: ConsumerBuilder,
-        source: impl FnOnce(&str) -> Result<S, BoxError>,
-    ) {
+    fn reserve_names(&mut self, consumer: &ConsumerBuilder) -> Result<(), ServiceError> {
         let name = consumer.first_name();
-        let source = if !self.names.insert(name.to_owned())
+        if !self.names.insert(name.to_owned())
             || (consumer.name() != name && !self.names.insert(consumer.name().to_owned()))
         {
-            Err(ServiceError::Consumer { name: name.to_owned(), source: ConsumerError::repeated_name(name) })
-        } else {
-            source(name).map_err(ServiceError::Transport)
-        };
-        match source {
-            Ok(source) => {
-                let (db, name, mut logs) = consumer.verification_target();
-                // The feed may be in another database than the service's.
-                logs.extend(source.database());
-                self.verify_targets.push(Target { db, consumer: name, logs });
-                self.consumers.push(AddedConsumer {
-                    builder: consumer.inherit_retention().move_after(self.feed_connected.clone()),
-                    feed: source.database(),
-                    into_task: Box::new(move |builder: ConsumerBuilder| builder.into_task(Box::new(source))),
-                });
-            }
-            Err(error) => self.error = self.error.take().or(Some(error)),
+            return Err(ServiceError::Consumer { name: name.to_owned(), source: ConsumerError::repeated_name(name) });
         }
+        Ok(())
+    }
+
+    fn add_consumer(&mut self, consumer: ConsumerBuilder, source: BoxSource<'static>) {
+        let (db, name, mut logs) = consumer.verification_target();
+        // The feed may be in another database than the service's.
+        logs.extend(source.database());
+        self.verify_targets.push(Target { db, consumer: name, logs });
+        let builder = consumer.inherit_retention().move_after(self.feed_connected.clone());
+        self.consumers.push(AddedConsumer { builder, feed: source.database(), source });
     }
 
     #[cfg(feature = "testing")]
@@ -742,7 +773,7 @@ impl Components {
             }
         }
         for consumer in self.consumers {
-            let (control, task) = (consumer.into_task)(consumer.builder);
+            let (control, task) = consumer.builder.into_task(consumer.source);
             supervisor.feed_readers.extend(consumer.feed.map(|_| control.clone()));
             supervisor.add_consumer(control, task);
         }

@@ -40,7 +40,7 @@ pub(crate) async fn serve(
 ) -> anyhow::Result<()> {
     let app = Router::new().route("/orders", routing::post(post_order));
     outbox_runtime::migrate(&db).await?;
-    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()));
+    let service = Service::builder(db.clone());
     let service = service.consumer("kitchen", |consumer| consumer.on(create_ticket)).start().await?;
     let check = service.status();
     let ready = move || async move { check.health().ready.then_some(()).ok_or(StatusCode::SERVICE_UNAVAILABLE) };

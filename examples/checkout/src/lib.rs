@@ -11,15 +11,15 @@ pub mod warehouse;
 
 use std::time::Duration;
 
-use outbox_runtime::{Service, ServiceBuilder, transport::DatabaseBus};
+use outbox_runtime::{Service, ServiceBuilder};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, EntityTrait, Schema};
 
 /// Configures all three on one database. Each command waits up to `timeout` for its reply.
 ///
 /// With a broker, each consumer could run in a `Service` of its own, with a separate database.
-pub fn service(db: DatabaseConnection, timeout: Duration) -> anyhow::Result<ServiceBuilder<DatabaseBus>> {
+pub fn service(db: DatabaseConnection, timeout: Duration) -> anyhow::Result<ServiceBuilder> {
     let saga = shop::checkout(timeout).build()?;
-    Ok(Service::builder(db.clone(), DatabaseBus::new(db))
+    Ok(Service::builder(db)
         .consumer("shop", |consumer| consumer.saga(saga))
         .consumer("warehouse", |consumer| consumer.on(warehouse::handle))
         .consumer("payments", |consumer| consumer.on(payments::handle)))

@@ -93,8 +93,7 @@ async fn main() -> anyhow::Result<()> {
                 store_receipt,
             )
     };
-    let bus = DatabaseBus::new(db.clone());
-    let service = Service::builder(db.clone(), bus).consumer("billing", billing).start().await?;
+    let service = Service::builder(db.clone()).consumer("billing", billing).start().await?;
     let mut billing_status = service.status().consumer("billing").context("unknown consumer")?;
 
     for cents in [4_200, 990, 15_000] {

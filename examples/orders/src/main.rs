@@ -43,12 +43,12 @@ async fn main() -> anyhow::Result<()> {
             let db = service::database("inventory").await?;
             service::create_table(&db, orders_inventory::Entity).await?;
             orders_inventory::seed(&db).await?;
-            orders_inventory::service(db, service::nats().await?).start().await?
+            orders_inventory::service(db).transport(service::nats().await?).start().await?
         }
         Some("billing") => {
             let db = service::database("billing").await?;
             service::create_table(&db, orders_billing::Entity).await?;
-            orders_billing::service(db, service::nats().await?).start().await?
+            orders_billing::service(db).transport(service::nats().await?).start().await?
         }
         _ => anyhow::bail!("usage: orders <ordering|inventory|billing>"),
     };

@@ -56,7 +56,8 @@ async fn main() -> Result<()> {
 async fn serve(directory: &Path) -> Result<()> {
     let db = connect(directory, SHOP).await?;
     let search = SearchIndex::open(connect(directory, index::NAME).await?).await?;
-    let service = Service::builder(db.clone(), DatabaseBus::new(db).lease(LEASE))
+    let service = Service::builder(db.clone())
+        .transport(DatabaseBus::new(db).lease(LEASE))
         // The backfill covers every row, so the index does not need events that have expired.
         .projection(index::NAME, |projection| projection.index(search).accept_partial_history(true).lease(LEASE));
     let service = Box::pin(service.start()).await?;

@@ -74,8 +74,8 @@ pub async fn migrate(db: &DatabaseConnection) -> Result<(), DbErr> {
 }
 
 /// Configures the service, for production and for tests.
-pub fn service(db: DatabaseConnection) -> ServiceBuilder<DatabaseBus> {
-    Service::builder(db.clone(), DatabaseBus::new(db)).consumer("desk", |consumer| consumer.on(update_loan_count))
+pub fn service(db: DatabaseConnection) -> ServiceBuilder {
+    Service::builder(db).consumer("desk", |consumer| consumer.on(update_loan_count))
 }
 
 /// Updates the reader's count of borrowed books.

@@ -27,6 +27,8 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// As a [`Publisher`], the bus only accepts a [replay](crate::replay) of its own log. Wrapping that publisher has no
 /// effect on other events.
 ///
+/// A [`Service`](crate::Service) uses this transport by default. Create a bus to change its options:
+///
 /// ```
 /// use outbox_runtime::prelude::*;
 /// # #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -37,8 +39,8 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
 /// async fn start(db: sea_orm::DatabaseConnection) -> anyhow::Result<Service> {
-///     let bus = DatabaseBus::new(db.clone());
-///     Ok(Service::builder(db, bus).consumer("billing", |consumer| consumer.on(bill)).start().await?)
+///     let bus = DatabaseBus::new(db.clone()).poll_interval(std::time::Duration::from_millis(20));
+///     Ok(Service::builder(db).transport(bus).consumer("billing", |consumer| consumer.on(bill)).start().await?)
 /// }
 /// ```
 ///

@@ -381,6 +381,14 @@ impl RelayBuilder {
         self
     }
 
+    /// Replaces the database transport, with which a service configures its relay until it knows the broker.
+    pub(crate) fn with_broker(mut self, publisher: BoxPublisher) -> Self {
+        if self.publisher.destination().is_database() {
+            self.publisher = publisher;
+        }
+        self
+    }
+
     pub(crate) fn retention_mut(&mut self) -> &mut LogRetention {
         &mut self.config.retention
     }

@@ -15,11 +15,11 @@ const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 ///
 /// ```
 /// use std::time::Duration;
-/// use outbox_runtime::{Service, retention::Retention, transport::DatabaseBus};
+/// use outbox_runtime::{Service, retention::Retention};
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> Result<(), outbox_runtime::ServiceError> {
+/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::ServiceError> {
 /// let month = Duration::from_secs(30 * 24 * 3_600);
-/// let service = Service::builder(db, bus).retention(Retention::For(month)).start().await?;
+/// let service = Service::builder(db).retention(Retention::For(month)).start().await?;
 /// # drop(service);
 /// # Ok(()) }
 /// ```

@@ -38,12 +38,12 @@ pub struct Contracts(ContractCheck);
 
 impl Contracts {
     /// Creates a check of the consumers and projections of `service`.
-    pub fn new<T>(service: &ServiceBuilder<T>) -> Self {
+    pub fn new(service: &ServiceBuilder) -> Self {
         Self(ContractCheck::default()).service(service)
     }
 
     /// Also checks `service`, and counts its sagas as producers.
-    pub fn service<T>(mut self, service: &ServiceBuilder<T>) -> Self {
+    pub fn service(mut self, service: &ServiceBuilder) -> Self {
         for consumer in service.consumers() {
             let (config, readers) = consumer.outline();
             let mut readers = readers.to_vec();

@@ -32,13 +32,13 @@ pub struct EventMap {
 
 impl EventMap {
     /// Creates the map of `service`.
-    pub fn new<T>(service: &ServiceBuilder<T>) -> Self {
+    pub fn new(service: &ServiceBuilder) -> Self {
         Self { consumers: BTreeSet::new(), edges: BTreeSet::new(), former_edges: BTreeSet::new(), modules: Vec::new() }
             .service(service)
     }
 
     /// Adds the consumers, projections and sagas of another service. Equal names share a node.
-    pub fn service<T>(mut self, service: &ServiceBuilder<T>) -> Self {
+    pub fn service(mut self, service: &ServiceBuilder) -> Self {
         for consumer in service.consumers() {
             let (config, readers) = consumer.outline();
             let kind = if config.is_projection { Kind::Projection } else { Kind::Consumer };

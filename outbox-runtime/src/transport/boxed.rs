@@ -5,8 +5,11 @@ use sea_orm::DatabaseConnection;
 
 use super::{
     error::SourceError,
+    factory::Transport,
+    publisher::{BoxPublisher, Publisher as _},
     source::{ConsumerInfo, Incoming, LagFuture, Source},
 };
+use crate::event::BoxError;
 
 pub(crate) type BoxSource<'s> = Box<dyn DynSource + 's>;
 
@@ -38,5 +41,23 @@ impl<S: Source> DynSource for S {
 
     fn disconnect(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(Source::disconnect(self))
+    }
+}
+
+pub(crate) type BoxTransport = Box<dyn DynTransport>;
+
+/// A dyn-compatible version of [`Transport`].
+pub(crate) trait DynTransport: Send {
+    fn publisher(&self) -> Result<BoxPublisher, BoxError>;
+    fn source(&self, consumer: &str) -> Result<BoxSource<'static>, BoxError>;
+}
+
+impl<T: Transport> DynTransport for T {
+    fn publisher(&self) -> Result<BoxPublisher, BoxError> {
+        Ok(Transport::publisher(self)?.boxed())
+    }
+
+    fn source(&self, consumer: &str) -> Result<BoxSource<'static>, BoxError> {
+        Ok(Box::new(Transport::source(self, consumer)?))
     }
 }

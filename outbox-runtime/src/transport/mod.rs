@@ -16,7 +16,7 @@ mod source;
 mod timeout;
 
 #[cfg(feature = "_database")]
-pub(crate) use boxed::BoxSource;
+pub(crate) use boxed::{BoxSource, BoxTransport};
 pub use decode::decode_message;
 pub use destination::Destination;
 pub use error::{PublishError, SourceError};

@@ -90,7 +90,7 @@ async fn accept(_: Placed, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
 /// Starts the consumers, and waits until they receive events live. `retention` applies to the log and the inboxes.
 async fn start(db: &DatabaseConnection, retention: Option<Duration>) -> Result<Service> {
     let cleanup = CleanupConfig::default().interval(Duration::from_millis(200)).pause_factor(0);
-    let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()));
+    let mut builder = Service::builder(db.clone());
     if let Some(age) = retention {
         builder = builder.retention(Retention::For(age)).cleanup_config(cleanup);
     }

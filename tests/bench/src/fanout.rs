@@ -122,8 +122,8 @@ impl Pipeline {
     }
 
     async fn start(&self, db: &DatabaseConnection) -> Result<Service> {
-        let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()))
-            .consumer(CONSUMER, |consumer| consumer.batch_size(self.batch_size).on(record));
+        let mut builder =
+            Service::builder(db.clone()).consumer(CONSUMER, |consumer| consumer.batch_size(self.batch_size).on(record));
         if let Some(broker) = self.broker {
             builder = builder.add_relay(Relay::builder(db.clone(), broker).beside_feed());
         }

@@ -35,7 +35,7 @@ pub(crate) async fn run(TestClockArguments { days, options }: &TestClockArgument
 async fn run_once(side: Side, days: u32) -> Result<f64> {
     let database = BenchDatabase::with_orders(DatabaseKind::Sqlite).await?;
     let db = &database.conn;
-    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone())).consumer("bench", |consumer| match side {
+    let service = Service::builder(db.clone()).consumer("bench", |consumer| match side {
         Side::Ours => consumer.on(schedule_again),
         Side::Baseline => consumer.on(async |_: Raised, _: Delivery, _: &Tx| Ok(())),
     });

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_brokers::{AwsTransport, SqsSource};
-use outbox_runtime::{Projection, Service, transport::DatabaseBus};
+use outbox_runtime::{Projection, Service};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use crate::{
@@ -102,7 +102,7 @@ async fn feed_and_topic_both_deliver() {
     account.subscribe(GROUP).await;
     let local = Db::new().await;
     let remote = Db::new().await;
-    let service = Service::builder(local.conn.clone(), DatabaseBus::new(local.conn.clone()))
+    let service = Service::builder(local.conn.clone())
         .publish_to(AwsTransport::new(&account.config, &account.arn).unwrap())
         .projection("totals", |projection| projection.table("applied").on(record));
     let service = service.start().await.unwrap();
@@ -130,7 +130,8 @@ async fn real_purchases_reach_two_consumers_through_a_topic() {
     let account = Account::start(Kind::Topic).await;
     let db = Db::new().await;
     let names = ["revenue", "loyalty"];
-    let mut service = Service::builder(db.conn.clone(), AwsTransport::new(&account.config, &account.arn).unwrap());
+    let mut service =
+        Service::builder(db.conn.clone()).transport(AwsTransport::new(&account.config, &account.arn).unwrap());
     for name in names {
         account.subscribe(name).await;
         service = service.consumer(name, |consumer| consumer.batch_size(64).on(record));

@@ -248,7 +248,8 @@ async fn serve_shop(url: &str, servers: Option<&str>) -> Result<()> {
 /// Runs the other team's service. Only returns after an error.
 async fn serve_finance(url: &str, servers: &str) -> Result<()> {
     let db = database::open(url, false).await?;
-    let service = Service::builder(db, KafkaTransport::new(kafka_config(servers)))
+    let service = Service::builder(db)
+        .transport(KafkaTransport::new(kafka_config(servers)))
         .without_relay()
         .consumer(FINANCE, |consumer| configure(consumer.on(revenue::handle)));
     Box::pin(service.start().await?.run_until(pending::<()>())).await?;

@@ -193,9 +193,10 @@ impl Patroni {
 }
 
 /// Runs the service with its default settings. Only returns after an error.
-async fn serve<T: Transport>(url: &str, transport: impl FnOnce(DatabaseConnection) -> T) -> Result<()> {
+async fn serve<T: Transport + 'static>(url: &str, transport: impl FnOnce(DatabaseConnection) -> T) -> Result<()> {
     let db = database::open(url, false).await?;
-    let service = Service::builder(db.clone(), transport(db))
+    let service = Service::builder(db.clone())
+        .transport(transport(db))
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)))
         .consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)));

@@ -155,7 +155,8 @@ async fn serve(url: &str, index: i32, release: &str) -> Result<()> {
         drop(stop);
     });
     let db = database::open(url, false).await?;
-    let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()).lease(LEASE))
+    let mut builder = Service::builder(db.clone())
+        .transport(DatabaseBus::new(db.clone()).lease(LEASE))
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)).lease(LEASE))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)).lease(LEASE));
     if release == NEW {

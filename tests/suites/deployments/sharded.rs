@@ -244,7 +244,7 @@ async fn shop(server: &str) -> Result<()> {
 async fn serve(server: &str, name: &str, node: &str) -> Result<()> {
     let nats = NatsTransport::connect(node, ConnectOptions::new()).await?;
     let nats = nats.create_stream(Config { num_replicas: 3, ..Config::default() });
-    let mut builder = Service::builder(open(server, name).await?, nats);
+    let mut builder = Service::builder(open(server, name).await?).transport(nats);
     if name == CENTRAL {
         builder = builder
             .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)))

@@ -111,7 +111,7 @@ async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
 
 /// Starts a service that only fires timers.
 async fn start_timers(db: &TestDb) -> Service {
-    let service = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap()).without_relay();
+    let service = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap()).without_relay();
     service.add_timers(db.conn.clone()).start().await.unwrap()
 }
 
@@ -138,7 +138,7 @@ async fn timer_does_not_delay_later_events(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn service_with_the_database_transport_fires_timers(db: TestDb) {
     schedule::<Alarm>(&db, 1, "wake", earlier(), rang(7)).await;
-    let service = Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone())).start().await.unwrap();
+    let service = Service::builder(db.conn.clone()).start().await.unwrap();
     db.until(WAITING, 0).await;
     assert!(service.status().relay().is_none());
     assert_eq!((logged(&db, "number").await, db.rows("outbox_relays").await), (vec![(1, 7)], 0));

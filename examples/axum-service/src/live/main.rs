@@ -78,7 +78,7 @@ async fn main() -> anyhow::Result<()> {
     let db = Database::connect(options).await?;
     db.execute_unprepared(SCHEMA).await?;
     outbox_runtime::migrate(&db).await?;
-    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()));
+    let service = Service::builder(db.clone());
     let service = service.consumer("kitchen", |consumer| consumer.on(create_ticket)).start().await?;
 
     let updates = Updates::new();

@@ -1,7 +1,7 @@
 //! Creates the library's tables, and runs the consumers.
 
 use loco_rs::prelude::*;
-use outbox_runtime::{Service, ServiceBuilder, transport::DatabaseBus};
+use outbox_runtime::{Service, ServiceBuilder};
 use serde::Deserialize;
 use tokio::{sync::oneshot, task::JoinHandle};
 
@@ -9,8 +9,8 @@ use crate::consumers::kitchen;
 
 // ANCHOR: initializer
 /// Configures the service, for the initializer and for tests.
-pub fn service(ctx: &AppContext) -> ServiceBuilder<DatabaseBus> {
-    Service::builder(ctx.db.clone(), DatabaseBus::new(ctx.db.clone())).consumer(kitchen::NAME, kitchen::configure)
+pub fn service(ctx: &AppContext) -> ServiceBuilder {
+    Service::builder(ctx.db.clone()).consumer(kitchen::NAME, kitchen::configure)
 }
 
 pub struct Outbox;

@@ -61,8 +61,8 @@ async fn void(event: OrderCancelled, _: Delivery, tx: &Tx) -> anyhow::Result<()>
 }
 
 /// Configures the service's relay and consumer.
-pub fn service<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
+pub fn service(db: DatabaseConnection) -> ServiceBuilder {
     // Orders may have been placed before this service first starts.
     let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(bill).on(void);
-    Service::builder(db, transport).consumer("billing", configure)
+    Service::builder(db).consumer("billing", configure)
 }

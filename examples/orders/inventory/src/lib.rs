@@ -74,8 +74,8 @@ pub async fn seed(db: &DatabaseConnection) -> Result<(), DbErr> {
 }
 
 /// Configures the service's relay and consumer.
-pub fn service<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
+pub fn service(db: DatabaseConnection) -> ServiceBuilder {
     // Orders may have been placed before this service first starts.
     let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(reserve).on(release);
-    Service::builder(db, transport).consumer("inventory", configure)
+    Service::builder(db).consumer("inventory", configure)
 }

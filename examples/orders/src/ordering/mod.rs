@@ -59,8 +59,8 @@ async fn create_tables(db: &DatabaseConnection) -> anyhow::Result<()> {
 }
 
 /// Configures the service's relay, consumer and projection.
-fn builder<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
-    Service::builder(db.clone(), transport)
+fn builder(db: DatabaseConnection) -> ServiceBuilder {
+    Service::builder(db.clone())
         .consumer("ordering", |consumer| consumer.start_from(StartFrom::Beginning).on(update_order))
         .projection("sales", |projection| projection.entity(sales::Entity).order_by_aggregate().log(db).on(sales::add))
 }
@@ -68,7 +68,7 @@ fn builder<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder
 pub async fn run() -> anyhow::Result<()> {
     let db = service::database("ordering").await?;
     create_tables(&db).await?;
-    let service = builder(db.clone(), service::nats().await?);
+    let service = builder(db.clone()).transport(service::nats().await?);
     let app = http::routes(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;

@@ -43,9 +43,9 @@ impl Shop {
         create_table(&billing, orders_billing::Entity).await?;
         let nats = nats().await?;
         let app = TestService::builder()
-            .service(builder(ordering.clone(), nats.clone()))
-            .service(orders_inventory::service(inventory.clone(), nats.clone()))
-            .service(orders_billing::service(billing.clone(), nats))
+            .service(builder(ordering.clone()).transport(nats.clone()))
+            .service(orders_inventory::service(inventory.clone()).transport(nats.clone()))
+            .service(orders_billing::service(billing.clone()).transport(nats))
             .start()
             .await?;
         Ok(Self { app, ordering, inventory, billing })
@@ -141,9 +141,9 @@ async fn order_paid_after_its_timer_fired_stays_paid() -> Result<(), TestError> 
 #[tokio::test]
 async fn services_match_their_contracts_and_map() -> Result<()> {
     let nats = nats().await?;
-    let ordering = builder(DatabaseConnection::default(), nats.clone());
-    let inventory = orders_inventory::service(DatabaseConnection::default(), nats.clone());
-    let billing = orders_billing::service(DatabaseConnection::default(), nats);
+    let ordering = builder(DatabaseConnection::default()).transport(nats.clone());
+    let inventory = orders_inventory::service(DatabaseConnection::default()).transport(nats.clone());
+    let billing = orders_billing::service(DatabaseConnection::default()).transport(nats);
     Contracts::new(&ordering).service(&inventory).service(&billing).producer("contracts/schemas").check()?;
     let map = EventMap::new(&ordering).service(&inventory).service(&billing);
     expect_file!["../../snapshots/events.mmd"].assert_eq(&map.to_string());

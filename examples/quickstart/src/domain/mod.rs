@@ -13,8 +13,9 @@ pub fn service(
     db: &DatabaseConnection,
     bus: DatabaseBus,
     configure: impl Fn(ConsumerBuilder) -> ConsumerBuilder,
-) -> ServiceBuilder<DatabaseBus> {
-    Service::builder(db.clone(), bus)
+) -> ServiceBuilder {
+    Service::builder(db.clone())
+        .transport(bus)
         .consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)))
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)))

@@ -61,7 +61,8 @@ pub async fn serve(url: &str, release: Release) -> Result<()> {
         process::exit(1);
     });
     let db = connect(url).await?;
-    let mut service = Service::builder(db.clone(), DatabaseBus::new(db).lease(LEASE))
+    let mut service = Service::builder(db.clone())
+        .transport(DatabaseBus::new(db).lease(LEASE))
         .projection(leaderboard::NAME, |projection| {
             with_failures(leaderboard::configure(projection), release).lease(LEASE)
         })

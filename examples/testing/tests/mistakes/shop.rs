@@ -27,8 +27,8 @@ pub enum Mistake {
     MisspelledField,
 }
 
-pub fn service(db: DatabaseConnection, mailer: Fake, gateway: Fake, mistake: Mistake) -> ServiceBuilder<DatabaseBus> {
-    let service = Service::builder(db.clone(), DatabaseBus::new(db))
+pub fn service(db: DatabaseConnection, mailer: Fake, gateway: Fake, mistake: Mistake) -> ServiceBuilder {
+    let service = Service::builder(db)
         .consumer("mail", |consumer| mail(consumer, mailer, mistake))
         .consumer("loyalty", |consumer| loyalty(consumer, mistake))
         .consumer("expiry", |consumer| expiry(consumer, mistake))

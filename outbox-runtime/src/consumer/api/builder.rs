@@ -180,7 +180,7 @@ impl Consumer {
 /// # async fn update_totals(_: Envelope, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
 /// async fn start(db: sea_orm::DatabaseConnection) -> anyhow::Result<Service> {
-///     let service = Service::builder(db.clone(), DatabaseBus::new(db));
+///     let service = Service::builder(db);
 ///     let service = service.projection("order-totals", |projection| projection.table("totals").on(update_totals));
 ///     Ok(service.start().await?)
 /// }

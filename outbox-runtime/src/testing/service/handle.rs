@@ -39,7 +39,7 @@ use crate::{
 /// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
 /// async fn late_fee_is_billed(db: sea_orm::DatabaseConnection) -> anyhow::Result<()> {
-///     let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()));
+///     let service = Service::builder(db.clone());
 ///     let app = TestService::new(service.consumer("billing", |consumer| consumer.on(bill))).await?;
 ///
 ///     let week = Duration::from_hours(7 * 24);
@@ -110,7 +110,7 @@ impl TestService {
     /// # Errors
     ///
     /// Fails like [`TestServiceBuilder::start`].
-    pub async fn new<T>(service: ServiceBuilder<T>) -> Result<Self, TestError> {
+    pub async fn new(service: ServiceBuilder) -> Result<Self, TestError> {
         Self::builder().service(service).start().await
     }
 
@@ -303,7 +303,7 @@ pub struct TestServiceBuilder {
 impl TestServiceBuilder {
     /// Adds a service. Services may have separate databases or share one, but must not repeat a consumer in a database.
     /// One builder stands for all replicas.
-    pub fn service<T>(mut self, service: ServiceBuilder<T>) -> Self {
+    pub fn service(mut self, service: ServiceBuilder) -> Self {
         self.services.push(service.into_blueprint());
         self
     }

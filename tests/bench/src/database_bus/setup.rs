@@ -51,7 +51,7 @@ impl Consumers {
     /// Starts a service, and waits until its sources are connected.
     pub(super) async fn start(self, db: &DatabaseConnection, notify: bool) -> Result<Service> {
         let names = self.names();
-        let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()).listen(notify));
+        let mut builder = Service::builder(db.clone()).transport(DatabaseBus::new(db.clone()).listen(notify));
         if notify {
             builder = builder.add_notifier(db.clone());
         }

@@ -46,7 +46,7 @@ impl Incident {
 
     /// Starts a service, and waits until its source is connected.
     pub(super) async fn start_service(self, db: &DatabaseConnection) -> Result<Service> {
-        let builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()));
+        let builder = Service::builder(db.clone());
         let service = Box::pin(builder.consumer(CONSUMER, |consumer| self.configure(consumer)).start()).await?;
         wait_for(&service, CONSUMER, |status| status.source_connected && !status.catching_up).await?;
         Ok(service)

@@ -72,7 +72,7 @@ fn billing(consumer: ConsumerBuilder) -> ConsumerBuilder {
 
 /// Runs a service until the consumer has applied the three events of [`save_work`].
 async fn serve(db: DatabaseConnection, name: &str) {
-    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone())).consumer(name, billing);
+    let service = Service::builder(db.clone()).consumer(name, billing);
     let service = service.start().await.unwrap();
     let sql = format!("SELECT 1 FROM applied WHERE consumer = '{name}'");
     while db.query_all_raw(Statement::from_string(db.get_database_backend(), &sql)).await.unwrap().len() < 3 {

@@ -34,7 +34,8 @@ async fn service_verifies_repeatedly_against_the_log_of_its_transport(db: TestDb
     let producer = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&producer).await;
     save_orders(&producer, 1, 1).await;
-    let builder = Service::builder(db.conn.clone(), DatabaseBus::new(producer.conn.clone()))
+    let builder = Service::builder(db.conn.clone())
+        .transport(DatabaseBus::new(producer.conn.clone()))
         .without_relay()
         .consumer("billing", |consumer| consumer.start_from(StartFrom::Beginning).on(ignore));
     let service = within(builder.verify_every(INTERVAL).start()).await.unwrap();
@@ -51,7 +52,7 @@ async fn consumer_that_another_replica_has_claimed_is_not_verified(db: TestDb) {
         .await;
     let (_first, claimed) = Broker::new();
     let (_second, free) = Broker::new();
-    let builder = Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()))
+    let builder = Service::builder(db.conn.clone())
         .add_consumer(billing(&db), claimed)
         .add_consumer(Consumer::builder(db.conn.clone(), "mail").on(ignore), free);
     let service = within(builder.verify_every(INTERVAL).start()).await.unwrap();

@@ -215,7 +215,8 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     fixtures::create_tables(&db).await;
     let bus = DatabaseBus::new(db.conn.clone());
     subscribe(&db, "billing").await.unwrap();
-    let builder = Service::builder(db.conn.clone(), bus)
+    let builder = Service::builder(db.conn.clone())
+        .transport(bus)
         .consumer("billing", |consumer| consumer.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())));
     let service = within(builder.start()).await.unwrap();
     let first = save_orders(&db, 1, 1).await[0];

@@ -192,7 +192,8 @@ async fn feed_and_webhook_both_deliver() {
     // The outage lasts until these are cleared.
     *receiver.responses.lock().unwrap() = vec![(StatusCode::SERVICE_UNAVAILABLE, None); 100_000];
     let relay = long_lease_relay(&db.conn, HttpPublisher::new(receiver.url()).unwrap()).beside_feed();
-    let service = Service::builder(db.conn.clone(), bus(&db)).add_relay(relay).projection("journal", |_| journal(&db));
+    let service =
+        Service::builder(db.conn.clone()).transport(bus(&db)).add_relay(relay).projection("journal", |_| journal(&db));
     let service = within(service.start()).await.unwrap();
     join(&db, 1..=1).await;
     let mut relay = service.status().relay().unwrap();

@@ -78,9 +78,10 @@ async fn idle_redis_source_becomes_ready() {
 }
 
 /// Starts a service whose broker is down, and saves an event.
-async fn start_during_outage(db: &TestDb, transport: impl Transport) -> Service {
+async fn start_during_outage(db: &TestDb, transport: impl Transport + 'static) -> Service {
     db.create_table(order::Entity).await;
-    let builder = Service::builder(db.conn.clone(), transport).consumer("billing", |consumer| consumer.on(accept));
+    let builder =
+        Service::builder(db.conn.clone()).transport(transport).consumer("billing", |consumer| consumer.on(accept));
     let service = within(builder.start()).await.unwrap();
     let health = service.status().health();
     assert!(health.live && health.ready && health.reason.is_some(), "{health:?}");
@@ -88,7 +89,7 @@ async fn start_during_outage(db: &TestDb, transport: impl Transport) -> Service 
     service
 }
 
-async fn assert_starts_and_stops(transport: impl Transport) {
+async fn assert_starts_and_stops(transport: impl Transport + 'static) {
     let db = TestDb::new(Kind::Sqlite).await;
     let service = Box::pin(start_during_outage(&db, transport)).await;
     within(service.stop()).await.unwrap();

@@ -29,7 +29,7 @@ use crate::{
 #[databases(sqlite, postgres, mariadb)]
 async fn old_replica_moves_events_for_a_consumer_that_it_does_not_know(db: TestDb) {
     create_tables(&db).await;
-    let old = Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |c| c.on(record));
+    let old = Service::builder(db.conn.clone()).transport(bus(&db)).consumer("billing", |c| c.on(record));
     let old = old.start().await.unwrap();
     let calls = Calls::default();
     let start_new = || calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source());
@@ -53,7 +53,7 @@ async fn old_replica_moves_events_for_a_consumer_that_it_does_not_know(db: TestD
 #[databases(sqlite, postgres, mariadb)]
 async fn consumers_that_start_after_their_producer_run_all_effects(db: TestDb) {
     create_tables(&db).await;
-    let producer = Service::builder(db.conn.clone(), bus(&db)).start().await.unwrap();
+    let producer = Service::builder(db.conn.clone()).transport(bus(&db)).start().await.unwrap();
     // Events stay pending until the first consumer runs, which therefore needs no start.
     let _ = open(&db, 1, 2).await;
     let calls = Calls::default();
@@ -236,7 +236,7 @@ async fn service_runs_on_a_single_connection() {
     let db = TestDb::new(Kind::Sqlite).await;
     create_tables(&db).await;
     let pool = db.connect_with(1).await;
-    let service = Service::builder(pool.clone(), DatabaseBus::new(pool)).consumer("billing", |c| c.on(record));
+    let service = Service::builder(pool).consumer("billing", |c| c.on(record));
     let service = service.start().await.unwrap();
     let _ = open(&db, 1, 5).await;
     until_applied(&db, "billing", 5).await;

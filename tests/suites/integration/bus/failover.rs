@@ -46,7 +46,7 @@ async fn start(db: &TestDb, limit: watch::Receiver<i64>) -> Service {
         tx.execute_unprepared(&format!("INSERT INTO applied VALUES ('{consumer}', '{id}')")).await?;
         Ok::<_, HandlerError>(())
     };
-    let service = Service::builder(db.conn.clone(), bus(db)).consumer("billing", |c| c.on(handler.clone()));
+    let service = Service::builder(db.conn.clone()).transport(bus(db)).consumer("billing", |c| c.on(handler.clone()));
     let service = service.projection("visits", |p| p.unmanaged_tables().lease(Duration::from_secs(3)).on(handler));
     let service = service.start().await.unwrap();
     db.until(r#"SELECT count(*) FROM consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 2).await;

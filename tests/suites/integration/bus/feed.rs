@@ -50,7 +50,7 @@ async fn projection_with_two_replicas_applies_saves_in_commit_order(db: TestDb) 
     let mut replicas = Vec::new();
     for is_standby in [false, true] {
         // The consumer makes both replicas move.
-        let replica = Service::builder(db.connect().await, bus(&db)).consumer("billing", |c| c.on(record));
+        let replica = Service::builder(db.connect().await).transport(bus(&db)).consumer("billing", |c| c.on(record));
         let replica = replica.projection("arrivals", |p| p.table("arrivals").on(record_arrival)).start().await.unwrap();
         let mut status = replica.status().consumer("arrivals").unwrap();
         within(status.wait_for(|s| if is_standby { s.standby } else { s.caught_up })).await.map(drop).unwrap();
@@ -119,7 +119,7 @@ async fn contending_writers_and_movers_keep_one_order_without_duplicates(db: Tes
 
 #[databases(postgres)]
 async fn cached_queue_positions_are_refused_at_startup(db: TestDb) {
-    let start = || Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |c| c.on(record)).start();
+    let start = || Service::builder(db.conn.clone()).transport(bus(&db)).consumer("billing", |c| c.on(record)).start();
     db.run("ALTER TABLE outbox_pending ALTER position SET CACHE 20").await;
     let error = messages(within(start()).await.unwrap_err());
     let remedy = "ALTER TABLE outbox_pending ALTER position SET CACHE 1 SET INCREMENT 1";
@@ -134,7 +134,7 @@ async fn relaxed_flushing_is_refused_at_startup(kind: Kind) {
     let server = DatabaseServer::start(kind).await;
     let db = TestDb::empty_on(kind, server.url()).await;
     db.migrate().await;
-    let start = || Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |c| c.on(record)).start();
+    let start = || Service::builder(db.conn.clone()).transport(bus(&db)).consumer("billing", |c| c.on(record)).start();
     db.run("SET GLOBAL innodb_flush_log_at_trx_commit = 2").await;
     let error = messages(within(start()).await.unwrap_err());
     assert!(error.contains("set `innodb_flush_log_at_trx_commit` to 1"), "{error}");
@@ -372,7 +372,7 @@ async fn feed_works_through_a_pooler_in_transaction_mode(db: TestDb) {
     let mut pooled = db.share();
     pooled.conn = pgbouncer.connect(&db, 4).await;
     pooled.run("SET synchronous_commit = on").await;
-    let service = Service::builder(pooled.conn.clone(), bus(&pooled)).consumer("billing", |c| c.on(record));
+    let service = Service::builder(pooled.conn.clone()).transport(bus(&pooled)).consumer("billing", |c| c.on(record));
     let service = service.start().await.unwrap();
     for id in 0..10 {
         let _ = open(&pooled, id, 3).await;

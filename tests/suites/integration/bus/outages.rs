@@ -50,7 +50,8 @@ async fn unreadable_page_stops_only_the_source_that_needs_it(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn idle_service_stays_ready_and_reports_the_end_of_an_outage(db: TestDb) {
-    let builder = Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |consumer| consumer.on(record));
+    let builder =
+        Service::builder(db.conn.clone()).transport(bus(&db)).consumer("billing", |consumer| consumer.on(record));
     let service = within(builder.start()).await.unwrap();
     let mut status = service.status().consumer("billing").unwrap();
     until(&mut status, |status| status.caught_up && status.health().ready).await;

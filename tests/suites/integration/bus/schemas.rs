@@ -39,7 +39,7 @@ async fn assert_library_tables_are_empty(tenant: &TestDb) {
 /// Saves 20 tallies on the service's pool. For each, a handler runs `select` and saves another in the schema `tenant`.
 async fn assert_only_application_rows_follow_the_handler(db: &TestDb, tenant: &str, select: String) {
     create_tables(db).await;
-    let service = Service::builder(db.conn.clone(), bus(db)).consumer("billing", |consumer| {
+    let service = Service::builder(db.conn.clone()).transport(bus(db)).consumer("billing", |consumer| {
         consumer.on(async move |event: TallyEvent, delivery: Delivery, tx: &Tx| {
             tx.execute_unprepared(&select).await?;
             let id: i64 = delivery.aggregate_id().parse()?;
@@ -65,7 +65,7 @@ async fn assert_only_application_rows_follow_the_handler(db: &TestDb, tenant: &s
 async fn handler_cannot_select_another_database(db: TestDb) {
     let (tenant, _, select) = create_tenant(&db).await;
     create_tables(&db).await;
-    let service = Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |consumer| {
+    let service = Service::builder(db.conn.clone()).transport(bus(&db)).consumer("billing", |consumer| {
         consumer
             .on(async move |_: TallyEvent, _: Delivery, tx: &Tx| Ok(tx.execute_unprepared(&select).await.map(drop)?))
     });
@@ -98,7 +98,7 @@ async fn application_selects_a_schema_on_the_pool(db: TestDb) {
     create_tables(&db).await;
     let (tenant, _, select) = Box::pin(create_tenant(&db)).await;
     let shared = with_pool(&db, 1).await;
-    let service = Service::builder(shared.conn.clone(), bus(&shared)).consumer("billing", |c| c.on(record));
+    let service = Service::builder(shared.conn.clone()).transport(bus(&shared)).consumer("billing", |c| c.on(record));
     let service = service.start().await.unwrap();
     let _ = open(&db, 1, 1).await;
     db.until("SELECT count(*) FROM consumer_processed", 1).await;

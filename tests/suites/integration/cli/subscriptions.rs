@@ -23,7 +23,7 @@ pub async fn start_billing(db: &TestDb) -> Service {
     let bus = DatabaseBus::new(db.conn.clone());
     subscribe(db, "retired").await.unwrap();
     save_orders(db, 3, 1).await;
-    let builder = Service::builder(db.conn.clone(), bus).consumer("billing", |consumer| {
+    let builder = Service::builder(db.conn.clone()).transport(bus).consumer("billing", |consumer| {
         consumer.start_from(StartFrom::Beginning).on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()))
     });
     let service = within(builder.start()).await.unwrap();

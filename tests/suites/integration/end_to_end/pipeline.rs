@@ -552,7 +552,7 @@ impl Pipeline {
 
     async fn relay(&self, reference: &Reference) {
         if let Bus::Database(bus) = &self.publisher.bus {
-            let timers = Box::pin(Service::builder(self.db.conn.clone(), bus.clone()).start()).await.unwrap();
+            let timers = Box::pin(Service::builder(self.db.conn.clone()).transport(bus.clone()).start()).await.unwrap();
             self.converge(reference).await;
             return timers.stop().await.unwrap();
         }

@@ -116,7 +116,8 @@ async fn ended_consumer_is_named_and_the_others_continue() {
         let db = TestDb::new(Kind::Sqlite).await;
         db.create_table(order::Entity).await;
         let trigger = CancellationToken::new();
-        let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap())
+        let builder = Service::builder(db.conn.clone())
+            .transport(LocalBus::new(["billing"]).unwrap())
             .consumer("billing", |consumer| consumer.on(accept))
             .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), EndingSource(trigger.clone(), end));
         let service = within(builder.start()).await.unwrap();
@@ -224,11 +225,11 @@ async fn relay_only_and_consumer_only_services_are_independent() {
     let db = TestDb::new(Kind::Sqlite).await;
     db.create_table(order::Entity).await;
     let bus = LocalBus::new(["billing"]).unwrap();
-    let consuming = Service::builder(db.conn.clone(), bus.clone()).without_relay();
+    let consuming = Service::builder(db.conn.clone()).transport(bus.clone()).without_relay();
     let consuming = consuming.consumer("billing", |consumer| consumer.on(accept)).start().await.unwrap();
     assert!(consuming.status().relay().is_none());
     let mut status = consuming.status().consumer("billing").unwrap();
-    let relaying = Service::builder(db.conn.clone(), bus.clone()).start().await.unwrap();
+    let relaying = Service::builder(db.conn.clone()).transport(bus.clone()).start().await.unwrap();
     Order::place(1).save(&db.conn).await.unwrap();
 
     let seen = relaying.run_until(until(&mut status, |status| status.applied == 1)).await.unwrap();
@@ -314,7 +315,8 @@ async fn relay_runs_until_a_signal_or_its_failure() {
 async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();
-    let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing", "audit"]).unwrap())
+    let builder = Service::builder(db.conn.clone())
+        .transport(LocalBus::new(["billing", "audit"]).unwrap())
         .relay(|relay| relay.relay_id("configured"))
         .consumer("billing", |consumer| consumer.on(accept))
         .consumer("audit", |consumer| consumer.on(accept));
@@ -333,7 +335,7 @@ async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
 #[tokio::test]
 async fn transport_error_starts_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
+    let builder = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap());
     let result = builder.consumer("audit", |consumer| consumer.on(accept)).start().await;
     assert!(matches!(result, Err(ServiceError::Transport(_))), "{result:?}");
     assert_eq!(db.rows("outbox_relays").await, 0);
@@ -342,7 +344,7 @@ async fn transport_error_starts_nothing() {
 #[tokio::test]
 async fn database_transport_refuses_relay_options_and_a_missing_outbox() {
     let db = TestDb::empty(Kind::Sqlite).await;
-    let builder = || Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()));
+    let builder = || Service::builder(db.conn.clone());
     let result = builder().relay(|relay| relay.relay_id("unused")).start().await;
     assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains("no relay")), "{result:?}");
     let result = builder().start().await;
@@ -412,7 +414,8 @@ async fn repeated_name_of_an_added_consumer_is_rejected() {
 #[tokio::test]
 async fn repeated_consumer_name_is_rejected() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let builder = Service::builder(db.conn.clone(), SharedGroups)
+    let builder = Service::builder(db.conn.clone())
+        .transport(SharedGroups)
         .consumer("billing", |consumer| consumer.on(accept))
         .consumer("billing", |consumer| consumer.on(accept));
     let result = within(builder.start()).await;

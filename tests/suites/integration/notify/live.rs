@@ -98,7 +98,7 @@ async fn only_committed_attempt_updates_every_replica(db: TestDb) {
         replica.read(1, "old").await;
         replica.read(2, "old").await;
     }
-    let service = Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()));
+    let service = Service::builder(db.conn.clone());
     let service = service.consumer("kitchen", |consumer| consumer.on(fail_once)).start().await.unwrap();
     Order::place(1).save(&db.conn).await.unwrap();
     for replica in &mut replicas {

@@ -10,7 +10,8 @@ async fn expired_events_make_a_projection_wait_while_its_service_runs(db: TestDb
     seed(&db, 2).await;
     assert_eq!(expire(&db).await, 4);
     let ignore = async |_: Activity, _: Delivery, _: &Tx| Ok(());
-    let service = Service::builder(db.conn.clone(), bus(&db))
+    let service = Service::builder(db.conn.clone())
+        .transport(bus(&db))
         .projection("totals", |projection| projection.table("totals").on(apply))
         .consumer("mailer", |consumer| consumer.start_from(StartFrom::Now).on(ignore));
     let service = within(service.start()).await.unwrap();

@@ -171,7 +171,8 @@ async fn service_deletes_nothing_until_all_its_readers_have_subscribed(db: TestD
     db.until(PROTECTIONS, 0).await;
     let (is_reachable, source) = IdleSource::new(false);
     let late = Consumer::builder(db.conn.clone(), "late").start_from(StartFrom::Now).on(record::<Joined>);
-    let service = Service::builder(db.conn.clone(), bus(&db))
+    let service = Service::builder(db.conn.clone())
+        .transport(bus(&db))
         .retention(Retention::For(HOUR))
         .cleanup_config(fast_cleanup())
         .add_consumer(late, source);

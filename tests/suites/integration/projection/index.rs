@@ -360,8 +360,7 @@ async fn unsupported_combinations_fail_at_startup(db: TestDb) {
 async fn test_service_drives_an_index(db: TestDb) {
     create_people(&db, 1..=3).await;
     let search = Search::new(Mode::Up);
-    let service = Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()))
-        .projection("search", |projection| projection.index(search.clone()));
+    let service = Service::builder(db.conn.clone()).projection("search", |projection| projection.index(search.clone()));
     let app = Box::pin(TestService::new(service)).await.unwrap();
     join(&db, 1..=3).await;
     app.settle().await.unwrap();

@@ -228,7 +228,8 @@ async fn projection_keeps_its_progress_and_can_be_rebuilt(db: TestDb) {
 async fn local_readers_do_not_wait_for_a_source_that_cannot_connect(db: TestDb) {
     create_model(&db).await;
     let (_is_reachable, source) = IdleSource::new(false);
-    let service = Service::builder(db.conn.clone(), bus(&db))
+    let service = Service::builder(db.conn.clone())
+        .transport(bus(&db))
         .add_consumer(billing(&db), source)
         .projection("totals", |totals| totals.table("totals").on(apply));
     let service = Box::pin(service.start()).await.unwrap();

@@ -135,7 +135,8 @@ async fn retention_that_is_deployed_with_a_consumer_deletes_nothing_before_its_c
         tx.execute_unprepared(&format!("INSERT INTO archived_sales VALUES ({})", delivery.aggregate_id())).await?;
         Ok(())
     };
-    let service = Service::builder(db.conn.clone(), bus(&db))
+    let service = Service::builder(db.conn.clone())
+        .transport(bus(&db))
         .retention(Retention::For(30 * 24 * HOUR))
         .cleanup_config(fast_cleanup())
         .consumer("archive", |consumer| consumer.start_from(StartFrom::Beginning).batch_size(64).on(archive));

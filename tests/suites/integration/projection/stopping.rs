@@ -87,7 +87,8 @@ async fn undecodable_events_stop_a_projection_until_they_are_replaced(db: TestDb
 async fn stop_is_reported_and_affects_neither_readiness_nor_other_readers(db: TestDb) {
     make_ledger(&db.conn).await;
     create_model(&db).await;
-    let service = Service::builder(db.conn.clone(), bus(&db))
+    let service = Service::builder(db.conn.clone())
+        .transport(bus(&db))
         .projection("journal", |_| failing_with(&db, || permanent("injected failure")))
         .projection("totals", |projection| projection.table("totals").on(apply));
     let service = within(service.start()).await.unwrap();

@@ -24,7 +24,7 @@ use crate::{
 const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
 
 type Time = DateTime<Utc>;
-type Release = ServiceBuilder<DatabaseBus>;
+type Release = ServiceBuilder;
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "chore.due", version = 1)]

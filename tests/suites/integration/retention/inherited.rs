@@ -34,7 +34,7 @@ async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db:
     let (_, live) = shop(&db, 1, 3).await;
     let service = |retention| {
         let bus = LocalBus::new(["billing"]).unwrap();
-        Service::builder(db.conn.clone(), bus).without_relay().retention(Retention::For(retention))
+        Service::builder(db.conn.clone()).transport(bus).without_relay().retention(Retention::For(retention))
     };
     let consumer = |name: &str| Consumer::builder(db.conn.clone(), name).cleanup_config(fast_cleanup()).on(book);
     for name in ["billing", "explicit"] {

@@ -20,8 +20,8 @@ use crate::{
 
 const EVENTS: &str = "SELECT count(*) FROM outbox_events";
 
-fn service(db: &TestDb, retention: Retention) -> ServiceBuilder<DatabaseBus> {
-    Service::builder(db.conn.clone(), bus(db)).retention(retention).cleanup_config(fast_cleanup())
+fn service(db: &TestDb, retention: Retention) -> ServiceBuilder {
+    Service::builder(db.conn.clone()).transport(bus(db)).retention(retention).cleanup_config(fast_cleanup())
 }
 
 /// Waits until this number of subscriptions have stored that they have read the whole feed.
@@ -115,7 +115,7 @@ async fn service_cleans_up_with_either_transport(db: TestDb) {
         let _ = open(&db, i64::from(has_relay) + 1, 2).await;
         published_long_ago(&db).await;
         let started = if has_relay {
-            let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
+            let builder = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap());
             builder.retention(retention).cleanup_config(fast_cleanup()).start().await
         } else {
             service(&db, retention).start().await

@@ -182,7 +182,8 @@ async fn interrupted_migration_fails_the_check_on_mariadb() {
 /// Starts a replica of the current release, as its `main` function would.
 async fn start_replica(db: &TestDb) -> Service {
     assert!(MigrateOptions::default().run(&db.conn).await.unwrap().is_empty());
-    let service = Service::builder(db.conn.clone(), bus(db)).consumer("billing", |consumer| consumer.on(record));
+    let service =
+        Service::builder(db.conn.clone()).transport(bus(db)).consumer("billing", |consumer| consumer.on(record));
     within(service.start()).await.unwrap()
 }
 

@@ -29,7 +29,7 @@ async fn settled(db: &TestDb, sku: &str) -> TestService {
     db.run("CREATE TABLE sizes (size BIGINT NOT NULL)").await;
     // An aggregate of another service has a table with this name.
     db.run("CREATE TABLE accounts (id BIGINT NOT NULL)").await;
-    let service = Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()))
+    let service = Service::builder(db.conn.clone())
         .projection("sizes", |projection| projection.table("sizes").table("accounts").on(count_lines));
     let app = TestService::new(service).await.unwrap();
     let mut cart = Cart::open("a", "Ada");

@@ -104,8 +104,8 @@ pub fn saga<Reply: Payload>() -> Saga {
         .unwrap()
 }
 
-pub fn service() -> ServiceBuilder<DatabaseBus> {
-    Service::builder(DatabaseConnection::default(), DatabaseBus::new(DatabaseConnection::default()))
+pub fn service() -> ServiceBuilder {
+    Service::builder(DatabaseConnection::default())
 }
 
 #[allow(clippy::unused_async, reason = "handlers are async")]

@@ -9,17 +9,17 @@ use outbox_runtime::{
 use super::fixture::*;
 use crate::fixtures::tally::{Opened, Tally};
 
-fn local(db: &TestDb) -> ServiceBuilder<DatabaseBus> {
+fn local(db: &TestDb) -> ServiceBuilder {
     service(db).projection("report", |report| report.table("notes").on(note_id::<Opened>))
 }
 
-fn combined(db: &TestDb) -> ServiceBuilder<DatabaseBus> {
+fn combined(db: &TestDb) -> ServiceBuilder {
     local(db).publish_to(LocalBus::new(["audit"]).unwrap())
 }
 
 /// Starts `shop` and a consumer on the broker.
 async fn with_audit(
-    shop: ServiceBuilder<DatabaseBus>,
+    shop: ServiceBuilder,
     inbox: &TestDb,
     configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) -> TestService {

@@ -107,13 +107,13 @@ pub fn report(db: &TestDb) -> ProjectionBuilder {
     Projection::builder(db.conn.clone(), "report").table("notes")
 }
 
-pub fn service(db: &TestDb) -> ServiceBuilder<DatabaseBus> {
-    Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()))
+pub fn service(db: &TestDb) -> ServiceBuilder {
+    Service::builder(db.conn.clone())
 }
 
 /// Returns a service on a broker that accepts one consumer.
-pub fn on_broker(db: &TestDb, consumer: &str) -> ServiceBuilder<LocalBus> {
-    Service::builder(db.conn.clone(), LocalBus::new([consumer]).unwrap())
+pub fn on_broker(db: &TestDb, consumer: &str) -> ServiceBuilder {
+    Service::builder(db.conn.clone()).transport(LocalBus::new([consumer]).unwrap())
 }
 
 /// Starts the consumers on the database transport.

@@ -5,7 +5,7 @@ async fn bill(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
 }
 
 fn configure(db: sea_orm::DatabaseConnection) {
-    let _ = Service::builder(db.clone(), DatabaseBus::new(db)).consumer("billing", |consumer| {
+    let _ = Service::builder(db).consumer("billing", |consumer| {
         consumer.on(bill);
     });
 }

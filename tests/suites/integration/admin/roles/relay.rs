@@ -95,7 +95,7 @@ async fn wake_on_notification(fixture: &RoleFixture, Client { db, .. }: &Client)
 /// Exercises the retention of a service without a relay.
 async fn advertise_retention(fixture: &RoleFixture, client: &Client) {
     let combined = fixture.login_as(&["outbox_writer", "outbox_relay"]).await;
-    let service = Service::builder(combined.db.clone(), DatabaseBus::new(combined.db.clone()));
+    let service = Service::builder(combined.db.clone());
     let service = Box::pin(service.retention(Retention::Forever).start()).await.unwrap();
     service.stop().await.unwrap();
     client.merge_statements(&combined, "outbox_retentions");

@@ -153,7 +153,8 @@ async fn service_on_a_broker_needs_the_setting_to_read_the_feed(db: TestDb) {
     let broker = Broker::new(State::Up);
     join(&db, 1..=1).await;
     publish_all(&db, broker.clone()).await;
-    let service = || Service::builder(db.conn.clone(), broker.clone()).add_consumer(journal(&db), bus(&db).source());
+    let service =
+        || Service::builder(db.conn.clone()).transport(broker.clone()).add_consumer(journal(&db), bus(&db).source());
     let error = messages(within(service().start()).await.unwrap_err());
     assert!(error.contains("beside_feed") || error.contains("publish_to"), "{error}");
     assert_eq!((db.rows("outbox_fanout").await, db.rows("outbox_subscriptions").await), (0, 0));

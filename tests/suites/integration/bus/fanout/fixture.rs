@@ -94,7 +94,7 @@ impl Transport for Broker {
 
 /// Starts a replica with the projection `journal`. The release with a `broker` also publishes to it.
 pub async fn deploy(db: &TestDb, broker: Option<&Broker>) -> Service {
-    let mut service = Service::builder(db.conn.clone(), bus(db));
+    let mut service = Service::builder(db.conn.clone()).transport(bus(db));
     if let Some(broker) = broker {
         service = service.publish_to(broker.clone()).relay(|relay| {
             relay

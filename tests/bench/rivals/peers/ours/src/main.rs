@@ -9,7 +9,6 @@ use outbox_runtime::{
     aggregate::{Append as _, SaveError, TxPolicy},
     consumer::ConsumerBuilder,
     transact,
-    transport::DatabaseBus,
 };
 use peer_driver::{Change, Contender, Handler, Settings};
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Statement, Value};
@@ -39,7 +38,7 @@ impl Contender for Ours {
 
     async fn start(settings: &Settings) -> Result<Self> {
         let ours = Self::open(settings).await?;
-        let mut builder = Service::builder(ours.db.clone(), DatabaseBus::new(ours.db.clone()));
+        let mut builder = Service::builder(ours.db.clone());
         for handler in Handler::all(settings) {
             builder = if settings.projections {
                 // All handlers write the same table.
