@@ -11,7 +11,7 @@ pub use crate::store::{
     outbox::erasure::ErasedAggregate,
 };
 use crate::{
-    aggregate::{EraseRequest, Erasure, SaveError, erase_aggregate},
+    aggregate::{ConnectionKind, EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{StoreError, Tx, read_committed},
     event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     store::{
@@ -118,7 +118,7 @@ pub async fn erase(
         }
         let aggregate_id = Ok(id.to_owned());
         let request = EraseRequest { aggregate, sequence_name, aggregate_id, select_row: None, audit, is_partial };
-        erase_aggregate(&tx, request).await.map_err(|error| AdminError::Erase(Box::new(error)))
+        erase_aggregate(ConnectionKind::Tx(&tx), request).await.map_err(|error| AdminError::Erase(Box::new(error)))
     });
     let result: Result<Erasure, AdminError> = work.await;
     if result.is_err() || options.dry_run {

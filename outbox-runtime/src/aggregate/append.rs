@@ -5,22 +5,18 @@
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
-use sea_orm::{
-    DbBackend, EntityTrait, PrimaryKeyTrait, QueryTrait as _, Statement,
-    sea_query::{FromValueTuple as _, ValueTuple},
-};
+use sea_orm::{DbBackend, EntityTrait, PrimaryKeyTrait, Statement, sea_query::ValueTuple};
 use tracing::Instrument as _;
 
 use super::{
-    connection::OutboxTransaction,
+    connection::{ConnectionKind, OutboxTransaction},
     erase::{EraseRequest, Erasure, erase_aggregate},
     error::SaveError,
     key,
-    load::KeyOf,
     pending::{PendingEvent, PendingTimer},
     placeholder::Placeholders,
     root::Aggregate,
-    save::{StoredEvent, append_events, build_events, prepare_rootless},
+    save::{SaveFuture, StoredEvent, append_events, build_events, prepare_rootless},
     save_transaction::{self, EventIds, SaveFailure},
     timers,
 };
@@ -86,11 +82,7 @@ pub trait Append: Sized {
         id: Self::Key,
         event: E,
     ) -> BoxFuture<'_, Result<StoredEvent, SaveError>> {
-        let aggregate = Self::__NAME;
-        let stored = Self::append_all(tx, [(id, event)]);
-        Box::pin(async move {
-            stored.await?.pop().ok_or(SaveError::Db { aggregate, source: sea_orm::DbErr::RecordNotInserted })
-        })
+        store_one(tx.connection_kind(), Self::__NAME, Self::__SEQUENCE_NAME, Appended::new(id.into(), event))
     }
 
     /// Appends pairs of an ID and an event as one atomic batch, and returns the results in the same order.
@@ -105,11 +97,12 @@ pub trait Append: Sized {
         events: impl IntoIterator<Item = (K, E)>,
     ) -> BoxFuture<'_, Result<Vec<StoredEvent>, SaveError>> {
         // A future that captured the iterator would often not be provably `Send`.
-        let events = events.into_iter().map(|(id, event)| {
+        let mut appended = Vec::new();
+        for (id, event) in events {
             let id: Self::Key = id.into();
-            (Into::<ValueTuple>::into(id), event)
-        });
-        Box::pin(store(tx, Self::__NAME, Self::__SEQUENCE_NAME, events.collect::<Vec<_>>()))
+            appended.push(Appended::new(id.into(), event));
+        }
+        store(tx.connection_kind(), Self::__NAME, Self::__SEQUENCE_NAME, appended)
     }
 
     /// Schedules `event` to be appended to the aggregate `id` at `due_at`, by the database clock. Replaces the
@@ -135,7 +128,7 @@ pub trait Append: Sized {
         // The event takes its headers from the scope in which the future runs.
         Box::pin(async move {
             let timer = PendingTimer::scheduled(&name, due_at, &event);
-            timers::change(tx, aggregate, sequence_name, id, timer).await.map(drop)
+            timers::change(tx.connection_kind(), aggregate, sequence_name, id, timer).await.map(drop)
         })
     }
 
@@ -151,7 +144,7 @@ pub trait Append: Sized {
         name: &str,
     ) -> BoxFuture<'t, Result<bool, SaveError>> {
         let timer = PendingTimer::cancelled(name);
-        Box::pin(timers::change(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into(), timer))
+        timers::change(tx.connection_kind(), Self::__NAME, Self::__SEQUENCE_NAME, id.into(), timer)
     }
 
     /// Returns the saved timers of the aggregate `id`, earliest first, without locking them.
@@ -160,7 +153,7 @@ pub trait Append: Sized {
     ///
     /// Returns a [`SaveError`] if the key is invalid, a required tenant is missing or the query fails.
     fn timers_for<C: OutboxTransaction>(tx: &C, id: Self::Key) -> BoxFuture<'_, Result<Vec<Timer>, SaveError>> {
-        timers::list(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into())
+        timers::list(tx.connection_kind(), Self::__NAME, Self::__SEQUENCE_NAME, id.into())
     }
 
     /// Permanently clears the fields in `#[event(redact(…))]` from all stored events of the aggregate `id`, adds an
@@ -204,7 +197,7 @@ pub trait Append: Sized {
             audit: ["application".to_owned(), "erased".to_owned()],
             is_partial: false,
         };
-        Box::pin(erase_aggregate(tx, request))
+        erase_aggregate(tx.connection_kind(), request)
     }
 }
 
@@ -214,51 +207,78 @@ impl<A: Aggregate> Append for A {
     const __SEQUENCE_NAME: &'static str = A::SEQUENCE_NAME;
 
     fn __select_row(id: &ValueTuple, backend: DbBackend) -> Option<Statement> {
-        Some(A::Entity::find_by_id(KeyOf::<A>::from_value_tuple(id.clone())).build(backend))
+        Some(backend.build(&A::__table().entity.select_by_key(id.clone())))
     }
 }
 
-async fn store<C: OutboxTransaction, E: DomainEvent>(
-    tx: &C,
+/// An event of any type, and the key of its aggregate.
+pub(crate) struct Appended {
+    id: ValueTuple,
+    /// Called by the future, because an event takes its headers from the scope in which that runs.
+    emit: Box<dyn FnOnce() -> PendingEvent + Send>,
+}
+
+impl Appended {
+    pub(crate) fn new(id: ValueTuple, event: impl DomainEvent) -> Self {
+        Self { id, emit: Box::new(move || PendingEvent::ready(&event)) }
+    }
+}
+
+fn store_one<'t>(
+    tx: ConnectionKind<'t>,
     aggregate: &'static str,
     sequence_name: &'static str,
-    events: Vec<(ValueTuple, E)>,
-) -> Result<Vec<StoredEvent>, SaveError> {
-    if events.is_empty() {
-        return Ok(Vec::new());
-    }
-    let span = span::save(aggregate, events.len());
-    let events = build_appended(aggregate, sequence_name, events).and_then(|events| {
-        for event in &events {
-            prepare_rootless(tx, aggregate, sequence_name, &event.aggregate_id)?;
+    event: Appended,
+) -> SaveFuture<'t, StoredEvent> {
+    let stored = store(tx, aggregate, sequence_name, vec![event]);
+    Box::pin(async move {
+        stored.await?.pop().ok_or(SaveError::Db { aggregate, source: sea_orm::DbErr::RecordNotInserted })
+    })
+}
+
+fn store<'t>(
+    tx: ConnectionKind<'t>,
+    aggregate: &'static str,
+    sequence_name: &'static str,
+    events: Vec<Appended>,
+) -> SaveFuture<'t, Vec<StoredEvent>> {
+    Box::pin(async move {
+        if events.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(events)
-    });
-    let ids = EventIds::appended(events.as_deref().unwrap_or_default());
-    let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<StoredEvent>, SaveFailure> {
-        // The caller may already have written the rows, so invalid input must fail the transaction like a partial save.
-        let events = events?;
-        append_events(aggregate, tx, &events).await
-    };
-    let (stored, _) = save_transaction::run(aggregate, tx, ids, work).instrument(span).await?;
-    Ok(stored)
+        let span = span::save(aggregate, events.len());
+        let events = build_appended(aggregate, sequence_name, events).and_then(|events| {
+            for event in &events {
+                prepare_rootless(tx, aggregate, sequence_name, &event.aggregate_id)?;
+            }
+            Ok(events)
+        });
+        let ids = EventIds::appended(events.as_deref().unwrap_or_default());
+        let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<StoredEvent>, SaveFailure> {
+            // The caller may already have written the rows, so invalid input must fail the transaction.
+            let events = events?;
+            append_events(aggregate, tx, &events).await
+        };
+        let (stored, _) = save_transaction::run(aggregate, tx, ids, work).instrument(span).await?;
+        Ok(stored)
+    })
 }
 
-pub(crate) fn build_appended<E: DomainEvent>(
+pub(crate) fn build_appended(
     aggregate: &'static str,
     sequence_name: &'static str,
-    events: Vec<(ValueTuple, E)>,
+    events: Vec<Appended>,
 ) -> Result<Vec<NewEvent>, SaveError> {
     let mut declared = AggregateDescriptor::all();
     if let Some(other) = declared.find(|other| other.name == aggregate && other.sequence_name != sequence_name) {
         return Err(SaveError::AmbiguousName { aggregate, other: other.rust_path });
     }
     let mut built = Vec::with_capacity(events.len());
-    for (id, event) in events {
+    for Appended { id, emit } in events {
         if id.iter().any(|part| Placeholders::default().is_in_column(part)) {
             return Err(SaveError::Placeholder { aggregate, place: "the key".into() });
         }
-        let pending = PendingEvent::ready(&event);
+        let pending = emit();
         pending.check(aggregate, &Placeholders::default())?;
         built.extend(build_events(aggregate, sequence_name, &[pending], &key::encode(aggregate, id)?)?);
     }

@@ -1,17 +1,19 @@
 //! The columns of a root's or child's table, and which of them an insert leaves to the database.
 
+use std::ops::Range;
+
 use sea_orm::{
-    ColumnTrait as _, ColumnType, EntityTrait, IdenStatic as _, Iterable as _, PrimaryKeyToColumn as _,
+    ColumnDef, ColumnTrait as _, ColumnType, EntityTrait, IdenStatic as _, Iterable as _, PrimaryKeyToColumn as _,
     PrimaryKeyTrait as _, Value,
 };
 
 use super::{
+    error::WriteError,
     placeholder::{Placeholders, is_epoch, is_generated_key},
     record::{Record, integer},
-    row::WriteError,
 };
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Columns {
     pub(super) table: &'static str,
     pub(super) names: Vec<&'static str>,
@@ -19,28 +21,78 @@ pub(super) struct Columns {
     /// The columns in `generated(…)`.
     pub(super) generated: Vec<usize>,
     nullable: Vec<usize>,
-    is_auto_increment: bool,
+    pub(super) decimals: Vec<DecimalColumn>,
+    pub(super) is_auto_increment: bool,
+    /// The names of the variants of the entity's `Column`.
+    variants: Vec<String>,
+    /// The columns of type `bool`.
+    flags: Vec<usize>,
+}
+
+/// A column that may round its values.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DecimalColumn {
+    pub(super) index: usize,
+    pub(super) name: &'static str,
+    /// The number of decimal places, if the entity declares it.
+    pub(super) scale: Option<u32>,
 }
 
 impl Columns {
-    pub(super) fn of<E: EntityTrait>(generated: &[&str]) -> Result<Self, &'static str> {
-        let indices = |is_selected: fn(E::Column) -> bool| -> Vec<usize> {
-            E::Column::iter().enumerate().filter(|(_, column)| is_selected(*column)).map(|(index, _)| index).collect()
-        };
-        let generated = generated.iter().map(|field| column_of_field::<E>(field)).collect::<Result<Vec<_>, _>>()?;
-        let flags = indices(|column| *column.def().get_column_type() == ColumnType::Boolean && !column.def().is_null());
-        if generated.iter().any(|column| flags.contains(column)) {
+    pub(super) fn of<E: EntityTrait>() -> Self {
+        let table = E::default().table_name();
+        let mut columns = Self { table, is_auto_increment: E::PrimaryKey::auto_increment(), ..Self::default() };
+        for column in E::Column::iter() {
+            let is_key = E::PrimaryKey::from_column(column).is_some();
+            columns.push(column.as_str(), format!("{column:?}"), &column.def(), is_key);
+        }
+        columns
+    }
+
+    fn push(&mut self, name: &'static str, variant: String, definition: &ColumnDef, is_key: bool) {
+        let index = self.names.len();
+        self.names.push(name);
+        self.variants.push(variant);
+        self.key.extend(is_key.then_some(index));
+        self.nullable.extend(definition.is_null().then_some(index));
+        match *definition.get_column_type() {
+            ColumnType::Boolean if !definition.is_null() => self.flags.push(index),
+            ColumnType::Decimal(size) => {
+                self.decimals.push(DecimalColumn { index, name, scale: size.map(|(_, scale)| scale) });
+            }
+            ColumnType::Money(_) | ColumnType::Custom(_) => {
+                self.decimals.push(DecimalColumn { index, name, scale: None })
+            }
+            _ => {}
+        }
+    }
+
+    /// Marks the columns of the fields in `generated(…)`.
+    pub(super) fn with_generated(mut self, fields: &[&str]) -> Result<Self, &'static str> {
+        self.generated = fields.iter().map(|field| self.of_field(field)).collect::<Result<_, _>>()?;
+        if self.generated.iter().any(|column| self.flags.contains(column)) {
             return Err("a `bool` cannot be `generated`, because its placeholder would hide a real `false`; set the \
                         value in Rust, or make the field an `Option<bool>`");
         }
-        Ok(Self {
-            table: E::default().table_name(),
-            names: E::Column::iter().map(|column| column.as_str()).collect(),
-            key: indices(|column| E::PrimaryKey::from_column(column).is_some()),
-            generated,
-            nullable: indices(|column| column.def().is_null()),
-            is_auto_increment: E::PrimaryKey::auto_increment(),
-        })
+        Ok(self)
+    }
+
+    /// Finds a column by the name of its field, which SeaORM only keeps in the names of the variant and the column.
+    pub(super) fn of_field(&self, field: &str) -> Result<usize, &'static str> {
+        let wanted = field.replace('_', "");
+        let by_variant =
+            self.variants.iter().position(|variant| variant.replace('_', "").eq_ignore_ascii_case(&wanted));
+        by_variant.or_else(|| self.named(field)).ok_or(
+            "a field in `position` or `generated` has no column of that name; remove its `ignore` or `enum_name`",
+        )
+    }
+
+    pub(super) fn named(&self, name: &str) -> Option<usize> {
+        self.names.iter().position(|other| *other == name)
+    }
+
+    pub(super) fn indices(&self) -> Range<usize> {
+        0..self.names.len()
     }
 
     pub(super) fn error(&self, problem: &'static str) -> WriteError {
@@ -93,13 +145,4 @@ impl Columns {
         })?;
         Some(format!("column `{}.{name}`", self.table))
     }
-}
-
-/// Finds a column by the name of its field, which SeaORM only keeps in the names of the variant and the column.
-pub(super) fn column_of_field<E: EntityTrait>(field: &str) -> Result<usize, &'static str> {
-    let variant = field.replace('_', "");
-    E::Column::iter()
-        .position(|column| format!("{column:?}").replace('_', "").eq_ignore_ascii_case(&variant))
-        .or_else(|| E::Column::iter().position(|column| column.as_str() == field))
-        .ok_or("a field in `position` or `generated` has no column of that name; remove its `ignore` or `enum_name`")
 }

@@ -6,6 +6,7 @@ use sea_orm::{
     QueryResult, Statement,
 };
 
+pub(crate) use self::sealed::ConnectionKind;
 use crate::db::Tx;
 
 /// A connection on which a root and its events can be saved atomically. This trait is sealed.
@@ -139,20 +140,55 @@ impl OutboxConnection for Tx {}
 impl OutboxTransaction for DatabaseTransaction {}
 impl OutboxTransaction for Tx {}
 
-pub(super) fn as_tx(db: &impl OutboxConnection) -> Option<&Tx> {
-    if let sealed::ConnectionKind::Tx(tx) = db.connection_kind() { Some(tx) } else { None }
+/// Evaluates `$call` with `$db` bound to the concrete connection.
+macro_rules! on_connection {
+    ($kind:expr, |$db:ident| $call:expr) => {
+        match *$kind {
+            ConnectionKind::Pool($db) => $call,
+            ConnectionKind::Transaction($db) | ConnectionKind::NotCancelSafe($db) => $call,
+            ConnectionKind::Tx($db) => $call,
+        }
+    };
 }
 
-pub(super) mod sealed {
+#[async_trait]
+impl ConnectionTrait for ConnectionKind<'_> {
+    fn get_database_backend(&self) -> DbBackend {
+        on_connection!(self, |db| db.get_database_backend())
+    }
+    async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
+        on_connection!(self, |db| db.execute_raw(statement)).await
+    }
+    async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
+        on_connection!(self, |db| db.execute_unprepared(sql)).await
+    }
+    async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
+        on_connection!(self, |db| db.query_one_raw(statement)).await
+    }
+    async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        on_connection!(self, |db| db.query_all_raw(statement)).await
+    }
+    fn is_mock_connection(&self) -> bool {
+        on_connection!(self, |db| db.is_mock_connection())
+    }
+}
+
+mod sealed {
     use super::{DatabaseConnection, DatabaseExecutor, DatabaseTransaction, NotCancelSafe, Tx};
 
-    /// The concrete type of an `OutboxConnection`.
-    #[derive(Debug)]
+    /// The concrete type of an `OutboxConnection`. Code that takes this is compiled once for all of them.
+    #[derive(Clone, Copy, Debug)]
     pub enum ConnectionKind<'c> {
         Pool(&'c DatabaseConnection),
         Transaction(&'c DatabaseTransaction),
         NotCancelSafe(&'c DatabaseTransaction),
         Tx(&'c Tx),
+    }
+
+    impl<'c> ConnectionKind<'c> {
+        pub(crate) fn as_tx(self) -> Option<&'c Tx> {
+            if let Self::Tx(tx) = self { Some(tx) } else { None }
+        }
     }
 
     pub trait Sealed {

@@ -6,7 +6,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{
-    connection::OutboxTransaction,
+    connection::ConnectionKind,
     error::SaveError,
     save::{append_events, prepare_rootless},
     save_transaction::{self, EventIds, SaveFailure},
@@ -35,24 +35,29 @@ pub(crate) struct EraseRequest {
     pub(crate) is_partial: bool,
 }
 
-pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: EraseRequest) -> Result<Erasure, SaveError> {
-    let EraseRequest { aggregate, sequence_name, aggregate_id, select_row, audit, is_partial } = request;
-    let marker = aggregate_id.and_then(|id| {
-        prepare_rootless(tx, aggregate, sequence_name, &id)?;
-        let marker = new_marker(aggregate, sequence_name, id)?;
-        if !is_partial && propagation::is_tenant_missing(aggregate) {
-            return Err(SaveError::TenantRequired { aggregate });
-        }
-        Ok(marker)
-    });
-    let ids = EventIds::appended(marker.as_ref().map(std::slice::from_ref).unwrap_or_default());
-    let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
-        // The caller may already have deleted the row, so an invalid key must fail the transaction.
-        let marker = marker?;
-        erase_on(tx, marker, select_row, audit, is_partial).await
-    };
-    let (erasure, _) = save_transaction::run(aggregate, tx, ids, work).await?;
-    Ok(erasure)
+pub(crate) fn erase_aggregate(
+    tx: ConnectionKind<'_>,
+    request: EraseRequest,
+) -> BoxFuture<'_, Result<Erasure, SaveError>> {
+    Box::pin(async move {
+        let EraseRequest { aggregate, sequence_name, aggregate_id, select_row, audit, is_partial } = request;
+        let marker = aggregate_id.and_then(|id| {
+            prepare_rootless(tx, aggregate, sequence_name, &id)?;
+            let marker = new_marker(aggregate, sequence_name, id)?;
+            if !is_partial && propagation::is_tenant_missing(aggregate) {
+                return Err(SaveError::TenantRequired { aggregate });
+            }
+            Ok(marker)
+        });
+        let ids = EventIds::appended(marker.as_ref().map(std::slice::from_ref).unwrap_or_default());
+        let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
+            // The caller may already have deleted the row, so an invalid key must fail the transaction.
+            let marker = marker?;
+            erase_on(tx, marker, select_row, audit, is_partial).await
+        };
+        let (erasure, _) = save_transaction::run(aggregate, tx, ids, work).await?;
+        Ok(erasure)
+    })
 }
 
 /// Returns the [`Erased`] event without its payload.

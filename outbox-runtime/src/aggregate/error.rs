@@ -543,6 +543,50 @@ impl From<ModifyError<Infallible>> for DbErr {
     }
 }
 
+/// An error writing or deleting the row.
+///
+/// A hook can return any [`DbErr`], including `RecordNotUpdated`, even after the row was written. Hook errors are
+/// therefore always [`WriteError::Db`], never [`WriteError::NotFound`] or [`WriteError::Conflict`].
+#[derive(Debug)]
+pub(super) enum WriteError {
+    /// A statement or hook failed. Data may have been written.
+    Db(DbErr),
+    /// The row does not exist.
+    NotFound {
+        /// Whether a hook ran a statement and may therefore have written data.
+        hook_ran_sql: bool,
+    },
+    /// No row has the key and version with which the root was loaded.
+    Conflict {
+        /// Whether a hook ran a statement and may therefore have written data.
+        hook_ran_sql: bool,
+    },
+    /// The version column would overflow.
+    Version,
+    /// A hook changed the primary key of a stored row.
+    KeyChanged,
+    /// A value has more decimal places than its column.
+    Scale {
+        /// The column's name.
+        column: &'static str,
+        /// The number of decimal places that it stores.
+        scale: u32,
+    },
+    /// The relation to a child is not supported, or the children do not fit it.
+    Children {
+        /// The children's table.
+        table: &'static str,
+        /// The cause.
+        problem: &'static str,
+    },
+}
+
+impl From<DbErr> for WriteError {
+    fn from(error: DbErr) -> Self {
+        Self::Db(error)
+    }
+}
+
 /// Returns the first error of type `T` among `error` and its sources, even if it was converted into a [`DbErr`].
 ///
 /// `error` can be the `DbErr` itself, or any error that has it as a source or wraps it transparently, as Loco's error

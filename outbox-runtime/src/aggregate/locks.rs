@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, TransactionOptions};
 
-use super::connection::{OutboxConnection, sealed::ConnectionKind};
+use super::connection::ConnectionKind;
 use crate::{
     db::{Locks, Tx, TxError},
     event::sequence_id,
@@ -13,20 +13,20 @@ use crate::{
 const ENCLOSED_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Records that `db` has locked an aggregate, or its shared sequence, until it ends.
-pub(super) fn record(db: &impl OutboxConnection, sequence_name: &'static str, aggregate_id: &str) {
-    if let ConnectionKind::Tx(tx) = db.connection_kind() {
+pub(super) fn record(db: ConnectionKind<'_>, sequence_name: &'static str, aggregate_id: &str) {
+    if let ConnectionKind::Tx(tx) = db {
         tx.locks().insert((sequence_name, sequence_id(sequence_name, aggregate_id).to_owned()));
     }
 }
 
 /// Returns whether another transaction that awaits the current future has locked the aggregate or its shared sequence.
 pub(super) fn would_wait_forever(
-    db: &impl OutboxConnection,
+    db: ConnectionKind<'_>,
     sequence_name: &'static str,
     aggregate_id: impl Fn() -> String,
 ) -> bool {
     let key = || (sequence_name, sequence_id(sequence_name, &aggregate_id()).to_owned());
-    match db.connection_kind() {
+    match db {
         ConnectionKind::Pool(db) => Locks::new(db).is_held_by_enclosing(key),
         ConnectionKind::Tx(tx) => tx.locks().is_held_by_enclosing(key),
         // A plain transaction does not reveal its pool.

@@ -10,6 +10,7 @@ mod children;
 mod columns;
 mod connection;
 mod each;
+mod entity;
 mod erase;
 mod error;
 mod ext;
@@ -27,17 +28,19 @@ mod root;
 mod row;
 mod save;
 mod save_transaction;
+mod state;
 mod stored;
 mod timers;
 mod transact;
 
 pub use append::Append;
-pub(crate) use append::build_appended;
+pub(crate) use append::{Appended, build_appended};
 #[cfg(feature = "testing")]
 pub(crate) use change::preview;
 pub use children::fields::Child;
 #[cfg(feature = "testing")]
 pub(crate) use children::relation::linked_tables;
+pub(crate) use connection::ConnectionKind;
 pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub use each::{
     builder::ModifyEach,
@@ -76,8 +79,8 @@ pub(crate) mod generated {
         modify::{find_or_create, modify},
         pending::{Emit, refused_event},
         record::Node,
-        root::{RootState, new_root},
-        row::{VersionCheck, VersionNumber, Write, WriteError, next_version},
+        root::{RootState, describe_root, new_root},
+        row::{VersionNumber, check_version},
         save::{delete, save},
     };
 }

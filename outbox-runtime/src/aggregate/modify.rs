@@ -10,12 +10,14 @@ use sea_orm::{
 };
 
 use super::{
-    connection::{OutboxConnection, sealed::ConnectionKind},
-    error::{ModifyError, SaveError},
-    load::{KeyOf, Lookup, read_locked, required},
-    root::Aggregate,
-    save::{Saved, save},
-    transact::{FromTxError, TxPolicy, transact},
+    children::relation::Table,
+    connection::{ConnectionKind, OutboxConnection},
+    error::{LoadError, ModifyError, SaveError},
+    load::{KeyOf, Lookup},
+    root::{Aggregate, AnyRoot, adopt},
+    save::{SaveFuture, Saved, save_root},
+    state::Loaded,
+    transact::{Attempts, FromTxError, TxPolicy},
 };
 use crate::db::{Tx, TxError};
 
@@ -61,42 +63,101 @@ impl<E> FromTxError for ModifyError<E> {
     }
 }
 
-type ModifyResult<A, O> = Result<Saved<A, <O as MethodResult>::Value>, ModifyError<<O as MethodResult>::Error>>;
+type ModifyFuture<'a, T, E> = BoxFuture<'a, Result<T, ModifyError<E>>>;
+type Method<'a, A, T, E> = Box<dyn FnMut(&mut A) -> Result<T, E> + Send + 'a>;
 
-/// Implements the generated `modify` method.
-pub async fn modify<A, C, F, O>(db: &C, id: KeyOf<A>, method: F) -> ModifyResult<A, O>
+/// Implements the generated `modify` method. This is compiled for each call site, so it only hides the closure's type.
+pub fn modify<'a, A, C, F, O>(db: &'a C, id: KeyOf<A>, method: F) -> ModifyFuture<'a, Saved<A, O::Value>, O::Error>
 where
     A: Aggregate,
     C: OutboxConnection,
-    F: FnOnce(&mut A) -> O + Clone + Send,
-    O: MethodResult,
+    F: FnOnce(&mut A) -> O + Clone + Send + 'a,
+    O: MethodResult + 'a,
 {
-    // Each attempt needs a copy, but a key need not be `Clone`.
-    let id = id.into_value_tuple();
-    let ConnectionKind::Pool(pool) = db.connection_kind() else { return modify_in::<A, C, F, O>(db, id, method).await };
-    let attempt = async move |tx: &Tx| modify_in::<A, Tx, F, O>(tx, id, method).await;
-    Box::pin(transact(pool, TxPolicy::default(), attempt)).await
+    modify_typed(db.connection_kind(), id.into_value_tuple(), Box::new(move |root| method.clone()(root).into_result()))
 }
 
-fn modify_in<'t, A, C, F, O>(tx: &'t C, id: ValueTuple, method: F) -> BoxFuture<'t, ModifyResult<A, O>>
-where
-    A: Aggregate,
-    C: OutboxConnection,
-    F: FnOnce(&mut A) -> O + Send + 't,
-    O: MethodResult,
-{
+fn modify_typed<'a, A: Aggregate, T: Send + 'a, E: Send + 'a>(
+    db: ConnectionKind<'a>,
+    id: ValueTuple,
+    method: Method<'a, A, T, E>,
+) -> ModifyFuture<'a, Saved<A, T>, E> {
+    let mut call = Call { method, latest: None };
     Box::pin(async move {
-        let mut root = required(read_locked::<A, C>(tx, Lookup::key(id)).await?.pop())?;
-        let result = method(&mut root).into_result();
-        // The caller can continue after a rejection or a failed `expect_version`, but has no root to discard.
-        let returned = result.inspect_err(|_| root.__parts_mut().1.clear()).map_err(ModifyError::Rejected)?;
-        let result = save(&mut root, tx).await;
-        if matches!(result, Err(SaveError::Conflict { .. })) {
-            root.__parts_mut().1.clear();
+        let saved = modify_any(db, A::__table(), id, &mut call).await;
+        match (saved, call.latest) {
+            (Ok(saved), Some((root, Ok(returned)))) => Ok(saved.with(root, returned)),
+            (Err(ModifyError::Load(error)), _) => Err(ModifyError::Load(error)),
+            (Err(ModifyError::Save(error)), _) => Err(ModifyError::Save(error)),
+            (_, Some((_, Err(rejection)))) => Err(ModifyError::Rejected(rejection)),
+            // Unreachable, because a save or a rejection follows a call with that result.
+            _ => Err(ModifyError::Load(LoadError::NotFound { aggregate: A::NAME })),
         }
-        let Saved { aggregate_id, events, cancelled_timers, .. } = result?;
-        Ok(Saved { model: root, aggregate_id, events, cancelled_timers, returned })
     })
+}
+
+/// The method of a `modify`, with the root and the result of its latest attempt.
+struct Call<'a, A, T, E> {
+    method: Method<'a, A, T, E>,
+    latest: Option<(A, Result<T, E>)>,
+}
+
+trait AnyCall: Send {
+    /// Calls the method on a new root. Returns the root to save, or `None` after a rejection.
+    fn run(&mut self, loaded: Loaded) -> Result<Option<&mut dyn AnyRoot>, LoadError>;
+}
+
+impl<A: Aggregate, T: Send, E: Send> AnyCall for Call<'_, A, T, E> {
+    fn run(&mut self, loaded: Loaded) -> Result<Option<&mut dyn AnyRoot>, LoadError> {
+        // The previous result may hold a resource that the method acquires again.
+        self.latest = None;
+        let mut root = adopt(loaded)?;
+        let result = (self.method)(&mut root);
+        match self.latest.insert((root, result)) {
+            (root, Ok(_)) => Ok(Some(root)),
+            (root, Err(_)) => {
+                // The caller can continue after a rejection, but has no root to discard.
+                root.state_mut().clear();
+                Ok(None)
+            }
+        }
+    }
+}
+
+fn modify_any<'a>(
+    db: ConnectionKind<'a>,
+    table: &'static Table,
+    id: ValueTuple,
+    call: &'a mut dyn AnyCall,
+) -> ModifyFuture<'a, Saved<()>, ()> {
+    let ConnectionKind::Pool(pool) = db else { return Box::pin(modify_in(db, Lookup::key(table, id), call)) };
+    Box::pin(async move {
+        let mut attempts = Attempts::new(pool, TxPolicy::default());
+        loop {
+            let tx = attempts.start().await.map_err(SaveError::Tx)?;
+            let result =
+                tx.locks().enclose(modify_in(ConnectionKind::Tx(&tx), Lookup::key(table, id.clone()), call)).await;
+            if attempts.finish(tx, result.is_ok()).await.map_err(SaveError::Tx)?.is_break() {
+                return result;
+            }
+        }
+    })
+}
+
+async fn modify_in(
+    tx: ConnectionKind<'_>,
+    lookup: Lookup,
+    call: &mut dyn AnyCall,
+) -> Result<Saved<()>, ModifyError<()>> {
+    let aggregate = lookup.table.aggregate;
+    let loaded = lookup.lock(tx).await?.pop().ok_or(LoadError::NotFound { aggregate })?;
+    let root = call.run(loaded)?.ok_or(ModifyError::Rejected(()))?;
+    let result = save_root(root, tx).await;
+    if matches!(result, Err(SaveError::Conflict { .. })) {
+        // The caller can continue after a failed `expect_version`, but has no root to discard.
+        root.state_mut().clear();
+    }
+    Ok(result?)
 }
 
 /// Implements the generated `find_or_create` method.
@@ -105,32 +166,40 @@ where
     A: Aggregate,
     F: FnOnce() -> A + Send,
 {
-    let query = query.limit(1);
-    if let Some(root) = read_locked::<A, Tx>(tx, Lookup::matching(query.clone())).await?.pop() {
-        return Ok(root);
+    let lookup = Lookup::matching::<A>(query.limit(1));
+    if let Some(root) = lookup.clone().lock(ConnectionKind::Tx(tx)).await?.pop() {
+        return Ok(adopt(root)?);
     }
-    let violation = Box::pin(try_insert(create(), tx)).await?;
-    // A root that was saved on a savepoint cannot be saved again, so the new row is loaded too.
-    if let Some(root) = read_locked::<A, Tx>(tx, Lookup::matching(query)).await?.pop() {
-        return Ok(root);
-    }
-    if let Some(source) = violation {
-        // The other row may be newer than this transaction's snapshot. The text is constant, so `transact` retries an
-        // unrelated violation only once.
-        tx.record_version_conflict(format!("{} find_or_create", A::NAME));
-        return Err(SaveError::Db { aggregate: A::NAME, source });
-    }
-    // If the row could commit, every call would add another one.
-    tx.mark_lost();
-    let problem = "the row that `find_or_create` created does not match its query".into();
-    Err(SaveError::Key { aggregate: A::NAME, problem })
+    Ok(adopt(insert_and_load(&mut create(), lookup, tx).await?)?)
+}
+
+/// Saves `root` unless another transaction has just stored its row, and loads the row that `lookup` then selects.
+fn insert_and_load<'a>(root: &'a mut dyn AnyRoot, lookup: Lookup, tx: &'a Tx) -> SaveFuture<'a, Loaded> {
+    Box::pin(async move {
+        let aggregate = lookup.table.aggregate;
+        let violation = try_insert(root, tx).await?;
+        // A root that was saved on a savepoint cannot be saved again, so the new row is loaded too.
+        if let Some(root) = lookup.lock(ConnectionKind::Tx(tx)).await?.pop() {
+            return Ok(root);
+        }
+        if let Some(source) = violation {
+            // The other row may be newer than this transaction's snapshot. The text is constant, so `transact`
+            // retries an unrelated violation only once.
+            tx.record_version_conflict(format!("{aggregate} find_or_create"));
+            return Err(SaveError::Db { aggregate, source });
+        }
+        // If the row could commit, every call would add another one.
+        tx.mark_lost();
+        let problem = "the row that `find_or_create` created does not match its query".into();
+        Err(SaveError::Key { aggregate, problem })
+    })
 }
 
 /// Saves `root` on a savepoint. Returns the unique violation that prevented this, if any.
-async fn try_insert<A: Aggregate>(mut root: A, tx: &Tx) -> Result<Option<DbErr>, SaveError> {
-    let aggregate = A::NAME;
+async fn try_insert(root: &mut dyn AnyRoot, tx: &Tx) -> Result<Option<DbErr>, SaveError> {
+    let aggregate = root.state().table().aggregate;
     let savepoint = tx.savepoint().await.map_err(|source| SaveError::Db { aggregate, source })?;
-    let Err(error) = save(&mut root, &savepoint).await else {
+    let Err(error) = save_root(root, ConnectionKind::Tx(&savepoint)).await else {
         savepoint.commit().await.map_err(|source| SaveError::Db { aggregate, source })?;
         return Ok(None);
     };

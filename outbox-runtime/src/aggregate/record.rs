@@ -33,10 +33,18 @@ impl Record {
         self.0.id()
     }
 
+    pub(super) fn key(&self) -> ValueTuple {
+        self.0.id().1
+    }
+
     pub(super) fn model<M: 'static>(&self) -> Result<&M, DbErr> {
         let model: &dyn Any = &*self.0;
-        model.downcast_ref().ok_or_else(|| DbErr::Type("the row belongs to another entity".into()))
+        model.downcast_ref().ok_or_else(other_entity)
     }
+}
+
+pub(super) fn other_entity() -> DbErr {
+    DbErr::Type("the row belongs to another entity".into())
 }
 
 /// Ignored fields do not count, and NaN equals NaN.
@@ -56,7 +64,7 @@ trait AnyModel: Any + Debug + Send + Sync {
 
 impl<M: ModelTrait + Sync + 'static> AnyModel for M {
     fn value(&self, column: usize) -> Option<Value> {
-        <M::Entity as EntityTrait>::Column::iter().nth(column).map(|column| self.get(column))
+        Some(self.get(<M::Entity as EntityTrait>::Column::iter().nth(column)?))
     }
 
     fn with_value(&self, column: usize, value: Value) -> Result<Record, DbErr> {

@@ -1,30 +1,27 @@
-//! The aggregate root trait and the state that each root keeps between saves.
+//! The aggregate root trait, and the conversions between a root and its untyped rows.
 
 use std::{
     cmp::Ordering,
     fmt,
     hash::{Hash, Hasher},
-    ops::DerefMut,
-    sync::{Arc, Weak},
+    marker::PhantomData,
+    ops::{Deref, DerefMut},
 };
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ActiveModelBehavior, EntityName as _, EntityTrait, FromQueryResult, IntoActiveModel, ModelTrait};
-use uuid::Uuid;
+use sea_orm::{ActiveModelBehavior, EntityTrait, FromQueryResult, IdenStatic, IntoActiveModel, ModelTrait};
 
 use super::{
-    children::relation::Table,
+    children::relation::{Field, Table},
     columns::Columns,
-    key,
-    pending::{Emit, PendingEvent, PendingTimer, Queue},
+    entity::entity_of,
+    error::LoadError,
+    pending::{Emit, PendingEvent, PendingTimer},
     record::{Node, Record},
-    row::{VersionCheck, Write, WriteError},
+    state::{Loaded, State},
     stored::Stored,
 };
-use crate::{
-    db::{CommitBlocker, Scope, Tx, Unsaved},
-    event::EventOf,
-};
+use crate::event::EventOf;
 
 /// A row with its children and unsaved events. Implemented by [`aggregate`](macro@crate::aggregate).
 ///
@@ -67,124 +64,70 @@ pub trait Aggregate: DerefMut<Target = <Self as Aggregate>::Model> + Sized + Sen
     fn __parts(&self) -> (&Self::Model, &RootState<Self>);
     #[doc(hidden)]
     fn __parts_mut(&mut self) -> (&mut Self::Model, &mut RootState<Self>);
-    #[doc(hidden)]
-    fn __advance_version(_: &mut Self::Row, _: Write) -> Result<VersionCheck, WriteError> {
-        Ok(None)
-    }
+}
+
+/// Describes the aggregate `A`, given the names in its `generated(…)` and its `#[children]` fields.
+pub fn describe_root<A: Aggregate>(generated: &[&str], fields: Vec<Field>) -> Table {
+    let version = A::__VERSION.as_ref().map(IdenStatic::as_str);
+    let columns = Columns::of::<A::Entity>();
+    Table::new(A::NAME, A::SEQUENCE_NAME, entity_of::<A::Row>(), columns, version, generated, fields)
 }
 
 /// Implements the generated `new` method.
 pub fn new_root<A: Aggregate>(model: A::Model) -> A {
     let mut state = RootState::<A>::default();
-    if A::__table().parts().is_ok_and(|(columns, _)| !columns.generated.is_empty()) {
-        state.initial = Some(Record::new(model.clone()));
+    if A::__table().has_generated_columns() {
+        state.set_initial(Record::new(model.clone()));
     }
     A::__new(model, state)
 }
 
-/// Creates the root of a stored row. `locked_in` is the transaction that has just read the row under a lock.
-pub(super) fn adopt<A: Aggregate>(loaded: Loaded<A>, locked_in: Option<&Tx>) -> A {
-    let mut root = A::__new(loaded.model.clone(), RootState::default());
-    root.__set_children(&loaded.node.children);
-    let state = root.__parts_mut().1;
-    state.loaded = Some(Arc::new(loaded));
-    if let (Some(tx), Some(row)) = (locked_in, state.row_id()) {
-        state.access = Access::Locked(tx.scope().clone(), tx.locks().write_count(&row));
-        state.unsaved = Arc::downgrade(tx.unsaved());
+/// Creates the root of a stored row.
+pub(super) fn adopt<A: Aggregate>(Loaded { node, state }: Loaded) -> Result<A, LoadError> {
+    let model = node.row.model::<A::Model>().map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
+    let mut root = A::__new(model.clone(), RootState(state, PhantomData));
+    root.__set_children(&node.children);
+    Ok(root)
+}
+
+/// A root of any aggregate.
+pub(crate) trait AnyRoot: Send + Sync {
+    fn state(&self) -> &State;
+    fn state_mut(&mut self) -> &mut State;
+    /// Copies the row and its children.
+    fn to_node(&self) -> Node;
+    /// Replaces the rows with the `stored` ones of the same aggregate. Transient fields keep their values.
+    fn refresh(&mut self, stored: Node);
+}
+
+impl<A: Aggregate> AnyRoot for A {
+    fn state(&self) -> &State {
+        &self.__parts().1.0
     }
-    root
-}
 
-/// Replaces the rows of `root` with the stored ones. Transient fields keep their values.
-pub(super) fn refresh<A: Aggregate>(root: &mut A, stored: Loaded<A>) {
-    root.__set_children(&stored.node.children);
-    let (model, state) = root.__parts_mut();
-    model.clone_from(&stored.model);
-    state.loaded = Some(Arc::new(stored));
-    state.initial = None;
-    state.expected_version = None;
-}
+    fn state_mut(&mut self) -> &mut State {
+        &mut self.__parts_mut().1.0
+    }
 
-/// A row and its children, as the database last returned them.
-pub(super) struct Loaded<A: Aggregate> {
-    pub(super) model: A::Model,
-    pub(super) node: Node,
-}
+    fn to_node(&self) -> Node {
+        Node { row: Record::new(self.__parts().0.clone()), children: self.__children() }
+    }
 
-impl<A: Aggregate> Loaded<A> {
-    pub(super) fn new(model: A::Model, children: Vec<Vec<Node>>) -> Self {
-        Self { node: Node { row: Record::new(model.clone()), children }, model }
+    fn refresh(&mut self, stored: Node) {
+        self.__set_children(&stored.children);
+        let (model, state) = self.__parts_mut();
+        if let Ok(stored) = stored.row.model() {
+            model.clone_from(stored);
+        }
+        state.set_loaded(stored);
     }
 }
 
 /// The persistence state and unsaved events of a root. The root's derived comparisons and hash ignore it.
 #[derive(Clone)]
-pub struct RootState<A: Aggregate> {
-    /// The row that was passed to `new`, if the aggregate lists `generated` columns.
-    initial: Option<Record>,
-    /// `None` until the row is inserted.
-    loaded: Option<Arc<Loaded<A>>>,
-    access: Access,
-    /// Belongs to the [`Tx`] that last read or saved the row.
-    unsaved: Weak<Unsaved>,
-    /// The entries in `unsaved` for the queued events and timers. A clone of the root shares them.
-    blockers: Vec<Arc<CommitBlocker>>,
-    expected_version: Option<i128>,
-    is_deleted: bool,
-    /// The status of the transaction that last saved or deleted the root.
-    commit_status: CommitStatus,
-    /// Whether a save was attempted since the last `emit`. Suppresses the warning on drop.
-    save_attempted: bool,
-    queue: Queue,
-    /// Whether a timer was queued after the last event, so that a header belongs to it.
-    is_timer_last: bool,
-}
-
-/// How the loaded copy was obtained.
-#[derive(Clone)]
-enum Access {
-    /// Without a lock, so the children may be newer than the row.
-    Read,
-    /// Under a lock of this transaction or savepoint, after roots had written the row this many times.
-    Locked(Scope, u64),
-    /// Outside a [`Tx`], so any lock may have ended.
-    Untracked,
-}
-
-/// The status of the transaction at the time a save returned.
-#[derive(Clone, Debug)]
-pub(super) enum CommitStatus {
-    Committed,
-    /// The save joined a [`Tx`](crate::Tx), whose scope records a later commit.
-    Pending(Scope),
-    /// The save joined a `DatabaseTransaction`, whose outcome cannot be observed.
-    Unknown,
-}
-
-impl<A: Aggregate> Default for RootState<A> {
-    fn default() -> Self {
-        Self {
-            initial: None,
-            loaded: None,
-            access: Access::Untracked,
-            unsaved: Weak::new(),
-            blockers: Vec::new(),
-            expected_version: None,
-            is_deleted: false,
-            commit_status: CommitStatus::Committed,
-            save_attempted: false,
-            queue: Queue::default(),
-            is_timer_last: false,
-        }
-    }
-}
+pub struct RootState<A: Aggregate>(State, PhantomData<fn() -> A>);
 
 impl<A: Aggregate> RootState<A> {
-    /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[PendingEvent] {
-        &self.queue.events
-    }
-
     /// Queues an event.
     pub fn emit<E: Emit<A>>(&mut self, event: &E) {
         self.push_event(event.__pending());
@@ -198,60 +141,6 @@ impl<A: Aggregate> RootState<A> {
     ) {
         let row = row.clone();
         self.push_event(PendingEvent::deferred(move |written| (None, build(&Stored::new(&row, written)))));
-    }
-
-    fn push_event(&mut self, event: PendingEvent) {
-        (self.save_attempted, self.is_timer_last) = (false, false);
-        self.queue.events.push(event);
-        self.block_commit();
-    }
-
-    fn block_commit(&mut self) {
-        if let Some(unsaved) = self.unsaved.upgrade() {
-            let (_, aggregate_id) = self.row_id().unwrap_or_default();
-            self.blockers.push(Arc::new(unsaved.block_commit(A::NAME, aggregate_id)));
-        }
-    }
-
-    /// Stops the queued events and timers from preventing a commit, also in clones of the root.
-    pub(super) fn unblock_commit(&mut self) {
-        self.blockers.drain(..).for_each(|blocker| blocker.release());
-    }
-
-    /// Treats the events and timers as queued in the innermost savepoint, so that its rollback forgets them.
-    pub(super) fn move_to_savepoint(&mut self) {
-        if let Some(unsaved) = self.unsaved.upgrade() {
-            self.blockers.iter().for_each(|blocker| unsaved.move_to_end(blocker));
-        }
-    }
-
-    /// Returns whether any event or timer change is queued.
-    pub(super) fn has_pending(&self) -> bool {
-        !self.queue.events.is_empty() || !self.queue.timers.is_empty()
-    }
-
-    pub(super) fn queue(&self) -> &Queue {
-        &self.queue
-    }
-
-    #[cfg(feature = "testing")]
-    pub(super) fn restore(&mut self, queue: Queue) {
-        self.queue = queue;
-    }
-
-    /// Returns the columns that the insert of `row` leaves to the database.
-    pub(super) fn omitted(&self, columns: &Columns, row: &Record) -> Vec<usize> {
-        let mut omitted = if self.loaded.is_none() { columns.omitted(row) } else { Vec::new() };
-        // A method may have assigned a value such as `false`, which looks like a placeholder.
-        if let Some(initial) = &self.initial {
-            omitted.retain(|&column| columns.key.contains(&column) || initial.get(column) == row.get(column));
-        }
-        omitted
-    }
-
-    /// Returns the unsaved changes to timers, with at most one per name.
-    pub fn timers(&self) -> &[PendingTimer] {
-        &self.queue.timers
     }
 
     /// Queues a timer.
@@ -269,143 +158,31 @@ impl<A: Aggregate> RootState<A> {
         let row = row.clone();
         self.push_timer(PendingTimer::deferred(name, move |written| build(&Stored::new(&row, written))));
     }
+}
 
-    /// Queues the cancellation of a timer.
-    pub fn cancel_timer(&mut self, name: &str) {
-        self.push_timer(PendingTimer::cancelled(name));
+impl<A: Aggregate> Default for RootState<A> {
+    fn default() -> Self {
+        Self(State::new(A::__table()), PhantomData)
     }
+}
 
-    fn push_timer(&mut self, timer: PendingTimer) {
-        (self.save_attempted, self.is_timer_last) = (false, true);
-        self.queue.timers.retain(|other| other.name() != timer.name());
-        self.queue.timers.push(timer);
-        self.block_commit();
+impl<A: Aggregate> Deref for RootState<A> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0
     }
+}
 
-    /// Sets a custom header on the last unsaved event. Logs a warning if there is none.
-    pub fn set_header(&mut self, name: String, value: String) {
-        if let Some(event) =
-            self.queue.timers.last_mut().filter(|_| self.is_timer_last).and_then(PendingTimer::event_mut)
-        {
-            event.set_header(name, value);
-        } else if let Some(event) = self.queue.events.last_mut() {
-            event.set_header(name, value);
-        } else {
-            tracing::warn!(header = name, "header ignored because there is no unsaved event; call `emit` first");
-        }
-    }
-
-    /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
-    pub fn retract(&mut self, event_id: Uuid) -> bool {
-        let before = self.queue.events.len();
-        self.queue.events.retain(|event| event.event_id() != event_id);
-        if !self.has_pending() {
-            self.clear();
-        }
-        self.queue.events.len() < before
-    }
-
-    /// Removes all unsaved events and timers.
-    pub fn clear(&mut self) {
-        self.queue.events.clear();
-        self.queue.timers.clear();
-        // A clone that has the same events must still be saved or discarded.
-        self.blockers.drain(..).filter_map(Arc::into_inner).for_each(|blocker| blocker.release());
-    }
-
-    /// Makes the next save or delete fail unless the root was loaded with `version`.
-    pub fn expect_version(&mut self, version: i128) {
-        self.expected_version = Some(version);
-    }
-
-    pub(super) fn expected_version(&self) -> Option<i128> {
-        self.expected_version
-    }
-
-    pub(super) fn loaded(&self) -> Option<&Arc<Loaded<A>>> {
-        self.loaded.as_ref()
-    }
-
-    pub(super) fn is_deleted(&self) -> bool {
-        self.is_deleted
-    }
-
-    /// Returns the table and encoded key of a stored row.
-    pub(super) fn row_id(&self) -> Option<(&'static str, String)> {
-        let key = key::encode(A::NAME, self.loaded.as_ref()?.model.get_primary_key_value()).ok()?;
-        Some((A::Entity::default().table_name(), key))
-    }
-
-    /// Records that the row was read without a lock, in `tx` or on another connection.
-    pub(super) fn mark_unlocked_read(&mut self, tx: Option<&Tx>) {
-        self.access = Access::Read;
-        self.report_to(tx);
-    }
-
-    fn report_to(&mut self, tx: Option<&Tx>) {
-        self.unsaved = tx.map(|tx| Arc::downgrade(tx.unsaved())).unwrap_or_default();
-    }
-
-    /// Returns whether a save in `tx` must compare the loaded copy with the tables.
-    pub(super) fn may_be_stale(&self, tx: Option<&Tx>) -> bool {
-        matches!(self.access, Access::Read) || (A::__VERSION.is_none() && !tx.is_some_and(|tx| self.is_current_in(tx)))
-    }
-
-    /// Returns whether the row was read in `tx` without a lock, so that a retry reads it again.
-    pub(super) fn is_unlocked_read_in(&self, tx: &Tx) -> bool {
-        matches!(self.access, Access::Read) && self.unsaved.as_ptr() == Arc::as_ptr(tx.unsaved())
-    }
-
-    /// Returns whether `tx` holds the row's lock, but has since written the row through another root.
-    pub(super) fn is_superseded_in(&self, tx: &Tx) -> bool {
-        matches!(&self.access, Access::Locked(scope, _) if  scope.is_same(tx.scope())) && !self.is_current_in(tx)
-    }
-
-    /// Returns whether `tx` has held the row's lock since the row was read, and no other root has written it.
-    fn is_current_in(&self, tx: &Tx) -> bool {
-        let Access::Locked(scope, count) = &self.access else { return false };
-        scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.locks().write_count(&row) == *count)
-    }
-
-    /// Returns whether the last save, if any, has committed or belongs to the `current` transaction.
-    pub(super) fn is_visible(&self, current: Option<&Scope>) -> bool {
-        match &self.commit_status {
-            CommitStatus::Committed => true,
-            CommitStatus::Pending(scope) => {
-                scope.is_committed() || current.is_some_and(|current| current.is_same(scope))
-            }
-            CommitStatus::Unknown => false,
-        }
-    }
-
-    pub(super) fn mark_save_attempted(&mut self) {
-        self.save_attempted = true;
-    }
-
-    /// Records a successful save and clears the pending events. Other roots of the row are no longer current in `tx`.
-    pub(super) fn mark_saved(&mut self, commit_status: CommitStatus, tx: Option<&Tx>) {
-        self.unblock_commit();
-        self.clear();
-        self.report_to(tx);
-        self.commit_status = commit_status;
-        let lock = |tx: &Tx| Some(Access::Locked(tx.scope().clone(), tx.locks().record_write(self.row_id()?)));
-        self.access = tx.and_then(lock).unwrap_or(Access::Untracked);
-    }
-
-    pub(super) fn mark_deleted(&mut self, commit_status: CommitStatus, tx: Option<&Tx>) {
-        self.mark_saved(commit_status, tx);
-        self.is_deleted = true;
+impl<A: Aggregate> DerefMut for RootState<A> {
+    fn deref_mut(&mut self) -> &mut State {
+        &mut self.0
     }
 }
 
 impl<A: Aggregate> fmt::Debug for RootState<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RootState")
-            .field("is_new", &self.loaded.is_none())
-            .field("is_deleted", &self.is_deleted)
-            .field("commit_status", &self.commit_status)
-            .field("pending", &self.queue.events)
-            .finish_non_exhaustive()
+        self.0.fmt(f)
     }
 }
 
@@ -431,17 +208,4 @@ impl<A: Aggregate> Ord for RootState<A> {
 
 impl<A: Aggregate> Hash for RootState<A> {
     fn hash<H: Hasher>(&self, _: &mut H) {}
-}
-
-impl<A: Aggregate> Drop for RootState<A> {
-    fn drop(&mut self) {
-        // A transaction reports the events of its own roots when it commits.
-        if self.has_pending() && self.blockers.is_empty() && !self.save_attempted && !std::thread::panicking() {
-            tracing::warn!(
-                events = ?self.queue.events,
-                timers = ?self.queue.timers,
-                "aggregate root dropped with unsaved events; call `save` or `discard`"
-            );
-        }
-    }
 }

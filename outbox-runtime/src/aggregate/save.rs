@@ -3,19 +3,22 @@
 use std::{collections::HashSet, ops::Deref};
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, ModelTrait as _};
+use sea_orm::ConnectionTrait as _;
 use sha2::{Digest as _, Sha256};
 use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
     change::{Change, Operation},
-    connection::{OutboxConnection, as_tx, sealed::ConnectionKind},
+    children::relation::Table,
+    connection::{ConnectionKind, OutboxConnection},
     error::SaveError,
     key, locks,
     pending::{PendingEvent, PendingTimer},
-    root::{Aggregate, Loaded, RootState, refresh},
+    record::Node,
+    root::{Aggregate, AnyRoot},
     save_transaction::{self, EventIds, SaveFailure},
+    state::State,
 };
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
@@ -74,6 +77,15 @@ impl<M, T> Saved<M, T> {
     }
 }
 
+impl Saved<()> {
+    pub(super) fn with<M, T>(self, model: M, returned: T) -> Saved<M, T> {
+        let Self { aggregate_id, events, cancelled_timers, .. } = self;
+        Saved { model, aggregate_id, events, cancelled_timers, returned }
+    }
+}
+
+pub(super) type SaveFuture<'a, T> = BoxFuture<'a, Result<T, SaveError>>;
+
 impl<M, T> Deref for Saved<M, T> {
     type Target = M;
     fn deref(&self) -> &M {
@@ -84,8 +96,14 @@ impl<M, T> Deref for Saved<M, T> {
 /// Implements the generated `save` method.
 #[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
 pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<A::Model>, SaveError> {
-    let mut saved = save_all(std::slice::from_mut(root), db).await?;
-    saved.pop().ok_or(SaveError::NotFound { aggregate: A::NAME })
+    let saved = save_root(root, db.connection_kind()).await?;
+    Ok(saved.with(root.__parts().0.clone(), ()))
+}
+
+pub(super) fn save_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFuture<'a, Saved<()>> {
+    let aggregate = root.state().table().aggregate;
+    let saved = save_roots(vec![root], db);
+    Box::pin(async move { saved.await?.pop().ok_or(SaveError::NotFound { aggregate }) })
 }
 
 /// Saves several roots of the same type in one transaction and appends their events as one batch.
@@ -113,87 +131,100 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     roots: &mut [A],
     db: &C,
 ) -> Result<Vec<Saved<A::Model>>, SaveError> {
-    if roots.is_empty() {
-        return Ok(Vec::new());
-    }
-    let aggregate = A::NAME;
-    let changes = roots.iter_mut().map(|root| prepare(root, Operation::Save, db)).collect::<Result<Vec<_>, _>>()?;
-    let shared: &[A] = roots;
-    check_distinct(shared)?;
-    let child_keys = check_moves(&changes, db)?;
-    let events = EventIds::of(shared.iter().map(|root| root.__parts().1.pending()));
-    let span = span::save(aggregate, shared.iter().map(|root| root.__parts().1.pending().len()).sum());
-    let work = async move |tx: ConnectionRef<'_>| write_all(shared, changes, tx).await;
-    let (written, commit_status) = save_transaction::run(aggregate, db, events, work)
-        .instrument(span)
-        .await
-        .map_err(|error| classify_conflict(error, shared, db))?;
-    remember_moves(child_keys, db);
-    let mut results = Vec::with_capacity(roots.len());
-    for (root, Saved { model: stored, aggregate_id, events, cancelled_timers, returned }) in
-        roots.iter_mut().zip(written)
-    {
-        locks::record(db, A::SEQUENCE_NAME, &aggregate_id);
-        let model = stored.model.clone();
-        refresh(root, stored);
-        root.__parts_mut().1.mark_saved(commit_status.clone(), as_tx(db));
-        results.push(Saved { model, aggregate_id, events, cancelled_timers, returned });
+    let saved = save_roots(roots.iter_mut().map(|root| root as &mut dyn AnyRoot).collect(), db.connection_kind());
+    let mut results = Vec::new();
+    for (saved, root) in saved.await?.into_iter().zip(roots) {
+        results.push(saved.with(root.__parts().0.clone(), ()));
     }
     Ok(results)
 }
 
-/// Implements the generated `delete` method.
-#[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
-pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<()>, SaveError> {
-    let change = prepare(root, Operation::Delete, db)?;
-    let child_keys = check_moves(std::slice::from_ref(&change), db)?;
-    let (model, state) = root.__parts();
-    let resolved = change.resolve(state.queue(), model)?;
-    let queue = resolved.as_ref().unwrap_or(state.queue());
-    let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
-    let new_events = build_events(A::NAME, A::SEQUENCE_NAME, &queue.events, &aggregate_id)?;
-    let mut timers = Vec::new();
-    // A projection may delete its rows, for which it cannot have scheduled timers.
-    if check_may_append(db, A::NAME).is_ok() {
-        timers.push((timer_owner(A::NAME, A::SEQUENCE_NAME, &aggregate_id)?, TimerChange::CancelAll));
-    }
-    timers.extend(build_timers(A::NAME, A::SEQUENCE_NAME, &queue.timers, &aggregate_id)?);
-    let id = aggregate_id.as_str();
-    let new_events = &new_events;
-    let work = async move |tx: ConnectionRef<'_>| {
-        lock_shared_sequence(&tx, A::SEQUENCE_NAME)
+/// Saves roots of one aggregate type.
+fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -> SaveFuture<'a, Vec<Saved<()>>> {
+    Box::pin(async move {
+        let Some(table) = roots.first().map(|root| root.state().table()) else { return Ok(Vec::new()) };
+        let aggregate = table.aggregate;
+        let changes =
+            roots.iter_mut().map(|root| prepare(*root, Operation::Save, db)).collect::<Result<Vec<_>, _>>()?;
+        let states: Vec<_> = roots.iter().map(|root| root.state()).collect();
+        let states = states.as_slice();
+        check_distinct(aggregate, states)?;
+        let child_keys = check_moves(aggregate, &changes, db)?;
+        let events = EventIds::of(states.iter().map(|state| state.pending()));
+        let span = span::save(aggregate, states.iter().map(|state| state.pending().len()).sum());
+        let work = async move |tx: ConnectionRef<'_>| write_all(table, states, changes, tx).await;
+        let (written, commit_status) = save_transaction::run(aggregate, db, events, work)
+            .instrument(span)
             .await
-            .map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
-        change.delete(tx).await?;
-        let events = append_events(A::NAME, tx, new_events).await?;
-        let cancelled_timers = change_timers(A::NAME, tx, timers).await?;
-        Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers, returned: () })
-    };
-    let events = EventIds::of(std::iter::once(state.pending()));
-    let span = span::save(A::NAME, state.pending().len());
-    let (deleted, commit_status) = save_transaction::run(A::NAME, db, events, work)
-        .instrument(span)
-        .await
-        .map_err(|error| classify_conflict(error, std::slice::from_ref(&*root), db))?;
-    locks::record(db, A::SEQUENCE_NAME, &deleted.aggregate_id);
-    remember_moves(child_keys, db);
-    root.__parts_mut().1.mark_deleted(commit_status, as_tx(db));
-    Ok(deleted)
+            .map_err(|error| classify_conflict(error, states, db))?;
+        remember_moves(child_keys, db);
+        let mut results = Vec::with_capacity(roots.len());
+        for (root, (stored, saved)) in roots.into_iter().zip(written) {
+            locks::record(db, table.sequence_name, &saved.aggregate_id);
+            root.refresh(stored);
+            root.state_mut().mark_saved(commit_status.clone(), db.as_tx());
+            results.push(saved);
+        }
+        Ok(results)
+    })
+}
+
+/// Implements the generated `delete` method.
+pub fn delete<'a, A: Aggregate, C: OutboxConnection>(root: &'a mut A, db: &'a C) -> SaveFuture<'a, Saved<()>> {
+    delete_root(root, db.connection_kind())
+}
+
+fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFuture<'a, Saved<()>> {
+    Box::pin(async move {
+        let &Table { aggregate, sequence_name, .. } = root.state().table();
+        let change = prepare(root, Operation::Delete, db)?;
+        let child_keys = check_moves(aggregate, std::slice::from_ref(&change), db)?;
+        let state = root.state();
+        let resolved = change.resolve(state.queue(), &change.given)?;
+        let queue = resolved.as_ref().unwrap_or(state.queue());
+        let aggregate_id = key::encode(aggregate, change.given.key())?;
+        let new_events = build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?;
+        let mut timers = Vec::new();
+        // A projection may delete its rows, for which it cannot have scheduled timers.
+        if check_may_append(db, aggregate).is_ok() {
+            timers.push((timer_owner(aggregate, sequence_name, &aggregate_id)?, TimerChange::CancelAll));
+        }
+        timers.extend(build_timers(aggregate, sequence_name, &queue.timers, &aggregate_id)?);
+        let id = aggregate_id.as_str();
+        let new_events = &new_events;
+        let work = async move |tx: ConnectionRef<'_>| {
+            lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
+            change.delete(tx).await?;
+            let events = append_events(aggregate, tx, new_events).await?;
+            let cancelled_timers = change_timers(aggregate, tx, timers).await?;
+            Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers, returned: () })
+        };
+        let events = EventIds::of(std::iter::once(state.pending()));
+        let span = span::save(aggregate, state.pending().len());
+        let (deleted, commit_status) = save_transaction::run(aggregate, db, events, work)
+            .instrument(span)
+            .await
+            .map_err(|error| classify_conflict(error, &[state], db))?;
+        locks::record(db, sequence_name, &deleted.aggregate_id);
+        remember_moves(child_keys, db);
+        root.state_mut().mark_deleted(commit_status, db.as_tx());
+        Ok(deleted)
+    })
 }
 
 /// Tells a conflict within `db` from one with another transaction, and records whether a retry may succeed.
-fn classify_conflict<A: Aggregate, C: OutboxConnection>(error: SaveError, roots: &[A], db: &C) -> SaveError {
-    let (&SaveError::Conflict { aggregate }, Some(tx)) = (&error, as_tx(db)) else { return error };
-    if roots.iter().any(|root| root.__parts().1.is_superseded_in(tx)) {
+fn classify_conflict(error: SaveError, roots: &[&State], db: ConnectionKind<'_>) -> SaveError {
+    let (&SaveError::Conflict { aggregate }, Some(tx)) = (&error, db.as_tx()) else { return error };
+    if roots.iter().any(|root| root.is_superseded_in(tx)) {
         return SaveError::Superseded { aggregate };
     }
     // A retry cannot restore the version that the caller has stated.
-    let retryable = roots.iter().map(|root| root.__parts().1).filter(|state| state.expected_version().is_none());
+    let retryable = roots.iter().copied().filter(|state| state.expected_version().is_none());
     if retryable.clone().any(|state| state.is_unlocked_read_in(tx)) {
         tx.mark_transient();
     }
     // `transact` stops when a retry expects the same rows again.
-    let expected: Vec<_> = retryable.filter_map(RootState::loaded).map(|loaded| &loaded.node).collect();
+    let expected: Vec<_> = retryable.filter_map(State::loaded).collect();
     if !expected.is_empty() {
         // The rows may be large, or contain personal data.
         let digest = hex::encode(Sha256::digest(format!("{expected:?}")));
@@ -203,22 +234,19 @@ fn classify_conflict<A: Aggregate, C: OutboxConnection>(error: SaveError, roots:
 }
 
 /// Runs the checks that need no SQL, and returns the change to write.
-fn prepare<A: Aggregate, C: OutboxConnection>(
-    root: &mut A,
-    operation: Operation,
-    db: &C,
-) -> Result<Change<A>, SaveError> {
-    let state = root.__parts_mut().1;
+fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>) -> Result<Change, SaveError> {
+    let state = root.state_mut();
+    let &Table { aggregate, sequence_name, .. } = state.table();
     state.mark_save_attempted();
-    let tx = as_tx(db);
+    let tx = db.as_tx();
     if tx.is_some_and(|tx| tx.is_savepoint() && !tx.has_open_savepoint()) {
         state.move_to_savepoint();
     }
-    if let ConnectionKind::Pool(pool) = db.connection_kind() {
+    if let ConnectionKind::Pool(pool) = db {
         check_not_nested(pool)?;
     }
     if state.has_pending() {
-        check_may_append(db, A::NAME)?;
+        check_may_append(db, aggregate)?;
     }
     for event in state.pending() {
         let event_type = event.event_type();
@@ -228,33 +256,33 @@ fn prepare<A: Aggregate, C: OutboxConnection>(
             return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
         }
     }
-    if propagation::is_tenant_missing(A::NAME) {
-        return Err(SaveError::TenantRequired { aggregate: A::NAME });
+    if propagation::is_tenant_missing(aggregate) {
+        return Err(SaveError::TenantRequired { aggregate });
     }
     if tx.is_some_and(Tx::has_open_savepoint) {
-        return Err(SaveError::SavepointOpen { aggregate: A::NAME });
+        return Err(SaveError::SavepointOpen { aggregate });
     }
     if !state.is_visible(tx.map(Tx::scope)) {
-        return Err(SaveError::Spent { aggregate: A::NAME });
+        return Err(SaveError::Spent { aggregate });
     }
     if state.is_deleted() {
-        return Err(SaveError::Deleted { aggregate: A::NAME });
+        return Err(SaveError::Deleted { aggregate });
     }
     let change = Change::of(root, operation, tx)?;
-    let id = || change.row.get_primary_key_value().and_then(|id| key::encode(A::NAME, id).ok()).unwrap_or_default();
-    if locks::would_wait_forever(db, A::SEQUENCE_NAME, id) {
-        return Err(SaveError::OutsideTransaction { aggregate: A::NAME });
+    let id = || change.row.key().and_then(|id| key::encode(aggregate, id).ok()).unwrap_or_default();
+    if locks::would_wait_forever(db, sequence_name, id) {
+        return Err(SaveError::OutsideTransaction { aggregate });
     }
     Ok(change)
 }
 
 /// Fails if `changes` complete the move of a child. Returns their keys, which later saves in `db` are compared with.
-fn check_moves<A: Aggregate>(changes: &[Change<A>], db: &impl OutboxConnection) -> Result<ChildKeys, SaveError> {
+fn check_moves(aggregate: &'static str, changes: &[Change], db: ConnectionKind<'_>) -> Result<ChildKeys, SaveError> {
     let mut keys = ChildKeys::default();
     for change in changes {
         change.collect_child_keys(&mut keys);
     }
-    let with_earlier = match db.connection_kind() {
+    let with_earlier = match db {
         ConnectionKind::Pool(_) => None,
         // The first half of the move is already written.
         ConnectionKind::Tx(tx) => keys.find_move(&tx.locks().child_keys()).inspect(|_| tx.mark_lost()),
@@ -262,39 +290,41 @@ fn check_moves<A: Aggregate>(changes: &[Change<A>], db: &impl OutboxConnection) 
         _ => keys.taken.iter().next().map(|(table, _)| *table),
     };
     match with_earlier.or_else(|| keys.find_move(&keys)) {
-        Some(table) => Err(SaveError::ChildMoved { aggregate: A::NAME, table }),
+        Some(table) => Err(SaveError::ChildMoved { aggregate, table }),
         None => Ok(keys),
     }
 }
 
-fn remember_moves(keys: ChildKeys, db: &impl OutboxConnection) {
-    if let Some(tx) = as_tx(db) {
+fn remember_moves(keys: ChildKeys, db: ConnectionKind<'_>) {
+    if let Some(tx) = db.as_tx() {
         tx.locks().child_keys().remember(keys);
     }
 }
 
 /// Fails if two roots were loaded from one row, because writing the first would make the second stale.
-fn check_distinct<A: Aggregate>(roots: &[A]) -> Result<(), SaveError> {
+fn check_distinct(aggregate: &'static str, roots: &[&State]) -> Result<(), SaveError> {
     let mut seen = HashSet::new();
-    if roots.len() > 1 && !roots.iter().filter_map(|root| root.__parts().1.row_id()).all(|row| seen.insert(row)) {
+    if roots.len() > 1 && !roots.iter().filter_map(|root| root.row_id()).all(|row| seen.insert(row)) {
         let problem = "two roots have the same key; make all changes on one of them".into();
-        return Err(SaveError::Key { aggregate: A::NAME, problem });
+        return Err(SaveError::Key { aggregate, problem });
     }
     Ok(())
 }
 
 /// Writes all rows in key order, then appends all events. Returns the stored roots in the order of `roots`.
-async fn write_all<A: Aggregate>(
-    roots: &[A],
-    changes: Vec<Change<A>>,
+async fn write_all(
+    table: &Table,
+    roots: &[&State],
+    changes: Vec<Change>,
     tx: ConnectionRef<'_>,
-) -> Result<Vec<Saved<Loaded<A>>>, SaveFailure> {
-    lock_shared_sequence(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
+) -> Result<Vec<(Node, Saved<()>)>, SaveFailure> {
+    let &Table { aggregate, sequence_name, .. } = table;
+    lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
     let mut in_key_order: Vec<_> = changes.into_iter().enumerate().collect();
     if roots.len() > 1 {
         in_key_order.sort_by_cached_key(|(_, change)| {
             // Rows with database-generated keys cannot conflict, so they go last.
-            let key = change.row.get_primary_key_value().map(|key| format!("{key:?}"));
+            let key = change.row.key().map(|key| format!("{key:?}"));
             (key.is_none(), key)
         });
     }
@@ -308,21 +338,21 @@ async fn write_all<A: Aggregate>(
     let mut new_events = Vec::new();
     let mut rows = Vec::with_capacity(roots.len());
     for (root, (_, change, stored)) in roots.iter().zip(written) {
-        let aggregate_id = key::encode(A::NAME, stored.model.get_primary_key_value())?;
-        let queue = root.__parts().1.queue();
-        let resolved = change.resolve(queue, &stored.model)?;
+        let aggregate_id = key::encode(aggregate, stored.row.key())?;
+        let queue = root.queue();
+        let resolved = change.resolve(queue, &stored.row)?;
         let queue = resolved.as_ref().unwrap_or(queue);
-        new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, &queue.events, &aggregate_id)?);
-        let timers = build_timers(A::NAME, A::SEQUENCE_NAME, &queue.timers, &aggregate_id)?;
+        new_events.extend(build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?);
+        let timers = build_timers(aggregate, sequence_name, &queue.timers, &aggregate_id)?;
         rows.push((stored, aggregate_id, queue.events.len(), timers));
     }
-    let mut appended = append_events(A::NAME, tx, &new_events).await?.into_iter();
+    let mut appended = append_events(aggregate, tx, &new_events).await?.into_iter();
 
     let mut results = Vec::with_capacity(roots.len());
-    for (model, aggregate_id, event_count, timers) in rows {
+    for (stored, aggregate_id, event_count, timers) in rows {
         let events = appended.by_ref().take(event_count).collect();
-        let cancelled_timers = change_timers(A::NAME, tx, timers).await?;
-        results.push(Saved { model, aggregate_id, events, cancelled_timers, returned: () });
+        let cancelled_timers = change_timers(aggregate, tx, timers).await?;
+        results.push((stored, Saved { model: (), aggregate_id, events, cancelled_timers, returned: () }));
     }
     Ok(results)
 }
@@ -421,8 +451,8 @@ pub(super) fn change_timers<'t>(
 }
 
 /// Fails if `db` is the transaction of a projection.
-fn check_may_append<C: OutboxConnection>(db: &C, aggregate: &'static str) -> Result<(), SaveError> {
-    match db.connection_kind() {
+fn check_may_append(db: ConnectionKind<'_>, aggregate: &'static str) -> Result<(), SaveError> {
+    match db {
         ConnectionKind::Tx(tx) if tx.refuses_appends() => Err(SaveError::InProjection { aggregate }),
         _ => Ok(()),
     }
@@ -430,7 +460,7 @@ fn check_may_append<C: OutboxConnection>(db: &C, aggregate: &'static str) -> Res
 
 /// Checks that `db` may write to the aggregate `id` without a root, and records the lock that the write takes.
 pub(super) fn prepare_rootless(
-    db: &impl OutboxConnection,
+    db: ConnectionKind<'_>,
     aggregate: &'static str,
     sequence_name: &'static str,
     id: &str,

@@ -7,12 +7,11 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{
-    connection::{OutboxConnection, sealed::ConnectionKind},
-    error::SaveError,
+    connection::ConnectionKind,
+    error::{SaveError, WriteError},
     locks,
     pending::PendingEvent,
-    root::{Aggregate, CommitStatus},
-    row::WriteError,
+    state::CommitStatus,
 };
 use crate::{
     db::{
@@ -56,8 +55,7 @@ pub(super) struct SaveFailure {
 
 impl SaveFailure {
     /// Converts an error from writing a row. `wrote` is set if the same save has already written other rows.
-    pub(super) fn from_write<A: Aggregate>(error: WriteError, wrote: bool) -> Self {
-        let aggregate = A::NAME;
+    pub(super) fn from_write(aggregate: &'static str, error: WriteError, wrote: bool) -> Self {
         let (error, may_have_written) = match error {
             WriteError::NotFound { hook_ran_sql } => (SaveError::NotFound { aggregate }, wrote || hook_ran_sql),
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
@@ -95,17 +93,16 @@ impl From<SaveError> for SaveFailure {
 }
 
 /// Runs `work` atomically on `db` and arranges for relays to be woken if it appends events.
-pub(super) async fn run<C, T, F>(
+pub(super) async fn run<T, F>(
     aggregate: &'static str,
-    db: &C,
+    db: ConnectionKind<'_>,
     events: EventIds,
     work: F,
 ) -> Result<(T, CommitStatus), SaveError>
 where
-    C: OutboxConnection,
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
-    match db.connection_kind() {
+    match db {
         ConnectionKind::Pool(db) => run_in_new_transaction(aggregate, db, &events, work).await,
         ConnectionKind::Transaction(tx) if tx.get_database_backend() == DbBackend::MySql => {
             Err(SaveError::PlainTransaction { aggregate })

@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use sea_orm::sea_query::ValueTuple;
 
 use super::{
-    connection::OutboxTransaction,
+    connection::ConnectionKind,
     error::SaveError,
     key,
     pending::PendingTimer,
@@ -17,34 +17,36 @@ use crate::{
 };
 
 /// Applies one change, and returns whether it has cancelled a timer.
-pub(super) async fn change<C: OutboxTransaction>(
-    tx: &C,
+pub(super) fn change<'t>(
+    tx: ConnectionKind<'t>,
     aggregate: &'static str,
     sequence_name: &'static str,
     id: ValueTuple,
     timer: PendingTimer,
-) -> Result<bool, SaveError> {
-    let changes = key::encode(aggregate, id).and_then(|id| {
-        prepare_rootless(tx, aggregate, sequence_name, &id)?;
-        build_timers(aggregate, sequence_name, &[timer], &id)
-    });
-    let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<String>, SaveFailure> {
-        // The caller may already have written the row, so invalid input must fail the transaction.
-        let changes = changes?;
-        change_timers(aggregate, tx, changes).await
-    };
-    let (cancelled, _) = save_transaction::run(aggregate, tx, EventIds::appended(&[]), work).await?;
-    Ok(!cancelled.is_empty())
+) -> BoxFuture<'t, Result<bool, SaveError>> {
+    Box::pin(async move {
+        let changes = key::encode(aggregate, id).and_then(|id| {
+            prepare_rootless(tx, aggregate, sequence_name, &id)?;
+            build_timers(aggregate, sequence_name, &[timer], &id)
+        });
+        let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<String>, SaveFailure> {
+            // The caller may already have written the row, so invalid input must fail the transaction.
+            let changes = changes?;
+            change_timers(aggregate, tx, changes).await
+        };
+        let (cancelled, _) = save_transaction::run(aggregate, tx, EventIds::appended(&[]), work).await?;
+        Ok(!cancelled.is_empty())
+    })
 }
 
-pub(super) fn list<'t, C: OutboxTransaction>(
-    tx: &'t C,
+pub(super) fn list<'t>(
+    tx: ConnectionKind<'t>,
     aggregate: &'static str,
     sequence_name: &'static str,
     id: ValueTuple,
 ) -> BoxFuture<'t, Result<Vec<Timer>, SaveError>> {
     Box::pin(async move {
         let owner = timer_owner(aggregate, sequence_name, &key::encode(aggregate, id)?)?;
-        timers::of_owner(tx, &owner, "").await.map_err(|source| SaveError::Db { aggregate, source })
+        timers::of_owner(&tx, &owner, "").await.map_err(|source| SaveError::Db { aggregate, source })
     })
 }

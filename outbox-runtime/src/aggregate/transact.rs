@@ -4,8 +4,9 @@
 //! Our errors reach such a type in `DbErr::TryIntoErr`, the only variant that keeps its source's type. A conflict is
 //! retried until two attempts expect the same rows, which needs no knowledge of where the root came from.
 
-use std::{any::Any, error::Error, time::Duration};
+use std::{any::Any, error::Error, ops::ControlFlow, time::Duration};
 
+use futures_util::future::BoxFuture;
 use sea_orm::{AccessMode, DatabaseConnection, DbErr, IsolationLevel, TransactionOptions};
 
 use super::{
@@ -180,46 +181,79 @@ where
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
     E: FromTxError,
 {
-    let mut backoff = Backoff::new(policy.initial_delay, policy.max_delay);
-    let mut attempt = 1;
-    let mut conflicts = Vec::new();
-    let isolation_level = policy.options.isolation_level.or(default_options(db).isolation_level);
-    let options = TransactionOptions { isolation_level, ..policy.options };
+    let mut attempts = Attempts::new(db, policy);
     loop {
-        let is_last = attempt >= policy.max_attempts;
-        match open_with_limit(db, options).await {
-            Err(error) if is_last || !error.is_transient(db) => return Err(E::from_tx_error(error)),
-            Err(_) => {}
-            Ok(tx) => match tx.locks().enclose(work.clone()(&tx)).await {
-                Ok(value) => {
-                    let transient = may_succeed_on_retry(&tx, &mut conflicts);
-                    let Err(error) = commit(tx).await else { return Ok(value) };
-                    let retry = error.is_transient(db)
-                        || (transient && !matches!(error, TxError::Commit(_) | TxError::Rejected(_)));
-                    if is_last || !retry {
-                        return Err(E::from_tx_error(error));
-                    }
-                }
-                Err(error) => {
-                    let retry = may_succeed_on_retry(&tx, &mut conflicts);
-                    tx.abort().await;
-                    if is_last || !retry {
-                        return Err(error);
-                    }
-                }
-            },
+        let tx = attempts.start().await.map_err(E::from_tx_error)?;
+        let result = tx.locks().enclose(work.clone()(&tx)).await;
+        if attempts.finish(tx, result.is_ok()).await.map_err(E::from_tx_error)?.is_break() {
+            return result;
         }
-        attempt += 1;
-        tokio::time::sleep(backoff.next()).await;
     }
 }
 
-/// Returns whether `tx` had a transient failure other than the `previous` attempt's conflicts, and updates them.
-fn may_succeed_on_retry(tx: &Tx, previous: &mut Vec<String>) -> bool {
-    let conflicts = tx.version_conflicts();
-    let has_new_conflict = conflicts.iter().any(|conflict| !previous.contains(conflict));
-    *previous = conflicts;
-    has_new_conflict || tx.saw_contention()
+/// Begins, ends and retries the transactions of one call, so that its call site compiles only the closure.
+pub(super) struct Attempts<'a> {
+    db: &'a DatabaseConnection,
+    options: TransactionOptions,
+    backoff: Backoff,
+    started: u32,
+    limit: u32,
+    /// The version conflicts of the previous attempt.
+    conflicts: Vec<String>,
+}
+
+impl<'a> Attempts<'a> {
+    pub(super) fn new(db: &'a DatabaseConnection, policy: TxPolicy) -> Self {
+        let isolation_level = policy.options.isolation_level.or(default_options(db).isolation_level);
+        Self {
+            db,
+            options: TransactionOptions { isolation_level, ..policy.options },
+            backoff: Backoff::new(policy.initial_delay, policy.max_delay),
+            started: 0,
+            limit: policy.max_attempts,
+            conflicts: Vec::new(),
+        }
+    }
+
+    /// Begins the next attempt, after a delay unless it is the first.
+    pub(super) fn start(&mut self) -> BoxFuture<'_, Result<Tx, TxError>> {
+        Box::pin(async move {
+            loop {
+                if self.started > 0 {
+                    tokio::time::sleep(self.backoff.next()).await;
+                }
+                self.started += 1;
+                match open_with_limit(self.db, self.options).await {
+                    Err(error) if self.started < self.limit && error.is_transient(self.db) => {}
+                    result => return result,
+                }
+            }
+        })
+    }
+
+    /// Commits if the work has succeeded, and rolls back otherwise. Returns `Break` if the work's result is final.
+    pub(super) fn finish(&mut self, tx: Tx, has_succeeded: bool) -> BoxFuture<'_, Result<ControlFlow<()>, TxError>> {
+        Box::pin(async move {
+            let is_last = self.started >= self.limit;
+            let is_transient = self.may_succeed_on_retry(&tx);
+            if !has_succeeded {
+                tx.abort().await;
+                return Ok(if is_transient && !is_last { ControlFlow::Continue(()) } else { ControlFlow::Break(()) });
+            }
+            let Err(error) = commit(tx).await else { return Ok(ControlFlow::Break(())) };
+            let retry = error.is_transient(self.db)
+                || (is_transient && !matches!(error, TxError::Commit(_) | TxError::Rejected(_)));
+            if retry && !is_last { Ok(ControlFlow::Continue(())) } else { Err(error) }
+        })
+    }
+
+    /// Returns whether `tx` had a transient failure other than the previous attempt's conflicts, and updates them.
+    fn may_succeed_on_retry(&mut self, tx: &Tx) -> bool {
+        let conflicts = tx.version_conflicts();
+        let has_new_conflict = conflicts.iter().any(|conflict| !self.conflicts.contains(conflict));
+        self.conflicts = conflicts;
+        has_new_conflict || tx.saw_contention()
+    }
 }
 
 async fn commit(tx: Tx) -> Result<(), TxError> {

@@ -9,7 +9,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::schedule::{Schedule, catch_panic};
 use crate::{
-    aggregate::{Append, SaveError, build_appended, check_timer_name},
+    aggregate::{Append, Appended, SaveError, build_appended, check_timer_name},
     db::{StoreError, with_timeout},
     event::EventOf,
     notify::signal,
@@ -48,7 +48,7 @@ impl Declaration {
         let aggregate = A::__NAME;
         let sequence_name = A::__SEQUENCE_NAME;
         let build = move |id: &str, due_at: DateTime<Utc>| {
-            build_appended(aggregate, sequence_name, vec![(ValueTuple::One(id.into()), event(due_at))])
+            build_appended(aggregate, sequence_name, vec![Appended::new(ValueTuple::One(id.into()), event(due_at))])
         };
         Self { db, aggregate, name: name.to_owned(), schedule, build: Box::new(build) }
     }

@@ -91,7 +91,7 @@ fn aggregate_impl(aggregate: &Aggregate, fields: &Fields) -> TokenStream {
                 #column_check
                 TABLE.get_or_init(|| {
                     let __fields = { #tables };
-                    #krate::__private::Table::root::<Self::Model>(&[#(#generated),*], __fields)
+                    #krate::__private::describe_root::<Self>(&[#(#generated),*], __fields)
                 })
             }
             fn __new(__model: Self::Model, __state: #krate::__private::RootState<Self>) -> Self {
@@ -113,17 +113,12 @@ fn version_items(Aggregate { krate, .. }: &Aggregate, Version { field, column }:
     let columns = quote!(<Self::Entity as #krate::__private::EntityTrait>::Column);
     // Use the span of the `version` argument, so that a non-integer column is reported there.
     let span = Span::call_site().located_at(field.span());
-    let version = quote_spanned!(span=> &mut row.#field);
+    let version = quote_spanned!(span=> &__model.#field);
     quote! {
-        const __VERSION: ::core::option::Option<#columns> = ::core::option::Option::Some(<#columns>::#column);
-        fn __advance_version(
-            row: &mut Self::Row,
-            write: #krate::__private::Write,
-        ) -> ::core::result::Result<#krate::__private::VersionCheck, #krate::__private::WriteError> {
-            let expected = #krate::__private::next_version(#version, write)?;
-            let check = <#columns as #krate::__private::ColumnTrait>::eq(&<#columns>::#column, expected);
-            ::core::result::Result::Ok(::core::option::Option::Some(check))
-        }
+        const __VERSION: ::core::option::Option<#columns> = {
+            let _ = |__model: &Self::Model| #krate::__private::check_version(#version);
+            ::core::option::Option::Some(<#columns>::#column)
+        };
     }
 }
 

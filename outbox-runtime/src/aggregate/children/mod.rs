@@ -5,12 +5,12 @@
 //! because SeaORM's nested save also deletes rows that were never loaded.
 
 pub(super) mod fields;
-pub(super) mod insert;
+mod insert;
 pub(super) mod moves;
 pub(super) mod plan;
 mod position;
 #[cfg(feature = "testing")]
 pub(super) mod preview;
 pub(super) mod relation;
-mod statements;
+pub(super) mod statements;
 pub(super) mod write;

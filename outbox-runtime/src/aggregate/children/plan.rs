@@ -13,9 +13,9 @@ use super::{
     relation::Relation,
 };
 use crate::aggregate::{
+    error::WriteError,
     placeholder::{Placeholders, is_epoch, is_generated_key},
     record::{Node, Record, integer_like},
-    row::WriteError,
 };
 
 /// A child as it was loaded.
@@ -118,7 +118,8 @@ impl Plan {
             current.append(&mut list);
         }
         for child in current.iter().filter(|child| child.is_changed()) {
-            relation.statements.check_scale(&child.row, child.old.as_ref().map(|old| &old.row))?;
+            let writer = relation.writer();
+            writer.check_scale(&writer.diff(&child.row, child.old.as_ref().map(|old| &old.row))?)?;
         }
 
         let as_parents =

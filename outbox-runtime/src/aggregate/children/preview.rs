@@ -6,8 +6,8 @@ use uuid::Uuid;
 use super::{plan::Plan, write::attach};
 use crate::aggregate::{
     columns::Columns,
+    error::WriteError,
     record::{Node, Record, integer, integer_like},
-    row::WriteError,
 };
 
 /// Generates the keys in `plans`, and returns `parents` with their children in the order of a load.

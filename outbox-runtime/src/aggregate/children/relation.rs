@@ -4,15 +4,16 @@ use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    ConnectionTrait, DbBackend, DbErr, EntityName as _, EntityTrait, IntoActiveModel, ModelTrait, Related, RelationDef,
-    Value, sea_query::Expr,
+    ConnectionTrait, DbBackend, DbErr, EntityTrait, IntoActiveModel, Related, RelationDef, Value, sea_query::Expr,
 };
 
 use super::statements::Statements;
 use crate::aggregate::{
-    columns::{Columns, column_of_field},
+    columns::Columns,
+    entity::{AnyEntity, entity_of},
+    error::WriteError,
     record::{Node, Record, integer},
-    row::WriteError,
+    row::RowWriter,
 };
 
 /// Keeps a query within every database's limit on parameters.
@@ -28,27 +29,48 @@ pub struct Unsupported {
 /// The description of a `#[children]` field.
 pub type Field = Result<Relation, Unsupported>;
 
-/// The table of a root, with its relations.
+/// Describes an aggregate to the code that loads and saves its roots without knowing their type.
 #[derive(Debug)]
-pub struct Table(Result<(Columns, Vec<Relation>), Unsupported>);
+pub struct Table {
+    pub(in crate::aggregate) aggregate: &'static str,
+    pub(in crate::aggregate) sequence_name: &'static str,
+    pub(in crate::aggregate) name: &'static str,
+    pub(in crate::aggregate) entity: &'static dyn AnyEntity,
+    /// The index of the version column.
+    pub(in crate::aggregate) version: Option<usize>,
+    layout: Result<(Columns, Vec<Relation>), Unsupported>,
+}
 
 impl Table {
-    /// Describes a root, given the names in its `generated(…)`.
-    pub fn root<M: ModelTrait>(generated: &[&str], fields: Vec<Field>) -> Self {
-        let table = M::Entity::default().table_name();
-        let columns = Columns::of::<M::Entity>(generated).map_err(|problem| Unsupported { table, problem });
-        Self(columns.and_then(|columns| Ok((columns, distinct(fields)?))))
+    pub(in crate::aggregate) fn new(
+        aggregate: &'static str,
+        sequence_name: &'static str,
+        entity: &'static dyn AnyEntity,
+        columns: Columns,
+        version: Option<&str>,
+        generated: &[&str],
+        fields: Vec<Field>,
+    ) -> Self {
+        let name = columns.table;
+        let version = version.and_then(|version| columns.named(version));
+        let columns = columns.with_generated(generated).map_err(|problem| Unsupported { table: name, problem });
+        let layout = columns.and_then(|columns| Ok((columns, distinct(fields)?)));
+        Self { aggregate, sequence_name, name, entity, version, layout }
     }
 
     pub(in crate::aggregate) fn parts(&self) -> Result<(&Columns, &[Relation]), WriteError> {
-        match &self.0 {
+        match &self.layout {
             Ok((columns, relations)) => Ok((columns, relations)),
             Err(Unsupported { table, problem }) => Err(WriteError::Children { table, problem }),
         }
     }
 
+    pub(in crate::aggregate) fn has_generated_columns(&self) -> bool {
+        self.layout.as_ref().is_ok_and(|(columns, _)| !columns.generated.is_empty())
+    }
+
     pub(in crate::aggregate) fn is_childless(&self) -> bool {
-        self.0.as_ref().is_ok_and(|(_, relations)| relations.is_empty())
+        self.layout.as_ref().is_ok_and(|(_, relations)| relations.is_empty())
     }
 
     /// Reads the children of the distinct `roots`. `latest` bypasses MySQL's snapshot.
@@ -89,6 +111,7 @@ pub struct Relation {
     pub(super) foreign_key: Vec<(usize, usize)>,
     pub(super) position: Option<usize>,
     is_single: bool,
+    pub(super) entity: &'static dyn AnyEntity,
     pub(super) statements: Box<dyn Statements>,
     pub(super) nested: Vec<Relation>,
 }
@@ -99,21 +122,37 @@ impl Relation {
         E: EntityTrait<Model: IntoActiveModel<E::ActiveModel> + Sync, ActiveModel: Send + Sync> + Related<P>,
         P: EntityTrait,
     {
-        let refuse = |problem| Unsupported { table: E::default().table_name(), problem };
-        if E::via().is_some() {
-            return Err(refuse("the relation is many-to-many; list the junction entity instead"));
-        }
-        let columns = Columns::of::<E>(generated).map_err(refuse)?;
-        let foreign_key = foreign_key(&E::to(), &columns, &Columns::of::<P>(&[]).map_err(refuse)?).map_err(refuse)?;
-        let position = position.map(column_of_field::<E>).transpose().map_err(refuse)?;
-        let relation = Self {
-            columns,
-            foreign_key,
-            position,
+        let unlinked = Self {
+            columns: Columns::of::<E>(),
+            foreign_key: Vec::new(),
+            position: None,
             is_single: false,
+            entity: entity_of::<E::ActiveModel>(),
             statements: Box::new(E::default()),
-            nested: distinct(nested())?,
+            nested: Vec::new(),
         };
+        if E::via().is_some() {
+            let problem = "the relation is many-to-many; list the junction entity instead";
+            return Err(Unsupported { table: unlinked.columns.table, problem });
+        }
+        unlinked.link(&E::to(), &Columns::of::<P>(), position, generated, nested)
+    }
+
+    /// Completes the description with the relation to `parent` and the names in the field's attribute.
+    fn link(
+        self,
+        definition: &RelationDef,
+        parent: &Columns,
+        position: Option<&str>,
+        generated: &[&str],
+        nested: fn() -> Vec<Field>,
+    ) -> Field {
+        let table = self.columns.table;
+        let refuse = |problem| Unsupported { table, problem };
+        let columns = self.columns.with_generated(generated).map_err(refuse)?;
+        let foreign_key = foreign_key(definition, &columns, parent).map_err(refuse)?;
+        let position = position.map(|field| columns.of_field(field)).transpose().map_err(refuse)?;
+        let relation = Self { columns, foreign_key, position, nested: distinct(nested())?, ..self };
         relation.check_position().map_err(refuse)?;
         Ok(relation)
     }
@@ -133,6 +172,14 @@ impl Relation {
 
     pub(super) fn into_single(self) -> Self {
         Self { is_single: true, ..self }
+    }
+
+    pub(super) fn writer(&self) -> RowWriter<'_> {
+        RowWriter { columns: &self.columns, entity: self.entity }
+    }
+
+    pub(super) fn foreign_key_columns(&self) -> Vec<usize> {
+        self.foreign_key.iter().map(|&(from, _)| from).collect()
     }
 
     pub(super) fn is_foreign_key(&self, column: usize) -> bool {
@@ -155,9 +202,8 @@ impl Relation {
 
     /// Returns the condition that a row references one of `parents`.
     pub(super) fn references(&self, parents: &[Record]) -> Expr {
-        let columns: Vec<_> = self.foreign_key.iter().map(|&(from, _)| from).collect();
         let keys = parents.iter().map(|parent| self.foreign_key.iter().map(|&(_, to)| parent.get(to)).collect());
-        self.statements.is_in(&columns, keys.collect())
+        self.statements.is_in(&self.foreign_key_columns(), keys.collect())
     }
 
     pub(super) fn position_of(&self, row: &Record) -> Option<i128> {
@@ -189,12 +235,12 @@ impl Relation {
     ) -> Result<Vec<Vec<Record>>, WriteError> {
         let mut groups = Vec::with_capacity(parents.len());
         for parents in parents.chunks(PARENTS_PER_QUERY) {
-            let mut statement = self.statements.select(self.references(parents), db.get_database_backend());
+            let mut statement = db.get_database_backend().build(&self.statements.select(self.references(parents)));
             if latest && statement.db_backend == DbBackend::MySql {
                 // A plain read uses the transaction's snapshot, which may be older than the lock on the parent.
                 statement.sql.push_str(" LOCK IN SHARE MODE");
             }
-            let rows = self.statements.decode(&db.query_all_raw(statement).await?)?;
+            let rows = self.entity.decode_all(&db.query_all_raw(statement).await?)?;
             groups.extend(self.group(parents, rows)?);
         }
         if self.is_single && groups.iter().any(|rows| rows.len() > 1) {

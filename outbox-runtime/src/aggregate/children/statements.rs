@@ -1,133 +1,45 @@
-//! The operations on a child's table that need its entity type.
+//! The statements on several rows of a child's table, which need its entity type. A root does not compile them.
 
-use std::fmt::Debug;
+use std::{any::Any, fmt::Debug};
 
-use futures_util::future::BoxFuture;
 use sea_orm::{
-    DbBackend, DbErr, EntityTrait, FromQueryResult as _, IntoActiveModel, Iterable as _, QueryFilter as _, QueryResult,
-    QueryTrait as _, Statement, Value, sea_query::Expr,
+    ColumnTrait, DbErr, EntityTrait, Iterable as _, QueryFilter as _, QueryTrait as _, Value,
+    sea_query::{Expr, InsertStatement, SelectStatement},
 };
 
-use super::insert::{insert_all, is_in};
-use crate::{
-    aggregate::{
-        record::Record,
-        row::{Write, WriteError, check_scale, delete_row, diff, new_row, write_row},
-    },
-    db::ConnectionRef,
-};
+use crate::aggregate::{entity::ActiveRow, record::other_entity};
 
-pub(super) type RowFuture<'a, T = ()> = BoxFuture<'a, Result<T, WriteError>>;
-
-/// Implemented by every entity. An update or delete is a conflict unless the row meets its `condition`.
+/// Implemented by every entity.
 pub(super) trait Statements: Debug + Send + Sync {
     /// Returns the condition that `columns` have one of the `tuples`.
     fn is_in(&self, columns: &[usize], tuples: Vec<Vec<Value>>) -> Expr;
-
-    fn select(&self, condition: Expr, backend: DbBackend) -> Statement;
-
-    fn decode(&self, rows: &[QueryResult]) -> Result<Vec<Record>, DbErr>;
-
-    fn check_scale(&self, row: &Record, loaded: Option<&Record>) -> Result<(), WriteError>;
-
-    /// Inserts each row without the columns next to it, and returns the stored rows in the same order.
-    fn insert<'a>(
-        &self,
-        rows: Vec<(Record, &'a [usize])>,
-        foreign_key: Vec<usize>,
-        tx: ConnectionRef<'a>,
-    ) -> RowFuture<'a, Vec<Record>>;
-
-    fn update<'a>(
-        &self,
-        row: &'a Record,
-        loaded: &'a Record,
-        condition: Expr,
-        tx: ConnectionRef<'a>,
-    ) -> RowFuture<'a, Record>;
-
-    fn update_without_hooks<'a>(
-        &self,
-        row: &'a Record,
-        loaded: &'a Record,
-        condition: Expr,
-        tx: ConnectionRef<'a>,
-    ) -> RowFuture<'a>;
-
-    fn delete<'a>(&self, row: &'a Record, condition: Expr, tx: ConnectionRef<'a>) -> RowFuture<'a>;
+    fn select(&self, condition: Expr) -> SelectStatement;
+    fn insert(&self, rows: Vec<ActiveRow>) -> Result<InsertStatement, DbErr>;
 }
 
-impl<E> Statements for E
-where
-    E: EntityTrait<Model: IntoActiveModel<E::ActiveModel> + Sync, ActiveModel: Send + Sync>,
-{
+impl<E: EntityTrait> Statements for E {
     fn is_in(&self, columns: &[usize], tuples: Vec<Vec<Value>>) -> Expr {
-        is_in(&columns_at::<E>(columns), tuples)
+        let columns: Vec<_> = columns.iter().filter_map(|&index| E::Column::iter().nth(index)).collect();
+        is_in(&columns, tuples)
     }
 
-    fn select(&self, condition: Expr, backend: DbBackend) -> Statement {
-        E::find().filter(condition).build(backend)
+    fn select(&self, condition: Expr) -> SelectStatement {
+        E::find().filter(condition).into_query()
     }
 
-    fn decode(&self, rows: &[QueryResult]) -> Result<Vec<Record>, DbErr> {
-        rows.iter().map(|row| E::Model::from_query_result(row, "").map(Record::new)).collect()
-    }
-
-    fn check_scale(&self, row: &Record, loaded: Option<&Record>) -> Result<(), WriteError> {
-        check_scale(&diff::<E::ActiveModel>(row.model()?, loaded.map(Record::model).transpose()?))
-    }
-
-    fn insert<'a>(
-        &self,
-        rows: Vec<(Record, &'a [usize])>,
-        foreign_key: Vec<usize>,
-        tx: ConnectionRef<'a>,
-    ) -> RowFuture<'a, Vec<Record>> {
-        let rows: Result<Vec<E::ActiveModel>, DbErr> =
-            rows.into_iter().map(|(row, omitted)| Ok(new_row(row.model()?, omitted))).collect();
-        Box::pin(async move {
-            let models = insert_all(rows?, columns_at::<E>(&foreign_key), tx).await?;
-            Ok(models.into_iter().map(Record::new).collect())
-        })
-    }
-
-    fn update<'a>(
-        &self,
-        row: &'a Record,
-        loaded: &'a Record,
-        condition: Expr,
-        tx: ConnectionRef<'a>,
-    ) -> RowFuture<'a, Record> {
-        Box::pin(async move {
-            let row = diff::<E::ActiveModel>(row.model()?, Some(loaded.model()?));
-            Ok(Record::new(write_row(row, Write::Update, Some(condition), tx).await?))
-        })
-    }
-
-    fn update_without_hooks<'a>(
-        &self,
-        row: &'a Record,
-        loaded: &'a Record,
-        condition: Expr,
-        tx: ConnectionRef<'a>,
-    ) -> RowFuture<'a> {
-        Box::pin(async move {
-            let row = diff::<E::ActiveModel>(row.model()?, Some(loaded.model()?));
-            match <E as EntityTrait>::update(row).validate()?.filter(condition).exec_without_returning(&tx).await {
-                Err(DbErr::RecordNotUpdated) => Err(WriteError::Conflict { hook_ran_sql: false }),
-                result => Ok(result.map(drop)?),
-            }
-        })
-    }
-
-    fn delete<'a>(&self, row: &'a Record, condition: Expr, tx: ConnectionRef<'a>) -> RowFuture<'a> {
-        Box::pin(async move {
-            let row = diff::<E::ActiveModel>(row.model()?, Some(row.model()?));
-            delete_row(row, Some(condition), tx).await.map(drop)
-        })
+    fn insert(&self, rows: Vec<ActiveRow>) -> Result<InsertStatement, DbErr> {
+        let mut typed = Vec::with_capacity(rows.len());
+        for row in rows {
+            let Ok(row) = <Box<dyn Any>>::downcast::<E::ActiveModel>(row) else { return Err(other_entity()) };
+            typed.push(*row);
+        }
+        Ok(E::insert_many(typed).into_query())
     }
 }
 
-fn columns_at<E: EntityTrait>(indices: &[usize]) -> Vec<E::Column> {
-    indices.iter().filter_map(|&index| E::Column::iter().nth(index)).collect()
+pub(in crate::aggregate) fn is_in<C: ColumnTrait>(columns: &[C], tuples: Vec<Vec<Value>>) -> Expr {
+    let tuples = tuples
+        .into_iter()
+        .map(|values| Expr::tuple(columns.iter().zip(values).map(|(column, value)| column.save_as(Expr::val(value)))));
+    sea_orm::ExprTrait::is_in(Expr::tuple(columns.iter().map(|column| Expr::col(column.as_column_ref()))), tuples)
 }

@@ -6,16 +6,20 @@
 
 use std::{collections::HashSet, slice};
 
+use futures_util::future::BoxFuture;
+
 use super::{
+    insert::insert_all,
     plan::{Current, Old, Plan, set_position},
     position::{Step, order_updates},
     relation::Relation,
-    statements::RowFuture,
 };
 use crate::{
-    aggregate::{record::Record, row::WriteError, stored::WrittenRow},
+    aggregate::{error::WriteError, record::Record, row::delete_row, stored::WrittenRow},
     db::ConnectionRef,
 };
+
+type RowFuture<'a> = BoxFuture<'a, Result<(), WriteError>>;
 
 /// Writes the children of `root`, and leaves the stored rows in `plans`.
 pub(in crate::aggregate) fn write<'a>(plans: &'a mut [Plan], root: Record, tx: ConnectionRef<'a>) -> RowFuture<'a> {
@@ -61,7 +65,8 @@ fn delete_emptied<'a>(plans: &'a [Plan], tx: ConnectionRef<'a>) -> RowFuture<'a>
 
 async fn delete(relation: &Relation, rows: &[Old], tx: ConnectionRef<'_>) -> Result<(), WriteError> {
     for old in rows {
-        relation.statements.delete(&old.row, relation.references(slice::from_ref(&old.parent)), tx).await?;
+        let condition = relation.references(slice::from_ref(&old.parent));
+        delete_row(relation.entity.to_active(&old.row)?, Some(condition), tx).await?;
     }
     Ok(())
 }
@@ -83,8 +88,7 @@ async fn evacuate(
             set_position(relation, &mut old.row, spare)?;
             let mut moved = old.row.clone();
             relation.attach(&mut moved, &parent.row)?;
-            let condition = relation.references(slice::from_ref(&old.parent));
-            relation.statements.update_without_hooks(&moved, &loaded, condition, tx).await?;
+            update_without_hooks(relation, &moved, &loaded, &old.parent, tx).await?;
             old.parent = parent.row.clone();
         }
     }
@@ -132,7 +136,8 @@ async fn update(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError
             vacate(relation, old, spare, tx).await?;
         } else {
             let condition = relation.references(slice::from_ref(&old.parent));
-            *row = relation.statements.update(row, &old.row, condition, tx).await?;
+            let writer = relation.writer();
+            *row = writer.update(writer.diff(row, Some(&old.row))?, Some(condition), tx).await?;
         }
     }
     Ok(())
@@ -155,15 +160,27 @@ fn steps(relation: &Relation, changed: &[&mut Current]) -> Vec<Step> {
 async fn vacate(relation: &Relation, old: &mut Old, spare: i128, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
     let loaded = old.row.clone();
     set_position(relation, &mut old.row, spare)?;
-    let condition = relation.references(slice::from_ref(&old.parent));
-    relation.statements.update_without_hooks(&old.row, &loaded, condition, tx).await
+    update_without_hooks(relation, &old.row, &loaded, &old.parent, tx).await
+}
+
+async fn update_without_hooks(
+    relation: &Relation,
+    row: &Record,
+    loaded: &Record,
+    parent: &Record,
+    tx: ConnectionRef<'_>,
+) -> Result<(), WriteError> {
+    let writer = relation.writer();
+    let condition = relation.references(slice::from_ref(parent));
+    let has_matched = writer.try_update(writer.diff(row, Some(loaded))?, Some(condition), tx).await?;
+    if has_matched { Ok(()) } else { Err(WriteError::Conflict { hook_ran_sql: false }) }
 }
 
 async fn insert(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
     let new: Vec<_> = plan.current.iter_mut().filter(|child| child.old.is_none()).collect();
-    let rows = new.iter().map(|child| (child.row.clone(), child.omitted.as_slice())).collect();
-    let foreign_key = plan.relation.foreign_key.iter().map(|&(from, _)| from).collect();
-    let stored = plan.relation.statements.insert(rows, foreign_key, tx).await?;
+    let writer = plan.relation.writer();
+    let rows = new.iter().map(|child| writer.new_row(&child.row, &child.omitted)).collect::<Result<_, _>>()?;
+    let stored = insert_all(plan.relation, rows, tx).await?;
     for (child, row) in new.into_iter().zip(stored) {
         child.row = row;
     }

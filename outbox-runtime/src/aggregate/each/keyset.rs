@@ -7,7 +7,7 @@ use sea_orm::{
     sea_query::{BinOper, Expr, ExprTrait as _, IntoValueTuple as _, ValueTuple},
 };
 
-use crate::{aggregate::children::insert::is_in, db::ConnectionRef};
+use crate::{aggregate::children::statements::is_in, db::ConnectionRef};
 
 /// A query whose rows are read in key order.
 #[derive(Debug)]

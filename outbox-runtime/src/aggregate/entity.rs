@@ -1,0 +1,175 @@
+//! The calls to SeaORM that need an entity's type.
+//!
+//! An application compiles this file once for each entity, so its functions only convert their arguments and call
+//! SeaORM. Everything else works on [`Record`] and [`ActiveRow`].
+
+use std::{any::Any, fmt::Debug, marker::PhantomData};
+
+use futures_util::future::BoxFuture;
+use sea_orm::{
+    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ColumnTrait, DbBackend, DbErr, EntityTrait,
+    FromQueryResult as _, IntoActiveModel, Iterable as _, PrimaryKeyTrait, QueryResult, QueryTrait as _, Value,
+    sea_query::{DeleteStatement, Expr, FromValueTuple as _, SelectStatement, UpdateStatement, ValueTuple},
+};
+
+use super::{hook_connection::HookConnection, record::Record};
+use crate::db::ConnectionRef;
+
+type ColumnOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Column;
+type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
+type KeyOf<R> = <<<R as ActiveModelTrait>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
+type DbFuture<'a, T> = BoxFuture<'a, Result<T, DbErr>>;
+
+/// Returns the entity of the active model `R`.
+pub(super) fn entity_of<R>() -> &'static dyn AnyEntity
+where
+    R: ActiveModelBehavior + Send + Sync + 'static,
+    ModelOf<R>: IntoActiveModel<R> + Sync,
+{
+    &EntityOf::<R>(PhantomData)
+}
+
+/// Any entity. Columns are identified by their index in the entity's `Column`.
+pub(super) trait AnyEntity: Debug + Send + Sync {
+    fn select_by_key(&self, key: ValueTuple) -> SelectStatement;
+    /// Returns the condition that `column` has `value`.
+    fn equals(&self, column: usize, value: Value) -> Option<Expr>;
+    /// Returns the expressions of a `RETURNING` clause whose rows [`decode`](Self::decode) can read.
+    fn returning(&self, backend: DbBackend) -> Vec<Expr>;
+    fn decode(&self, row: &QueryResult) -> Result<Record, DbErr>;
+    /// Returns `row` with every column `Unchanged`.
+    fn to_active(&self, row: &Record) -> Result<ActiveRow, DbErr>;
+    fn after_save<'a>(&self, row: Record, hooks: &'a HookConnection<'_>, is_insert: bool) -> DbFuture<'a, Record>;
+}
+
+impl dyn AnyEntity {
+    pub(super) fn decode_all(&self, rows: &[QueryResult]) -> Result<Vec<Record>, DbErr> {
+        rows.iter().map(|row| self.decode(row)).collect()
+    }
+}
+
+#[derive(derive_more::Debug)]
+#[debug("Entity")]
+struct EntityOf<R>(PhantomData<R>);
+
+impl<R> AnyEntity for EntityOf<R>
+where
+    R: ActiveModelBehavior + Send + Sync + 'static,
+    ModelOf<R>: IntoActiveModel<R> + Sync,
+{
+    fn select_by_key(&self, key: ValueTuple) -> SelectStatement {
+        R::Entity::find_by_id(KeyOf::<R>::from_value_tuple(key)).into_query()
+    }
+
+    fn equals(&self, column: usize, value: Value) -> Option<Expr> {
+        Some(ColumnTrait::eq(&ColumnOf::<R>::iter().nth(column)?, value))
+    }
+
+    fn returning(&self, backend: DbBackend) -> Vec<Expr> {
+        let mut columns = Vec::new();
+        for column in ColumnOf::<R>::iter() {
+            columns.push(column.select_as(column.into_returning_expr(backend)));
+        }
+        columns
+    }
+
+    fn decode(&self, row: &QueryResult) -> Result<Record, DbErr> {
+        Ok(Record::new(ModelOf::<R>::from_query_result(row, "")?))
+    }
+
+    fn to_active(&self, row: &Record) -> Result<ActiveRow, DbErr> {
+        Ok(Box::<R>::new(row.model::<ModelOf<R>>()?.clone().into_active_model()))
+    }
+
+    fn after_save<'a>(&self, row: Record, hooks: &'a HookConnection<'_>, is_insert: bool) -> DbFuture<'a, Record> {
+        Box::pin(async move {
+            let model = row.model::<ModelOf<R>>()?.clone();
+            Ok(Record::new(R::after_save(model, hooks, is_insert).await?))
+        })
+    }
+}
+
+/// An active model of any entity.
+pub(super) type ActiveRow = Box<dyn AnyActiveModel>;
+
+/// A method of `ActiveModelBehavior` that takes and returns the active model.
+#[derive(Clone, Copy)]
+pub(super) enum Hook {
+    BeforeSave { is_insert: bool },
+    BeforeDelete,
+    AfterDelete,
+}
+
+pub(super) trait AnyActiveModel: Any + Send + Sync {
+    fn duplicate(&self) -> ActiveRow;
+    fn key(&self) -> Option<ValueTuple>;
+    fn value(&self, column: usize) -> ActiveValue<Value>;
+    fn assign(&mut self, column: usize, value: Value) -> Result<(), DbErr>;
+    /// Makes the column `Set`, with its current value.
+    fn mark_changed(&mut self, column: usize);
+    fn omit(&mut self, column: usize);
+    fn run_hook<'a>(self: Box<Self>, hook: Hook, hooks: &'a HookConnection<'_>) -> DbFuture<'a, ActiveRow>;
+    /// Inserts the row without running its hooks, and returns the stored row.
+    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, Record>;
+    fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr>;
+    fn to_delete(&self) -> Result<DeleteStatement, DbErr>;
+}
+
+impl<R> AnyActiveModel for R
+where
+    R: ActiveModelBehavior + Send + Sync + 'static,
+    ModelOf<R>: IntoActiveModel<R> + Sync,
+{
+    fn duplicate(&self) -> ActiveRow {
+        Box::new(self.clone())
+    }
+
+    fn key(&self) -> Option<ValueTuple> {
+        self.get_primary_key_value()
+    }
+
+    fn value(&self, column: usize) -> ActiveValue<Value> {
+        let Some(column) = ColumnOf::<R>::iter().nth(column) else { return ActiveValue::NotSet };
+        self.get(column)
+    }
+
+    fn assign(&mut self, column: usize, value: Value) -> Result<(), DbErr> {
+        let Some(column) = ColumnOf::<R>::iter().nth(column) else { return Ok(()) };
+        self.try_set(column, value)
+    }
+
+    fn mark_changed(&mut self, column: usize) {
+        if let Some(column) = ColumnOf::<R>::iter().nth(column) {
+            self.reset(column);
+        }
+    }
+
+    fn omit(&mut self, column: usize) {
+        if let Some(column) = ColumnOf::<R>::iter().nth(column) {
+            self.not_set(column);
+        }
+    }
+
+    fn run_hook<'a>(self: Box<Self>, hook: Hook, hooks: &'a HookConnection<'_>) -> DbFuture<'a, ActiveRow> {
+        Box::pin(async move {
+            let call = match hook {
+                Hook::BeforeSave { is_insert } => R::before_save(*self, hooks, is_insert),
+                Hook::BeforeDelete => R::before_delete(*self, hooks),
+                Hook::AfterDelete => R::after_delete(*self, hooks),
+            };
+            Ok(Box::new(call.await?) as ActiveRow)
+        })
+    }
+
+    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, Record> {
+        Box::pin(async move { Ok(Record::new(R::Entity::insert(*self).exec_with_returning(&tx).await?)) })
+    }
+
+    fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr> {
+        Ok(R::Entity::update(*self).validate()?.into_query())
+    }
+
+    fn to_delete(&self) -> Result<DeleteStatement, DbErr> {
+        Ok(R::Entity::delete(self.clone()).validate()?.into_query())
+    }
+}
