@@ -82,7 +82,7 @@ where
 
 /// Returns the payload of `raw`, which must have version `P::VERSION`.
 pub fn json<P: Payload>(raw: &Envelope) -> Result<Json, DecodeError> {
-    event::check_type_and_version::<P>(raw).map(|()| raw.payload.clone())
+    event::check_type_and_version(raw, event::PayloadInfo::of::<P>()).map(|()| raw.payload.clone())
 }
 
 /// Decodes like [`parse_or_upcast`], for a version that is represented as [`Json`].

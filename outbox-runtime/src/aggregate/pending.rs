@@ -10,7 +10,7 @@ use super::{error::SaveError, placeholder::Placeholders, stored::Written};
 use crate::{
     event::{
         COMPATIBLE_VERSION_HEADER, DomainEvent, EventOf, HeaderBuilder, HeaderError, Headers, Payload, PayloadError,
-        to_payload,
+        PayloadInfo, to_payload,
     },
     telemetry::propagation,
 };
@@ -35,7 +35,7 @@ impl<Root, E: EventOf<Root>> Emit<Root> for E {
 
 /// Returns an event that fails the save, for a variant that is listed in `reads(…)`.
 pub fn refused_event<P: Payload>() -> PendingEvent {
-    PendingEvent::with_body::<P>(Body::Ready(Err(PayloadError::ReadOnly)))
+    PendingEvent::with_body(const { PayloadInfo::of::<P>() }, Body::Ready(Err(PayloadError::ReadOnly)))
 }
 
 /// An event that has been emitted but not saved.
@@ -80,28 +80,31 @@ enum Body {
 
 impl PendingEvent {
     pub(super) fn ready<E: DomainEvent>(event: &E) -> Self {
-        Self::with_body::<E>(Body::Ready(to_payload(event)))
+        Self::with_body(const { PayloadInfo::of::<E>() }, Body::Ready(to_payload(event)))
     }
 
     pub(super) fn deferred<E: DomainEvent>(
         build: impl Fn(&Written) -> (Option<DateTime<Utc>>, E) + Send + Sync + 'static,
     ) -> Self {
-        Self::with_body::<E>(Body::Deferred(Arc::new(move |written| {
-            let (due_at, event) = build(written);
-            (due_at, to_payload(&event))
-        })))
+        Self::with_body(
+            const { PayloadInfo::of::<E>() },
+            Body::Deferred(Arc::new(move |written| {
+                let (due_at, event) = build(written);
+                (due_at, to_payload(&event))
+            })),
+        )
     }
 
-    fn with_body<E: Payload>(body: Body) -> Self {
+    fn with_body(info: PayloadInfo, body: Body) -> Self {
         let mut headers = propagation::headers();
-        if E::COMPATIBLE_VERSION < E::VERSION {
-            headers.unchecked_mut().insert(COMPATIBLE_VERSION_HEADER.to_owned(), E::COMPATIBLE_VERSION.to_string());
+        if info.compatible_version < info.version {
+            headers.unchecked_mut().insert(COMPATIBLE_VERSION_HEADER.to_owned(), info.compatible_version.to_string());
         }
         Self {
             event_id: Uuid::now_v7(),
             occurred_at: crate::clock::now(),
-            event_type: E::TYPE,
-            schema_version: E::VERSION,
+            event_type: info.event_type,
+            schema_version: info.version,
             headers,
             body,
         }

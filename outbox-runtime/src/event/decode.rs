@@ -1,13 +1,16 @@
 //! Deserialization of stored events into payload structs.
 
+use std::borrow::Cow;
+
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
+use serde_path_to_error::Track;
 
 use super::{
     edit::edit_payload,
     envelope::{Envelope, SKIPPED_EVENT},
     error::DecodeError,
-    payload::{EventSet, Payload},
+    payload::{EventSet, Payload, PayloadInfo},
     redact::{Redactor, is_sensitive, without_value},
     upcaster::ExternalStep,
 };
@@ -60,25 +63,23 @@ pub(crate) fn has_type_of<P: Payload>(raw: &Envelope) -> bool {
     has_type(raw, P::TYPE, P::FORMERLY)
 }
 
-/// Checks that `raw` has the type of `P` and a version that `P` can read without upcasting.
-pub(crate) fn check_type_and_version<P: Payload>(raw: &Envelope) -> Result<(), DecodeError> {
-    if !has_type_of::<P>(raw) {
+/// Checks that `raw` has the expected type, and a version that can be read without upcasting.
+pub(crate) fn check_type_and_version(raw: &Envelope, expected: PayloadInfo) -> Result<(), DecodeError> {
+    let PayloadInfo { event_type, formerly, version, .. } = expected;
+    let found = raw.schema_version;
+    if !has_type(raw, event_type, formerly) {
         return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
     }
-    if raw.schema_version == 0 {
-        return Err(DecodeError::BadVersion { event_type: P::TYPE, found: raw.schema_version });
+    if found == 0 {
+        return Err(DecodeError::BadVersion { event_type, found });
     }
-    if raw.schema_version < P::VERSION {
-        return Err(DecodeError::OlderVersion { event_type: P::TYPE, found: raw.schema_version, oldest: P::VERSION });
+    if found < version {
+        return Err(DecodeError::OlderVersion { event_type, found, oldest: version });
     }
-    if raw.schema_version > P::VERSION && raw.compatible_version() > P::VERSION {
-        return Err(newer_version::<P>(raw));
+    if found > version && raw.compatible_version() > version {
+        return Err(DecodeError::NewerVersion { event_type, found, known: version });
     }
     Ok(())
-}
-
-fn newer_version<P: Payload>(raw: &Envelope) -> DecodeError {
-    DecodeError::NewerVersion { event_type: P::TYPE, found: raw.schema_version, known: P::VERSION }
 }
 
 /// Deserializes `raw` as version `P::VERSION`, without upcasting.
@@ -86,32 +87,53 @@ fn newer_version<P: Payload>(raw: &Envelope) -> DecodeError {
 /// # Errors
 /// Fails if the type, the version or the payload does not match `P`.
 pub fn parse<P: Payload + DeserializeOwned>(raw: &Envelope) -> Result<P, DecodeError> {
-    check_type_and_version::<P>(raw)?;
-    if raw.schema_version > P::VERSION {
-        // If the claim of compatibility does not hold for this struct, an upgrade resolves it. Serde's error is
-        // dropped, because it may quote a field that the newer version redacts.
-        return P::deserialize(&raw.payload).map_err(|_| newer_version::<P>(raw));
-    }
-    deserialize_payload(&raw.payload)
+    let info = const { PayloadInfo::of::<P>() };
+    check_type_and_version(raw, info)?;
+    deserialize_version(&raw.payload, raw.schema_version, info)
 }
 
 /// Deserializes a payload of version `P::VERSION`, keeping the contents of redacted fields out of errors.
 pub(crate) fn deserialize_payload<P: Payload + DeserializeOwned>(payload: &Value) -> Result<P, DecodeError> {
-    let edited = P::__EDIT.map(|edit| edit_payload::<P>(payload.clone(), edit)).transpose()?;
-    let payload = edited.as_ref().unwrap_or(payload);
+    deserialize_version(payload, P::VERSION, const { PayloadInfo::of::<P>() })
+}
+
+/// Deserializes a payload of the version `found`, which is the `expected` one or claims to be compatible with it.
+fn deserialize_version<P: DeserializeOwned>(
+    payload: &Value,
+    found: u16,
+    expected: PayloadInfo,
+) -> Result<P, DecodeError> {
+    let payload = with_current_layout(payload, found, expected)?;
     // Tracking the path roughly doubles the cost, so do it only after a failure.
-    if let Ok(decoded) = P::deserialize(payload) {
+    if let Ok(decoded) = P::deserialize(&*payload) {
         return Ok(decoded);
     }
-    serde_path_to_error::deserialize(payload).map_err(|error| {
-        let path = error.path().to_string();
-        let mut source = error.into_inner();
-        let redacted_path = Redactor::new(P::TYPE, P::VERSION).redact_path(&path);
-        // A sensitive value may be in any field of a payload that does not decode.
-        if redacted_path.is_some() || is_sensitive(P::TYPE) {
-            source = serde_json::Error::custom(without_value(&source.to_string()));
-        }
-        let path = redacted_path.unwrap_or(path);
-        DecodeError::Payload { event_type: P::TYPE, version: P::VERSION, path, source }
-    })
+    let mut track = Track::new();
+    match P::deserialize(serde_path_to_error::Deserializer::new(&*payload, &mut track)) {
+        Ok(decoded) => Ok(decoded),
+        Err(source) => Err(explain(source, track, found, expected)),
+    }
+}
+
+fn with_current_layout(payload: &Value, found: u16, expected: PayloadInfo) -> Result<Cow<'_, Value>, DecodeError> {
+    match expected.edit {
+        Some(edit) if found == expected.version => edit_payload(payload.clone(), expected, edit).map(Cow::Owned),
+        _ => Ok(Cow::Borrowed(payload)),
+    }
+}
+
+fn explain(mut source: serde_json::Error, track: Track, found: u16, expected: PayloadInfo) -> DecodeError {
+    let PayloadInfo { event_type, version, .. } = expected;
+    if found > version {
+        // If the claim of compatibility does not hold for this struct, an upgrade resolves it. Serde's error is
+        // dropped, because it may quote a field that the newer version redacts.
+        return DecodeError::NewerVersion { event_type, found, known: version };
+    }
+    let path = track.path().to_string();
+    let redacted_path = Redactor::new(event_type, version).redact_path(&path);
+    // A sensitive value may be in any field of a payload that does not decode.
+    if redacted_path.is_some() || is_sensitive(event_type) {
+        source = serde_json::Error::custom(without_value(&source.to_string()));
+    }
+    DecodeError::Payload { event_type, version, path: redacted_path.unwrap_or(path), source }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     error::{BoxError, DecodeError, chain},
-    payload::Payload,
+    payload::{Payload, PayloadInfo},
     redact::{DETAILS_OMITTED, is_sensitive},
 };
 
@@ -72,17 +72,18 @@ pub fn edit_json<T: Payload>(
     json: Value,
     edit: impl FnOnce(&mut Value, &mut &'static str) -> Result<(), BoxError>,
 ) -> Result<Value, BoxError> {
-    Ok(edit_payload::<T>(json, edit)?)
+    Ok(edit_payload(json, PayloadInfo::of::<T>(), edit)?)
 }
 
 /// Runs `edit`, which keeps the path of its current change in the second argument.
-pub(super) fn edit_payload<T: Payload>(
+pub(super) fn edit_payload(
     mut json: Value,
+    info: PayloadInfo,
     edit: impl FnOnce(&mut Value, &mut &'static str) -> Result<(), BoxError>,
 ) -> Result<Value, DecodeError> {
     let mut path = ".";
     let Err(error) = edit(&mut json, &mut path) else { return Ok(json) };
     // The error of a conversion may quote its input.
-    let message = if is_sensitive(T::TYPE) { DETAILS_OMITTED.to_owned() } else { chain(&*error) };
-    Err(DecodeError::payload(T::TYPE, T::VERSION, path, serde_json::Error::custom(message)))
+    let message = if is_sensitive(info.event_type) { DETAILS_OMITTED.to_owned() } else { chain(&*error) };
+    Err(DecodeError::payload(info.event_type, info.version, path, serde_json::Error::custom(message)))
 }

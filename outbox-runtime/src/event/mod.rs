@@ -63,6 +63,7 @@ pub use error::{BoxError, DecodeError};
 pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
 pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, reply_to, with_tenant_prefix};
+pub(crate) use payload::PayloadInfo;
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(crate) use reader::Reader;

@@ -63,6 +63,28 @@ pub trait Payload: Sized {
     fn external_steps(_: &mut Vec<ExternalStep>) {}
 }
 
+/// The constants of a [`Payload`], for code that is compiled once for all events.
+#[derive(Clone, Copy)]
+pub(crate) struct PayloadInfo {
+    pub(crate) event_type: &'static str,
+    pub(crate) formerly: &'static [&'static str],
+    pub(crate) version: u16,
+    pub(crate) compatible_version: u16,
+    pub(super) edit: Option<Edit>,
+}
+
+impl PayloadInfo {
+    pub(crate) const fn of<P: Payload>() -> Self {
+        Self {
+            event_type: P::TYPE,
+            formerly: P::FORMERLY,
+            version: P::VERSION,
+            compatible_version: P::COMPATIBLE_VERSION,
+            edit: P::__EDIT,
+        }
+    }
+}
+
 /// Allows large events to be boxed in the variants of an [`EventSet`].
 ///
 /// ```

@@ -16,6 +16,7 @@ use std::{
 
 use serde::ser::{self, Serialize};
 use serde_json::Value;
+use serde_path_to_error::Track;
 
 use super::{envelope::Envelope, error::DecodeError, payload::DomainEvent, redact::Redactor};
 
@@ -101,30 +102,70 @@ impl PayloadError {
     }
 }
 
+/// The serialization passes over a payload. Only these are compiled for each event.
+trait AnyPayload {
+    fn probe(&self, trace: &Trace) -> Result<(), ProbeError>;
+    fn probe_with_path(&self, trace: &Trace, track: &mut Track) -> Result<(), ProbeError>;
+    fn to_json(&self) -> serde_json::Result<Value>;
+    fn to_json_with_path(&self, track: &mut Track) -> serde_json::Result<Value>;
+}
+
+impl<T: Serialize> AnyPayload for T {
+    fn probe(&self, trace: &Trace) -> Result<(), ProbeError> {
+        self.serialize(Probe::new(trace))
+    }
+
+    fn probe_with_path(&self, trace: &Trace, path: &mut Track) -> Result<(), ProbeError> {
+        self.serialize(serde_path_to_error::Serializer::new(Probe::new(trace), path))
+    }
+
+    fn to_json(&self) -> serde_json::Result<Value> {
+        self.serialize(serde_json::value::Serializer)
+    }
+
+    fn to_json_with_path(&self, track: &mut Track) -> serde_json::Result<Value> {
+        self.serialize(serde_path_to_error::Serializer::new(serde_json::value::Serializer, track))
+    }
+}
+
 /// Serializes `payload` to JSON that every supported database can store and a consumer can parse.
-pub(crate) fn to_validated_json<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
+pub(crate) fn to_validated_json(payload: &Value) -> Result<Value, PayloadError> {
     serialize(payload, &Trace::default())
 }
 
 /// Serializes an event like [`to_validated_json`], and checks that its type can read the result. Keeps the contents of
 /// redacted fields out of errors.
 pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadError> {
+    round_trip(event, E::TYPE, E::VERSION, |raw| match E::load(raw) {
+        Ok(decoded) => Ok(Box::new(decoded)),
+        Err(error) => Err(error),
+    })
+}
+
+type Load = fn(&Envelope) -> Result<Box<dyn AnyPayload>, DecodeError>;
+
+fn round_trip(
+    event: &dyn AnyPayload,
+    event_type: &'static str,
+    version: u16,
+    load: Load,
+) -> Result<Value, PayloadError> {
     let written = Trace::default();
     let read = Trace::default();
-    let redacted = |error: PayloadError| error.redacted(E::TYPE, E::VERSION);
-    let raw = Envelope::new(E::TYPE, E::VERSION, serialize(event, &written).map_err(redacted)?);
+    let redacted = |error: PayloadError| error.redacted(event_type, version);
+    let raw = Envelope::new(event_type, version, serialize(event, &written).map_err(redacted)?);
     // Decoding errors are already redacted.
-    let decoded = E::load(&raw).map_err(|error| match error {
+    let decoded = load(&raw).map_err(|error| match error {
         DecodeError::Payload { path, source, .. } => PayloadError::Unreadable { path, message: source.to_string() },
         other => PayloadError::Unreadable { path: ".".into(), message: other.to_string() },
     })?;
-    let result = decoded.serialize(Probe::new(&read));
+    let result = decoded.probe(&read);
     if written.keys != read.keys || result.is_err() {
-        check_keys_are_read(&raw.payload, &decoded, written.keys.take(), &read.keys.take()).map_err(redacted)?;
+        check_keys_are_read(&raw.payload, &*decoded, written.keys.take(), &read.keys.take()).map_err(redacted)?;
     }
     if result.is_ok() && written.null_somes > read.null_somes {
         let lost = (0..written.null_somes.get()).find_map(|index| {
-            null_some_path(event, index).filter(|path| null_some_path(&decoded, index).as_ref() != Some(path))
+            null_some_path(event, index).filter(|path| null_some_path(&*decoded, index).as_ref() != Some(path))
         });
         let message = "a `Some` that is written as `null` would be read as `None`; use `None` or an enum".into();
         return Err(redacted(PayloadError::Unreadable { path: lost.unwrap_or_else(|| ".".into()), message }));
@@ -133,17 +174,17 @@ pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadErro
 }
 
 /// Returns the path of the `Some` with this index among those that are written as `null`.
-fn null_some_path<T: Serialize>(payload: &T, index: usize) -> Option<String> {
-    let mut track = serde_path_to_error::Track::new();
+fn null_some_path(payload: &dyn AnyPayload, index: usize) -> Option<String> {
+    let mut track = Track::new();
     let found = Trace { stop_at: Some(index), ..Trace::default() };
-    payload.serialize(serde_path_to_error::Serializer::new(Probe::new(&found), &mut track)).err()?;
+    payload.probe_with_path(&found, &mut track).err()?;
     Some(track.path().to_string())
 }
 
 /// Fails if decoding drops a field or moves an entry of a flattened map, which serde does without an error.
-fn check_keys_are_read<E: Serialize>(
+fn check_keys_are_read(
     payload: &Value,
-    decoded: &E,
+    decoded: &dyn AnyPayload,
     mut written: Vec<FieldKey>,
     read: &[FieldKey],
 ) -> Result<(), PayloadError> {
@@ -173,9 +214,9 @@ fn check_keys_are_read<E: Serialize>(
     Err(PayloadError::Unreadable { path, message })
 }
 
-fn serialize<T: Serialize>(payload: &T, trace: &Trace) -> Result<Value, PayloadError> {
+fn serialize(payload: &dyn AnyPayload, trace: &Trace) -> Result<Value, PayloadError> {
     // Tracking the path is slow, so do it only after a failure.
-    let value = match payload.serialize(Probe::new(trace)).ok().and_then(|()| serde_json::to_value(payload).ok()) {
+    let value = match payload.probe(trace).ok().and_then(|()| payload.to_json().ok()) {
         Some(value) => value,
         None => serialize_with_path(payload)?,
     };
@@ -185,10 +226,10 @@ fn serialize<T: Serialize>(payload: &T, trace: &Trace) -> Result<Value, PayloadE
     }
 }
 
-fn serialize_with_path<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
-    let mut track = serde_path_to_error::Track::new();
+fn serialize_with_path(payload: &dyn AnyPayload) -> Result<Value, PayloadError> {
+    let mut track = Track::new();
     let found = Trace::default();
-    match payload.serialize(serde_path_to_error::Serializer::new(Probe::new(&found), &mut track)) {
+    match payload.probe_with_path(&found, &mut track) {
         Err(ProbeError::NotFinite) => return Err(PayloadError::NotFinite { path: track.path().to_string() }),
         Err(ProbeError::DuplicateKey(key)) => {
             let object = track.path();
@@ -198,9 +239,9 @@ fn serialize_with_path<T: Serialize>(payload: &T) -> Result<Value, PayloadError>
         // The error recurs below with its original message.
         Ok(()) | Err(ProbeError::Other) => {}
     }
-    let mut track = serde_path_to_error::Track::new();
+    let mut track = Track::new();
     payload
-        .serialize(serde_path_to_error::Serializer::new(serde_json::value::Serializer, &mut track))
+        .to_json_with_path(&mut track)
         .map_err(|error| PayloadError::Serialize { path: track.path().to_string(), message: error.to_string() })
 }
 

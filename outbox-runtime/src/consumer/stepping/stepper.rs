@@ -5,6 +5,7 @@ use std::{future::ready, sync::Arc};
 use chrono::TimeDelta;
 use futures_util::future::join;
 use sea_orm::DatabaseConnection;
+use tokio::sync::Mutex;
 
 use super::probe::{Faults, Intervention, Observations};
 use crate::{
@@ -75,7 +76,8 @@ impl Source for Subscribed {
 pub(crate) struct Stepper {
     processor: Arc<Processor>,
     findings: Findings,
-    reader: Reader<'static>,
+    /// The mutex only makes the stepper `Sync`, which a source need not be.
+    reader: Mutex<Reader<'static>>,
     kept: TurnState,
     mode: Mode,
     record: Record,
@@ -99,7 +101,7 @@ impl Stepper {
         let findings = lifecycle.into_findings();
         let Instance { name, db, store, status, .. } = processor.instance();
         stepping::remove_other_instances(db, name, store.heartbeat.id()).await.map_err(ConsumerError::Tables)?;
-        let reader = Reader::new(Box::new(Subscribed::default()), status.clone());
+        let reader = Mutex::new(Reader::new(Box::new(Subscribed::default()), status.clone()));
         Ok(Self {
             processor,
             findings,
@@ -129,7 +131,7 @@ impl Stepper {
 
     /// Sets the source. Call this before the first turn.
     pub(crate) fn connect(&mut self, source: Subscribed) {
-        self.reader = Reader::new(Box::new(source), self.instance().status.clone());
+        self.reader = Mutex::new(Reader::new(Box::new(source), self.instance().status.clone()));
     }
 
     /// Acts on the stored record, like a running instance. Returns the events of a catch-up, if one is unfinished.
@@ -138,8 +140,8 @@ impl Stepper {
         let lifecycle = Lifecycle::resume(&self.processor, self.findings.clone());
         // The upkeep would otherwise wait for real time to pass.
         self.kept.upkeep = Upkeep::default();
-        let role = Box::pin(lifecycle.prepare(&mut self.reader, &mut self.kept)).await?;
-        let feed = self.reader.log();
+        let role = Box::pin(lifecycle.prepare(self.reader.get_mut(), &mut self.kept)).await?;
+        let feed = self.reader.get_mut().log();
         if self.logs.is_empty()
             && let Role::CatchUp(record, _) | Role::Live(record) = &role
         {
