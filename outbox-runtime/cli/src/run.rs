@@ -8,6 +8,7 @@ use std::{
 };
 
 use clap::{ArgMatches, CommandFactory as _, Parser, error::ErrorKind};
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use outbox_runtime::{
     StoreError,
@@ -108,32 +109,42 @@ pub async fn run(cli: Cli) -> ExitCode {
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub async fn run_to(cli: Cli, out: &mut (dyn Write + Send), err: &mut (dyn Write + Send)) -> ExitCode {
-    // Write errors are ignored because the reader may have closed the pipe.
-    match execute(&cli, out, err).await {
-        Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(output)) => {
-            let text = if cli.json { format!("{:#}", output.json) } else { output.text };
-            let _ = writeln!(out, "{}", sanitize(&text));
-            ExitCode::from(output.exit_code)
+    run_boxed(cli, out, err).await
+}
+
+fn run_boxed<'a>(
+    cli: Cli,
+    out: &'a mut (dyn Write + Send),
+    err: &'a mut (dyn Write + Send),
+) -> BoxFuture<'a, ExitCode> {
+    Box::pin(async move {
+        // Write errors are ignored because the reader may have closed the pipe.
+        match execute(&cli, out, err).await {
+            Ok(None) => ExitCode::SUCCESS,
+            Ok(Some(output)) => {
+                let text = if cli.json { format!("{:#}", output.json) } else { output.text };
+                let _ = writeln!(out, "{}", sanitize(&text));
+                ExitCode::from(output.exit_code)
+            }
+            Err(error) => {
+                let exit_code = match error {
+                    CliError::Usage(_) => EXIT_USAGE,
+                    CliError::NotConfirmed(_) => EXIT_NOT_CONFIRMED,
+                    CliError::Failed(_) => EXIT_FAILURE,
+                };
+                let message = redact_urls(&cli, error.message());
+                let text = if cli.json || cli.log_format == LogFormat::Json {
+                    serde_json::json!({ "error": message }).to_string()
+                } else {
+                    format!("error: {message}")
+                };
+                // Only errors about lock files have several lines, and they quote no stored text.
+                let text = if matches!(cli.command, Command::Schema(_)) { sanitize(&text) } else { escape(&text) };
+                let _ = writeln!(err, "{text}");
+                ExitCode::from(exit_code)
+            }
         }
-        Err(error) => {
-            let exit_code = match error {
-                CliError::Usage(_) => EXIT_USAGE,
-                CliError::NotConfirmed(_) => EXIT_NOT_CONFIRMED,
-                CliError::Failed(_) => EXIT_FAILURE,
-            };
-            let message = redact_urls(&cli, error.message());
-            let text = if cli.json || cli.log_format == LogFormat::Json {
-                serde_json::json!({ "error": message }).to_string()
-            } else {
-                format!("error: {message}")
-            };
-            // Only errors about lock files have several lines, and they quote no stored text.
-            let text = if matches!(cli.command, Command::Schema(_)) { sanitize(&text) } else { escape(&text) };
-            let _ = writeln!(err, "{text}");
-            ExitCode::from(exit_code)
-        }
-    }
+    })
 }
 
 /// Removes the database and broker URLs from an error message. Drivers quote them, including any password.

@@ -630,7 +630,14 @@ fn check_distinct(types: &[&str], closures: &str) -> Result<(), ConsumerError> {
 }
 
 fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Prepare<C> {
-    Box::new(move |event| Ok(E::decode(event)?.into_iter().map(&bind).collect()))
+    Box::new(move |event| {
+        // `collect` would add dozens of functions to the application for each handler.
+        let mut calls = Vec::new();
+        for part in E::decode(event)? {
+            calls.push(bind(part));
+        }
+        Ok(calls)
+    })
 }
 
 /// Like [`prepare`], but with one call for all parts of an event.

@@ -150,21 +150,23 @@ impl EffectContext {
     }
 
     /// Records that a call is about to be made, unless the step has already succeeded.
-    pub(super) async fn start(
-        self: &Arc<Self>,
-        step: &str,
+    pub(super) fn start<'a>(
+        self: &'a Arc<Self>,
+        step: &'a str,
         timeout: Duration,
         takeover: Takeover,
-    ) -> Result<StepStart, EffectError> {
-        self.reserve_name(step)?;
-        let call = NewCall { id: Uuid::now_v7(), timeout };
-        let start = self.in_task(step, move |context, step| Box::pin(context.claim(step, call, takeover))).await?;
-        if !matches!(start, StepStart::AlreadySucceeded(Err(_))) {
-            self.observed_steps.lock().unwrap_or_else(PoisonError::into_inner).push(step.to_owned());
-        }
-        // Releasing the connection may have woken a task that only this thread can run, and the call may block it.
-        tokio::task::yield_now().await;
-        Ok(start)
+    ) -> BoxFuture<'a, Result<StepStart, EffectError>> {
+        Box::pin(async move {
+            self.reserve_name(step)?;
+            let call = NewCall { id: Uuid::now_v7(), timeout };
+            let start = self.in_task(step, move |context, step| Box::pin(context.claim(step, call, takeover))).await?;
+            if !matches!(start, StepStart::AlreadySucceeded(Err(_))) {
+                self.observed_steps.lock().unwrap_or_else(PoisonError::into_inner).push(step.to_owned());
+            }
+            // Releasing the connection may have woken a task that only this thread can run, and the call may block it.
+            tokio::task::yield_now().await;
+            Ok(start)
+        })
     }
 
     async fn claim(&self, step: &str, call: NewCall, takeover: Takeover) -> Result<StepStart, EffectError> {
@@ -242,12 +244,14 @@ impl EffectContext {
     ///
     /// Retries until shutdown, because an unrecorded call would be repeated. Discards the response if the database does
     /// not accept it.
-    pub(super) async fn record_success(
-        self: &Arc<Self>,
-        step: &str,
+    pub(super) fn record_success<'a>(
+        self: &'a Arc<Self>,
+        step: &'a str,
         response: StoredResponse,
-    ) -> Result<StoredResponse, EffectError> {
-        self.in_task(step, move |context, step| Box::pin(context.store_response(step, response))).await
+    ) -> BoxFuture<'a, Result<StoredResponse, EffectError>> {
+        Box::pin(async move {
+            self.in_task(step, move |context, step| Box::pin(context.store_response(step, response))).await
+        })
     }
 
     async fn store_response(&self, step: &str, mut response: StoredResponse) -> Result<StoredResponse, EffectError> {
@@ -276,24 +280,28 @@ impl EffectContext {
         }
     }
 
-    pub(super) async fn record_failure(
-        self: &Arc<Self>,
-        step: &str,
-        claim: &Claim,
-        error: &CallError,
-    ) -> Result<(), EffectError> {
-        let call_id = claim.call_id;
-        let state = if error.is_rejection() { EffectState::Failed } else { EffectState::Unknown };
-        let message = error.describe();
-        self.in_task(step, move |context, step| {
-            Box::pin(async move {
-                let db = &context.instance.db;
-                context.with_retry(step, || context.journal.record_failure(db, step, call_id, state, &message)).await
+    pub(super) fn record_failure<'a>(
+        self: &'a Arc<Self>,
+        step: &'a str,
+        claim: &'a Claim,
+        error: &'a CallError,
+    ) -> BoxFuture<'a, Result<(), EffectError>> {
+        Box::pin(async move {
+            let call_id = claim.call_id;
+            let state = if error.is_rejection() { EffectState::Failed } else { EffectState::Unknown };
+            let message = error.describe();
+            self.in_task(step, move |context, step| {
+                Box::pin(async move {
+                    let db = &context.instance.db;
+                    context
+                        .with_retry(step, || context.journal.record_failure(db, step, call_id, state, &message))
+                        .await
+                })
             })
+            .await?;
+            self.instance.status.record_effect(state);
+            Ok(())
         })
-        .await?;
-        self.instance.status.record_effect(state);
-        Ok(())
     }
 
     /// Reports a call to the test that runs the consumer, if any. The test may lose the response of a repeatable call.
