@@ -108,6 +108,7 @@ pub(super) trait AnyActiveModel: Any + Send + Sync {
     /// Makes the column `Set`, with its current value.
     fn mark_changed(&mut self, column: usize);
     fn omit(&mut self, column: usize);
+    fn is_omitted(&self, column: usize) -> bool;
     fn run_hook<'a>(self: Box<Self>, hook: Hook, hooks: &'a HookConnection<'_>) -> DbFuture<'a, ActiveRow>;
     /// Inserts the row without running its hooks, and returns the stored row.
     fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, Record>;
@@ -142,6 +143,11 @@ where
         if let Some(column) = ColumnOf::<R>::iter().nth(column) {
             self.reset(column);
         }
+    }
+
+    fn is_omitted(&self, column: usize) -> bool {
+        let Some(column) = ColumnOf::<R>::iter().nth(column) else { return true };
+        self.is_not_set(column)
     }
 
     fn omit(&mut self, column: usize) {

@@ -105,12 +105,13 @@ struct Call<'a, A, T, E> {
 trait AnyCall: Send {
     /// Calls the method on a new root. Returns the root to save, or `None` after a rejection.
     fn run(&mut self, loaded: Loaded) -> Result<Option<&mut dyn AnyRoot>, LoadError>;
+
+    /// Drops the root and the result of a failed attempt. They may hold a permit that another caller is waiting for.
+    fn reset(&mut self);
 }
 
 impl<A: Aggregate, T: Send, E: Send> AnyCall for Call<'_, A, T, E> {
     fn run(&mut self, loaded: Loaded) -> Result<Option<&mut dyn AnyRoot>, LoadError> {
-        // The previous result may hold a resource that the method acquires again.
-        self.latest = None;
         let mut root = adopt(loaded)?;
         let result = (self.method)(&mut root);
         match self.latest.insert((root, result)) {
@@ -121,6 +122,10 @@ impl<A: Aggregate, T: Send, E: Send> AnyCall for Call<'_, A, T, E> {
                 Ok(None)
             }
         }
+    }
+
+    fn reset(&mut self) {
+        self.latest = None;
     }
 }
 
@@ -140,6 +145,7 @@ fn modify_any<'a>(
             if attempts.finish(tx, result.is_ok()).await.map_err(SaveError::Tx)?.is_break() {
                 return result;
             }
+            call.reset();
         }
     })
 }
@@ -157,7 +163,7 @@ async fn modify_in(
         // The caller can continue after a failed `expect_version`, but has no root to discard.
         root.state_mut().clear();
     }
-    Ok(result?)
+    Ok(result.inspect_err(|_| call.reset())?)
 }
 
 /// Implements the generated `find_or_create` method.
@@ -170,11 +176,11 @@ where
     if let Some(root) = lookup.clone().lock(ConnectionKind::Tx(tx)).await?.pop() {
         return Ok(adopt(root)?);
     }
-    Ok(adopt(insert_and_load(&mut create(), lookup, tx).await?)?)
+    Ok(adopt(insert_and_load(Box::new(create()), lookup, tx).await?)?)
 }
 
 /// Saves `root` unless another transaction has just stored its row, and loads the row that `lookup` then selects.
-fn insert_and_load<'a>(root: &'a mut dyn AnyRoot, lookup: Lookup, tx: &'a Tx) -> SaveFuture<'a, Loaded> {
+fn insert_and_load(root: Box<dyn AnyRoot>, lookup: Lookup, tx: &Tx) -> SaveFuture<'_, Loaded> {
     Box::pin(async move {
         let aggregate = lookup.table.aggregate;
         let violation = try_insert(root, tx).await?;
@@ -196,10 +202,10 @@ fn insert_and_load<'a>(root: &'a mut dyn AnyRoot, lookup: Lookup, tx: &'a Tx) ->
 }
 
 /// Saves `root` on a savepoint. Returns the unique violation that prevented this, if any.
-async fn try_insert(root: &mut dyn AnyRoot, tx: &Tx) -> Result<Option<DbErr>, SaveError> {
+async fn try_insert(mut root: Box<dyn AnyRoot>, tx: &Tx) -> Result<Option<DbErr>, SaveError> {
     let aggregate = root.state().table().aggregate;
     let savepoint = tx.savepoint().await.map_err(|source| SaveError::Db { aggregate, source })?;
-    let Err(error) = save_root(root, ConnectionKind::Tx(&savepoint)).await else {
+    let Err(error) = save_root(&mut *root, ConnectionKind::Tx(&savepoint)).await else {
         savepoint.commit().await.map_err(|source| SaveError::Db { aggregate, source })?;
         return Ok(None);
     };

@@ -105,7 +105,7 @@ impl RowWriter<'_> {
         }
         let decimals = Decimals::of(self.columns, &row);
         let no_match = no_match_error(version_check.is_some(), hooks.was_used());
-        let model = if self.has_changes(&row) && tx.support_returning() {
+        let model = if tx.support_returning() && self.has_changes(&row) {
             let mut update = row.into_update()?;
             let returning = Query::returning().exprs(self.entity.returning(tx.get_database_backend()));
             update.and_where_option(version_check).returning(returning);

@@ -79,9 +79,8 @@ impl Batch<'_> {
 
     fn accepts(&self, row: &ActiveRow, bytes: usize) -> bool {
         let columns = &self.relation.columns;
-        let is_like = |other: &ActiveRow| {
-            columns.indices().all(|column| row.value(column).is_not_set() == other.value(column).is_not_set())
-        };
+        let is_like =
+            |other: &ActiveRow| columns.indices().all(|column| row.is_omitted(column) == other.is_omitted(column));
         self.rows.len() < MAX_ROWS.min(MAX_PARAMETERS / columns.names.len())
             && self.bytes + bytes <= MAX_BYTES
             && self.rows.first().is_none_or(is_like)
@@ -149,7 +148,7 @@ async fn insert_and_select(
         models.extend(match found.remove(&values) {
             Some(model) => Some(model),
             // The column has changed the key, for example by dropping nanoseconds.
-            None => tx.query_one(&by_keys(vec![values])).await?.map(|row| entity.decode(&row)).transpose()?,
+            None => tx.query_one(by_keys(vec![values]).limit(1)).await?.map(|row| entity.decode(&row)).transpose()?,
         });
     }
     Ok(models)
