@@ -333,6 +333,44 @@ async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
 }
 
 #[tokio::test]
+async fn last_transport_applies_wherever_it_stands_in_the_chain() {
+    for position in 0..=2 {
+        let db = TestDb::new(Kind::Sqlite).await;
+        db.create_table(order::Entity).await;
+        Order::place(1).save(&db.conn).await.unwrap();
+        let mut calls: Vec<fn(ServiceBuilder) -> ServiceBuilder> =
+            vec![|service| service.relay(|relay| relay.relay_id("configured")), |service| {
+                service.consumer("billing", |consumer| consumer.on(accept))
+            }];
+        calls.insert(position, |service| service.transport(LocalBus::new(["billing"]).unwrap()));
+        let replaced = Service::builder(db.conn.clone()).transport(LocalBus::new(["other"]).unwrap());
+        let service = within(calls.iter().fold(replaced, |service, call| call(service)).start()).await.unwrap();
+        until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 1).await;
+        assert_eq!(db.texts("SELECT relay_id FROM outbox_relays").await, ["configured"]);
+        assert_eq!(db.rows("outbox_subscriptions").await, 0);
+        within(service.stop()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn second_broker_and_missing_database_are_refused() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let service = || Service::builder(db.conn.clone());
+    let broker = || LocalBus::new(["billing"]).unwrap();
+    for (builder, expected) in [
+        (service().transport(broker()).publish_to(broker()), "one broker"),
+        (service().publish_to(broker()).transport(broker()), "one broker"),
+        (service().publish_to(broker()).publish_to(broker()), "one broker"),
+        (ServiceBuilder::default().transport(broker()), "`transport` needs the service's database"),
+        (ServiceBuilder::default().consumer("billing", |consumer| consumer.on(accept)), "`Service::builder(db)`"),
+    ] {
+        let result = builder.start().await;
+        assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains(expected)), "{result:?}");
+    }
+    assert_eq!(db.rows("outbox_relays").await, 0);
+}
+
+#[tokio::test]
 async fn transport_error_starts_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
     let builder = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap());

@@ -25,7 +25,7 @@ fn identifier(text: &str) -> &str {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
-/// Extracts the type name from an `impl` line, such as `RelayBuilder` from `impl<P: Publisher> RelayBuilder {`.
+/// Extracts the type name from an `impl` line, such as `ConsumerBuilder` from `impl<K> ConsumerBuilder<K> {`.
 fn implementor(line: &str) -> Option<&str> {
     let mut rest = line.strip_prefix("impl")?;
     if rest.starts_with('<') {
