@@ -118,10 +118,12 @@ pub struct Service {
 }
 
 impl Service {
-    /// Returns a builder for a service that delivers the events of the outbox in `db` to consumers in the same database.
+    /// Returns a builder for a service that delivers the events of the outbox in `db` to consumers in that database.
     ///
-    /// The service uses the [database transport](DatabaseBus), unless [`transport`](ServiceBuilder::transport) selects a
-    /// broker. To combine components that have no database in common, start with [`ServiceBuilder::default`].
+    /// The service uses the [database transport](DatabaseBus), unless [`transport`](ServiceBuilder::transport) selects
+    /// a broker. In both cases, it fires timers and applies its [retention](ServiceBuilder::retention).
+    ///
+    /// To combine components that have no database in common, start with [`ServiceBuilder::default`].
     pub fn builder(db: DatabaseConnection) -> ServiceBuilder {
         let components = Components { outbox: Some(db.clone()), ..Components::default() };
         ServiceBuilder { components, ..ServiceBuilder::default() }
@@ -468,7 +470,7 @@ impl ServiceBuilder {
         Box::pin(async move { components?.into_blueprint().await })
     }
 
-    /// Creates the publisher and the sources. Drops the transport, because a `LocalBus` must close when its relay stops.
+    /// Creates the publisher and the sources. Drops the transport, because a `LocalBus` must close with its relay.
     fn into_components(mut self) -> Result<Components, ServiceError> {
         if let Some(error) = self.components.error.take() {
             return Err(error);

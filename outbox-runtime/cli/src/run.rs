@@ -8,8 +8,7 @@ use std::{
 };
 
 use clap::{ArgMatches, CommandFactory as _, Parser, error::ErrorKind};
-use futures_util::future::BoxFuture;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use outbox_runtime::{
     StoreError,
     admin::{self, Schema, repair::Target},

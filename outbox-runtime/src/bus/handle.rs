@@ -27,7 +27,8 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// As a [`Publisher`], the bus only accepts a [replay](crate::replay) of its own log. Wrapping that publisher has no
 /// effect on other events.
 ///
-/// A [`Service`](crate::Service) uses this transport by default. Create a bus to change its options:
+/// A [`Service`](crate::Service) uses this transport by default. Create a bus to change its options, or to share it
+/// between services:
 ///
 /// ```
 /// use outbox_runtime::prelude::*;

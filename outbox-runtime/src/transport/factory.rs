@@ -32,6 +32,8 @@ pub trait Transport: Send {
     fn source(&self, consumer: &str) -> Result<Self::Source, BoxError>;
 
     /// Applies `map` to the publisher, to set its options or to wrap it.
+    ///
+    /// A service keeps its transport until it starts, so use a `move` closure there.
     fn map_publisher<P, F>(self, map: F) -> impl Transport<Publisher = P, Source = Self::Source>
     where
         Self: Sized,
@@ -42,6 +44,8 @@ pub trait Transport: Send {
     }
 
     /// Applies `map` to each source, to set its options or to wrap it.
+    ///
+    /// A service keeps its transport until it starts, so use a `move` closure there.
     fn map_source<S, F>(self, map: F) -> impl Transport<Publisher = Self::Publisher, Source = S>
     where
         Self: Sized,
