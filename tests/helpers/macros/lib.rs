@@ -49,14 +49,14 @@ fn expand_databases(arguments: TokenStream, item: TokenStream) -> Result<TokenSt
     let run = if function.sig.asyncness.is_none() {
         quote!(super::#name(kind))
     } else if function.sig.inputs.to_token_stream().to_string().ends_with("Kind") {
-        quote!(crate::support::block_on(Box::pin(super::#name(kind))))
+        quote!(::outbox_test_support::block_on(Box::pin(super::#name(kind))))
     } else {
-        quote!(crate::support::with_database(kind, |db| Box::pin(super::#name(db))))
+        quote!(::outbox_test_support::with_database(kind, |db| Box::pin(super::#name(db))))
     };
     Ok(quote! {
         #function
         mod #name {
-            fn run(kind: crate::support::Kind) { #run; }
+            fn run(kind: ::outbox_test_support::Kind) { #run; }
             #tests
         }
     })
@@ -70,7 +70,7 @@ fn database_test(database: &Ident, ignore: Option<TokenStream>) -> Result<TokenS
         _ => return Err(Error::new(database.span(), "expected `sqlite`, `postgres` or `mariadb`")),
     };
     let ignore = ignore.or(requirement);
-    Ok(quote!(#[test] #ignore fn #database() { run(crate::support::Kind::#kind); }))
+    Ok(quote!(#[test] #ignore fn #database() { run(::outbox_test_support::Kind::#kind); }))
 }
 
 /// A test that returns early on a database would count as a pass there.

@@ -1,7 +1,7 @@
 //! Two structs that emit the same event type and version.
 #![allow(unreachable_pub, clippy::unwrap_used)]
 
-// Needs any program other than `integration`, and shares this one to save a link step.
+// Needs any program other than `area_contracts`, and shares this one to save a link step.
 mod unlinked_upcaster;
 
 use outbox_runtime::{MigrateError, Relay, relay::RelayError, testing::LocalBus};

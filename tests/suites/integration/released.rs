@@ -10,21 +10,11 @@ use outbox_runtime::{
     },
     prelude::*,
 };
+use outbox_test_support::released::schema_of_0_1;
 use sea_orm::DbBackend;
 use serde_json::{Value, json};
 
 use crate::schema::{LockDir, single_problem};
-
-/// Returns the output of `outbox migrate --sql` in 0.1.0.
-pub fn schema_of_0_1(backend: DbBackend) -> String {
-    let dialect = match backend {
-        DbBackend::Postgres => "postgres",
-        DbBackend::MySql => "mysql",
-        _ => "sqlite",
-    };
-    let path = format!("{}/data/released/0.1/{dialect}.sql", env!("CARGO_MANIFEST_DIR"));
-    fs::read_to_string(path).unwrap().replace('\r', "")
-}
 
 #[test]
 fn migration_of_0_1_is_unchanged() {

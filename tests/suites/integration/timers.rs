@@ -12,23 +12,23 @@ use outbox_runtime::{
     prelude::*,
     testing::{LocalBus, MockOutbox},
 };
-use sea_orm::{DbBackend, MockDatabase, MockExecResult};
-use serde_json::json;
-use tokio::time::sleep;
-
-use crate::{
-    admin::sampler::sampled_gauges,
-    cli::outbox::outbox_ok,
-    consumer::fixture::within,
-    drill::child::Child,
+use outbox_test_support::{
+    Failed, Kind, RETRY, TestDb,
+    child::Child,
+    cli::outbox_ok,
     fixtures::{
         ledger::{self, Booked, Fee, Wallet},
         tally::{self, Closed, Tally},
     },
+    metrics::sampled_gauges,
+    publisher::Recorder,
     relay::long_lease_relay,
-    support::{Failed, Kind, RETRY, TestDb, publisher::Recorder},
-    testing::fixture::settle,
+    test_service::settle,
+    wait::within,
 };
+use sea_orm::{DbBackend, MockDatabase, MockExecResult};
+use serde_json::json;
+use tokio::time::sleep;
 
 const HOUR: Duration = Duration::from_hours(1);
 const YEAR: Duration = Duration::from_hours(365 * 24);
@@ -306,7 +306,7 @@ async fn timer_that_cannot_be_appended_is_reported_while_others_fire(db: TestDb)
     for (id, name, number) in [(1, "broken", 1), (1, "wake", 2), (2, "wake", 3)] {
         schedule::<Alarm>(&db, id, name, later(), rang(number)).await;
     }
-    if db.kind == crate::support::Kind::Postgres {
+    if db.kind == Kind::Postgres {
         db.run("ALTER TABLE outbox_events ADD CHECK (schema_version > 0)").await;
     }
     // This violates a constraint of the log.

@@ -1,4 +1,4 @@
-//! Every test program depends on this crate, but only `integration` references it.
+//! Every test program depends on this crate, but only `area_contracts` references it.
 
 use meter_events::{MeterReadV2, MeterReadV3};
 use outbox_runtime::prelude::*;

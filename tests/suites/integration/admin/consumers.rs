@@ -14,17 +14,21 @@ use outbox_runtime::{
     saga::Saga,
     transport::StartFrom,
 };
-
-use super::verify::{billing, run_and_stop, verify};
-use crate::{
-    bus::fixture::subscribe,
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::subscribe,
     consumer::{
-        fixture::{Broker, effects, event, last_sequence, parked, until, within},
+        Broker, effects, event, last_sequence, parked, run_and_stop,
         shop::{book, expire_inbox, publish, raise, shop},
+        until,
     },
     fixtures::order::{OrderPlaced, OrderRaised},
-    support::{Kind, TestDb},
+    retention::age,
+    verify::verify,
+    wait::within,
 };
+
+use super::verify::billing;
 
 const AUDIT: Audit<'static> = Audit::new("ada", "maintenance");
 const HOUR: Duration = Duration::from_hours(1);
@@ -93,7 +97,7 @@ async fn reset_keeps_expired_and_moved_events_and_other_producers(db: TestDb) {
     let (ids, mut events) = shop(&db, 3, 3).await;
     events.push(event("other", 1));
     run_and_stop(billing(&db), &events).await;
-    crate::relay::age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
     expire_inbox(&db, HOUR).await;
     lose_events_after(&db, 2).await;
     db.run(&format!("DELETE FROM outbox_events WHERE sequence_id = '{}'", ids[1])).await;

@@ -12,16 +12,16 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     transport::{ConsumerInfo, Destination, Incoming, LagFuture, SourceError},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, connect, create_tables, open, record, until_instances, within},
+    cli::outbox_ok,
+    fixtures::tally::{Raised, TallyEvent},
+    publisher::Recorder,
+    relay::long_lease_relay,
+};
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, Statement};
 use tokio::{process::Command, time::sleep};
-
-use crate::{
-    bus::fixture::{bus, connect, create_tables, open, record, until_instances, within},
-    cli::outbox::outbox_ok,
-    fixtures::tally::{Raised, TallyEvent},
-    relay::long_lease_relay,
-    support::{Kind, TestDb, publisher::Recorder},
-};
 
 const AUDIT: Audit<'static> = Audit::new("ada", "staging");
 const CALL: &str = "<external call>";

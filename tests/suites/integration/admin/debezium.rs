@@ -18,21 +18,18 @@ use outbox_runtime::{
     relay::lane_of,
     transport::PublishError,
 };
-use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
-
-use crate::{
-    cli::outbox::outbox_ok,
-    consumer::fixture::within,
+use outbox_test_support::{
+    Kind, RETRY, TestDb,
+    cli::outbox_ok,
     fixtures::{
         self,
         tally::{Paid, Tally},
     },
+    publisher::{Failing, Recorder},
     relay::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders},
-    support::{
-        Kind, RETRY, TestDb,
-        publisher::{Failing, Recorder},
-    },
+    wait::within,
 };
+use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
 
 async fn postgres() -> TestDb {
     let db = TestDb::new(Kind::Postgres).await;
@@ -117,7 +114,7 @@ async fn disabling_queues_the_whole_log_in_its_lanes() {
     assert_eq!(debezium::disable(&db.conn).await.unwrap(), 15);
     for id in &orders {
         let expected = lane_of("order", &id.to_string(), outbox_runtime::relay::DEFAULT_LANES).unwrap();
-        assert_eq!(crate::relay::lane_of(&db, *id).await, i64::from(expected));
+        assert_eq!(outbox_test_support::relay::lane_of(&db, *id).await, i64::from(expected));
     }
     save_orders(&db, 1, 1).await;
     let recorder = Recorder::new();

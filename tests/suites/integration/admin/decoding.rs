@@ -8,21 +8,19 @@ use outbox_runtime::{
     admin::{self, DecodeCount, DecodeReport},
     prelude::*,
 };
-use serde_json::{Value, json};
-use uuid::Uuid;
-
-use crate::{
-    cli::{
-        outbox::{outbox, outbox_ok},
-        timers::save_timer,
-    },
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{outbox, outbox_ok},
     fixtures::{
         self,
         order::{Order, OrderRaised},
     },
     relay::save_orders,
-    support::{Kind, TestDb},
 };
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::cli::timers::save_timer;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "kiosk.unlocked", version = 2, redact(pin))]

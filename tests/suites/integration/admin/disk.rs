@@ -8,13 +8,7 @@ use outbox_runtime::{
         unstable::{Finding, Severity},
     },
 };
-
-use crate::{
-    cli::outbox::outbox_ok,
-    fixtures,
-    relay::save_orders,
-    support::{Kind, TestDb},
-};
+use outbox_test_support::{Kind, TestDb, cli::outbox_ok, fixtures, relay::save_orders};
 
 pub(super) async fn findings(db: &TestDb, subject: &str) -> Vec<Finding> {
     let all = Box::pin(admin::unstable::examine(&db.conn)).await.unwrap();

@@ -3,12 +3,9 @@
 use std::process::ExitCode;
 
 use outbox_runtime::admin::unstable::{Finding, Severity};
+use outbox_test_support::{Kind, TestDb, cli::outbox, fixtures::patient::admit};
 
-use super::{disk::findings, erasure::admit};
-use crate::{
-    cli::outbox::outbox,
-    support::{Kind, TestDb},
-};
+use super::disk::findings;
 
 async fn problems(db: &TestDb, subject: &str) -> Vec<Finding> {
     let mut all = findings(db, subject).await;

@@ -20,79 +20,30 @@ use outbox_runtime::{
     prelude::*,
     replay::{Replay, Selection},
 };
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel, TransactionTrait as _};
+use outbox_test_support::{
+    Failed, Kind, RETRY, TestDb,
+    bus::{bus, connect, move_all, next, run_relay, subscribe},
+    cli::{outbox, outbox_ok},
+    consumer::{Broker, fast_retries, parked},
+    fixtures::patient::{
+        Address, Admitted, Diet, Examined, Fed, Guest, Insurance, Patient, SECRET, admit, admitted, erase, examine,
+        original_and_marker, publish,
+    },
+    publisher::{Failing, Gated, Recorder},
+    relay::long_lease_relay,
+    replace,
+    verify::assert_report,
+    wait::{wait_until_blocked, within},
+};
+use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 
-use crate::{
-    bus::fixture::{bus, connect, move_all, next, subscribe},
-    cli::outbox::{outbox, outbox_ok, outbox_unfinished},
-    consumer::{
-        concurrency::wait_until_blocked,
-        fixture::{Broker, fast_retries, parked, within},
-    },
-    relay::long_lease_relay,
-    support::{
-        Failed, Kind, TestDb,
-        publisher::{Failing, Gated, Recorder},
-        replace,
-    },
-};
+use crate::cli::outbox::outbox_unfinished;
 
-/// Every sensitive value contains this text.
-const SECRET: &str = "s3cr3t";
 const AUDIT: Audit<'static> = Audit::new("ada", "requested");
 const QUOTING_AUDIT: Audit<'static> = Audit::new("ada", "s3cr3t is misspelled");
 const NOWHERE: [&str; 0] = [];
-
-/// Has no `Default`, so its fields are cleared one by one.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Address {
-    street: String,
-    floor: u8,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub enum Insurance {
-    #[default]
-    Unknown,
-    Policy(String),
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "patient.admitted", version = 3, redact(email, phone, nickname, address, insurance))]
-#[changed(in = 2, removed(phone: String))]
-#[changed(in = 3, renamed(mail => email))]
-pub struct Admitted {
-    email: String,
-    nickname: Option<String>,
-    address: Address,
-    insurance: Insurance,
-    ward: i64,
-}
-
-/// Has no `Default`, and no empty value.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub enum Diet {
-    Vegan,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "patient.fed", version = 1, redact(diet))]
-pub struct Fed {
-    diet: Diet,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "patient.examined", version = 1, redact(findings))]
-pub struct Examined {
-    #[serde(flatten)]
-    findings: BTreeMap<String, String>,
-    ward: i64,
-}
-
-#[aggregate(name = "patient", key = i64, events(Admitted, Fed, Examined))]
-pub struct Patient;
 
 #[aggregate(name = "outpatient", key = i64, sequence = "clinic", events(Admitted))]
 pub struct Outpatient;
@@ -106,40 +57,9 @@ pub struct Resident;
 #[aggregate(name = "companion", key = i64, sequence = "lobby", events(Admitted), tenant)]
 pub struct Companion;
 
-#[aggregate(name = "guest", key = String, events(Admitted), tenant)]
-pub struct Guest;
-
-pub fn admitted(ward: i64) -> Admitted {
-    Admitted {
-        email: format!("{SECRET}@example.com"),
-        nickname: Some(SECRET.into()),
-        address: Address { street: SECRET.into(), floor: 7 },
-        insurance: Insurance::Policy(SECRET.into()),
-        ward,
-    }
-}
-
 fn erased_payload(ward: i64) -> Value {
     let address = json!({ "street": "", "floor": 0 });
     json!({ "email": "", "nickname": null, "address": address, "insurance": "Unknown", "ward": ward })
-}
-
-/// Appends one event per ward, with a sensitive header.
-pub async fn admit(db: &TestDb, id: i64, wards: &[i64]) {
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-        let events: Vec<(i64, Admitted)> = wards.iter().map(|ward| (id, admitted(*ward))).collect();
-        Patient::append_all(tx, events).await?;
-        Ok::<(), Failed>(())
-    });
-    Box::pin(outbox_runtime::with_headers([("user", SECRET)], saved)).await.unwrap();
-}
-
-pub async fn erase(db: &DatabaseConnection, id: i64) -> Result<(), Failed> {
-    Box::pin(transact(db, TxPolicy::default(), async |tx: &Tx| {
-        Patient::erase(tx, id).await?;
-        Ok::<(), Failed>(())
-    }))
-    .await
 }
 
 /// Searches every column of the database, and returns the tables that contain the secret.
@@ -165,24 +85,6 @@ pub async fn leaks(db: &TestDb) -> Vec<String> {
         }
     }
     found
-}
-
-/// Runs a relay until it has published `count` events.
-pub async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
-    let recorder = Recorder::new();
-    let relay = Box::pin(long_lease_relay(&db.conn, recorder.clone()).start()).await.unwrap();
-    within(recorder.wait_for(count)).await;
-    relay.stop().await.unwrap();
-    recorder.log()
-}
-
-/// Returns an event as it was published before its erasure, followed by the marker.
-pub async fn original_and_marker(kind: Kind, ward: i64) -> [Envelope; 2] {
-    let db = TestDb::new(kind).await;
-    admit(&db, 1, &[ward]).await;
-    let original = publish(&db, 1).await.remove(0);
-    erase(&db.conn, 1).await.unwrap();
-    [original, publish(&db, 1).await.remove(0)]
 }
 
 /// A consumer's database, and the email addresses that its handler has seen.
@@ -518,7 +420,7 @@ async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
     original.acknowledge().await.unwrap();
     assert_eq!(next(&mut source).await.envelope().event_type, Erased::TYPE);
     assert_eq!(erasure::report(&db.conn, "patient", "1", None, &[]).await.unwrap().unwrap().unpublished.len(), 1);
-    let published = super::fanout::run_relay(&db).await;
+    let published = run_relay(&db).await;
     assert_eq!([&*published[0].event_type, &*published[1].event_type], ["outbox.skipped", Erased::TYPE]);
 }
 
@@ -575,7 +477,7 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     let verification = Verify::new(clinic.db.conn.clone(), "clinic").wait(Duration::ZERO).outbox(db.conn.clone());
     let report = Box::pin(verification.run()).await.unwrap();
     assert_eq!(report.sequences, 1);
-    super::verify::assert_report(&report, admin::verify::Verdict::Lost, &["2 skipped"]);
+    assert_report(&report, admin::verify::Verdict::Lost, &["2 skipped"]);
 
     let recorder = Recorder::new();
     Box::pin(Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
@@ -1449,7 +1351,7 @@ async fn skipped_marker_leaves_no_response(kind: Kind) {
     Box::pin(clinic.run(consumer(), &events, &["2 quarantined 1"])).await;
     let target = Target::Consumer("clinic");
     let marker = events[1].context.event_id;
-    repair::apply(&clinic.db.conn, target, marker, None, Change::Skip, crate::support::RETRY).await.unwrap();
+    repair::apply(&clinic.db.conn, target, marker, None, Change::Skip, RETRY).await.unwrap();
     Box::pin(clinic.run(consumer(), &[], &[])).await;
     assert_eq!(clinic.steps().await, 1);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
@@ -1459,15 +1361,6 @@ async fn add_contact(event: Admitted, _: Delivery, tx: &Tx) -> Result<(), Handle
     anyhow::ensure!(event.email.contains('@'), "invalid address");
     tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
     Ok(())
-}
-
-/// Appends an event of patient 1 that has no value to clear.
-pub async fn examine(db: &TestDb) {
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-        Patient::append(tx, 1_i64, Examined { findings: BTreeMap::new(), ward: 1 }).await?;
-        Ok::<(), Failed>(())
-    });
-    Box::pin(saved).await.unwrap();
 }
 
 async fn delete_contacts(tx: &Tx) -> Result<(), HandlerError> {
@@ -1531,7 +1424,7 @@ async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: K
     // Only the second error was marked as permanent.
     let verification = Verify::new(clinic.db.conn.clone(), "clinic").wait(Duration::ZERO).outbox(db.conn.clone());
     let report = Box::pin(verification.run()).await.unwrap();
-    super::verify::assert_report(&report, admin::verify::Verdict::Lost, &["1 unhandled"]);
+    assert_report(&report, admin::verify::Verdict::Lost, &["1 unhandled"]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -1572,7 +1465,7 @@ async fn intact_event_blocks_the_marker_and_keeps_its_response_until_it_is_repai
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erased_event_starts_no_saga(db: TestDb) {
-    use crate::saga::fixture::{Orchestrator, envelope, placed, saga};
+    use outbox_test_support::saga::{Orchestrator, envelope, placed, saga};
 
     let mut event = envelope(&placed(1));
     event.context.headers.insert(outbox_runtime::event::ERASED_HEADER.into(), "true".into());

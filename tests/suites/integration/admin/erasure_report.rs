@@ -14,19 +14,19 @@ use outbox_runtime::{
     prelude::*,
     saga::{Repair, Saga},
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::{Broker, run_and_stop, run_parked},
+    fixtures::patient::{admit, publish},
+    saga::{HOUR, Orchestrator, envelope},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
 use serde_json::{Value, json};
 
-use super::{
-    erasure::{Outpatient, admit, leaks, publish},
-    verify::{run_and_stop, run_parked},
-};
-use crate::{
-    cli::outbox::{outbox, outbox_ok, outbox_unfinished},
-    consumer::fixture::{Broker, within},
-    saga::fixture::{HOUR, Orchestrator, envelope},
-    support::{Failed, Kind, TestDb},
-};
+use super::erasure::{Outpatient, leaks};
+use crate::cli::outbox::outbox_unfinished;
 
 const AUDIT: Audit<'static> = Audit::new("ada", "requested");
 

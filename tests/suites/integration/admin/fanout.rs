@@ -8,38 +8,27 @@ use outbox_runtime::{
     admin::{
         self, Cleanup, Consumption,
         repair::{self, Change, Target},
-        unstable::{Finding, Severity},
+        unstable::Severity,
         verify::{Action, Verdict, Verify},
     },
     consumer::ConsumerBuilder,
     replay::{Replay, Selection},
     transport::PublishError,
 };
-use uuid::Uuid;
-
-use super::verify::{AUDIT, assert_report, observe, resolve, run_and_stop, run_parked, verification, verify};
-use crate::{
-    bus::fixture::{
-        bus, consumer, create_tables, move_all, open, raise, record, register, subscribe, until_applied, until_empty,
+use outbox_test_support::{
+    TestDb,
+    bus::{
+        bus, consumer, create_tables, move_all, open, raise, record, register, run_relay, subscribe, until_applied,
         within,
     },
-    cli::outbox::{outbox, outbox_ok},
-    consumer::fixture::{Added, Broker, event},
-    relay::{age, long_lease_relay},
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
+    cli::{outbox, outbox_ok},
+    consumer::{Added, Broker, event, run_and_stop, run_parked},
+    publisher::{Failing, Recorder},
+    relay::long_lease_relay,
+    retention::age,
+    verify::{AUDIT, assert_report, finding, observe, resolve, verification, verify},
 };
-
-/// Runs a relay beside the feed until nothing is pending, and returns the events that it has published.
-pub async fn run_relay(db: &TestDb) -> Vec<Envelope> {
-    let recorder = Recorder::new();
-    let relay = within(long_lease_relay(&db.conn, recorder.clone()).beside_feed().start()).await.unwrap();
-    until_empty(db, "outbox_pending").await;
-    relay.stop().await.unwrap();
-    recorder.log()
-}
+use uuid::Uuid;
 
 /// Runs a relay beside the feed until it has quarantined the first event of the only aggregate. Returns its ID.
 pub async fn quarantine(db: &TestDb) -> Uuid {
@@ -86,11 +75,6 @@ pub async fn move_to_broker(db: &TestDb) {
     let has_moved = r#"record LIKE '%"subscription":0%' AND record LIKE '%"stage":"live"%'"#;
     db.until(&format!("SELECT count(*) FROM consumer_registry WHERE {has_moved}"), 1).await;
     billing.stop().await.unwrap();
-}
-
-pub async fn finding(db: &TestDb, text: &str) -> Option<Finding> {
-    let findings = Box::pin(admin::unstable::examine_quickly(&db.conn)).await.unwrap();
-    findings.into_iter().find(|finding| finding.found.contains(text))
 }
 
 #[databases(sqlite, postgres, mariadb)]

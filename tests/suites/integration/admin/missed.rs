@@ -19,15 +19,15 @@ use outbox_runtime::{
     },
     consumer::{ConsumerBuilder, effects::Effects},
 };
-
-use super::verify::{AUDIT, assert_report, resolve, run_and_stop, run_parked, verification, verify};
-use crate::{
+use outbox_test_support::{
+    TestDb,
     consumer::{
-        fixture::{Broker, effects, last_sequence, within},
+        Broker, effects, last_sequence, run_and_stop, run_parked,
         shop::{book, publish, raise, shop},
     },
     fixtures::order::{OrderPlaced, OrderRaised},
-    support::TestDb,
+    verify::{AUDIT, assert_report, resolve, verification, verify},
+    wait::within,
 };
 
 const HOUR: Duration = Duration::from_hours(1);

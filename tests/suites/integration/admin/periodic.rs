@@ -7,17 +7,15 @@ use outbox_runtime::{
     admin::{self, verify::Verdict},
     transport::{DatabaseBus, StartFrom},
 };
-
-use super::verify::{billing, run_and_stop};
-use crate::{
-    consumer::{
-        fixture::{Broker, within},
-        heartbeat::until_health,
-    },
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{Broker, run_and_stop, until_health},
     fixtures::{self, order::OrderEvent},
     relay::save_orders,
-    support::{Kind, TestDb},
+    wait::within,
 };
+
+use super::verify::billing;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 

@@ -6,16 +6,15 @@ use outbox_runtime::{
     admin::{self, AdminError, producer_id, set_producer_id},
     aggregate::NotCancelSafe,
 };
-use sea_orm::TransactionTrait as _;
-
-use crate::{
-    cli::outbox::{outbox, outbox_ok},
+use outbox_test_support::{
+    TestDb,
+    cli::{outbox, outbox_ok},
     consumer::shop::raise,
-    fixtures,
-    fixtures::order::Order,
+    fixtures::{self, order::Order},
+    publisher::Recorder,
     relay::fast_relay,
-    support::{TestDb, publisher::Recorder},
 };
+use sea_orm::TransactionTrait as _;
 
 const LOGGED_IDS: &str = "SELECT DISTINCT producer_id FROM outbox_events ORDER BY producer_id";
 

@@ -6,36 +6,21 @@ use std::sync::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, DomainEvent, EventSet, RetryPolicy, Tx,
+    Consumer, Delivery, RetryPolicy, Tx,
     admin::{
         AdminError,
         repair::{self, Audit, Change, Reason, RepairFilter, Replacement, Target},
     },
 };
-use schemars::JsonSchema;
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, RETRY, TestDb,
+    consumer::{Added, Broker, LedgerAdded, add, effects, event, event_of, last_sequence, make_ledger, parked, until},
+    database_server::DatabaseServer,
+    mysql_series,
+};
 use sea_orm::DatabaseConnection;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
-
-use crate::{
-    consumer::fixture::*,
-    support::{ConsumerBuilderExt as _, Kind, TestDb, database_server::DatabaseServer},
-};
-
-/// Has the same event type as the ledger fixture's events.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "ledger.added", version = 1)]
-pub struct LedgerAdded {
-    pub amount: i64,
-}
-
-/// Replacement payloads are validated against this event set.
-#[derive(Debug, EventSet)]
-#[allow(dead_code, reason = "nothing in these tests consumes it")]
-enum LedgerEvent {
-    Added(LedgerAdded),
-}
 
 const BILLING: Target<'static> = Target::Consumer("billing");
 const AUDIT: Audit<'static> = Audit::new("ada", "it was entered twice");
@@ -96,14 +81,14 @@ async fn quarantined_event_is_listed_and_retried(db: TestDb) {
     assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
     assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
     // An event that is only blocked by an earlier one cannot be repaired.
-    let result = repair::apply(&db.conn, BILLING, second, None, Change::Retry, crate::support::RETRY).await;
+    let result = repair::apply(&db.conn, BILLING, second, None, Change::Retry, RETRY).await;
     assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
 
     is_fixed.store(true, Ordering::SeqCst);
-    repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, BILLING, first, None, Change::Retry, RETRY).await.unwrap();
     until(&mut status, |status| status.applied == 2).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    let result = repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await;
+    let result = repair::apply(&db.conn, BILLING, first, None, Change::Retry, RETRY).await;
     assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
 }
 
@@ -113,19 +98,16 @@ async fn retry_all_retries_matching_quarantined_events(db: TestDb) {
     is_fixed.store(true, Ordering::SeqCst);
     let mut by_event_type = RepairFilter::default();
     by_event_type.event_type = Some("ledger.removed");
-    assert_eq!(repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await.unwrap(), 0);
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &by_event_type, RETRY).await.unwrap(), 0);
     let of_type = |name| {
         let mut filter = RepairFilter::default();
         filter.aggregate_type = Some(name);
         filter
     };
-    assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), crate::support::RETRY).await.unwrap(), 0);
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), RETRY).await.unwrap(), 0);
     let all = RepairFilter::default();
-    assert_eq!(
-        repair::retry_all(&db.conn, Target::Consumer("shipping"), &all, crate::support::RETRY).await.unwrap(),
-        0
-    );
-    assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("ledger"), crate::support::RETRY).await.unwrap(), 1);
+    assert_eq!(repair::retry_all(&db.conn, Target::Consumer("shipping"), &all, RETRY).await.unwrap(), 0);
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("ledger"), RETRY).await.unwrap(), 1);
     until(&mut status, |status| status.applied == 2).await;
 }
 
@@ -136,12 +118,13 @@ async fn replace_keeps_event_id_and_records_original(db: TestDb) {
     assert!(matches!(result, Err(AdminError::Undecodable(_))), "{result:?}");
     let blank = Audit::new(AUDIT.actor, " ");
     let result =
-        repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), blank).await;
+        repair::apply(&db.conn, BILLING, first, None, outbox_test_support::replace(&LedgerAdded { amount: 7 }), blank)
+            .await;
     assert!(matches!(result, Err(AdminError::InvalidAudit)), "{result:?}");
     assert_eq!(db.rows("consumer_repairs").await, 0);
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
-    repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT)
+    repair::apply(&db.conn, BILLING, first, None, outbox_test_support::replace(&LedgerAdded { amount: 7 }), AUDIT)
         .await
         .unwrap();
     until(&mut status, |status| status.applied == 2).await;
@@ -174,7 +157,7 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
     let result = repair::apply(&db.conn, Target::Consumer("billing"), first, None, Change::AcceptGap, AUDIT).await;
     assert!(matches!(result, Err(AdminError::NoGap(_))), "{result:?}");
     is_fixed.store(true, Ordering::SeqCst);
-    repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, BILLING, first, None, Change::Retry, RETRY).await.unwrap();
     until(&mut status, |status| status.applied == 2).await;
 
     let late = event("a", 5);
@@ -197,9 +180,10 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
     assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
     let id = missing.context.event_id;
     let result =
-        repair::apply(&db.conn, BILLING, id, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
+        repair::apply(&db.conn, BILLING, id, None, outbox_test_support::replace(&LedgerAdded { amount: 7 }), AUDIT)
+            .await;
     assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
-    let result = repair::apply(&db.conn, BILLING, id, None, Change::Retry, crate::support::RETRY).await;
+    let result = repair::apply(&db.conn, BILLING, id, None, Change::Retry, RETRY).await;
     assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
     repair::apply(&db.conn, BILLING, id, None, Change::Skip, AUDIT).await.unwrap();
     assert!(parked(&db.conn, "a").await.is_empty());
@@ -213,7 +197,8 @@ async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
     db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
     let result =
-        repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
+        repair::apply(&db.conn, BILLING, first, None, outbox_test_support::replace(&LedgerAdded { amount: 7 }), AUDIT)
+            .await;
     assert!(matches!(result, Err(AdminError::Corrupt(_))), "{result:?}");
     let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
     assert_eq!(listed[0].event_id, first);
@@ -228,7 +213,7 @@ async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let [event] = &listed[..] else { panic!("{listed:?}") };
     let result = Replacement::from_json(&event.event_type, 1, &json!({}));
     assert!(matches!(result, Err(AdminError::UnknownType(_))), "{result:?}");
-    let change = crate::support::replace(&LedgerAdded { amount: 7 });
+    let change = outbox_test_support::replace(&LedgerAdded { amount: 7 });
     let checked = repair::check(&db.conn, BILLING, event.event_id, &change).await;
     assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
     let result = repair::apply(&db.conn, BILLING, event.event_id, None, change, AUDIT).await;
@@ -284,11 +269,18 @@ async fn either_event_of_a_sequence_conflict_can_be_skipped(db: TestDb) {
         assert_eq!(effects(&db.conn, &aggregate).await, [4]);
         let kept = kept.context.event_id;
         if skips_first {
-            repair::apply(&db.conn, BILLING, kept, None, Change::Retry, crate::support::RETRY).await.unwrap();
+            repair::apply(&db.conn, BILLING, kept, None, Change::Retry, RETRY).await.unwrap();
         } else {
-            repair::apply(&db.conn, BILLING, kept, None, crate::support::replace(&LedgerAdded { amount: 5 }), AUDIT)
-                .await
-                .unwrap();
+            repair::apply(
+                &db.conn,
+                BILLING,
+                kept,
+                None,
+                outbox_test_support::replace(&LedgerAdded { amount: 5 }),
+                AUDIT,
+            )
+            .await
+            .unwrap();
         }
         until(&mut status, |status| status.applied == 3 * nth).await;
         assert_eq!(effects(&db.conn, &aggregate).await, [4, 5, 6]);
@@ -314,11 +306,8 @@ async fn retry_all_stays_within_max_allowed_packet() {
         "INSERT INTO consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
          SELECT 'billing', uuid(), CONCAT('/ledger/', n), 'ledger', n, 1, '{{}}', 'quarantined' FROM ({}) numbers",
-        crate::support::mysql_series(EVENTS.try_into().unwrap())
+        mysql_series(EVENTS.try_into().unwrap())
     ))
     .await;
-    assert_eq!(
-        repair::retry_all(&limited_conn, BILLING, &RepairFilter::default(), crate::support::RETRY).await.unwrap(),
-        EVENTS
-    );
+    assert_eq!(repair::retry_all(&limited_conn, BILLING, &RepairFilter::default(), RETRY).await.unwrap(), EVENTS);
 }

@@ -8,19 +8,19 @@ use outbox_runtime::{
     },
     transport::PublishError,
 };
+use outbox_test_support::{
+    RETRY, TestDb,
+    fixtures::{
+        self,
+        order::{OrderPlaced, OrderRaised},
+    },
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
+    replace_json,
+    retention::{SHORTEST, relay_with_retention},
+};
 use serde_json::json;
 use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    fixtures::order::{OrderPlaced, OrderRaised},
-    relay::{fast_relay, long_lease_relay, pending, save_orders},
-    retention::policy::{SHORTEST, relay_with_retention},
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
-};
 
 const AUDIT: Audit<'static> = Audit::new("ada", "the amount was wrong");
 
@@ -50,10 +50,10 @@ async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
     assert!(event.error.as_deref().unwrap().contains("unlucky"));
 
     let event_id = event.event_id;
-    let placed = crate::support::replace(&OrderPlaced { total_cents: 1 });
+    let placed = outbox_test_support::replace(&OrderPlaced { total_cents: 1 });
     let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
     assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
-    let raised = crate::support::replace(&OrderRaised { by_cents: 1 });
+    let raised = outbox_test_support::replace(&OrderRaised { by_cents: 1 });
     let stale = repair::apply(&db.conn, Target::Outbox, event_id, Some(event.revision + 1), raised, AUDIT).await;
     assert!(matches!(stale, Err(AdminError::Changed(_))), "{stale:?}");
     let other = repair::apply(&db.conn, Target::Outbox, event_id, None, placed, AUDIT).await;
@@ -64,9 +64,7 @@ async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
     let no_actor =
         repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit::new("", "x")).await;
     assert!(matches!(no_actor, Err(AdminError::InvalidAudit)), "{no_actor:?}");
-    let unknown =
-        repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, crate::support::RETRY)
-            .await;
+    let unknown = repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, RETRY).await;
     assert!(matches!(unknown, Err(AdminError::NotHeld(_))), "{unknown:?}");
     let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!(still_held, held, "a failed repair must change nothing");
@@ -77,7 +75,7 @@ async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
         AUDIT,
     )
     .await
@@ -106,7 +104,7 @@ async fn audit_rows_outlive_the_event(db: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace(&OrderRaised { by_cents: 13 }),
+        outbox_test_support::replace(&OrderRaised { by_cents: 13 }),
         AUDIT,
     )
     .await
@@ -144,7 +142,7 @@ async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
         AUDIT,
     )
     .await;
@@ -177,7 +175,7 @@ async fn event_missing_from_log_can_be_skipped(db: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
         AUDIT,
     )
     .await;
@@ -241,11 +239,11 @@ async fn retry_all_publishes_quarantined_events_in_order(db: TestDb) {
     assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), group.count);
     let mut none = RepairFilter::default();
     none.event_type = Some("order.placed");
-    assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, crate::support::RETRY).await.unwrap(), 0);
+    assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, RETRY).await.unwrap(), 0);
     let mut all = RepairFilter::default();
     all.event_type = Some("order.raised");
     all.aggregate_type = Some("order");
-    assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all, crate::support::RETRY).await.unwrap(), 40);
+    assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all, RETRY).await.unwrap(), 40);
     // The broker now accepts every event.
     let healthy = publisher.recorder.clone();
     let relay = long_lease_relay(&db.conn, healthy.clone()).start().await.unwrap();
@@ -277,7 +275,7 @@ async fn repair_does_not_affect_another_database(db_a: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
         AUDIT,
     )
     .await;
@@ -287,7 +285,7 @@ async fn repair_does_not_affect_another_database(db_a: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
         AUDIT,
     )
     .await

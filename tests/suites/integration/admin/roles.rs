@@ -14,11 +14,11 @@ mod service;
 use fixture::{Client, RoleFixture, on_both_databases};
 use least_privilege::{assert_denied, unneeded_grants};
 use outbox_runtime::{Consumer, Delivery, Relay, Tx};
-
-use crate::{
-    consumer::fixture::{Broker, add, event, within},
+use outbox_test_support::{
+    consumer::{Broker, add, event},
     fixtures::order::{Order, OrderEvent},
-    support::publisher::Recorder,
+    publisher::Recorder,
+    wait::within,
 };
 
 /// Asserts that `role` can run `workload` but none of `denied`, and that each of its privileges is needed on at least

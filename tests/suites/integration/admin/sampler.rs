@@ -4,37 +4,25 @@
 
 use std::collections::BTreeMap;
 
-use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use outbox_runtime::{
     StoreError,
     admin::{self, Sampler},
     metrics,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{run_relay, subscribe},
+    consumer::run_and_stop,
+    fixtures,
+    metrics::{gauges, sample},
+    relay::save_orders,
+    retention::age,
+    verify::AUDIT,
+};
 use sea_orm::{ConnectOptions, Database};
 
-use super::verify::{billing, run_and_stop};
-use crate::{
-    fixtures,
-    relay::save_orders,
-    retention::policy::age,
-    support::{Kind, TestDb},
-};
-
-/// Returns gauge values keyed by `name{labels}`, without the `database` label.
-fn gauges(snapshotter: &Snapshotter) -> BTreeMap<String, f64> {
-    let mut gauges = BTreeMap::new();
-    for (key, _, description, value) in snapshotter.snapshot().into_vec() {
-        let DebugValue::Gauge(value) = value else { continue };
-        assert!(description.is_some(), "{key:?} has no description");
-        let mut labels: Vec<String> =
-            key.key().labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
-        let definition = metrics::ALL.iter().find(|metric| metric.name == key.key().name()).unwrap();
-        assert_eq!(definition.labels.len(), labels.len(), "{key:?}");
-        assert!(labels.remove(0).starts_with("database="), "{key:?}");
-        gauges.insert(format!("{}{{{}}}", key.key().name(), labels.join(",")), value.into_inner());
-    }
-    gauges
-}
+use super::verify::billing;
 
 const PARK_ALL_EVENTS: &str = "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, \
     aggregate_sequence, envelope, reason, ordering_key) \
@@ -58,13 +46,13 @@ async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
 async fn lanes_need_no_relay_until_one_is_added_to_the_feed(db: TestDb) {
     let sampler = Sampler::new(db.conn.clone());
     let recorder = DebuggingRecorder::new();
-    crate::bus::fixture::subscribe(&db, "billing").await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     sample(&sampler, &recorder).await;
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
-    super::fanout::run_relay(&db).await;
+    run_relay(&db).await;
     sample(&sampler, &recorder).await;
     assert!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"] > 0.0);
-    admin::retire_relay(&db.conn, false, super::verify::AUDIT).await.unwrap();
+    admin::retire_relay(&db.conn, false, AUDIT).await.unwrap();
     sample(&sampler, &recorder).await;
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
 }
@@ -180,28 +168,8 @@ async fn failed_sample_is_reported_until_one_succeeds() {
     assert_eq!(by_database(&recorder, metrics::SAMPLE_FAILED)[&name], 0.0);
 }
 
-/// Samples once. Installs the thread-local recorder on every poll, since the future may change threads.
-async fn sample(sampler: &Sampler, recorder: &DebuggingRecorder) {
-    let mut sampling = std::pin::pin!(sampler.sample());
-    std::future::poll_fn(|cx| {
-        ::metrics::with_local_recorder(recorder, || {
-            metrics::describe();
-            sampling.as_mut().poll(cx)
-        })
-    })
-    .await
-    .unwrap();
-}
-
 #[tokio::test]
 async fn sampling_unmigrated_database_fails() {
     let db = TestDb::empty(Kind::Sqlite).await;
     assert!(matches!(Sampler::new(db.conn.clone()).sample().await, Err(StoreError::NotMigrated)));
-}
-
-/// Samples `db` once and returns the gauges.
-pub async fn sampled_gauges(db: &TestDb) -> BTreeMap<String, f64> {
-    let recorder = DebuggingRecorder::new();
-    sample(&Sampler::new(db.conn.clone()), &recorder).await;
-    gauges(&recorder.snapshotter())
 }

@@ -1,23 +1,7 @@
 //! Diagnostics for Debezium's replication slot.
 
-use std::time::Duration;
-
 use outbox_runtime::admin::{self, unstable::Severity};
-use tokio::time::{sleep, timeout};
-
-use super::sampler::sampled_gauges;
-use crate::support::{Kind, TestDb, database_server::DatabaseServer};
-
-/// Polls until `sql` returns `true`.
-pub async fn eventually(db: &TestDb, sql: &str) {
-    let query = format!("SELECT count(*) WHERE ({sql})");
-    let polling = async {
-        while db.count(&query).await == 0 {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(Duration::from_secs(90), polling).await.unwrap_or_else(|_| panic!("timed out: {sql}"));
-}
+use outbox_test_support::{Kind, TestDb, database_server::DatabaseServer, metrics::sampled_gauges, wait::eventually};
 
 async fn set(db: &TestDb, name: &str, value: &str) {
     db.run(&format!("ALTER SYSTEM SET {name} = '{value}'")).await;

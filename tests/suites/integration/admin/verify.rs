@@ -15,7 +15,6 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{
         self, AdminError, Cleanup, ConsumerProgress,
-        repair::Audit,
         verify::{Action, EventState, Report, Verdict, Verify},
     },
     consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
@@ -23,12 +22,13 @@ use outbox_runtime::{
     retention::CleanupConfig,
     transport::{DatabaseBus, StartFrom},
 };
-
-use crate::{
-    bus::fixture::{move_all, subscribe, until_read},
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{move_all, subscribe, until_read},
     consumer::{
-        fixture::{Broker, effects, until, within},
+        Broker, effects, run_and_stop, run_parked, run_until_empty,
         shop::{book, publish, raise, shop},
+        until,
     },
     fixtures::{
         self,
@@ -36,38 +36,15 @@ use crate::{
         order::{OrderEvent, OrderPlaced},
     },
     relay::save_orders,
-    support::{Kind, TestDb},
+    retention::age,
+    verify::{AUDIT, assert_report, counts, observe, resolve, verification, verify},
+    wait::within,
 };
 
-pub const AUDIT: Audit<'static> = Audit::new("ada", "verification");
 const HOUR: Duration = Duration::from_hours(1);
 
 pub fn billing(db: &TestDb) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()))
-}
-
-/// Runs the consumer until it has acknowledged `events`.
-pub async fn run_and_stop(consumer: ConsumerBuilder, events: &[Envelope]) {
-    let (mut broker, source) = Broker::new();
-    let running = tokio::spawn(consumer.run(source));
-    for event in events {
-        broker.settle(event).await;
-    }
-    drop(broker);
-    within(running).await.unwrap().unwrap();
-}
-
-/// Runs the consumer without deliveries until `table` is empty.
-async fn run_until_empty(db: &TestDb, consumer: ConsumerBuilder, table: &str) {
-    let (broker, source) = Broker::new();
-    let running = tokio::spawn(consumer.run(source));
-    db.until(&format!("SELECT count(*) FROM {table}"), 0).await;
-    drop(broker);
-    within(running).await.unwrap().unwrap();
-}
-
-pub async fn run_parked(db: &TestDb, consumer: ConsumerBuilder) {
-    run_until_empty(db, consumer, "consumer_parked").await;
 }
 
 /// Advances the clock by two hours, and lets the consumer delete its inbox rows.
@@ -82,43 +59,12 @@ fn numbered(events: &[Envelope], sequences: &[i64]) -> Vec<Envelope> {
     events.iter().filter(|event| sequences.contains(&event.context.aggregate_sequence)).cloned().collect()
 }
 
-/// Assumes that the broker is drained, because [`Broker`] reports no progress.
-pub fn verification(db: &TestDb) -> Verify {
-    Verify::new(db.conn.clone(), "billing").wait(Duration::ZERO).assume_drained()
-}
-
-pub async fn verify(db: &TestDb) -> Report {
-    verification(db).outbox(db.conn.clone()).run().await.unwrap()
-}
-
-/// Verifies from the recorded progress alone.
-pub async fn observe(db: &TestDb, wait: Duration) -> Report {
-    within(Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).wait(wait).run()).await.unwrap()
-}
-
-/// Returns the report from before the action, and the number of resolved events.
-pub async fn resolve(verify: &Verify, action: Action) -> (Report, u64) {
-    let report = Box::pin(verify.run()).await.unwrap();
-    let resolved = Box::pin(verify.resolve(&report, action, AUDIT)).await.unwrap();
-    (report, resolved)
-}
-
 async fn repair(db: &TestDb) -> (Report, u64) {
     resolve(&verification(db).outbox(db.conn.clone()), Action::Repair).await
 }
 
 async fn acknowledge(db: &TestDb) -> u64 {
     resolve(&verification(db).outbox(db.conn.clone()), Action::Acknowledge).await.1
-}
-
-#[track_caller]
-pub fn assert_report(report: &Report, verdict: Verdict, events: &[&str]) {
-    assert_eq!(counts(report), events, "{report:?}");
-    assert_eq!(report.verdict(), verdict, "{report:?}");
-}
-
-fn counts(report: &Report) -> Vec<String> {
-    report.events.iter().map(|(state, count)| format!("{count} {state}")).collect()
 }
 
 fn ranges(report: &Report) -> Vec<String> {
@@ -340,7 +286,7 @@ async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(d
     let (ids, _) = shop(&db, 2, 2).await;
     let start = Utc::now() - TimeDelta::hours(24);
     for column in ["occurred_at", "recorded_at"] {
-        crate::relay::age(&db, "outbox_events", column, 48, "1 = 1").await;
+        age(&db, "outbox_events", column, 48, "1 = 1").await;
     }
     let consumer = || billing(&db).start_from(StartFrom::At(start));
     raise(&db.conn, ids[0], 1).await;
@@ -408,7 +354,7 @@ async fn resolved_loss_does_not_make_expired_history_unknown(db: TestDb) {
     let (ids, _) = shop(&db, 2, 2).await;
     let start = Utc::now() - TimeDelta::hours(24);
     for column in ["occurred_at", "recorded_at"] {
-        crate::relay::age(&db, "outbox_events", column, 48, "1 = 1").await;
+        age(&db, "outbox_events", column, 48, "1 = 1").await;
     }
     let consumer = || billing(&db).start_from(StartFrom::At(start));
     raise(&db.conn, ids[0], 1).await;

@@ -8,17 +8,16 @@ use outbox_runtime::{
     prelude::*,
     relay::lane_of,
 };
-use sea_orm::{
-    ConnectionTrait as _, DbErr, EntityTrait as _, TransactionSession as _, TransactionTrait as _, sea_query::Expr,
-};
-
-use crate::{
+use outbox_test_support::{
+    Failed, Kind, TestDb, drop_after,
     fixtures::{
         self,
         seat::{Seat, SeatTaken},
         tally::{self, Paid, Tally},
     },
-    support::{Failed, Kind, TestDb, drop_after},
+};
+use sea_orm::{
+    ConnectionTrait as _, DbErr, EntityTrait as _, TransactionSession as _, TransactionTrait as _, sea_query::Expr,
 };
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

@@ -8,13 +8,11 @@ use outbox_runtime::{
     prelude::*,
     transact_once,
 };
-use sea_orm::{ConnectionTrait as _, DbErr, TransactionTrait as _};
-
-use crate::{
-    fixtures,
-    fixtures::account::Account,
-    support::{Kind, TestDb},
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, account::Account},
 };
+use sea_orm::{ConnectionTrait as _, DbErr, TransactionTrait as _};
 
 /// Has the shape of Loco's error type.
 #[derive(Debug, thiserror::Error)]

@@ -1,11 +1,9 @@
 //! The number of statements that write children, and the hooks of rows that share a statement.
 
 use outbox_runtime::aggregate::SaveError;
+use outbox_test_support::{Kind, TestDb};
 
-use crate::{
-    fixtures::board::{self, Board, card::HOOK_CALLS, new_card, prepare},
-    support::{Kind, TestDb},
-};
+use crate::aggregate::fixtures::board::{self, Board, card::HOOK_CALLS, new_card, prepare};
 
 /// Saves the board, and counts the inserts, updates, deletes and reads of cards. Resets [`HOOK_CALLS`] first.
 async fn count_statements(db: &TestDb, board: &mut Board) -> [usize; 4] {

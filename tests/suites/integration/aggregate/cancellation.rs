@@ -11,22 +11,21 @@ use outbox_runtime::{
     prelude::*,
     transact_once,
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb, begin_writing, drop_after,
+    fixtures::{
+        self,
+        account::{self, Account},
+        cart::{self, Cart},
+        tally::Tally,
+    },
+};
 use rand::Rng as _;
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, EntityTrait as _, Statement, TransactionSession as _,
     TransactionTrait as _,
 };
 use tokio::time::timeout;
-
-use crate::{
-    fixtures,
-    fixtures::{
-        account::{self, Account},
-        cart::{self, Cart},
-        tally::Tally,
-    },
-    support::{Failed, Kind, TestDb, begin_writing, drop_after},
-};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn cancelled_save_leaves_no_open_transaction(db: TestDb) {

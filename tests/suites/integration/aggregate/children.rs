@@ -6,19 +6,21 @@ use outbox_runtime::{
     aggregate::{LoadError, SaveError},
     prelude::*,
 };
+use outbox_test_support::{
+    Failed, TestDb,
+    fixtures::{
+        self,
+        cart::{self, Cart, CartId},
+    },
+};
 use sea_orm::EntityTrait as _;
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::{
-    fixtures::{
-        self,
-        bill::{self, Bill},
-        cart::{self, Cart, CartId},
-        quote::{self, Quote, remark},
-        route::{self, Route, Stop, parcel, stop},
-    },
-    support::{Failed, TestDb},
+use crate::aggregate::fixtures::{
+    bill::{self, Bill},
+    quote::{self, Quote, remark},
+    route::{self, Route, Stop, parcel, stop},
 };
 
 /// Stores a quote with the items `pen` and `ink`, and returns its ID.
@@ -414,7 +416,7 @@ pub mod album {
     use outbox_runtime::prelude::*;
     use sea_orm::entity::prelude::*;
 
-    use crate::fixtures::guarded::Touched;
+    use crate::aggregate::fixtures::guarded::Touched;
 
     #[aggregate(name = "album", events(Touched), version = revision)]
     #[derive(Clone, Debug)]

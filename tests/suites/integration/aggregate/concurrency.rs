@@ -4,20 +4,18 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use outbox_runtime::{aggregate::SaveError, prelude::*, testing::loaded};
-use sea_orm::{ConnectionTrait as _, EntityTrait as _};
-use uuid::Uuid;
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, TestDb,
     fixtures::{
-        account,
-        account::Account,
+        self,
+        account::{self, Account},
         cart::{Cart, LineAdded},
         order::{Order, OrderEvent},
         tally::Tally,
     },
-    support::{Failed, TestDb},
 };
+use sea_orm::{ConnectionTrait as _, EntityTrait as _};
+use uuid::Uuid;
 
 const WRITERS: usize = 32;
 

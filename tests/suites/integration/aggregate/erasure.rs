@@ -1,12 +1,12 @@
 //! Erasing a root whose row predates the library, and therefore has no sequence.
 
 use outbox_runtime::prelude::*;
+use outbox_test_support::{
+    TestDb,
+    fixtures::tally::{self, Tally},
+};
 
 use super::in_tx;
-use crate::{
-    fixtures::tally::{self, Tally},
-    support::TestDb,
-};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {

@@ -7,14 +7,12 @@ use outbox_runtime::{
     prelude::*,
     testing::{loaded, preview},
 };
+use outbox_test_support::TestDb;
 use serde_json::json;
 use uuid::Uuid;
 
 use super::children::{new_stop, prepare_route};
-use crate::{
-    fixtures::board::{self, Board, Noted, prepare},
-    support::TestDb,
-};
+use crate::aggregate::fixtures::board::{self, Board, Noted, prepare};
 
 fn number(value: i64) -> Noted {
     Noted { numbers: vec![value], ..Noted::default() }
@@ -209,7 +207,7 @@ pub mod pin {
     use outbox_runtime::prelude::*;
     use sea_orm::entity::prelude::*;
 
-    use crate::fixtures::board::{self, Noted};
+    use crate::aggregate::fixtures::board::{self, Noted};
 
     #[aggregate(root = LoosePin, name = "loose_pin", events(Noted), generated(colour))]
     #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]

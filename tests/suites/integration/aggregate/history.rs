@@ -5,18 +5,17 @@ use outbox_runtime::{
     event::DecodeError,
     prelude::*,
 };
-use sea_orm::DbErr;
-use serde_json::json;
-
-use crate::{
-    admin::erasure::{Guest, Patient, PatientEvent, admit, erase},
-    bus::fixture::{open, raise},
+use outbox_test_support::{
+    TestDb,
+    bus::{open, raise},
     fixtures::{
         ledger::Wallet,
+        patient::{Guest, Patient, PatientEvent, admit, erase},
         tally::{self, Closed, Opened, Paid, Raised, Tally, TallyEvent},
     },
-    support::TestDb,
 };
+use sea_orm::DbErr;
+use serde_json::json;
 
 #[aggregate(name = "chit", key = i64, formerly = "slate", events(Opened, Paid), reads(split(Closed, with = split)))]
 pub struct Chit;

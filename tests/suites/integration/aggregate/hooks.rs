@@ -7,16 +7,13 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, OutboxConnection, SaveError},
     prelude::*,
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    fixtures::{self, tally::Tally},
+};
 use sea_orm::{ConnectionTrait as _, DbErr};
 
-use crate::{
-    fixtures,
-    fixtures::{
-        guarded::{ERRORS, Guarded, error_named, plain::Plain, versioned::Versioned},
-        tally::Tally,
-    },
-    support::{Failed, Kind, TestDb},
-};
+use crate::aggregate::fixtures::guarded::{ERRORS, Guarded, error_named, plain::Plain, versioned::Versioned};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Op {

@@ -16,15 +16,14 @@ use outbox_runtime::{
     prelude::*,
     transact_once,
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb, drop_after,
+    fixtures::{self, order::Order},
+    proxy::Wiretap,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel};
 use tokio::sync::Barrier;
 use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{Failed, Kind, TestDb, drop_after, proxy::Wiretap},
-};
 
 fn many_retries() -> TxPolicy {
     TxPolicy::default().max_attempts(100).backoff(Duration::from_millis(1), Duration::from_millis(20))

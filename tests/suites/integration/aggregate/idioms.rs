@@ -5,18 +5,16 @@ use outbox_runtime::{
     prelude::*,
     testing::MockOutbox,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::tally::{self, Paid, Tally},
+};
 use sea_orm::{
     ConnectionTrait, DatabaseExecutor, DbBackend, DbErr, EntityTrait as _, MockDatabase, MockExecResult, SqlErr,
     TransactionTrait as _,
 };
 
-use crate::{
-    fixtures::{
-        guarded::{Guarded as _, plain},
-        tally::{self, Paid, Tally},
-    },
-    support::{Kind, TestDb},
-};
+use crate::aggregate::fixtures::guarded::{Guarded as _, plain};
 
 async fn open(db: &impl OutboxConnection, id: i64) -> Result<i64, DbErr> {
     Ok(Box::pin(Tally::open(id, 0).save(db)).await?.id)
@@ -47,7 +45,7 @@ async fn executor_behaves_like_wrapped_connection(db: TestDb) {
     let tx = db.begin().await;
     let borrowed = open(&DatabaseExecutor::from(&tx), 2).await;
     let owned = DatabaseExecutor::OwnedTransaction(tx);
-    let is_refused = db.kind == crate::support::Kind::MariaDb;
+    let is_refused = db.kind == Kind::MariaDb;
     for result in [borrowed, open(&owned, 3).await] {
         assert_eq!(result.err().map(|error| error.to_string().contains("`transact`")), is_refused.then_some(true));
     }

@@ -2,13 +2,11 @@
 //! rolled back to a savepoint.
 
 use outbox_runtime::{Tx, TxError, prelude::*};
-use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
-
-use crate::{
-    fixtures,
-    fixtures::tally::Tally,
-    support::{Failed, Kind, TestDb},
+use outbox_test_support::{
+    Failed, Kind, TestDb, drop_after,
+    fixtures::{self, tally::Tally},
 };
+use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 const INVALID_SQL: &str = "SELECT nothing FROM nowhere";
 
@@ -150,7 +148,7 @@ async fn writes_fail_after_savepoint_begin_is_cancelled() {
     let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         // Repeat until `begin` is cancelled, because it can complete within one poll.
-        while let Some(opened) = crate::support::drop_after(1, false, tx.begin()).await {
+        while let Some(opened) = drop_after(1, false, tx.begin()).await {
             opened?.commit().await?;
         }
         assert!(tx.execute_unprepared("INSERT INTO tallies VALUES (2, 0, false)").await.is_err());
@@ -249,7 +247,7 @@ async fn failure_of_cancelled_statement_aborts_transaction() {
                 let statement =
                     savepoint.as_ref().unwrap_or(tx).execute_unprepared("INSERT INTO tallies VALUES (2, 0, false)");
                 // The statement can complete within one poll.
-                assert!(crate::support::drop_after(1, false, statement).await.is_none_or(|result| result.is_err()));
+                assert!(drop_after(1, false, statement).await.is_none_or(|result| result.is_err()));
                 if writes_again {
                     assert!(tx.execute_unprepared("INSERT INTO tallies VALUES (3, 0, false)").await.is_err());
                     assert!(tx.begin().await.is_err());

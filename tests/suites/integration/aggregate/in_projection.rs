@@ -2,15 +2,16 @@
 
 use chrono::Utc;
 use outbox_runtime::{aggregate::SaveError, prelude::*, testing::ProblemKind};
+use outbox_test_support::{
+    TestDb,
+    bus::until_read,
+    fixtures::order::{self, Order, OrderPlaced, OrderRaised},
+    projection::{caught_up, start},
+    test_service::{assert_problem, settle},
+    wait::within,
+};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
-
-use crate::{
-    fixtures::order::{self, Order, OrderPlaced, OrderRaised},
-    projection::fixture::{caught_up, start, until_read, within},
-    support::TestDb,
-    testing::fixture::{assert_problem, settle},
-};
 
 const PLACED: Uuid = Uuid::from_u128(1);
 const DRAFT: Uuid = Uuid::from_u128(2);

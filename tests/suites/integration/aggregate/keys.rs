@@ -2,25 +2,24 @@
 
 use chrono::DateTime;
 use outbox_runtime::{aggregate, aggregate::SaveError, testing::loaded};
-use uuid::Uuid;
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Kind, TestDb,
     fixtures::{
+        self,
         account::Account,
         cart::Cart,
         customer::{self, Customer, Tier},
         order::{Order, OrderRaised},
         payload::{Empty, Parcel},
-        seat::Seat,
+        seat::{Seat, SeatTaken},
         shelf::{
             by_kind::{Kind as ShelfKind, KindShelf},
             by_number::NumberShelf,
         },
         tally::Tally,
     },
-    support::{Kind, TestDb},
 };
+use uuid::Uuid;
 
 fn parcel(id: &str) -> Parcel {
     let mut parcel = Parcel::with_id(id);
@@ -112,7 +111,7 @@ async fn composite_key_encoding_is_unambiguous(db: TestDb) {
         let saved = seat.save(&db.conn).await.unwrap();
         assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
         // Deletes use the same encoding.
-        seat.emit(crate::fixtures::seat::SeatTaken { by: "nobody".into() });
+        seat.emit(SeatTaken { by: "nobody".into() });
         assert_eq!(seat.delete(&db.conn).await.unwrap().aggregate_id, id);
     }
     // The limit applies to the encoded key, in which each `/` takes two characters.

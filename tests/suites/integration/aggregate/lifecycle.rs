@@ -1,14 +1,14 @@
 //! Inserting, updating and deleting aggregate roots.
 
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    TestDb,
     fixtures::{
+        self,
         cart::Cart,
         customer::Customer,
         order::Order,
         seat::{Seat, SeatTaken},
     },
-    support::TestDb,
 };
 
 #[databases(sqlite, postgres, mariadb)]

@@ -8,23 +8,23 @@ use outbox_runtime::{
     outside_transaction,
     prelude::*,
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    fixtures::{
+        self,
+        account::{self, Account},
+        cart::{self, Cart},
+        customer::{self, Customer},
+        ledger::{self, Wallet},
+    },
+};
 use sea_orm::{
     ColumnTrait as _, ConnectionTrait as _, DbErr, EntityTrait as _, IsolationLevel, JoinType, QueryFilter as _,
     QueryOrder as _, QuerySelect as _, Related, Select, SqlErr, TransactionSession as _, TransactionTrait as _,
 };
 use tokio::{runtime::Handle, task::block_in_place};
 
-use crate::{
-    fixtures,
-    fixtures::{
-        account::{self, Account},
-        cart::{self, Cart},
-        customer::{self, Customer},
-        ledger::{self, Wallet},
-        quote::{self, Quote},
-    },
-    support::{Failed, Kind, TestDb},
-};
+use crate::aggregate::fixtures::quote::{self, Quote};
 
 /// Saves carts in an order that differs from that of their keys.
 async fn create_carts(db: &TestDb) {

@@ -2,18 +2,18 @@
 
 use futures_util::future::try_join_all;
 use outbox_runtime::prelude::*;
-use sea_orm::{DbErr, EntityTrait as _, SqlErr};
-use tokio::sync::{Barrier, Notify};
-
-use super::in_tx;
-use crate::{
-    consumer::fixture::within,
+use outbox_test_support::{
+    TestDb,
     fixtures::{
         account::{self, Account},
         tally::{self, Tally},
     },
-    support::TestDb,
+    wait::within,
 };
+use sea_orm::{DbErr, EntityTrait as _, SqlErr};
+use tokio::sync::{Barrier, Notify};
+
+use super::in_tx;
 
 /// Stores account 1, and makes every tally reference it.
 async fn open_account(db: &TestDb) {

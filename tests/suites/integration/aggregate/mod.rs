@@ -7,6 +7,7 @@ mod cancellation;
 mod children;
 mod concurrency;
 mod erasure;
+mod fixtures;
 mod generated;
 mod history;
 mod hooks;
@@ -42,8 +43,7 @@ mod transact;
 mod unsaved;
 
 use outbox_runtime::prelude::*;
-
-use crate::support::TestDb;
+use outbox_test_support::TestDb;
 
 /// Runs `transact` with the default policy.
 async fn in_tx<T, F>(db: &TestDb, work: F) -> anyhow::Result<T>

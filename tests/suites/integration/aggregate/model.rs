@@ -12,21 +12,20 @@ use outbox_runtime::{
     aggregate::{Aggregate, NotCancelSafe, SaveError},
     prelude::*,
 };
+use outbox_test_support::{
+    Failed, TestDb, begin_writing, drop_after,
+    fixtures::{
+        self,
+        account::{self, Account, AccountEvent},
+        tally::{self, Tally, TallyEvent},
+    },
+    load::scale,
+    log::Logged,
+};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{DatabaseConnection, DbBackend, EntityTrait as _, TransactionSession as _, TransactionTrait as _};
 use tokio::sync::watch;
 use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    fixtures::{
-        account,
-        account::{Account, AccountEvent},
-        tally,
-        tally::{Tally, TallyEvent},
-    },
-    support::{Failed, TestDb, begin_writing, drop_after},
-};
 
 const AGGREGATES: i64 = 10;
 
@@ -273,7 +272,7 @@ async fn check_during_writes(db: &TestDb, mut done: watch::Receiver<usize>, tota
 }
 
 /// Computes the expected tally and account rows from the event log.
-fn fold(log: &[crate::support::log::Logged]) -> (BTreeMap<i64, (i64, bool)>, BTreeMap<i64, i64>) {
+fn fold(log: &[Logged]) -> (BTreeMap<i64, (i64, bool)>, BTreeMap<i64, i64>) {
     let mut tallies = BTreeMap::new();
     let mut accounts = BTreeMap::new();
     let mut sequences = BTreeMap::new();
@@ -316,7 +315,7 @@ async fn rows_match_events_under_concurrent_writes(db: TestDb) {
         eprintln!("OUTBOX_TEST_SEED={seed}");
     }
     let writers = 32;
-    let commands = crate::drill::scale(50, 200);
+    let commands = scale(50, 200);
     let mut seeds = StdRng::seed_from_u64(seed);
     let pool = db.connect_with(24).await;
     let done = watch::Sender::new(0);

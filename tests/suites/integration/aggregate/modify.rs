@@ -8,18 +8,18 @@ use outbox_runtime::{
     prelude::*,
     testing::fault::{Fault, FaultPoint, arm},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{
+        self,
+        account::{Account, Credited},
+        order::{NotNew, Order},
+    },
+};
 use uuid::Uuid;
 
 use super::in_tx;
-use crate::{
-    fixtures,
-    fixtures::{
-        account::{Account, Credited},
-        order::{NotNew, Order},
-        quote::{self, Quote},
-    },
-    support::{Kind, TestDb},
-};
+use crate::aggregate::fixtures::quote::{self, Quote};
 
 async fn open_account(db: &TestDb) {
     fixtures::create_tables(db).await;

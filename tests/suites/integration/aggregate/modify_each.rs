@@ -11,6 +11,17 @@ use outbox_runtime::{
     prelude::*,
     testing::fault::{Fault, FaultPoint, arm},
 };
+use outbox_test_support::{
+    TestDb,
+    fixtures::{
+        self,
+        cart::{self, Cart, CartId},
+        ledger::{self, Wallet},
+        seat::{self, Seat, SeatTaken},
+        tally::{self, Tally},
+    },
+    wait::within,
+};
 use sea_orm::{
     ColumnTrait as _, Condition, ConnectionTrait as _, EntityTrait as _, QueryFilter as _, QueryOrder as _,
     QuerySelect as _, sea_query::Expr,
@@ -18,20 +29,9 @@ use sea_orm::{
 use tokio::sync::Notify;
 
 use super::in_tx;
-use crate::{
-    consumer::fixture::within,
-    fixtures::{
-        self,
-        cart::{self, Cart, CartId},
-        guarded::{
-            Guarded as _,
-            plain::{self, Plain},
-        },
-        ledger::{self, Wallet},
-        seat::{self, Seat, SeatTaken},
-        tally::{self, Tally},
-    },
-    support::TestDb,
+use crate::aggregate::fixtures::guarded::{
+    Guarded as _,
+    plain::{self, Plain},
 };
 
 /// Inserts the tallies from 1 to `count` without events, and a checkpoint at 0.

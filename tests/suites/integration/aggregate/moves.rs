@@ -6,16 +6,14 @@ use outbox_runtime::{
     prelude::*,
     testing::loaded,
 };
+use outbox_test_support::TestDb;
 use sea_orm::{ConnectionTrait as _, DbErr, SqlErr, TransactionSession as _, TransactionTrait as _};
 
 use super::{
     children::{new_stop, prepare_route},
     in_tx,
 };
-use crate::{
-    fixtures::board::{self, Board, Labelled, List, Noted, card, label, new_list, prepare},
-    support::TestDb,
-};
+use crate::aggregate::fixtures::board::{self, Board, Labelled, List, Noted, card, label, new_list, prepare};
 
 async fn prepare_pair(db: &TestDb) -> [Board; 2] {
     let source = prepare(db, "A:x").await;

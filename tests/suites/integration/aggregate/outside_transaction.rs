@@ -11,19 +11,19 @@ use outbox_runtime::{
     testing::loaded,
     transact_once,
 };
+use outbox_test_support::{
+    Failed, Kind, RETRY, TestDb,
+    consumer::{Added, Broker, event, last_errors},
+    fixtures::{
+        self,
+        order::Order,
+        tally::{Raised, Tally},
+    },
+};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 use tokio::time::timeout;
 
 use super::in_tx;
-use crate::{
-    consumer::fixture::{Added, Broker, event, last_errors},
-    fixtures,
-    fixtures::{
-        order::Order,
-        tally::{Raised, Tally},
-    },
-    support::{Failed, Kind, RETRY, TestDb},
-};
 
 const WRITES: [&str; 6] = ["save", "save_all", "modify", "delete", "transact", "transact_once"];
 

@@ -7,15 +7,14 @@ use outbox_runtime::{
     event::PayloadError,
     prelude::*,
 };
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, TestDb, drop_after,
     fixtures::{
+        self,
         customer::Customer,
         payload::{Everything, Parcel},
         tally::Tally,
     },
-    support::{Failed, TestDb, drop_after},
 };
 
 const FAILURE_MODES: [&str; 5] = ["after_save", "emit_with", "save_all", "key", "stored_already"];

@@ -6,16 +6,15 @@ use std::{
 };
 
 use outbox_runtime::{aggregate::SaveError, prelude::*};
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, Kind, TestDb,
     fixtures::{
+        self,
         customer::{self, Customer, CustomerPromoted, Tier},
         order::{Order, OrderRaised},
         seat::{Seat, SeatTaken},
         tally::Tally,
     },
-    support::{Failed, Kind, TestDb},
 };
 
 #[databases(sqlite, postgres, mariadb)]

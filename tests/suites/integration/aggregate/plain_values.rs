@@ -8,12 +8,8 @@ use outbox_runtime::{
     prelude::*,
     testing::{loaded, preview},
 };
-use sea_orm::{
-    ColumnTrait as _, EntityTrait as _, QueryFilter as _, SqlErr, TransactionSession as _, TransactionTrait as _,
-};
-
-use self::sample::Status;
-use crate::{
+use outbox_test_support::{
+    Failed, TestDb,
     fixtures::{
         self,
         account::{Account, Credited},
@@ -21,8 +17,12 @@ use crate::{
         customer::{Customer, CustomerRegistered},
         tally::{Closed, Opened, Paid, Tally},
     },
-    support::{Failed, TestDb},
 };
+use sea_orm::{
+    ColumnTrait as _, EntityTrait as _, QueryFilter as _, SqlErr, TransactionSession as _, TransactionTrait as _,
+};
+
+use self::sample::Status;
 
 /// An entity in the compact format that `sea-orm-cli` generates. Its model has no `PartialEq`.
 pub mod sample {

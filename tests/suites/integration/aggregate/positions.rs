@@ -5,12 +5,10 @@ use outbox_runtime::{
     prelude::*,
     testing::loaded,
 };
+use outbox_test_support::TestDb;
 
 use super::children::{album, album_genre};
-use crate::{
-    fixtures::board::{self, Board, Labelled, Noted, card, label, list, new_card, new_list, prepare},
-    support::TestDb,
-};
+use crate::aggregate::fixtures::board::{self, Board, Labelled, Noted, card, label, list, new_card, new_list, prepare};
 
 fn ordinals(board: &Board) -> Vec<i32> {
     board.lists.iter().map(|list| list.ordinal).collect()

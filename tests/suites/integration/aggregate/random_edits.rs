@@ -6,17 +6,19 @@
 use std::env;
 
 use outbox_runtime::{aggregate::SaveError, prelude::*, testing::loaded};
+use outbox_test_support::{
+    TestDb,
+    fixtures::{
+        self,
+        cart::{Cart, CartId, line},
+    },
+};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use sea_orm::{EntityTrait as _, QueryOrder as _};
 
-use crate::{
-    fixtures,
-    fixtures::{
-        board::{self, Board, card, list, new_card, new_list},
-        cart::{Cart, CartId, line},
-        quote::{self, Quote, remark},
-    },
-    support::TestDb,
+use crate::aggregate::fixtures::{
+    board::{self, Board, card, list, new_card, new_list},
+    quote::{self, Quote, remark},
 };
 
 /// Returns the generator and the number of saves.

@@ -6,20 +6,20 @@ use outbox_runtime::{
     aggregate::{LoadError, OutboxConnection, SaveError},
     prelude::*,
 };
+use outbox_test_support::{
+    TestDb,
+    fixtures::{
+        self,
+        cart::{self, Cart, CartId},
+        tally::{self, Tally},
+    },
+    wait::within,
+};
 use sea_orm::{AccessMode, ConnectionTrait as _, EntityTrait as _, IsolationLevel};
 use tokio::{runtime::Handle, task::block_in_place};
 
 use super::in_tx;
-use crate::{
-    consumer::fixture::within,
-    fixtures::{
-        self,
-        cart::{self, Cart, CartId},
-        quote::{self, Quote},
-        tally::{self, Tally},
-    },
-    support::TestDb,
-};
+use crate::aggregate::fixtures::quote::{self, Quote};
 
 const ADD_LINE: &str = "INSERT INTO cart_lines (cart_id, sku) VALUES ('c', 'pen')";
 

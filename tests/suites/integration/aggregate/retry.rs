@@ -6,19 +6,17 @@ use outbox_runtime::{
     prelude::*,
     testing::loaded,
 };
-use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set, TransactionTrait as _};
-use uuid::Uuid;
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, TestDb, drop_after,
     fixtures::{
+        self,
         customer::Customer,
-        order,
-        order::{Order, OrderRaised},
+        order::{self, Order, OrderRaised},
         tally::Tally,
     },
-    support::{Failed, TestDb, drop_after},
 };
+use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set, TransactionTrait as _};
+use uuid::Uuid;
 
 fn pending_ids<A: outbox_runtime::aggregate::Aggregate>(root: &A) -> Vec<Uuid> {
     root.__parts().1.pending().iter().map(outbox_runtime::aggregate::PendingEvent::event_id).collect()

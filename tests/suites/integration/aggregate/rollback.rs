@@ -5,14 +5,12 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, SaveError},
     prelude::*,
 };
+use outbox_test_support::{
+    Failed, TestDb,
+    fixtures::{self, order::Order, tally::Tally},
+};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    fixtures::{order::Order, tally::Tally},
-    support::{Failed, TestDb},
-};
 
 /// Creates `orders` with a deferred foreign key, so that a total missing from `allowed` fails at commit. MariaDB
 /// has no deferred constraints.

@@ -6,13 +6,11 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, SaveError},
     prelude::*,
 };
-use sea_orm::{TransactionSession as _, TransactionTrait as _};
-
-use crate::{
-    fixtures,
-    fixtures::{customer::Customer, tally::Tally},
-    support::{Failed, TestDb},
+use outbox_test_support::{
+    Failed, TestDb,
+    fixtures::{self, customer::Customer, tally::Tally},
 };
+use sea_orm::{TransactionSession as _, TransactionTrait as _};
 
 fn is_spent<T: std::fmt::Debug>(outcome: Result<T, SaveError>) -> bool {
     matches!(outcome, Err(SaveError::Spent { aggregate: "tally", .. }))

@@ -1,16 +1,16 @@
 //! Statement counts of saves. PostgreSQL only, because the proxy decodes its wire protocol.
 
 use outbox_runtime::{Tx, aggregate::NotCancelSafe, prelude::*};
-use sea_orm::TransactionTrait as _;
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, Kind, TestDb,
     fixtures::{
+        self,
         account::Account,
         order::{Order, OrderRaised},
     },
-    support::{Failed, Kind, TestDb, proxy::Wiretap},
+    proxy::Wiretap,
 };
+use sea_orm::TransactionTrait as _;
 
 /// Summarizes each statement as its operation and, for row changes, its table.
 fn kinds(statements: &[String]) -> Vec<String> {

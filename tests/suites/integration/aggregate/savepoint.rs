@@ -7,13 +7,12 @@ use outbox_runtime::{
     prelude::*,
     testing::loaded,
 };
-use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
-
-use crate::{
-    fixtures,
-    fixtures::{account::Account, cart::Cart, tally::Tally},
-    support::{Failed, Kind, TestDb, cancellation::drop_after, proxy::Wiretap},
+use outbox_test_support::{
+    Failed, Kind, TestDb, drop_after,
+    fixtures::{self, account::Account, cart::Cart, tally::Tally},
+    proxy::Wiretap,
 };
+use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 fn is_savepoint_open_error<T>(outcome: Result<T, SaveError>) -> bool {
     matches!(outcome, Err(SaveError::SavepointOpen { aggregate: "tally", .. }))

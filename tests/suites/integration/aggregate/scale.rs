@@ -1,13 +1,11 @@
 //! Decimal values that the database would round.
 
 use outbox_runtime::{aggregate::SaveError, prelude::*};
+use outbox_test_support::{TestDb, fixtures::payload::Empty};
 use sea_orm::prelude::Decimal;
 
 use self::levy::Levy;
-use crate::{
-    fixtures::{board, payload::Empty},
-    support::TestDb,
-};
+use crate::aggregate::fixtures::board;
 
 mod levy {
     use outbox_runtime::prelude::*;

@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use outbox_runtime::{Tx, TxError, admin::Cleanup, prelude::*};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionSession as _, TransactionTrait as _};
-
-use crate::{
-    fixtures,
-    fixtures::tally::Tally,
-    support::{Failed, Kind, TestDb, drop_after},
+use outbox_test_support::{
+    Failed, Kind, TestDb, drop_after,
+    fixtures::{self, tally::Tally},
 };
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionSession as _, TransactionTrait as _};
 
 /// Returns a database and a single-connection pool. A trigger on `trigger_event` simulates the automatic rollback that
 /// SQLite performs when the disk is full.

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use outbox_runtime::{TxError, prelude::*};
+use outbox_test_support::{
+    Failed, TestDb, drop_after,
+    fixtures::tally::{self, Tally},
+};
 use sea_orm::{ConnectionTrait as _, DbErr, EntityTrait as _, Statement, TransactionTrait as _};
 use tokio::time::timeout;
-
-use crate::{
-    fixtures::tally::{self, Tally},
-    support::{Failed, TestDb, drop_after},
-};
 
 const HANG: Duration = Duration::from_secs(30);
 

@@ -10,17 +10,15 @@ use outbox_runtime::{
     aggregate::{KeyOf, SaveError},
     prelude::*,
 };
+use outbox_test_support::{
+    TestDb,
+    fixtures::tally::{self, Tally},
+};
 use sea_orm::{DatabaseConnection, EntityTrait};
 use serde_json::json;
 
 use super::in_tx;
-use crate::{
-    fixtures::{
-        board::{self, Board, Noted, list, prepare},
-        tally::{self, Tally},
-    },
-    support::TestDb,
-};
+use crate::aggregate::fixtures::board::{self, Board, Noted, list, prepare};
 
 #[aggregate(name = "outline", events(Noted))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

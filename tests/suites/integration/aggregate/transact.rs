@@ -9,14 +9,12 @@ use std::{
 };
 
 use outbox_runtime::{Tx, TxError, aggregate::SaveError, prelude::*, testing::loaded};
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    fixtures::{self, account::Account, tally::Tally},
+};
 use sea_orm::{ConnectionTrait as _, IsolationLevel, SqliteTransactionMode, TransactionOptions, TransactionTrait as _};
 use tokio::sync::{Barrier, Semaphore};
-
-use crate::{
-    fixtures,
-    fixtures::{account::Account, tally::Tally},
-    support::{Failed, Kind, TestDb},
-};
 
 fn fast_retries() -> TxPolicy {
     TxPolicy::default().backoff(Duration::from_millis(1), Duration::from_millis(5))

@@ -2,17 +2,17 @@
 
 use chrono::Utc;
 use outbox_runtime::{TxError, aggregate::SaveError, prelude::*};
-use sea_orm::{EntityTrait as _, TransactionSession as _, TransactionTrait as _};
-
-use super::in_tx;
-use crate::{
+use outbox_test_support::{
+    TestDb,
     fixtures::{
         self,
         customer::Customer,
         tally::{self, Closed, Tally},
     },
-    support::TestDb,
 };
+use sea_orm::{EntityTrait as _, TransactionSession as _, TransactionTrait as _};
+
+use super::in_tx;
 
 async fn open_tallies(db: &TestDb) {
     fixtures::create_tables(db).await;

@@ -16,13 +16,13 @@ use outbox_runtime::{
     BoxError,
     testing::conformance::{Broker, Case},
 };
-
-pub use super::kafka::Kafka;
-use crate::support::{
-    broker_server::{Server, Software},
+use outbox_test_support::{
     database::server_address,
     network::{Link, LinkState},
 };
+
+pub use super::kafka::Kafka;
+use crate::brokers::server::{Server, Software};
 
 pub struct Nats {
     port: u16,

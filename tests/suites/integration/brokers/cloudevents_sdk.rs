@@ -20,13 +20,13 @@ use outbox_brokers::{
     },
 };
 use outbox_runtime::{Envelope, event::CloudEvents, testing::conformance::Broker as _, transport::Publisher as _};
+use outbox_test_support::consumer::event;
 use serde_json::{Value, json};
 
 use super::{
     adapters::{Kafka, Rabbit},
     http::Receiver,
 };
-use crate::consumer::fixture::event;
 
 fn parse_with_sdk(message: &Value) -> (BTreeMap<String, String>, Value) {
     let python = std::env::var("OUTBOX_TEST_PYTHON").expect("`tests/run` installs the SDK");

@@ -8,11 +8,11 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::{Publisher as _, Source as _},
 };
+use outbox_test_support::consumer::event;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::adapters::Kafka;
-use crate::consumer::fixture::event;
 
 /// By default, a broker delivers each batch exactly as the producer compressed it.
 #[stage(extended)]

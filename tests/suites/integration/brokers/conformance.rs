@@ -16,16 +16,14 @@ use outbox_runtime::{
     },
     transport::{DatabaseBus, DatabaseSource, Destination, PublishError, Publisher},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::append,
+    network::{Link, LinkState},
+};
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::{
-    bus::fixture::append,
-    support::{
-        Kind, TestDb,
-        network::{Link, LinkState},
-    },
-};
 
 async fn kafka_for(case: Case) -> Kafka {
     if case == Case::Outage { Kafka::private().await } else { Kafka::start().await }

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, env, fs};
 
+use outbox_test_support::{Kind, TestDb};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -10,7 +11,6 @@ use super::{
     http::Receiver,
     standalone::{RelayProcess, outbox_command, relay_command},
 };
-use crate::support::{Kind, TestDb};
 
 const SCHEMAS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/versioning/schemas");
 const VALIDATOR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/integration/brokers/validate_events.py");

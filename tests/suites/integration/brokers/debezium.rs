@@ -16,6 +16,19 @@ use outbox_runtime::{
     transport::StartFrom,
     with_headers,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    cli::outbox_ok,
+    database::server_address,
+    database_server::DatabaseServer,
+    fixtures::{
+        self,
+        ledger::{Booked, Fee},
+        tally::Tally,
+    },
+    signal::Signal,
+    wait::{eventually, within},
+};
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionTrait as _};
 use tokio::{
     sync::mpsc,
@@ -26,23 +39,7 @@ use super::{
     from_beginning,
     kafka::{Kafka, create_topic},
 };
-use crate::{
-    admin::slots::eventually,
-    cli::outbox::outbox_ok,
-    consumer::fixture::within,
-    fixtures::{
-        self,
-        ledger::{Booked, Fee},
-        tally::Tally,
-    },
-    support::{
-        ConsumerBuilderExt as _, Kind, TestDb,
-        broker_server::{Server, Software, free_port},
-        database::server_address,
-        database_server::DatabaseServer,
-        signal::Signal,
-    },
-};
+use crate::brokers::server::{Server, Software, free_port};
 
 /// Starts a worker and creates the connector.
 ///

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use outbox_runtime::{Relay, testing::conformance::Broker};
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{until_empty, within},
+    consumer::{effects, make_ledger, until},
+    projection::{
+        Activity, join,
+        journal::{journal, record},
+        start,
+    },
+};
 
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     from_beginning,
-};
-use crate::{
-    bus::fixture::{until_empty, within},
-    consumer::fixture::{effects, until},
-    projection::{
-        fixture::{Activity, join, start},
-        journal::{journal, make_ledger, record},
-    },
-    support::{Kind, TestDb},
 };
 
 async fn assert_applied(db: &TestDb, rounds: i64) {

@@ -22,6 +22,7 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::{Source, SourceError},
 };
+use outbox_test_support::{ConsumerBuilderExt as _, Kind, TestDb, consumer::until, wait::within};
 use schemars::JsonSchema;
 use sea_orm::{ConnectionTrait as _, sea_query::Query};
 use serde::{Deserialize, Serialize};
@@ -30,10 +31,6 @@ use serde_json::{Value, json};
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     from_beginning,
-};
-use crate::{
-    consumer::fixture::{until, within},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

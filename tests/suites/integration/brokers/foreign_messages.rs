@@ -8,12 +8,13 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::Publisher as _,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Added, event, until},
+    wait::within,
+};
 
 use super::{adapters::Nats, from_beginning};
-use crate::{
-    consumer::fixture::{Added, event},
-    support::{ConsumerBuilderExt as _, TestDb},
-};
 
 #[databases(sqlite, postgres, mariadb)]
 #[ignore = "requires a broker"]
@@ -58,7 +59,7 @@ async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
     let consumer = from_beginning(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     tokio::spawn(consumer.run(redis.source("ledger").await.unwrap()));
-    crate::consumer::fixture::until(&mut status, |status| status.applied == 1 && status.quarantined == 4).await;
+    until(&mut status, |status| status.applied == 1 && status.quarantined == 4).await;
 
     let target = Target::Consumer("ledger");
     let mut events = Vec::new();
@@ -73,7 +74,7 @@ async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
     let mut pending = outbox_brokers::redis::cmd("XPENDING");
     pending.arg(&stream).arg("ledger").arg("-").arg("+").arg(9);
     let mut connection = redis.connection().await;
-    crate::consumer::fixture::within(async {
+    within(async {
         while !pending.query_async::<Vec<outbox_brokers::redis::Value>>(&mut connection).await.unwrap().is_empty() {}
     })
     .await;

@@ -7,19 +7,20 @@ use outbox_runtime::{
     testing::conformance::Broker,
     transport::{ConsumerInfo, Publisher as _, Source, StartFrom},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{self, Added, until},
+    wait::within,
+};
 
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     from_beginning,
 };
-use crate::{
-    consumer::fixture::{self, Added, until, within},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
 
 /// Returns an event that has just occurred.
 pub(super) fn event(aggregate: &str, sequence: i64) -> Envelope {
-    let mut event = fixture::event(aggregate, sequence);
+    let mut event = consumer::event(aggregate, sequence);
     event.context.occurred_at = Utc::now();
     event
 }

@@ -9,6 +9,11 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::{Publisher as _, Source as _},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, add, event, make_ledger, shop::Gate},
+    wait::within,
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -17,13 +22,6 @@ use tokio::{
 };
 
 use super::{adapters::Nats, from_beginning};
-use crate::{
-    consumer::{
-        fixture::{Added, add, event, make_ledger, within},
-        shop::Gate,
-    },
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
 
 /// When the stopping instance acknowledges its last message, the server sends it the next one. The successor must
 /// receive that message without waiting for `ack_wait`.

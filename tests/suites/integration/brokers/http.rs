@@ -18,19 +18,18 @@ use outbox_runtime::{
     Relay, Service,
     transport::{PublishError, Publisher as _},
 };
-use standardwebhooks::Webhook;
-
-use crate::{
-    bus::fixture::{bus, until_empty, within},
-    consumer::fixture::event,
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, until_empty, within},
+    consumer::{event, make_ledger},
     fixtures,
     projection::{
-        fixture::join,
-        journal::{applied, journal, make_ledger},
+        join,
+        journal::{applied, journal},
     },
     relay::{long_lease_relay, pending, save_orders},
-    support::{Kind, TestDb},
 };
+use standardwebhooks::Webhook;
 
 #[derive(Clone, Debug)]
 pub struct Request {

@@ -9,18 +9,19 @@ use outbox_runtime::{
     testing::conformance::Broker,
     transport::{ConsumerInfo, Publisher, Source as _},
 };
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    publisher::Recorder,
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
+    verify::finding,
+    wait::within,
+};
 
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     http::Receiver,
 };
-use crate::{
-    admin::fanout::finding,
-    consumer::fixture::within,
-    fixtures,
-    relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{Kind, TestDb, broker_server::Server, publisher::Recorder},
-};
+use crate::brokers::server::Server;
 
 const PENDING: &str = "SELECT count(*) FROM outbox_pending";
 

@@ -19,7 +19,7 @@ use outbox_runtime::{
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use crate::support::broker_server::{Server, Software};
+use crate::brokers::server::{Server, Software};
 
 pub const PARTITIONS: i32 = 3;
 

@@ -12,6 +12,11 @@ use outbox_runtime::{
     consumer::{ConsumerError, ConsumerStatus},
     transport::{PublishError, Publisher as _, Source as _, StartFrom},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{add, event, make_ledger, until},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
 use tokio::{
     sync::watch,
@@ -23,10 +28,7 @@ use super::{
     from_beginning,
     kafka::{Kafka, admin},
 };
-use crate::{
-    consumer::fixture::{add, event, make_ledger, until, within},
-    support::{ConsumerBuilderExt as _, Kind, TestDb, broker_server::Server},
-};
+use crate::brokers::server::Server;
 
 const PROTOCOLS: [&str; 2] = ["classic", "consumer"];
 const PAUSE: Duration = Duration::from_millis(500);

@@ -13,18 +13,20 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::{PublishError, Publisher as _},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, event, until},
+    fixtures,
+    relay::save_orders,
+    wait::within,
+};
 use tokio::process::Command;
 
 use super::{
     from_beginning,
     kafka::{Kafka, PARTITIONS, init_openssl},
 };
-use crate::{
-    consumer::fixture::{Added, event, until, within},
-    fixtures,
-    relay::save_orders,
-    support::{ConsumerBuilderExt as _, Kind, TestDb, broker_server::Server},
-};
+use crate::brokers::server::Server;
 
 async fn assert_unavailable(publisher: &KafkaPublisher, cause: &str) {
     let error = publisher.publish(&event("a", 1)).await.unwrap_err();

@@ -3,15 +3,16 @@
 
 use std::time::Duration;
 
+use outbox_test_support::{
+    Kind, TestDb,
+    child::Child,
+    fixtures,
+    load::{report, scale},
+    relay::save_orders,
+};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::{
-    drill::{child::Child, report, scale},
-    fixtures,
-    relay::save_orders,
-    support::{Kind, TestDb},
-};
 
 const PROGRAM: &str = "brokers::program::child_process";
 

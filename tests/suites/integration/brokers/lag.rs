@@ -7,13 +7,9 @@ use outbox_runtime::{
     testing::conformance::Broker,
     transport::{ConsumerInfo, DatabaseBus, Lag, Publisher as _, Source},
 };
+use outbox_test_support::{TestDb, bus::append, consumer::event, wait::within};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::{
-    bus::fixture::append,
-    consumer::fixture::{event, within},
-    support::TestDb,
-};
 
 async fn connect<B: Broker>(broker: &B) -> B::Source {
     let mut source = broker.source("billing").await.unwrap();

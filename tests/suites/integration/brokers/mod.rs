@@ -28,6 +28,7 @@ mod readiness;
 mod rebalance;
 mod redis;
 mod redis_clusters;
+pub mod server;
 mod settings;
 mod sharing;
 mod standalone;

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use outbox_runtime::{Consumer, admin, testing::conformance::Broker, transport::Publisher as _};
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{AUDIT, add, effects, event, make_ledger, until},
+    wait::within,
+};
 
 use super::adapters::{Nats, Rabbit, Redis};
-use crate::{
-    consumer::{
-        fixture::{add, effects, event, make_ledger, until, within},
-        heartbeat::AUDIT,
-    },
-    support::{Kind, TestDb},
-};
 
 /// With `disconnect`, the broker closes the connection, as RabbitMQ closes a channel after its `consumer_timeout`.
 async fn assert_resumes_without_loss(broker: &impl Broker, disconnect: bool) {

@@ -7,13 +7,13 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::{Publisher, Source},
 };
+use outbox_test_support::{ConsumerBuilderExt as _, child::notify_parent, fixtures::order::OrderEvent};
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection};
 
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     from_beginning,
 };
-use crate::{drill::notify_parent, fixtures::order::OrderEvent, support::ConsumerBuilderExt as _};
 
 fn setting(name: &str) -> String {
     env::var(format!("OUTBOX_CHILD_{name}")).unwrap()

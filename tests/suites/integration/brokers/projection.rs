@@ -1,15 +1,17 @@
 //! A projection reads its log, and then continues on a broker.
 
 use outbox_runtime::{Projection, testing::conformance::Broker, transport::Publisher as _};
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{
+        effects,
+        shop::{book, publish, raise, shop},
+        until,
+    },
+    wait::within,
+};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::{
-    consumer::{
-        fixture::{effects, until, within},
-        shop::{book, publish, raise, shop},
-    },
-    support::{Kind, TestDb},
-};
 
 async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
     let db = TestDb::new(Kind::Postgres).await;

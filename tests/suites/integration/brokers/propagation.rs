@@ -7,6 +7,13 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     testing::conformance::Broker,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    fixtures::{
+        self,
+        order::{Order, OrderEvent},
+    },
+};
 use tracing::{Instrument as _, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -14,11 +21,6 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     from_beginning,
-};
-use crate::{
-    fixtures,
-    fixtures::order::{Order, OrderEvent},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 /// Requires a single-threaded runtime, because the subscriber is thread-local.

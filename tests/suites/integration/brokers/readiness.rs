@@ -8,16 +8,15 @@ use outbox_brokers::{
     redis::Client,
 };
 use outbox_runtime::{Envelope, ServiceBuilder, prelude::*, testing::conformance::Broker as _};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::until,
+    fixtures::order::{self, Order},
+    wait::within,
+};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::{
-    consumer::fixture::{until, within},
-    fixtures::order::{self, Order},
-    support::{
-        ConsumerBuilderExt as _, Kind, TestDb,
-        broker_server::{Server, Software},
-    },
-};
+use crate::brokers::server::{Server, Software};
 
 async fn accept(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
     Ok(())

@@ -1,16 +1,16 @@
 //! Kafka consumer groups: resuming after a member leaves, and rebalancing while events arrive.
 
 use outbox_runtime::{consumer::ConsumerStatus, testing::conformance::Broker as _, transport::Publisher as _};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{add, effects, event, make_ledger},
+};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinHandle,
 };
 
 use super::{adapters::Kafka, from_beginning};
-use crate::{
-    consumer::fixture::{add, effects, event, make_ledger},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
 
 const AGGREGATES: i64 = 12;
 

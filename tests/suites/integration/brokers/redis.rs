@@ -7,10 +7,10 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::{PublishError, Publisher as _, Source as _},
 };
+use outbox_test_support::consumer::event;
 use tokio::time::timeout;
 
 use super::adapters::Redis;
-use crate::consumer::fixture::event;
 
 async fn query<T: redis::FromRedisValue>(redis: &Redis, command: &str) -> T {
     let mut connection = redis.connection().await;

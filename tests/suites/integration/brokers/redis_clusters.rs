@@ -15,17 +15,16 @@ use outbox_runtime::{
     Delivery, Tx,
     transport::{PublishError, Publisher as _, StartFrom},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, event, until},
+    signal::Signal,
+    wait::within,
+};
 use tokio::time::{sleep, timeout};
 
 use super::{adapters::Redis, from_beginning};
-use crate::{
-    consumer::fixture::{Added, event, until, within},
-    support::{
-        ConsumerBuilderExt as _, Kind, TestDb,
-        broker_server::{Server, free_port},
-        signal::Signal,
-    },
-};
+use crate::brokers::server::{Server, free_port};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RESUME_WITHIN: Duration = Duration::from_secs(30);

@@ -8,12 +8,11 @@ use outbox_brokers::{
     rdkafka::ClientConfig,
 };
 use outbox_runtime::transport::{ConsumerInfo, Source as _, SourceError};
-use tokio::time::timeout;
-
-use crate::support::{
+use outbox_test_support::{
     database::server_address,
     network::{Link, LinkState},
 };
+use tokio::time::timeout;
 
 fn kafka(name: &str, value: &str) -> ClientConfig {
     let mut config = ClientConfig::new();

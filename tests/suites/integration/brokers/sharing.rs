@@ -8,16 +8,18 @@ use outbox_runtime::{
     testing::conformance::Broker,
     transport::{Publisher, Source},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{add, effects, event, make_ledger},
+    wait::within,
+};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     from_beginning,
 };
-use crate::{
-    consumer::fixture::{add, effects, event, make_ledger, within},
-    support::{ConsumerBuilderExt as _, Kind, TestDb, broker_server::Server},
-};
+use crate::brokers::server::Server;
 
 /// Enough to use nearly every partition.
 const AGGREGATES: i64 = 128;

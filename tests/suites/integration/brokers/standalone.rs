@@ -4,6 +4,11 @@ use std::{collections::BTreeMap, process::Stdio, time::Duration};
 
 use outbox_brokers::async_nats::jetstream;
 use outbox_runtime::{admin, testing::conformance::Broker, transport::Source};
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    relay::{pending, save_orders},
+    signal::{self, Signal},
+};
 use serde_json::Value;
 use standardwebhooks::Webhook;
 use tempfile::NamedTempFile;
@@ -17,14 +22,6 @@ use tokio_util::sync::CancellationToken;
 use super::{
     adapters::{Kafka, Nats, Rabbit, Redis},
     http::Receiver,
-};
-use crate::{
-    fixtures,
-    relay::{pending, save_orders},
-    support::{
-        Kind, TestDb,
-        signal::{self, Signal},
-    },
 };
 
 const DEADLINE: Duration = Duration::from_mins(1);

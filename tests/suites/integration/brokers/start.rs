@@ -10,17 +10,15 @@ use outbox_runtime::{
     testing::conformance::Broker,
     transport::{Publisher as _, StartFrom},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{AUDIT, add, effects, make_ledger, until},
+    wait::within,
+};
 
 use super::{
     adapters::{Kafka, Nats, Redis},
     groups::{accept, event},
-};
-use crate::{
-    consumer::{
-        fixture::{add, effects, make_ledger, until, within},
-        heartbeat::AUDIT,
-    },
-    support::{Kind, TestDb},
 };
 
 async fn publish(broker: &impl Broker, sequence: i64) {

@@ -9,6 +9,7 @@ use outbox_brokers::{
     connect_nats, redis,
 };
 use outbox_runtime::transport::{PublishError, Publisher, Source};
+use outbox_test_support::{Kind, TestDb, cli::outbox_ok, consumer::event, fixtures, relay::save_orders};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -25,16 +26,7 @@ use tokio_rustls::{
 };
 
 use super::http::Receiver;
-use crate::{
-    cli::outbox::outbox_ok,
-    consumer::fixture::event,
-    fixtures,
-    relay::save_orders,
-    support::{
-        Kind, TestDb,
-        broker_server::{Server, Software, configure_tls},
-    },
-};
+use crate::brokers::server::{Server, Software, configure_tls};
 
 const PASSWORD: &str = "p%40ss%2Fword";
 const UNTRUSTED: &str = "UnknownIssuer";

@@ -10,18 +10,19 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::Publisher as _,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{
+        event,
+        shop::{Change, Gate, book, shop},
+        until,
+    },
+    verify::{assert_report, observe, resolve},
+};
 
 use super::{
     adapters::{Kafka, Redis},
     from_beginning,
-};
-use crate::{
-    admin::verify::{assert_report, observe, resolve},
-    consumer::{
-        fixture::{event, until},
-        shop::{Change, Gate, book, shop},
-    },
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 /// Each aggregate has one event, so the consumer sees no gap.

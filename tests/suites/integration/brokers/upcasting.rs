@@ -2,11 +2,11 @@
 
 use outbox_brokers::NatsSource;
 use outbox_runtime::{Envelope, prelude::*, testing::conformance::Broker as _};
+use outbox_test_support::{Kind, TestDb};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::{adapters::Nats, from_beginning};
-use crate::support::{Kind, TestDb};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "price.set", version = 3)]

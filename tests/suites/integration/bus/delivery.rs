@@ -14,17 +14,16 @@ use outbox_runtime::{
     consumer::ConsumerError,
     transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, LagFuture, Publisher as _, Source, SourceError},
 };
-use tokio::sync::{Notify, Semaphore};
-
-use super::fixture::{
-    Calls, append, bus, connect, consumer, create_tables, envelope, instances, move_all, next, open, raise, receive,
-    record, register, unread, until_applied, until_empty, until_instances, until_read, within,
-};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{
+        Calls, append, bus, connect, consumer, create_tables, envelope, instances, move_all, next, open, raise,
+        receive, record, register, unread, until_applied, until_empty, until_instances, until_read, within,
+    },
     fixtures::tally::TallyEvent,
-    relay::age,
-    support::{Kind, TestDb},
+    retention::age,
 };
+use tokio::sync::{Notify, Semaphore};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn old_replica_moves_events_for_a_consumer_that_it_does_not_know(db: TestDb) {

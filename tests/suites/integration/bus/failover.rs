@@ -6,15 +6,16 @@ use outbox_runtime::{
     prelude::*,
     testing::fault::{Fault, FaultPoint, arm},
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    bus::{bus, until_read, within},
+    database_server::DatabaseServer,
+    network::Link,
+    projection::{User, Visited},
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use super::fixture::{bus, until_read, within};
-use crate::{
-    projection::fixture::{User, Visited},
-    support::{Failed, Kind, TestDb, database_server::DatabaseServer, network::Link},
-};
 
 async fn connect_at(db: &TestDb, address: std::net::SocketAddr) -> TestDb {
     let mut other = db.share();

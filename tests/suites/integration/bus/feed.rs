@@ -10,19 +10,20 @@ use outbox_runtime::{
     testing::fault::{Fault, FaultPoint, arm},
     transport::{DatabaseBus, DatabaseSource, Incoming, PublishError, Publisher as _, Source as _},
 };
-use sea_orm::{ConnectionTrait as _, DatabaseTransaction, IsolationLevel, TransactionTrait as _};
-
-use super::fixture::{
-    append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, move_all, next, open,
-    raise, receive, record, register, subscribe, unread, until_applied, until_divided, until_empty, until_instances,
-    until_read, within,
-};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{
+        append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, move_all, next,
+        open, raise, receive, record, register, subscribe, unread, until_applied, until_divided, until_empty,
+        until_instances, until_read, within,
+    },
+    database_server::DatabaseServer,
     fixtures::tally::{Tally, TallyEvent},
-    projection::fixture::visit,
-    relay::age,
-    support::{Kind, TestDb, database_server::DatabaseServer, pooler::Pooler},
+    pooler::Pooler,
+    projection::visit,
+    retention::age,
 };
+use sea_orm::{ConnectionTrait as _, DatabaseTransaction, IsolationLevel, TransactionTrait as _};
 
 /// A reader trims the feed and searches the whole queue once in three leases.
 const SHORT_LEASE: Duration = Duration::from_millis(200);

@@ -4,7 +4,6 @@ mod delivery;
 mod failover;
 mod fanout;
 mod feed;
-pub mod fixture;
 mod omitting;
 mod operations;
 mod outages;

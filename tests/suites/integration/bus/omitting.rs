@@ -12,16 +12,15 @@ use outbox_runtime::{
     consumer::ConsumerBuilder,
     transport::StartFrom,
 };
-
-use super::fixture::{enable_fanout, move_all, until_read, within};
-use crate::{
-    admin::verify::{resolve, run_and_stop, verification, verify},
-    consumer::shop::publish,
-    projection::fixture::{
+use outbox_test_support::{
+    RETRY, TestDb,
+    bus::{enable_fanout, move_all, until_read, within},
+    consumer::{run_and_stop, shop::publish},
+    projection::{
         Activity, Joined, apply, catch_up, caught_up, create_model, join, model, order, start, totals, until_progress,
         visit,
     },
-    support::{RETRY, TestDb},
+    verify::{resolve, verification, verify},
 };
 
 const HOUR: Duration = Duration::from_hours(1);

@@ -12,11 +12,12 @@ use outbox_runtime::{
     relay::RelayError,
     transport::{Destination, PublishError, Publisher, Source as _, SourceError},
 };
-
-use super::fixture::{bus, connect, consumer, create_tables, messages, move_all, open, raise, subscribe, within};
-use crate::{
-    relay::{age, fast_relay, hold_for_an_hour, long_lease_relay},
-    support::{Kind, TestDb, publisher::Recorder},
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, connect, consumer, create_tables, messages, move_all, open, raise, subscribe, within},
+    publisher::Recorder,
+    relay::{fast_relay, hold_for_an_hour, long_lease_relay},
+    retention::age,
 };
 
 const AUDIT: Audit<'static> = Audit::new("ada", "no longer needed");

@@ -6,9 +6,11 @@ use outbox_runtime::{
     Service,
     transport::{Source as _, SourceError},
 };
-
-use super::fixture::{bus, connect, create_tables, open, raise, receive, record, subscribe, until_instances, within};
-use crate::{consumer::fixture::until, support::TestDb};
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, connect, create_tables, open, raise, receive, record, subscribe, until_instances, within},
+    consumer::until,
+};
 
 /// Waits until both sources have written another heartbeat.
 async fn until_heartbeats(db: &TestDb) {

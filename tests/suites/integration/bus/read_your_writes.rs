@@ -12,16 +12,16 @@ use outbox_runtime::{
     consumer::permanent,
     transport::StartFrom,
 };
-
-use super::fixture::{bus, consumer, create_tables, enable_fanout, open, publish_all, raise, register};
-use crate::{
-    admin::verify::run_and_stop,
+use outbox_test_support::{
+    Kind, RETRY, TestDb,
+    bus::{bus, consumer, create_tables, enable_fanout, open, publish_all, raise, register},
+    consumer::run_and_stop,
     fixtures::{
         order::OrderEvent,
         tally::{Tally, TallyEvent},
     },
+    publisher::Recorder,
     relay::hold_for_an_hour,
-    support::{Kind, RETRY, TestDb, publisher::Recorder},
 };
 
 const LONG: Duration = Duration::from_secs(30);

@@ -1,13 +1,12 @@
 //! A service keeps using its own tables when a connection of its pool selects another schema.
 
 use outbox_runtime::{Delivery, Service, Tx};
-use sea_orm::ConnectionTrait as _;
-
-use super::fixture::{bus, create_tables, open, record, until_read};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, create_tables, open, record, until_read},
     fixtures::tally::{Tally, TallyEvent},
-    support::{Kind, TestDb},
 };
+use sea_orm::ConnectionTrait as _;
 
 /// Returns `db` with another pool.
 async fn with_pool(db: &TestDb, connections: u32) -> TestDb {

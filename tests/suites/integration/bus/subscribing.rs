@@ -7,15 +7,15 @@ use outbox_runtime::{
     consumer::OrderPolicy,
     transport::{ConsumerInfo, Source as _, StartFrom},
 };
-
-use super::fixture::{
-    Calls, append, bus, connect, consumer, create_tables, envelope, instances, move_all, next, open, publish_all,
-    raise, receive, subscribe, until_applied, until_instances, until_read,
-};
-use crate::{
+use outbox_test_support::{
+    TestDb,
+    bus::{
+        Calls, append, bus, connect, consumer, create_tables, envelope, instances, move_all, next, open, publish_all,
+        raise, receive, subscribe, until_applied, until_instances, until_read,
+    },
     fixtures::tally::Tally,
-    relay::age,
-    support::{TestDb, publisher::Recorder},
+    publisher::Recorder,
+    retention::age,
 };
 
 /// Creates a tally whose events were published before any subscription existed.

@@ -10,16 +10,15 @@ use std::{
 };
 
 use outbox_runtime::{Consumer, Delivery, RetryPolicy, Tx, transport::PublishError};
-
-use super::outbox::{outbox, outbox_ok};
-use crate::{
-    consumer::fixture::*,
-    fixtures,
-    relay::{age, fast_relay, save_orders},
-    support::{
-        ConsumerBuilderExt as _, TestDb,
-        publisher::{Failing, Recorder},
-    },
+use outbox_test_support::{
+    ConsumerBuilderExt as _, RETRY, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::{Added, Broker, add, effects, event, event_of, last_sequence, make_ledger, until},
+    fixtures, mysql_series,
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, save_orders},
+    retention::age,
+    wait::within,
 };
 
 const AUDIT: [&str; 5] = ["--actor", "ada", "--reason", "lost in the move", "--yes"];
@@ -129,7 +128,7 @@ fn park_sql(db: &TestDb, reason: &str, numbers: &str) -> String {
 async fn quarantined_event_is_reported_despite_many_blocked_events(migrated: TestDb) {
     let db = TestDb::empty(migrated.kind).await;
     outbox_ok(&db, &["migrate", "--part", "inbox"]).await;
-    let on_mysql = format!("(SELECT n FROM ({}) s WHERE n >= 2) numbers", crate::support::mysql_series(25_001));
+    let on_mysql = format!("(SELECT n FROM ({}) s WHERE n >= 2) numbers", mysql_series(25_001));
     let many = db.by_kind(
         "(WITH RECURSIVE s (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM s WHERE n < 25000) \
          SELECT n FROM s) numbers",
@@ -238,7 +237,7 @@ async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
     let target = Target::Consumer("billing");
     let payload = serde_json::json!({ "amount": 7 });
     let replacement = repair::Replacement::unchecked("ledger.added", 1, &payload).unwrap();
-    repair::apply(&db.conn, target, id, None, Change::Replace(replacement), crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, target, id, None, Change::Replace(replacement), RETRY).await.unwrap();
     let output = String::from_utf8(within(skip.wait_with_output()).await.unwrap().stdout).unwrap();
     assert_eq!(repair::envelope(&db.conn, target, id).await.unwrap().unwrap().payload, payload, "{output}");
     assert!(output.contains("changed"), "{output}");

@@ -7,6 +7,7 @@ use outbox_cli::{
     Cli,
     clap::{Command, CommandFactory as _, Parser as _},
 };
+use outbox_test_support::cli::run_cli;
 
 use super::mistakes::outbox_commands;
 
@@ -74,15 +75,6 @@ fn commands_with_a_reason_or_dry_run_accept_yes() {
             assert!(yes.is_some_and(|arg| arg.get_short() == Some('y')), "{path:?}");
         }
     }
-}
-
-/// Runs the CLI and returns its exit code and combined stdout and stderr.
-pub async fn run_cli(args: &[&str]) -> (ExitCode, String) {
-    let cli = Cli::try_parse_from(["outbox"].iter().chain(args)).unwrap_or_else(|error| panic!("{error}"));
-    let mut stdout = Vec::new();
-    let mut stderr = Vec::new();
-    let code = outbox_cli::run_to(cli, &mut stdout, &mut stderr).await;
-    (code, String::from_utf8([stdout, stderr].concat()).unwrap())
 }
 
 #[tokio::test]

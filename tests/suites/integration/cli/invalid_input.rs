@@ -3,19 +3,13 @@
 use std::{net::Ipv4Addr, process::ExitCode};
 
 use outbox_cli::{Cli, clap::Parser as _};
+use outbox_test_support::{Kind, TestDb, cli::outbox, fixtures, relay::save_orders};
 use proptest::{prelude::*, test_runner::TestRunner};
 use sea_orm::{ConnectionTrait as _, Statement};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpListener,
-};
-
-use super::outbox::outbox;
-use crate::{
-    fixtures,
-    relay::save_orders,
-    support::{Kind, TestDb},
 };
 
 /// Generates known CLI tokens, edge-case values and arbitrary strings.

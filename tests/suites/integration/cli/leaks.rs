@@ -1,15 +1,16 @@
 //! The command line prints no redacted values, credentials or terminal controls.
 
 use outbox_runtime::{Consumer, Delivery, Tx, consumer::permanent};
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::{Broker, event_of},
+    wait::within,
+};
 use serde_json::json;
 use tokio::process::Command;
 
-use super::outbox::{outbox, outbox_ok};
-use crate::{
-    consumer::fixture::{Broker, event_of, within},
-    dashboard::CardCharged,
-    support::{Kind, TestDb},
-};
+use crate::dashboard::CardCharged;
 
 const CARD: &str = "4111-secret";
 

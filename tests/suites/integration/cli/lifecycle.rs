@@ -3,21 +3,18 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, admin};
+use outbox_test_support::{
+    TestDb,
+    cli::{CliOutput, outbox, outbox_ok},
+    consumer::{Broker, event, until, until_health},
+    fixtures::{self, order::OrderEvent},
+    relay::save_orders,
+    retention::age,
+    wait::within,
+};
 use serde_json::{Value, json};
 
-use super::{
-    outbox::{CliOutput, outbox, outbox_ok},
-    subscriptions::start_billing,
-};
-use crate::{
-    consumer::{
-        fixture::{Broker, event, until, within},
-        heartbeat::until_health,
-    },
-    fixtures::{self, order::OrderEvent},
-    relay::{age, save_orders},
-    support::TestDb,
-};
+use super::subscriptions::start_billing;
 
 pub const CATCHING_UP: &str = "catching up: 250 of 1000 events, about 1m 30s left";
 

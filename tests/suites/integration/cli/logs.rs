@@ -2,17 +2,14 @@
 
 use std::{fs, process::Stdio, time::Duration};
 
+use outbox_test_support::{
+    TestDb,
+    signal::{self, Signal},
+    wait::within,
+};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 use tokio::{process::Command, time::sleep};
-
-use crate::{
-    consumer::fixture::within,
-    support::{
-        TestDb,
-        signal::{self, Signal},
-    },
-};
 
 fn timers_command(url: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_outbox-cli"));

@@ -7,19 +7,17 @@ use outbox_cli::{
     clap::{Parser as _, error::ErrorKind},
 };
 use outbox_runtime::{Consumer, Envelope, RetryPolicy, transport::PublishError};
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::{Broker, add, event, event_of, make_ledger},
+    fixtures,
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, save_orders},
+    wait::within,
+};
 use regex::{Captures, Regex};
 use serde_json::{Value, json};
-
-use super::outbox::{outbox, outbox_ok};
-use crate::{
-    consumer::fixture::{Broker, add, event, event_of, make_ledger, within},
-    fixtures,
-    relay::{fast_relay, save_orders},
-    support::{
-        Kind, TestDb,
-        publisher::{Failing, Recorder},
-    },
-};
 
 const ID: &str = "01a28724-b7e8-703b-8da1-aec946b7bcb9";
 const AUDIT: &str = "--actor ada --reason test --yes";

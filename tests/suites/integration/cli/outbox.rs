@@ -8,49 +8,17 @@ use outbox_runtime::{
     testing::fault::{Fault, FaultPoint, arm},
     transport::PublishError,
 };
-use serde_json::Value;
-
-use crate::{
-    drill::{FillSpec, fill},
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{CliOutput, outbox, outbox_ok},
+    consumer::shop::publish,
     fixtures,
+    load::{FillSpec, fill},
+    publisher::{Failing, Gated, Recorder},
     relay::{fast_relay, save_orders},
-    support::{
-        Kind, TestDb,
-        publisher::{Failing, Gated, Recorder},
-    },
+    retention::age,
 };
-
-/// The exit code and captured output of a command.
-#[derive(Debug)]
-pub struct CliOutput {
-    pub code: ExitCode,
-    pub stdout: String,
-    pub stderr: String,
-}
-
-impl CliOutput {
-    pub fn json(&self) -> Value {
-        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
-    }
-}
-
-/// Runs the CLI against `db`, with a publisher named `bus`.
-pub async fn outbox(db: &TestDb, args: &[&str]) -> CliOutput {
-    let argv = ["outbox", "--database-url", &db.url].into_iter().chain(args.iter().copied());
-    let cli = cli::Cli::try_parse_from(argv).unwrap_or_else(|error| panic!("{error}"));
-    let cli = cli.publisher("bus", Recorder::new());
-    let mut stdout = Vec::new();
-    let mut stderr = Vec::new();
-    let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
-    CliOutput { code, stdout: String::from_utf8(stdout).unwrap(), stderr: String::from_utf8(stderr).unwrap() }
-}
-
-/// Runs the CLI against `db` and asserts that it succeeds.
-pub async fn outbox_ok(db: &TestDb, args: &[&str]) -> CliOutput {
-    let output = outbox(db, args).await;
-    assert_eq!(output.code, ExitCode::SUCCESS, "{args:?}: {output:?}");
-    output
-}
+use serde_json::Value;
 
 /// Runs the CLI against `db` and asserts that it reports an unfinished erasure.
 pub async fn outbox_unfinished(db: &TestDb, args: &[&str]) -> CliOutput {
@@ -273,7 +241,7 @@ async fn old_events_are_replayed_and_cleaned(db: TestDb) {
     assert_eq!(serde_json::from_slice::<Value>(&stdout).unwrap()["events"], 2);
     recorder.wait_for(2).await;
 
-    crate::relay::age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+    age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
     save_orders(&db, 1, 1).await;
     let dry_run = outbox_ok(&db, &["cleanup", "--older-than", "1d", "--dry-run", "--json"]).await.json();
     assert_eq!((dry_run["deleted"].as_u64(), db.rows("outbox_events").await), (Some(6), 7));
@@ -390,7 +358,7 @@ async fn status_reports_unclaimed_lanes_with_large_backlog(db: TestDb) {
     db.run(&format!("INSERT INTO outbox_relays (relay_id, heartbeat_until) VALUES ('night', {later})")).await;
     db.run(&format!("UPDATE outbox_lanes SET claimed_by = 'night', claim_until = {later} WHERE lane <> 7")).await;
     // An old quarantined aggregate must not affect the age of the oldest ready event.
-    crate::relay::age(&db, "outbox_events", "recorded_at", 2, "aggregate_id = '1'").await;
+    age(&db, "outbox_events", "recorded_at", 2, "aggregate_id = '1'").await;
     db.run("UPDATE outbox_pending SET held = TRUE WHERE lane = 0").await;
     db.run(
         "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
@@ -412,7 +380,7 @@ async fn failed_cleanup_reports_partial_progress(db: TestDb) {
     fixtures::create_tables(&db).await;
     fill(&db, FillSpec::new(1, 10, 150)).await;
     db.run("DELETE FROM outbox_pending").await;
-    crate::relay::age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+    age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
     let _fault = arm(FaultPoint::DuringCleanup, Fault::Error, 2);
     let failed = outbox(&db, &["cleanup", "--older-than", "1d", "--yes"]).await;
     assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
@@ -424,12 +392,12 @@ async fn failed_cleanup_reports_partial_progress(db: TestDb) {
 async fn redelivery_selects_events_by_their_publication(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 3).await;
-    crate::consumer::shop::publish(&db).await;
+    publish(&db).await;
     // These two are published two days after they were saved.
     fill(&db, FillSpec::new(1, 1, 2)).await;
-    crate::relay::age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+    age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
     save_orders(&db, 1, 4).await;
-    crate::consumer::shop::publish(&db).await;
+    publish(&db).await;
     let from = (chrono::Utc::now() - chrono::TimeDelta::hours(1)).to_rfc3339();
     let command = ["replay", "--consumer=mail", "--to=bus", "--from", &from, "--yes", "--json"];
     assert_eq!(outbox_ok(&db, &command).await.json()["events"], 6);

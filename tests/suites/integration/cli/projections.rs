@@ -10,22 +10,18 @@ use outbox_runtime::{
     },
     consumer::permanent,
 };
+use outbox_test_support::{
+    TestDb,
+    cli::{CliOutput, outbox, outbox_ok},
+    consumer::{until, until_health},
+    metrics::sampled_gauges,
+    projection::{Ordered, create_model, join, model, order, seed, start, totals, totals_then},
+    retention::age,
+    wait::within,
+};
 use serde_json::json;
 
-use super::{
-    outbox::{CliOutput, outbox, outbox_ok},
-    suggestions::follow,
-};
-use crate::{
-    admin::sampler::sampled_gauges,
-    consumer::{
-        fixture::{until, within},
-        heartbeat::until_health,
-    },
-    projection::fixture::{Ordered, create_model, join, model, order, seed, start, totals, totals_then},
-    relay::age,
-    support::TestDb,
-};
+use super::suggestions::follow;
 
 async fn decline(_: Ordered, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
     Err(permanent("declined"))

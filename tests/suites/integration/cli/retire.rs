@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
-use super::{
-    outbox::{CliOutput, outbox, outbox_ok},
-    suggestions::follow,
+use outbox_test_support::{
+    TestDb,
+    cli::{CliOutput, outbox, outbox_ok},
+    verify::finding,
 };
-use crate::{
-    admin::fanout::{finding, move_to_broker, roll_back_relay},
-    support::TestDb,
-};
+
+use super::suggestions::follow;
+use crate::admin::fanout::{move_to_broker, roll_back_relay};
 
 async fn retire(db: &TestDb, arguments: &str) -> CliOutput {
     let line = format!("retire {arguments} --actor=ada --reason=unused");

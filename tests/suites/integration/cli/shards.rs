@@ -3,12 +3,11 @@
 use std::process::ExitCode;
 
 use outbox_runtime::admin;
-
-use super::outbox::{outbox, outbox_ok};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{outbox, outbox_ok},
     fixtures,
     relay::save_orders,
-    support::{Kind, TestDb},
 };
 
 #[databases(sqlite, postgres, mariadb)]

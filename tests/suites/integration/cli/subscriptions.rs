@@ -6,16 +6,16 @@ use outbox_runtime::{
     Delivery, Service, Tx, admin,
     transport::{DatabaseBus, StartFrom},
 };
-use serde_json::json;
-
-use super::outbox::{outbox, outbox_ok};
-use crate::{
-    bus::fixture::subscribe,
-    consumer::fixture::{until, within},
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::subscribe,
+    cli::{outbox, outbox_ok},
+    consumer::until,
     fixtures::{self, order::OrderEvent},
     relay::save_orders,
-    support::{Kind, TestDb},
+    wait::within,
 };
+use serde_json::json;
 
 /// Publishes three events to `billing`, which is running, and to `retired`, which is not.
 pub async fn start_billing(db: &TestDb) -> Service {

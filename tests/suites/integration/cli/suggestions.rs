@@ -9,14 +9,15 @@ use std::{
 };
 
 use outbox_runtime::{Consumer, Delivery, Envelope, Tx, admin, consumer::permanent};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::{Added, Broker, add, event, make_ledger, until},
+    fixtures::patient::admit,
+    wait::within,
+};
 use regex::Regex;
 use serde_json::json;
-
-use super::outbox::{outbox, outbox_ok};
-use crate::{
-    consumer::fixture::{Added, Broker, add, event, make_ledger, until, within},
-    support::{TestDb, consumer::ConsumerBuilderExt as _},
-};
 
 const SOURCES: [&str; 4] =
     ["outbox-runtime/src", "outbox-runtime/cli/src", "outbox-runtime/dashboard/src", "examples/operations/alerts.yml"];
@@ -213,7 +214,7 @@ async fn revealed_errors_include_their_cause(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn suggestions_include_the_tenant(db: TestDb) {
-    Box::pin(outbox_runtime::aggregate::with_tenant("acme", crate::admin::erasure::admit(&db, 1, &[1]))).await;
+    Box::pin(outbox_runtime::aggregate::with_tenant("acme", admit(&db, 1, &[1]))).await;
     let erased = outbox_ok(&db, &["erase", "patient", "1", "--tenant=acme", "--actor=ada", "--reason=x", "-y"]).await;
     let command = suggestions(&erased.stdout.replace("TYPE", "patient").replace("TENANT", "acme")).remove(0);
     let report = run_binary(&db, &command).await;

@@ -10,18 +10,18 @@ use outbox_runtime::{
     transact,
     transport::PublishError,
 };
+use outbox_test_support::{
+    TestDb,
+    cli::{CliOutput, outbox, outbox_ok},
+    consumer::Broker,
+    fixtures::patient::{Admitted, Patient, admit, admitted, publish},
+    publisher::{Failing, Recorder},
+    relay::long_lease_relay,
+    wait::within,
+};
 use serde_json::{Value, json};
 
-use super::outbox::{CliOutput, outbox, outbox_ok};
-use crate::{
-    admin::erasure::{Admitted, Outpatient, Patient, Resident, admit, admitted, publish},
-    consumer::fixture::{Broker, within},
-    relay::long_lease_relay,
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
-};
+use crate::admin::erasure::{Outpatient, Resident};
 
 /// `patient` is also the aggregate's name, and the last one must be escaped and is not ASCII.
 const TENANTS: [&str; 4] = ["acme", "ACME", "patient", "acme/~é"];

@@ -4,15 +4,15 @@ use std::process::ExitCode;
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::admin::timers;
-
-use super::outbox::{outbox, outbox_ok};
-use crate::{
+use outbox_test_support::{
+    TestDb,
+    cli::{outbox, outbox_ok},
     fixtures::{
         self,
         order::{Order, OrderRaised},
     },
+    publisher::Recorder,
     relay::fast_relay,
-    support::{TestDb, publisher::Recorder},
 };
 
 /// Places an order with a timer that is due in `days`. Returns the IDs of the order and the timer.

@@ -7,21 +7,20 @@ use outbox_runtime::{
     Consumer,
     admin::{self, unstable::Severity},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{CliOutput, outbox, outbox_ok},
+    consumer::{
+        Broker, effects, run_and_stop, run_parked,
+        shop::{book, shop},
+    },
+    metrics::sampled_gauges,
+    wait::within,
+};
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use serde_json::json;
 
-use super::outbox::{CliOutput, outbox, outbox_ok};
-use crate::{
-    admin::{
-        sampler::sampled_gauges,
-        verify::{billing, run_and_stop, run_parked},
-    },
-    consumer::{
-        fixture::{Broker, effects, within},
-        shop::{book, shop},
-    },
-    support::{Kind, TestDb},
-};
+use crate::admin::verify::billing;
 
 async fn verify(db: &TestDb, flags: &str) -> CliOutput {
     let line = format!("verify --consumer billing --actor ada --reason ticket --json {flags}");

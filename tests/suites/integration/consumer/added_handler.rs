@@ -13,10 +13,12 @@ use outbox_runtime::{
     prelude::*,
     retention::CleanupConfig,
 };
+use outbox_test_support::{
+    TestDb,
+    consumer::{AUDIT, Added, Broker, add, effects, event, event_of, make_ledger, parked, until},
+    wait::within,
+};
 use sea_orm::TransactionTrait as _;
-
-use super::{fixture::*, heartbeat::AUDIT};
-use crate::support::TestDb;
 
 /// A release does not retry the events that it has parked until the test advances the clock.
 const INTERVAL: Duration = Duration::from_hours(1);

@@ -4,13 +4,12 @@ use std::fmt::Debug;
 
 use chrono::{DateTime, Local};
 use outbox_runtime::{Delivery, consumer::FromAggregateId, testing::DeliveryBuilder};
-use sea_orm::sea_query::ValueTuple;
-use uuid::Uuid;
-
-use crate::fixtures::{
+use outbox_test_support::fixtures::{
     account::Credited,
     shelf::{by_kind::Kind, by_number::ShelfNumber},
 };
+use sea_orm::sea_query::ValueTuple;
+use uuid::Uuid;
 
 mod native {
     use sea_orm::entity::prelude::*;

@@ -16,15 +16,19 @@ use outbox_runtime::{
     event::CAUSATION_HEADER,
     transport::Incoming,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{
+        Added, Broker, add, effects, event, event_of, fast_retries, inbox_rows, last_sequence, make_ledger, parked,
+        shop::publish,
+    },
+    fixtures::{self, order::Order},
+    load::report,
+    saga::saga,
+    wait::within,
+};
 use sea_orm::{ConnectionTrait as _, Statement, TransactionTrait as _};
 use tokio::sync::{mpsc, oneshot};
-
-use super::{fixture::*, shop::publish};
-use crate::{
-    fixtures::{self, order::Order},
-    saga::fixture::saga,
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
 
 type Log = Arc<Mutex<Vec<String>>>;
 
@@ -629,6 +633,6 @@ async fn ignored_event_writes_little_more_wal_than_a_handled_one(db: TestDb) {
     );
     let handled = Box::pin(wal_per_event("ledger.added")).await;
     let ignored = Box::pin(wal_per_event("ledger.noted")).await;
-    crate::drill::report(&format!("{ignored} WAL bytes per ignored event, {handled} per handled event"));
+    report(&format!("{ignored} WAL bytes per ignored event, {handled} per handled event"));
     assert!(ignored * 10 <= handled * 13, "{ignored} bytes per ignored event, {handled} per handled event");
 }

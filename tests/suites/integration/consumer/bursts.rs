@@ -11,9 +11,13 @@ use std::{
 use outbox_runtime::{
     __private::test_hooks::advance_clock, Consumer, Delivery, RetryPolicy, consumer::effects::Effects,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, make_ledger, shop::Gate, until},
+    wait::within,
+};
 
-use super::{fixture::*, mailer::HOUR, shop::Gate};
-use crate::support::{Kind, TestDb};
+use super::mailer::HOUR;
 
 /// Creates the ledger. On PostgreSQL, which exposes transaction IDs, also records the one that parks each event.
 async fn create_tables(db: &TestDb) {

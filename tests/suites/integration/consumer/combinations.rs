@@ -10,21 +10,21 @@ use outbox_runtime::{
     transact_once,
     transport::{Incoming, SourceError},
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    consumer::{
+        Added, add, effects, event, make_ledger, parked,
+        shop::{book, shop},
+    },
+    fixtures::{create_tables, tally::Tally},
+};
 use sea_orm::ConnectionTrait as _;
 use tokio::{
     sync::{Notify, mpsc},
     time::timeout,
 };
 
-use super::{
-    fixture::{Added, add, effects, event, make_ledger, parked},
-    procedures::call,
-    shop::{book, shop},
-};
-use crate::{
-    fixtures::tally::Tally,
-    support::{Failed, Kind, TestDb},
-};
+use super::procedures::call;
 
 async fn soon<F: Future>(future: F) -> F::Output {
     timeout(Duration::from_secs(12), future).await.expect("timed out")
@@ -173,7 +173,7 @@ async fn request_with_a_swallowed_deadlock_is_stored_once_and_completely() {
 async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() {
     for size in [1_usize, 64] {
         let db = TestDb::new(Kind::Postgres).await;
-        crate::fixtures::create_tables(&db).await;
+        create_tables(&db).await;
         let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
         let pool = db.conn.clone();
         let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(size).on(

@@ -4,10 +4,13 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
     admin::repair::{self, RepairFilter, Target},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, RETRY, TestDb,
+    consumer::{Added, Broker, add, effects, event, event_of, fast_retries, make_ledger, shop::Gate, until},
+    proxy::Wiretap,
+    wait::{wait_until_blocked, within},
+};
 use sea_orm::{ConnectionTrait, TransactionTrait as _};
-
-use super::{fixture::*, shop::Gate};
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
 
 /// The parked event stays locked while its handler runs.
 /// On SQLite, the handler's transaction blocks all other writers.
@@ -38,10 +41,7 @@ async fn slow_handler_does_not_block_startup_of_other_instance(db: TestDb) {
     tokio::spawn(second.run(source));
     until(&mut status, |status| status.running).await;
     let all = RepairFilter::default();
-    assert_eq!(
-        within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all, crate::support::RETRY)).await.unwrap(),
-        0
-    );
+    assert_eq!(within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all, RETRY)).await.unwrap(), 0);
     gate.open();
     db.until("SELECT count(*) FROM ledger", 1).await;
 }
@@ -143,17 +143,6 @@ async fn first_event_parked_during_lock_wait_blocks_successor(db: TestDb) {
     other.rollback().await.expect("rolled back");
     db.until("SELECT count(*) FROM consumer_parked WHERE aggregate_id = 'b' AND aggregate_sequence = 2", 1).await;
     assert!(effects(&db.conn, "b").await.is_empty());
-}
-
-/// Waits until a transaction is blocked on a lock.
-pub async fn wait_until_blocked(db: &TestDb) {
-    let waiting = db.by_kind(
-        "",
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'",
-        "SELECT count(*) FROM information_schema.innodb_trx t JOIN information_schema.processlist p \
-            ON p.id = t.trx_mysql_thread_id WHERE p.db = DATABASE() AND t.trx_state = 'LOCK WAIT'",
-    );
-    db.until(waiting, 1).await;
 }
 
 /// Parks `event` as another consumer instance would.

@@ -7,18 +7,17 @@ use outbox_runtime::{
     consumer::effects::Effects,
     transport::{DatabaseBus, StartFrom},
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, consumer, create_tables, move_all, open, record, register, until_applied, until_instances},
+    child::Child,
+    consumer::{fast_retries, last_errors},
+    fixtures::tally::TallyEvent,
+};
 use sea_orm::Database;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
-};
-
-use super::fixture::{fast_retries, last_errors};
-use crate::{
-    bus::fixture::{bus, consumer, create_tables, move_all, open, record, register, until_applied, until_instances},
-    drill::child::Child,
-    fixtures::tally::TallyEvent,
-    support::TestDb,
 };
 
 const QUARANTINED: &str = "SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'";

@@ -7,16 +7,16 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     transport::{DatabaseBus, Incoming, SourceError},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb, bus as feed,
+    consumer::{Added, Broker, add, effects, event, fast_retries, make_ledger, until},
+    network::Link,
+    wait::within,
+};
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, TransactionTrait as _};
 use tokio::{
     sync::{mpsc, watch},
     time::timeout,
-};
-
-use super::fixture::*;
-use crate::{
-    bus::fixture as feed,
-    support::{ConsumerBuilderExt as _, TestDb, network::Link},
 };
 
 /// Returns a proxy and a pool of established connections through it. The pool's own timeout cannot help a consumer.

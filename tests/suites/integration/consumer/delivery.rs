@@ -4,9 +4,14 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     admin::repair::{self, Audit, Change, Target},
 };
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{
+        Added, Broker, add, effects, event, event_of, fast_retries, inbox_rows, last_sequence, make_ledger, parked,
+        until,
+    },
+    wait::within,
+};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn duplicate_is_applied_once(db: TestDb) {

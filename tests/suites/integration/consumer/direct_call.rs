@@ -1,13 +1,11 @@
 //! Calls handlers with a `Delivery` that the test builds.
 
 use outbox_runtime::{prelude::*, testing::DeliveryBuilder};
-use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    fixtures::{account::Credited, tally::Tally},
-    support::{Kind, TestDb},
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, account::Credited, tally::Tally},
 };
+use uuid::Uuid;
 
 async fn open_tally(event: Credited, delivery: Delivery, fee: EffectOutcome<i64>, tx: &Tx) -> Result<(), HandlerError> {
     let fee = if let EffectOutcome::Completed(fee) = fee { fee } else { 0 };

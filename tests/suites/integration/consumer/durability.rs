@@ -5,11 +5,12 @@ use outbox_runtime::{
     admin::unstable::{Severity, examine_quickly},
     consumer::effects::Effects,
 };
-
-use super::fixture::*;
-use crate::{
-    bus::fixture::messages,
-    support::{Kind, TestDb, database_server::DatabaseServer},
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::messages,
+    consumer::{Added, Broker, add, event, event_of, make_ledger},
+    database_server::DatabaseServer,
+    wait::within,
 };
 
 /// The triggers are deferred, so they record the setting that applies to the commit.

@@ -9,19 +9,16 @@ use outbox_runtime::{
         effects::{EffectError, EffectOutcome, Effects, MAX_EFFECT_RESPONSE},
     },
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, event, fast_retries, last_errors, make_ledger, until},
+    gateway::{Gateway, Receipt},
+    retention::age,
+    wait::within,
+};
 use uuid::Uuid;
 
-use super::{
-    effects::{Breakpoint, Point, billing, states},
-    fixture::*,
-};
-use crate::{
-    relay::age,
-    support::{
-        ConsumerBuilderExt as _, Kind, TestDb,
-        gateway::{Gateway, Receipt},
-    },
-};
+use super::effects::{Breakpoint, Point, billing, states};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn oversized_response_is_not_stored_and_call_is_not_repeated(db: TestDb) {

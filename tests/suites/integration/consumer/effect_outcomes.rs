@@ -9,16 +9,13 @@ use outbox_runtime::{
     consumer::{ConsumerError, Next, OrderPolicy, OutcomeHandler, effects::CallError},
     prelude::*,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, event, fast_retries, shop::Gate, until},
+    fixtures::patient::{Admitted, Examined, admit, erase, examine, original_and_marker, publish},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
-
-use super::{
-    fixture::{Added, Broker, event, fast_retries, until, within},
-    shop::Gate,
-};
-use crate::{
-    admin::erasure::{Admitted, Examined, admit, erase, examine, original_and_marker, publish},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
 
 /// Is not serializable.
 #[derive(Clone, Copy, Debug, PartialEq)]

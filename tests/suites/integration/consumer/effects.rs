@@ -10,15 +10,15 @@ use outbox_runtime::{
     },
     transport::Incoming,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked, until},
+    gateway::{Client, Fault, Gateway, Receipt},
+    wait::within,
+};
 use sea_orm::DatabaseConnection;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
-
-use super::fixture::*;
-use crate::support::{
-    ConsumerBuilderExt as _, TestDb,
-    gateway::{Client, Fault, Gateway, Receipt},
-};
 
 /// A point at which a test can interrupt the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,14 +7,16 @@ use outbox_runtime::{
     admin::sagas,
     consumer::{ConsumerBuilder, ConsumerStatus},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, event, event_of, fast_retries, last_errors, last_sequence, make_ledger, until},
+    saga::{envelope, placed, saga, sent},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
 use tokio::{sync::watch, time::sleep};
 
-use super::{fixture::*, procedures::call};
-use crate::{
-    saga::fixture::{envelope, placed, saga, sent},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
+use super::procedures::call;
 
 const SERVERS: [Kind; 2] = [Kind::Postgres, Kind::MariaDb];
 /// The default, and the opt-in.

@@ -1,18 +1,21 @@
 //! Which earlier events make a new consumer wait for a start, and which events it owes after one.
 
 use outbox_runtime::{Consumer, transport::StartFrom};
-
-use super::{
-    fixture::{Broker, until, within},
-    mailer::{open_tallies, start_on_feed},
-    shop::{book, booked, bookings, publish, raise, shop},
-};
-use crate::{
-    bus::fixture::{create_tables, move_all, open, record},
+use outbox_test_support::{
+    TestDb,
+    bus::{create_tables, move_all, open, record},
+    consumer::{
+        Broker,
+        shop::{book, booked, bookings, publish, raise, shop},
+        until,
+    },
     fixtures::order,
-    relay::{age, save_orders},
-    support::TestDb,
+    relay::save_orders,
+    retention::age,
+    wait::within,
 };
+
+use super::mailer::{open_tallies, start_on_feed};
 
 async fn seed_orders(db: &TestDb) {
     create_tables(db).await;

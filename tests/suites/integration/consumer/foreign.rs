@@ -8,18 +8,19 @@ use outbox_runtime::{
     consumer::{ConsumerStatus, OrderPolicy, RebuildError},
     event::{CloudEventError, CloudEvents},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, RETRY, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::{
+        Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked,
+        shop::{book, shop},
+        until,
+    },
+    wait::within,
+};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing_subscriber::util::SubscriberInitExt as _;
-
-use super::{
-    fixture::*,
-    shop::{book, shop},
-};
-use crate::{
-    cli::outbox::{outbox, outbox_ok},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
 
 const BILLING: Target<'static> = Target::Consumer("billing");
 
@@ -142,7 +143,7 @@ async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
     // A position would prevent rebuilds.
     assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence > 0").await, 0);
 
-    assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default(), crate::support::RETRY).await.unwrap(), 2);
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default(), RETRY).await.unwrap(), 2);
     let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
     until(&mut status, |status| status.applied == 2).await;
     broker.settle(&foreign("1")).await;

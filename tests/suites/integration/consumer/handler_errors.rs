@@ -6,10 +6,15 @@ use std::sync::{
 };
 
 use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, Tx, event::DecodeError};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{
+        Added, Broker, add, effects, event, event_of, fast_retries, inbox_rows, last_errors, last_sequence,
+        make_ledger, parked, until,
+    },
+    wait::within,
+};
 use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// An event type that only the upgraded consumer handles.
 #[derive(Debug)]

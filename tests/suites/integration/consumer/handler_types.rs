@@ -10,11 +10,12 @@ use outbox_runtime::{
     event::SKIPPED_EVENT,
     prelude::*,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, event_of, fast_retries, last_errors, make_ledger, parked, until},
+};
 use sea_orm::TransactionTrait as _;
 use serde_json::json;
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// Belongs to no aggregate and no enum.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

@@ -3,19 +3,16 @@
 use std::time::Duration;
 
 use outbox_runtime::{Delivery, Projection, Tx, admin};
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, create_tables, envelope, move_all, open, record, register, until_applied, until_instances},
+    consumer::{AUDIT, Broker, shop::Gate, until, until_health},
+    fixtures::tally::TallyEvent,
+    wait::within,
+};
 use tokio::time::sleep;
 
-use super::{
-    fixture::{Broker, until, within},
-    heartbeat::{AUDIT, until_health},
-    mailer::{Call, HOUR, mailer, open_tallies, start_on_feed},
-    shop::Gate,
-};
-use crate::{
-    bus::fixture::{bus, create_tables, envelope, move_all, open, record, register, until_applied, until_instances},
-    fixtures::tally::TallyEvent,
-    support::TestDb,
-};
+use super::mailer::{Call, HOUR, mailer, open_tallies, start_on_feed};
 
 /// Longer than the three seconds after which a joining instance replaces a silent peer.
 const TAKEOVER_WINDOW: Duration = Duration::from_secs(5);

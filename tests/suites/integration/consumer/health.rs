@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use outbox_runtime::{Consumer, Delivery, Health, Tx};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, event, make_ledger, until},
+    proxy::Wiretap,
+};
 use sea_orm::ConnectionTrait as _;
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
 
 fn has_reason(health: &Health, expected: &str) -> bool {
     health.reason.as_deref() == Some(expected)

@@ -1,39 +1,22 @@
 //! The reports on consumers that their heartbeats allow.
 
-use std::{future::ready, process::ExitCode, time::Duration};
+use std::{future::ready, process::ExitCode};
 
 use outbox_runtime::{
     Consumer,
     admin::{
-        self, AdminError, ConsumerHealth, ConsumerState,
-        repair::Audit,
+        self, AdminError, ConsumerState,
         unstable::{InboxPolicy, Severity},
     },
     transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom},
 };
-use tokio::sync::mpsc;
-
-use super::fixture::*;
-use crate::{
-    cli::outbox::{outbox, outbox_ok},
-    relay::age,
-    support::{Kind, TestDb},
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::{AUDIT, Broker, Lagging, add, event, event_of, make_ledger, until, until_health},
+    retention::age,
+    wait::within,
 };
-
-pub const AUDIT: Audit<'static> = Audit::new("ada", "maintenance");
-
-/// Waits until the health of the only consumer satisfies `reached`.
-pub async fn until_health(db: &TestDb, reached: impl Fn(&ConsumerHealth) -> bool) -> ConsumerHealth {
-    within(async {
-        loop {
-            if let Some(health) = admin::consumer_health(&db.conn).await.unwrap().pop().filter(&reached) {
-                return health;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await
-}
 
 /// Returns the findings about consumers' health that have `severity`.
 pub async fn findings(db: &TestDb, severity: Severity) -> Vec<String> {
@@ -45,24 +28,6 @@ pub async fn findings(db: &TestDb, severity: Severity) -> Vec<String> {
 async fn start(db: &TestDb) -> (Broker, Consumer) {
     let (broker, source) = Broker::new();
     (broker, within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap())
-}
-
-pub struct Lagging(pub mpsc::Receiver<Incoming>, pub Lag);
-
-impl Source for Lagging {
-    fn lag(&self) -> Option<LagFuture> {
-        Some(Box::pin(ready(Ok(self.1.clone()))))
-    }
-
-    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        Ok(self.0.recv().await)
-    }
-
-    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    async fn disconnect(&mut self) {}
 }
 
 #[databases(sqlite, postgres, mariadb)]

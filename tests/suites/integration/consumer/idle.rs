@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 use outbox_runtime::Consumer;
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Broker, add, make_ledger, until},
+    proxy::Wiretap,
+};
 
 /// A poll for due retries and a heartbeat each take one statement every two seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

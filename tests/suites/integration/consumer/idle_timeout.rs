@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, consumer::RebuildError};
-use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
-
-use super::{
-    fixture::*,
-    shop::{book, booked, bookings, publish, raise, shop, unbook},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{
+        Added, Broker, add, effects, event, fast_retries, make_ledger,
+        shop::{book, booked, bookings, publish, raise, shop, unbook},
+        until,
+    },
+    wait::within,
 };
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
+use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 /// Leaves `tx` idle until the server closes its connection. The next statement on `tx` fails.
 async fn idle_until_disconnected(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {

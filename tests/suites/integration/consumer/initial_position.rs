@@ -10,9 +10,11 @@ use outbox_runtime::{
     admin::repair::{self, RepairFilter, Target},
     consumer::effects::Effects,
 };
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, RETRY, TestDb,
+    consumer::{Added, Broker, add, effects, event, event_of, fast_retries, make_ledger, parked, until},
+    wait::within,
+};
 
 /// Deletes the position of an aggregate with a parked event.
 async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
@@ -39,9 +41,7 @@ async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
     }
     until(&mut status, |status| status.applied == 3 && status.parked == 2).await;
     repaired.store(true, Ordering::SeqCst);
-    repair::retry_all(&db.conn, Target::Consumer("billing"), &RepairFilter::default(), crate::support::RETRY)
-        .await
-        .unwrap();
+    repair::retry_all(&db.conn, Target::Consumer("billing"), &RepairFilter::default(), RETRY).await.unwrap();
     let status = until(&mut status, |status| status.applied == 5).await;
     assert_eq!(status.conflicts, 0);
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);

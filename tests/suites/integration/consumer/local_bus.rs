@@ -10,9 +10,11 @@ use outbox_runtime::{
     testing::{LocalBus, LocalBusError},
     transport::{PublishError, Publisher, Source, Transport},
 };
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Added, add, effects, event, fast_retries, make_ledger, until},
+    wait::within,
+};
 
 #[test]
 fn bus_validates_consumer_names() {

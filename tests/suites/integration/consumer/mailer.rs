@@ -6,14 +6,14 @@ use outbox_runtime::{
     Consumer, Delivery,
     consumer::{ConsumerBuilder, effects::Effects},
 };
-use sea_orm::DatabaseConnection;
-
-use super::{fixture::within, shop::Gate};
-use crate::{
-    bus::fixture::{bus, consumer, open},
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, consumer, open},
+    consumer::shop::Gate,
     fixtures::tally::TallyEvent,
-    support::TestDb,
+    wait::within,
 };
+use sea_orm::DatabaseConnection;
 
 pub const HOUR: Duration = Duration::from_hours(1);
 

@@ -6,11 +6,10 @@ use outbox_runtime::{
     consumer::effects::{CallError, Effects},
     metrics,
 };
-
-use super::fixture::*;
-use crate::{
-    relay::metrics::metric_counts,
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, event, event_of, fast_retries, make_ledger, until},
+    metrics::metric_counts,
 };
 
 fn billing_labels(db: &TestDb) -> Vec<String> {

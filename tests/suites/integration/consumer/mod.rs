@@ -1,8 +1,6 @@
 //! Consumer tests: events are applied once and in order, and acknowledged only after they are stored.
 
-pub mod fixture;
 pub mod mailer;
-pub mod shop;
 
 pub mod added_handler;
 pub mod aggregate_key;

@@ -8,9 +8,13 @@ use outbox_runtime::{
     },
     consumer::OrderPolicy,
 };
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, RETRY, TestDb,
+    consumer::{
+        Added, Broker, add, effects, event, fast_retries, last_errors, last_sequence, make_ledger, parked, until,
+    },
+    wait::within,
+};
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
@@ -33,16 +37,9 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
         repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Skip, audit).await;
     assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 2, .. })), "{result:?}");
     // A retry is rejected again while the gap remains.
-    repair::apply(
-        &db.conn,
-        Target::Consumer("billing"),
-        three.context.event_id,
-        None,
-        Change::Retry,
-        crate::support::RETRY,
-    )
-    .await
-    .unwrap();
+    repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Retry, RETRY)
+        .await
+        .unwrap();
     until(&mut status, |status| status.quarantined == 2).await;
     drop(broker);
     within(run).await.unwrap().unwrap();
@@ -54,16 +51,9 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 2)).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    repair::apply(
-        &db.conn,
-        Target::Consumer("billing"),
-        three.context.event_id,
-        None,
-        Change::Retry,
-        crate::support::RETRY,
-    )
-    .await
-    .unwrap();
+    repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Retry, RETRY)
+        .await
+        .unwrap();
     // Events 3 and 4 are applied. Event 6 follows another gap.
     until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
     assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);

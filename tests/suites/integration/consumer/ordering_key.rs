@@ -8,13 +8,17 @@ use outbox_runtime::{
     event::UNREADABLE_EVENT,
     replay::{Replay, Selection},
 };
-use tokio::sync::watch;
-
-use super::{
-    fixture::*,
-    shop::{book, booked, publish, raise, shop},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{
+        Broker, add, effects, event, event_of, make_ledger, parked,
+        shop::{book, booked, publish, raise, shop},
+        until,
+    },
+    publisher::Recorder,
+    wait::within,
 };
-use crate::support::{ConsumerBuilderExt as _, TestDb, publisher::Recorder};
+use tokio::sync::watch;
 
 const BILLING: Target<'static> = Target::Consumer("billing");
 const AUDIT: Audit<'static> = Audit::new("ada", "invalid");

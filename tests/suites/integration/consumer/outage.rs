@@ -12,10 +12,12 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::{ConsumerError, effects::Effects},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, fast_retries, make_ledger, until},
+    wait::within,
+};
 use sea_orm::ConnectionTrait;
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 const TERMINATE_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
     WHERE datname = current_database() AND pid <> pg_backend_pid()";

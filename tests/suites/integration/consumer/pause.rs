@@ -8,15 +8,12 @@ use outbox_runtime::{
     admin::{self, AdminError, ConsumerState, Sampler},
     metrics,
 };
-
-use super::{
-    fixture::*,
-    heartbeat::{AUDIT, until_health},
-};
-use crate::{
-    cli::outbox::outbox_ok,
-    saga::fixture::{self as saga, HOUR, Orchestrator},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    cli::outbox_ok,
+    consumer::{AUDIT, Broker, add, event, event_of, make_ledger, until, until_health},
+    saga::{self, HOUR, Orchestrator},
+    wait::within,
 };
 
 /// Waits for the heartbeat that follows a pause or a start, by which time a running instance would have done its work.

@@ -1,10 +1,13 @@
 //! On PostgreSQL, the cost of a delivery does not grow with the inbox, even if its statistics are outdated.
 
 use outbox_runtime::Consumer;
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{Broker, add, event, make_ledger},
+    load::report,
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
-
-use super::fixture::*;
-use crate::support::{Kind, TestDb};
 
 const PARKED: i64 = 30_000;
 
@@ -56,7 +59,7 @@ async fn cached_plans_use_indexes_after_a_burst() {
         db.count(&format!("SELECT CAST(sum(seq_tup_read) AS bigint) FROM pg_stat_user_tables WHERE {tables}")).await;
     assert!(scanned <= 3 * PARKED, "{scanned} rows were scanned for 100 deliveries");
     let per_event = (db.buffers("consumer_%|consumer_processed").await - before) / 100;
-    crate::drill::report(&format!("{per_event} buffers per event"));
+    report(&format!("{per_event} buffers per event"));
     assert!((1..=60).contains(&per_event), "{per_event} buffers per event");
 }
 

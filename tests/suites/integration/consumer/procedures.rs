@@ -1,10 +1,11 @@
 //! Stored procedures, which can end their caller's transaction on MySQL and MariaDB.
 
 use outbox_runtime::{Consumer, Delivery, Tx, TxError, aggregate::TxPolicy, transact};
+use outbox_test_support::{
+    Failed, TestDb,
+    consumer::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger},
+};
 use sea_orm::{ConnectionTrait as _, DbBackend, DbErr, QueryResult, Statement};
-
-use super::fixture::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger};
-use crate::support::{Failed, TestDb};
 
 pub async fn call(tx: &Tx, sql: &str) -> Result<Vec<QueryResult>, DbErr> {
     Box::pin(tx.call_risking_partial_commit(Statement::from_string(tx.get_database_backend(), sql))).await

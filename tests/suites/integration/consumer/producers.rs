@@ -4,9 +4,11 @@ use outbox_runtime::{
     Consumer, Envelope,
     admin::repair::{self, Audit, Change, Target},
 };
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Broker, add, effects, event, last_errors, make_ledger, until},
+    wait::within,
+};
 
 fn event_from(producer: &str, aggregate: &str, sequence: i64) -> Envelope {
     let mut event = event(aggregate, sequence);

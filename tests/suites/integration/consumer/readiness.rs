@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use outbox_runtime::Consumer;
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Broker, add, effects, event, fast_retries, make_ledger, until},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
 use tokio::time::timeout;
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// Spans two polls for parked events, which succeed and must not restore readiness.
 const TWO_POLLS: Duration = Duration::from_millis(4_500);

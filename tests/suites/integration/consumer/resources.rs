@@ -7,13 +7,15 @@ use outbox_runtime::{
     aggregate::{SaveError, TxPolicy, transact},
     transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, shop::Gate, until},
+    wait::within,
+};
 use sea_orm::{
     ConnectOptions, ConnectionTrait as _, Database, DbErr, TransactionTrait as _, sqlx::sqlite::SqliteJournalMode,
 };
 use tracing_subscriber::util::SubscriberInitExt as _;
-
-use super::{fixture::*, shop::Gate};
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// First attempts fail, so that retries compete for connections too.
 #[databases(sqlite, postgres, mariadb)]

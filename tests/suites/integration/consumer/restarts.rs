@@ -3,18 +3,16 @@
 use std::{env, future::pending, time::Duration};
 
 use outbox_runtime::{Projection, consumer::ProjectionBuilder, transport::DatabaseBus};
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, consumer, create_tables, open, record, register, until_applied, until_instances},
+    child::Child,
+    consumer::shop::Gate,
+    wait::within,
+};
 use sea_orm::{Database, DatabaseConnection};
 
-use super::{
-    fixture::within,
-    mailer::{Call, HOUR, mailer, open_tallies, start_on_feed},
-    shop::Gate,
-};
-use crate::{
-    bus::fixture::{bus, consumer, create_tables, open, record, register, until_applied, until_instances},
-    drill::child::Child,
-    support::TestDb,
-};
+use super::mailer::{Call, HOUR, mailer, open_tallies, start_on_feed};
 
 const SHORT_LEASE: Duration = Duration::from_secs(2);
 const CALLS: &str = "SELECT count(*) FROM consumer_effects";

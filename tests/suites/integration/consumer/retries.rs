@@ -13,11 +13,12 @@ use outbox_runtime::{
     },
     transport::Incoming,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, event, fast_retries, make_ledger, parked, shop::Gate, until},
+};
 use sea_orm::DatabaseConnection;
 use tokio::{sync::mpsc, task::JoinHandle};
-
-use super::{fixture::*, shop::Gate};
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// Spawns a consumer whose handler passes `gate` and then fails for every event of aggregate `a`.
 fn spawn_failing_consumer(

@@ -1,9 +1,13 @@
 //! A new release applies the events that an old one parks meanwhile, without waiting for the retry interval.
 
 use outbox_runtime::{Envelope, prelude::*};
+use outbox_test_support::{
+    TestDb,
+    consumer::{Added, Broker, add, effects, event, event_of, make_ledger, until},
+    wait::within,
+};
 
-use super::{fixture::*, mailer::HOUR};
-use crate::support::TestDb;
+use super::mailer::HOUR;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "ledger.credited", version = 1)]

@@ -6,14 +6,13 @@ use std::sync::{
 };
 
 use outbox_runtime::{consumer::permanent, prelude::*};
-use sea_orm::DatabaseConnection;
-
-use super::fixture::{Added, Broker, event, fast_retries, last_errors, parked, until};
-use crate::{
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Added, Broker, event, fast_retries, last_errors, parked, until},
     fixtures::account::{self, Account, Credited},
-    projection::fixture::catch_up,
-    support::{ConsumerBuilderExt as _, TestDb},
+    projection::catch_up,
 };
+use sea_orm::DatabaseConnection;
 
 /// Stores account 1 with 100 cents and no events, and returns a consumer without handlers.
 async fn prepare(db: &TestDb) -> ConsumerBuilder {

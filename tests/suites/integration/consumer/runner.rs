@@ -10,14 +10,16 @@ use outbox_runtime::{
     consumer::ConsumerError,
     transport::{ConsumerInfo, LagFuture, Source, SourceError},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, event_of, fast_retries, make_ledger, parked, until},
+    wait::within,
+};
 use sea_orm::ConnectionTrait;
 use tokio::{
     sync::{Semaphore, oneshot},
     time::timeout,
 };
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn competing_instances_apply_each_event_once_in_order(db: TestDb) {

@@ -15,16 +15,15 @@ use outbox_runtime::{
     admin::unstable::Severity,
     consumer::{effects::Effects, unavailable, unavailable_for},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, event_of, make_ledger, until, until_health},
+    load,
+    retention::age,
+    wait::within,
+};
 
-use super::{
-    fixture::*,
-    heartbeat::{findings, until_health},
-};
-use crate::{
-    drill,
-    relay::age,
-    support::{Kind, TestDb},
-};
+use super::heartbeat::findings;
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -132,19 +131,19 @@ async fn backlog_of_100_000_has_bounded_calls_and_writes_and_recovers() {
     let writes = db.count(WRITES).await.abs_diff(before);
     let retries = u64::from(calls.load(Ordering::SeqCst));
     let limit = FAILURES_PER_SECOND * (started.elapsed().as_secs() + 3);
-    drill::report(&format!("{retries} calls and {writes} written rows in {:?}", started.elapsed()));
+    load::report(&format!("{retries} calls and {writes} written rows in {:?}", started.elapsed()));
     assert!((FAILURES_PER_SECOND..=limit).contains(&retries), "{retries} calls");
     assert!((1..=WRITES_PER_CALL * limit).contains(&writes), "{writes} written rows");
 
     let started = Instant::now();
     deliver_to_each(&broker, "healthy", 60).await;
     until(&mut status, |status| status.applied == 60).await;
-    drill::report(&format!("healthy events took {:?}", started.elapsed()));
+    load::report(&format!("healthy events took {:?}", started.elapsed()));
 
     let started = Instant::now();
     is_up.store(true, Ordering::SeqCst);
     assert_eq!(until(&mut status, |status| status.applied >= 60 + RECOVERED).await.quarantined, 0);
-    drill::report(&format!("{RECOVERED} events recovered in {:?}", started.elapsed()));
+    load::report(&format!("{RECOVERED} events recovered in {:?}", started.elapsed()));
     assert!(started.elapsed().as_secs() < RECOVERED / (2 * FAILURES_PER_SECOND), "the recovery was throttled");
 }
 

@@ -1,11 +1,11 @@
 //! Effects take the stored event, because the parts of a split event would share their idempotency keys.
 
 use outbox_runtime::{consumer::ConsumerError, prelude::*};
-
-use super::fixture::{Added, Broker, add, event_of, last_errors, make_ledger, parked, within};
-use crate::{
+use outbox_test_support::{
+    TestDb,
+    consumer::{Added, Broker, add, event_of, last_errors, make_ledger, parked},
     fixtures::tally::{Closed, Opened, Paid},
-    support::TestDb,
+    wait::within,
 };
 
 #[derive(Debug, EventSet)]

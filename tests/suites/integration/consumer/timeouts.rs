@@ -8,11 +8,13 @@ use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     consumer::{ConsumerBuilder, ConsumerError, effects::Effects},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked, shop::Gate, until},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
 use tokio::sync::oneshot;
-
-use super::{fixture::*, shop::Gate};
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 const LIMIT: Duration = Duration::from_millis(100);
 

@@ -17,9 +17,11 @@ use outbox_runtime::{
         unavailable, unavailable_for,
     },
 };
-
-use super::fixture::*;
-use crate::support::{Kind, TestDb};
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, fast_retries, make_ledger, parked, until},
+    wait::within,
+};
 
 const HOUR: Duration = Duration::from_hours(1);
 

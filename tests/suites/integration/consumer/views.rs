@@ -7,16 +7,15 @@ use outbox_runtime::{
     event::{COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError},
     prelude::*,
 };
-use serde_json::json;
-
-use super::fixture::*;
-use crate::{
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Added, Broker, add, effects, event_of, fast_retries, last_errors, make_ledger, parked, until},
+    publisher::{Failing, Recorder},
     relay::long_lease_relay,
-    support::{
-        ConsumerBuilderExt as _, TestDb,
-        publisher::{Failing, Recorder},
-    },
+    replace,
+    wait::within,
 };
+use serde_json::json;
 
 const TYPE: &str = "view.paid";
 const AUDIT: Audit<'static> = Audit::new("ada", "wrong amount");
@@ -139,9 +138,7 @@ async fn older_event_is_quarantined_until_replaced_by_compatible_version(db: Tes
     assert!(last_errors(&db.conn, "a").await[0].contains("oldest supported version 2"));
 
     let target = Target::Consumer("billing");
-    repair::apply(&db.conn, target, old.context.event_id, None, crate::support::replace(&Paid::default()), AUDIT)
-        .await
-        .unwrap();
+    repair::apply(&db.conn, target, old.context.event_id, None, replace(&Paid::default()), AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 1).await;
 }
 
@@ -189,23 +186,12 @@ async fn published_header_matches_version_after_repair(db: TestDb) {
     let relay = long_lease_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
     within(relay.status().wait_for(|status| status.quarantined == 3)).await.unwrap();
 
-    repair::apply(&db.conn, Target::Outbox, stored[0].event_id, None, crate::support::replace(&Paid::default()), AUDIT)
+    repair::apply(&db.conn, Target::Outbox, stored[0].event_id, None, replace(&Paid::default()), AUDIT).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, stored[1].event_id, None, replace(&Recent { amount: 1 }), AUDIT)
         .await
         .unwrap();
-    repair::apply(
-        &db.conn,
-        Target::Outbox,
-        stored[1].event_id,
-        None,
-        crate::support::replace(&Recent { amount: 1 }),
-        AUDIT,
-    )
-    .await
-    .unwrap();
     let noted = Noted { amount: 1, note: None };
-    repair::apply(&db.conn, Target::Outbox, stored[2].event_id, None, crate::support::replace(&noted), AUDIT)
-        .await
-        .unwrap();
+    repair::apply(&db.conn, Target::Outbox, stored[2].event_id, None, replace(&noted), AUDIT).await.unwrap();
     recorder.wait_for(3).await;
     relay.stop().await.unwrap();
     let log = recorder.log();

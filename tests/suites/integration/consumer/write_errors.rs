@@ -5,9 +5,11 @@ use outbox_runtime::{
     consumer::ConsumerError,
     transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
-
-use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, add, effects, event, event_of, fast_retries, last_errors, make_ledger, parked, until},
+    wait::within,
+};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn nul_characters_survive_parking(db: TestDb) {

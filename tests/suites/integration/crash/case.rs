@@ -8,6 +8,12 @@ use std::{
 };
 
 use outbox_runtime::testing::fault::FaultPoint;
+use outbox_test_support::{
+    bus::{bus, connect},
+    child::{Child, faketime_env},
+    network::LinkState,
+    signal::Signal,
+};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
@@ -16,11 +22,6 @@ use super::{
     fault::{Role, Scenario},
     journal,
     stack::{Backends, Stack},
-};
-use crate::{
-    bus::fixture::{bus, connect},
-    drill::{child::Child, faketime_env},
-    support::{network::LinkState, signal::Signal},
 };
 
 /// Maximum time to wait for a condition. Only a failing case reaches it.

@@ -5,13 +5,13 @@ use std::{
     fmt,
 };
 
+use outbox_test_support::{TestDb, consumer::catching_up, fixtures::order};
 use sea_orm::EntityTrait as _;
 
 use super::{
     journal::{Journal, read_database},
     stack::Stack,
 };
-use crate::{end_to_end::catching_up, fixtures::order, support::TestDb};
 
 /// The outcome of a case.
 #[derive(Clone, Debug, Default)]

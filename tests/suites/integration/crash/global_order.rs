@@ -3,16 +3,13 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
+use outbox_test_support::{child::Child, fixtures::transfers::transfer_concurrently, wait::until};
 
 use super::{
     case_filter,
     fault::Scenario,
     report,
     stack::{Backends, Stack},
-};
-use crate::{
-    drill::{child::Child, until},
-    end_to_end::stream::transfer_concurrently,
 };
 
 const APPLIED: &str = "SELECT count(*) FROM effects";

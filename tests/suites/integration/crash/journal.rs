@@ -16,13 +16,11 @@ use outbox_brokers::{
     },
     redis,
 };
+use outbox_test_support::TestDb;
 use sea_orm::{ConnectionTrait as _, Statement};
 use uuid::Uuid;
 
-use crate::{
-    brokers::adapters::{Kafka, Nats, Rabbit, Redis},
-    support::TestDb,
-};
+use crate::brokers::adapters::{Kafka, Nats, Rabbit, Redis};
 
 /// Aggregate ID and sequence of each message. The messages of an aggregate are in the broker's order.
 pub type Journal = Vec<(String, i64)>;

@@ -16,18 +16,18 @@ use outbox_runtime::{
     transact,
     transport::{BoxPublisher, DatabaseBus, Destination, PublishError, Publisher, Source, StartFrom},
 };
-use rand::Rng as _;
-use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, sqlx::sqlite::SqliteJournalMode};
-use uuid::Uuid;
-
-use crate::{
-    brokers::adapters::{Kafka, Nats, Rabbit, Redis},
-    drill::notify_parent,
+use outbox_test_support::{
+    child::notify_parent,
     fixtures::{
         ledger::Booked,
         order::{Order, OrderEvent},
     },
 };
+use rand::Rng as _;
+use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, sqlx::sqlite::SqliteJournalMode};
+use uuid::Uuid;
+
+use crate::brokers::adapters::{Kafka, Nats, Rabbit, Redis};
 
 const AGGREGATES: u128 = 40;
 

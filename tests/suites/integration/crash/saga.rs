@@ -9,15 +9,12 @@ use checkout::{
     warehouse,
 };
 use outbox_runtime::{Consumer, Relay, ServiceBuilder, admin, saga::Saga, testing::conformance::Broker as _};
+use outbox_test_support::{Kind, TestDb, child::Child, wait::until};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 
 use super::{case_filter, program::connect, report, seed};
-use crate::{
-    brokers::adapters::Nats,
-    drill::{child::Child, until},
-    support::{Kind, TestDb},
-};
+use crate::brokers::adapters::Nats;
 
 const INITIAL_STOCK: i32 = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,16 +6,13 @@ use outbox_runtime::{
     testing::{conformance::Broker as _, fault::FaultPoint},
     transport::{ConsumerInfo, DatabaseBus, Source as _},
 };
+use outbox_test_support::{
+    Kind, TestDb, bus::enable_fanout, consumer::register, database_server::DatabaseServer, fixtures, network::Link,
+};
 use tempfile::NamedTempFile;
 
 use super::{fault::Scenario, journal, journal::Journal};
-use crate::{
-    brokers::adapters::{Kafka, Nats, Rabbit, Redis},
-    bus::fixture::enable_fanout,
-    end_to_end::register,
-    fixtures,
-    support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
-};
+use crate::brokers::adapters::{Kafka, Nats, Rabbit, Redis};
 
 /// A combination of database and transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,14 +13,14 @@ use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx, admin,
     consumer::{ConsumerBuilder, safe},
 };
+use outbox_test_support::{
+    TestDb,
+    cli::outbox_ok,
+    consumer::{Broker, event_of, fast_retries, until},
+};
 use serde_json::json;
 
 use super::{Billing, CardCharged, SECRET, Site, charge};
-use crate::{
-    cli::outbox::outbox_ok,
-    consumer::fixture::{Broker, event_of, fast_retries, until},
-    support::TestDb,
-};
 
 const SAFE: &str = "gateway returned HTTP 503";
 

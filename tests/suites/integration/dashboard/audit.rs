@@ -1,7 +1,8 @@
 //! The audit page, which folds adjacent skips into one row.
 
+use outbox_test_support::{Kind, TestDb};
+
 use super::{Page, Site};
-use crate::support::{Kind, TestDb};
 
 const DECLINED: [&str; 4] = ["billing", "skip", "ada", "declined"];
 

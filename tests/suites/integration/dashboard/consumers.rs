@@ -1,17 +1,19 @@
 //! The health of consumers, and the forms that control them.
 
 use outbox_runtime::admin::verify::Verify;
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{run_and_stop, shop::shop, until_health},
+    retention::age,
+};
 
 use super::{Billing, Page, SKIP, Site, audit_log};
 use crate::{
-    admin::verify::{self, run_and_stop},
+    admin::verify,
     cli::{
         lifecycle::{CATCHING_UP, store_catch_up},
         projections::{stop_totals, until_live},
     },
-    consumer::{heartbeat::until_health, shop::shop},
-    relay::age,
-    support::{Kind, TestDb},
 };
 
 const PAGE: &str = "consumer?name=billing";

@@ -1,7 +1,15 @@
 //! Following an event to its consumers, its cause and the events that it caused.
 
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::subscribe,
+    cli::outbox_ok,
+    consumer::{Broker, until},
+    publisher::Recorder,
+    relay::fast_relay,
+};
+
 use super::*;
-use crate::{cli::outbox::outbox_ok, relay::fast_relay, support::publisher::Recorder};
 
 /// Appends an event to `card` and returns its ID.
 async fn append(db: &TestDb, card: &str, sequence: i64) -> String {
@@ -118,7 +126,7 @@ async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
 
 #[tokio::test]
 async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
-    let db = TestDb::new(crate::support::Kind::Sqlite).await;
+    let db = TestDb::new(Kind::Sqlite).await;
     append(&db, "a", 1).await;
     let id = append(&db, "a", 2).await;
     let live = Recorder::new();
@@ -126,7 +134,7 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
-    crate::bus::fixture::subscribe(&db, "billing").await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     billing.broker.settle(&live.log()[1]).await;
     let site = Site::start(&db.conn).await;
     let fields = [("consumer", "billing"), ("id", id.as_str())];
@@ -142,7 +150,7 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
 
 #[tokio::test]
 async fn replay_command_of_a_gap_selects_its_tenant() {
-    let db = TestDb::new(crate::support::Kind::Sqlite).await;
+    let db = TestDb::new(Kind::Sqlite).await;
     let mut billing = Billing::start(&db);
     let mut event = charge("a", 2, 1);
     event.context.sequence_id = Some("acme/a".to_owned());
@@ -169,7 +177,7 @@ async fn aggregate_link_lists_the_events_of_its_tenant(db: TestDb) {
 
 #[tokio::test]
 async fn search_without_a_required_tenant_shows_a_warning() {
-    let db = TestDb::new(crate::support::Kind::Sqlite).await;
+    let db = TestDb::new(Kind::Sqlite).await;
     append(&db, "a", 1).await;
     let site = Site::start(&db.conn).await;
     let search = "events?aggregate_type=card&aggregate_id=a";

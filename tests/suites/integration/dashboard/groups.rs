@@ -6,12 +6,13 @@ use outbox_runtime::admin::{
     AdminError,
     repair::{Count, RepairFilter, Target},
 };
+use outbox_test_support::{
+    Kind, RETRY, TestDb,
+    cli::{outbox, outbox_ok},
+    consumer::Broker,
+};
 
 use super::*;
-use crate::{
-    cli::outbox::{outbox, outbox_ok},
-    support::{Kind, RETRY},
-};
 
 const BILLING: Target<'static> = Target::Consumer("billing");
 

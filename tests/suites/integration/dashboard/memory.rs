@@ -2,13 +2,13 @@
 
 use std::process::Stdio;
 
+use outbox_test_support::{TestDb, mysql_series};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     process::Command,
 };
 
 use super::{groups::group_form, *};
-use crate::support::mysql_series;
 
 const OUTBOX: &str = env!("CARGO_BIN_EXE_outbox-cli");
 const LIMIT_KIB: u64 = 200 * 1024;

@@ -20,15 +20,14 @@ use outbox_runtime::{
     consumer::permanent,
     prelude::*,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Broker, event_of, until},
+};
 use reqwest::{RequestBuilder, Url, redirect::Policy};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 use tokio::{net::TcpListener, sync::watch};
-
-use crate::{
-    consumer::fixture::{Broker, event_of, until},
-    support::{ConsumerBuilderExt as _, TestDb},
-};
 
 const PAGES: [&str; 8] = ["overview", "events", "quarantine", "timers", "sagas", "subscriptions", "catalogue", "audit"];
 const SECRET: &str = "4111-secret";

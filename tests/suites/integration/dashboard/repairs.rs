@@ -1,18 +1,17 @@
 //! Finding and repairing stuck events and sagas.
 
 use outbox_runtime::transport::PublishError;
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::until,
+    fixtures,
+    proxy::Wiretap,
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, save_orders},
+    saga::{Orchestrator, saga, wait_for},
+};
 
 use super::*;
-use crate::{
-    fixtures,
-    relay::{fast_relay, save_orders},
-    saga::fixture::{Orchestrator, saga, wait_for},
-    support::{
-        Kind,
-        proxy::Wiretap,
-        publisher::{Failing, Recorder},
-    },
-};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(db: TestDb) {

@@ -3,17 +3,16 @@
 use std::process::Stdio;
 
 use outbox_runtime::transport::PublishError;
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::create_tables,
+    network::{Link, LinkState},
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, save_orders},
+};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use super::*;
-use crate::{
-    relay::{fast_relay, save_orders},
-    support::{
-        Kind,
-        network::{Link, LinkState},
-        publisher::{Failing, Recorder},
-    },
-};
 
 #[tokio::test]
 async fn unauthorized_requests_are_rejected_and_change_nothing() {
@@ -176,7 +175,7 @@ async fn standalone_command_is_local_secret_and_read_only_by_default() {
 #[tokio::test]
 async fn publisher_errors_are_hidden_until_a_permitted_user_reveals_them() {
     let db = TestDb::new(Kind::Sqlite).await;
-    crate::fixtures::create_tables(&db).await;
+    create_tables(&db).await;
     save_orders(&db, 1, 2).await;
     let decide = |_: &Envelope| Err(PublishError::unavailable(SECRET));
     let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide });

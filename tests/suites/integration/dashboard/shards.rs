@@ -2,10 +2,10 @@
 
 use axum::{Router, http::request::Parts};
 use outbox_dashboard::{Access, Dashboard};
+use outbox_test_support::{Kind, TestDb};
 use tokio::net::TcpListener;
 
 use super::{Billing, SKIP, Site, audit_log, client};
-use crate::support::{Kind, TestDb};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn unavailable_database_does_not_hide_the_others(db: TestDb) {

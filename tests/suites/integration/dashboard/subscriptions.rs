@@ -1,10 +1,11 @@
 //! The subscriptions of the database transport.
 
+use outbox_test_support::{Kind, TestDb};
+
 use super::{Page, Site, audit_log};
 use crate::{
     admin::fanout::{move_to_broker, roll_back_relay},
     cli::subscriptions::start_billing,
-    support::{Kind, TestDb},
 };
 
 #[tokio::test]

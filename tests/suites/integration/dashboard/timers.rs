@@ -1,12 +1,14 @@
 //! Listing, cancelling and firing timers.
 
-use super::{Page, Site, audit_log};
-use crate::{
-    cli::timers::save_timer,
-    fixtures,
+use outbox_test_support::{
+    TestDb,
+    fixtures::{self, chore::store_hourly_timer},
+    publisher::Recorder,
     relay::fast_relay,
-    support::{TestDb, publisher::Recorder},
 };
+
+use super::{Page, Site, audit_log};
+use crate::cli::timers::save_timer;
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn timers_are_listed_escaped_and_filtered(db: TestDb) {
@@ -50,7 +52,7 @@ async fn timers_are_cancelled_and_fired_with_audit_entries(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn recurring_timer_is_labelled_and_explains_its_actions(db: TestDb) {
-    let id = crate::recurring::store_hourly_timer(&db).await.timer_id;
+    let id = store_hourly_timer(&db).await.timer_id;
     let site = Site::start(&db.conn).await;
     site.get("reader", "timers").await.assert(200, "(recurring)");
     site.get("operator", &format!("timer?id={id}")).await.assert(200, "extra occurrence");

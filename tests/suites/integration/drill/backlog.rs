@@ -3,12 +3,15 @@
 use std::time::Instant;
 
 use outbox_runtime::{Relay, admin};
-
-use super::{FillSpec, assert_once_and_in_order, fill, report};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    load::{FillSpec, fill, report},
+    proxy::Wiretap,
+    publisher::Recorder,
     relay::pending,
-    support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
+
+use super::assert_once_and_in_order;
 
 const EVENTS: i64 = 200_000;
 const ALERT_THRESHOLD: u64 = 150_000;

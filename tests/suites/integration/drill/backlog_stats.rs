@@ -3,15 +3,11 @@
 use std::time::Duration;
 
 use outbox_runtime::{Envelope, admin, transport::PublishError};
-
-use super::{FillSpec, fill, scale};
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    load::{FillSpec, fill, scale},
+    publisher::{Failing, Recorder},
     relay::{fast_relay, hold_for_an_hour, save_orders},
-    support::{
-        Kind, TestDb,
-        publisher::{Failing, Recorder},
-    },
 };
 
 #[databases(sqlite, postgres, mariadb)]

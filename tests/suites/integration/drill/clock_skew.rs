@@ -2,22 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use super::{assert_in_order, child::Child};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    child::{Child, faketime_env},
     fixtures,
+    publisher::Recorder,
     relay::{fast_relay, save_orders},
-    support::{Kind, TestDb, publisher::Recorder},
+    wait::until,
 };
 
-/// Returns the environment that shifts a process's clock by `offset` using libfaketime, which `tests/run` installs.
-pub fn faketime_env(offset: &str) -> Vec<(&'static str, String)> {
-    let locate = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/locate");
-    let output = std::process::Command::new(locate).arg("libfaketime").output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let library = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-    // Timers use the monotonic clock, which real clock skew does not affect.
-    vec![("LD_PRELOAD", library), ("FAKETIME", offset.to_owned()), ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into())]
-}
+use super::assert_in_order;
 
 async fn assert_no_lanes_stolen(db: TestDb, offset: &str, offset_seconds: i64) {
     fixtures::create_tables(&db).await;
@@ -35,7 +29,7 @@ async fn assert_no_lanes_stolen(db: TestDb, offset: &str, offset_seconds: i64) {
     // The child receives half of the lanes through a normal handover.
     status.wait_for(|status| status.lanes == 32 && status.live_relays == 2).await.unwrap();
     save_orders(&db, 40, 5).await;
-    super::until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 0).await;
+    until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 0).await;
     assert_eq!(status.borrow().lost_lanes, 0, "a live relay lost a lane");
     assert_eq!(db.count("SELECT max(fence) FROM outbox_lanes").await, 2);
     assert_eq!(status.borrow().live_relays, 2);

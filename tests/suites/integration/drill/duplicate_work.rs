@@ -3,12 +3,14 @@
 use std::{collections::HashSet, time::Duration};
 
 use outbox_runtime::Relay;
-
-use super::{FillSpec, assert_once_and_in_order, fill};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    load::{FillSpec, fill, scale},
+    publisher::Recorder,
     relay::pending,
-    support::{Kind, TestDb, publisher::Recorder},
 };
+
+use super::assert_once_and_in_order;
 
 /// Two relays drain a backlog with a 1 ms poll interval.
 async fn assert_no_duplicates(kind: Kind, events: i64) {
@@ -52,11 +54,11 @@ async fn rapid_polling_publishes_no_duplicates_on_postgres() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn rapid_polling_publishes_no_duplicates_on_mariadb() {
-    assert_no_duplicates(Kind::MariaDb, super::scale(10_000, 100_000)).await;
+    assert_no_duplicates(Kind::MariaDb, scale(10_000, 100_000)).await;
 }
 
 #[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rapid_polling_publishes_no_duplicates_on_sqlite() {
-    assert_no_duplicates(Kind::Sqlite, super::scale(10_000, 100_000)).await;
+    assert_no_duplicates(Kind::Sqlite, scale(10_000, 100_000)).await;
 }

@@ -6,15 +6,14 @@ use outbox_runtime::{
     event::DecodeError,
     transport::Incoming,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    child::{Child, notify_parent},
+    gateway::{Client, Fault, Gateway},
+};
 use sea_orm::DatabaseConnection;
 use tokio::sync::mpsc;
 use uuid::Uuid;
-
-use super::{child::Child, program::notify_parent};
-use crate::support::{
-    Kind, TestDb,
-    gateway::{Client, Fault, Gateway},
-};
 
 struct Order;
 impl EventSet for Order {

@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use super::{assert_once_and_in_order, child::Child};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    child::Child,
     fixtures,
+    publisher::Gated,
     relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{Kind, TestDb, publisher::Gated, signal::Signal},
+    signal::Signal,
 };
+
+use super::assert_once_and_in_order;
 
 async fn assert_frozen_relay_is_fenced(db: TestDb) {
     fixtures::create_tables(&db).await;

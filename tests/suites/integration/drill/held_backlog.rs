@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use outbox_runtime::{Envelope, transport::PublishError};
-
-use super::{FillSpec, fill, report, scale, until};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    load::{FillSpec, fill, report, scale},
+    proxy::Wiretap,
+    publisher::{Failing, Recorder},
     relay::fast_relay,
-    support::{
-        Kind, TestDb,
-        proxy::Wiretap,
-        publisher::{Failing, Recorder},
-    },
+    wait::until,
 };
 
 fn rejecting_publisher() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone> {

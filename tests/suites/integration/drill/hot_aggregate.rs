@@ -2,11 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use super::{FillSpec, SlowPublisher, assert_once_and_in_order, fill, report, scale};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    load::{FillSpec, fill, report, scale},
+    proxy::Wiretap,
+    publisher::Recorder,
     relay::{fast_relay, hold_for_an_hour},
-    support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
+
+use super::{SlowPublisher, assert_once_and_in_order};
 
 /// Queues `backlog` events of one aggregate that take 100 ms each, then `backlog` aggregates with one held event
 /// each, then 1,000 ordinary events.

@@ -2,14 +2,15 @@
 
 use std::collections::HashSet;
 
-use rand::Rng as _;
-
-use super::{child::Child, scale};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    child::Child,
     fixtures,
+    load::scale,
+    publisher::Recorder,
     relay::{fast_relay, pending, save_orders},
-    support::{Kind, TestDb, publisher::Recorder},
 };
+use rand::Rng as _;
 
 /// Each process writes events and runs a relay with a new ID.
 async fn assert_no_events_lost(kind: Kind, kills: usize, total: i64) {

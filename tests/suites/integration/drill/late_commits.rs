@@ -6,15 +6,16 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, TxPolicy},
     transact,
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    fixtures::{self, order::Order},
+    load::scale,
+    publisher::Recorder,
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
+};
 use rand::Rng as _;
 
-use super::{assert_once_and_in_order, scale};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{Failed, Kind, TestDb, publisher::Recorder},
-};
+use super::assert_once_and_in_order;
 
 /// Positions are assigned in one order and committed in another, while a relay polls continuously.
 #[databases(sqlite, extended(postgres, mariadb))]

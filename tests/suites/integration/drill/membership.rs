@@ -2,16 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::assert_in_order;
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    proxy::Wiretap,
+    publisher::{Gated, Recorder},
     relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{
-        Kind, TestDb,
-        proxy::Wiretap,
-        publisher::{Gated, Recorder},
-    },
 };
+
+use super::assert_in_order;
 
 /// One of three relays crashes, and another's heartbeat is blocked while the third takes over the lanes.
 #[stage(extended)]
@@ -72,7 +70,10 @@ async fn blocked_heartbeat_during_takeover_keeps_one_owner_per_lane() {
         .await
         .unwrap();
     save_orders(&db, 50, 4).await;
-    super::until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 0).await;
+    outbox_test_support::wait::until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| {
+        left == 0
+    })
+    .await;
     let counts = assert_in_order(&recorder.log());
     assert_eq!(counts.values().sum::<i64>(), 800, "events were lost");
     assert!(db.count("SELECT count(*) FROM claims WHERE owner = 'well'").await > 40);
@@ -120,7 +121,10 @@ async fn slow_publish_holds_no_transaction_and_blocks_no_other_relay() {
     assert_eq!(db.count(ended).await, 0, "a transaction was open until the server ended its session");
     assert!(gated.recorder.log().is_empty());
     gated.let_through(1_000);
-    super::until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 0).await;
+    outbox_test_support::wait::until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| {
+        left == 0
+    })
+    .await;
     assert_eq!(recorder.log().len() + gated.recorder.log().len(), 100);
     slow.stop().await.unwrap();
     fast.stop().await.unwrap();

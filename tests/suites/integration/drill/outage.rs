@@ -9,17 +9,17 @@ use std::{
 };
 
 use outbox_runtime::{Envelope, Relay, transport::PublishError};
-
-use super::{assert_once_and_in_order, child::Child, report, scale};
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    child::Child,
     fixtures,
+    load::{report, scale},
+    proxy::Wiretap,
+    publisher::{Failing, Recorder},
     relay::{pending, save_orders},
-    support::{
-        Kind, TestDb,
-        proxy::Wiretap,
-        publisher::{Failing, Recorder},
-    },
 };
+
+use super::assert_once_and_in_order;
 
 const RELAYS: usize = 10;
 

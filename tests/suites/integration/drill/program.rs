@@ -1,4 +1,4 @@
-//! The program that [`super::child::Child`] runs by default.
+//! The program that [`outbox_test_support::child::Child`] runs by default.
 
 use std::{env, future::poll_fn, path::PathBuf, task::Poll, time::Duration};
 
@@ -6,19 +6,13 @@ use outbox_runtime::{
     Envelope, Relay,
     transport::{Destination, PublishError, Publisher},
 };
+use outbox_test_support::{child::notify_parent, fixtures::order::Order};
 use sea_orm::{ConnectOptions, Database, sqlx::sqlite::SqliteJournalMode};
-
-use crate::fixtures::order::Order;
 
 /// Prints one line when a publish starts and another when it is acknowledged.
 struct PrintingPublisher {
     /// Acknowledgements are withheld until this file exists.
     gate: Option<PathBuf>,
-}
-
-#[allow(clippy::print_stdout, reason = "the parent process reads stdout")]
-pub fn notify_parent(line: &str) {
-    println!("{line}");
 }
 
 impl Publisher for PrintingPublisher {

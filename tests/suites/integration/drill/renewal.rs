@@ -5,12 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{SlowPublisher, assert_once_and_in_order};
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    proxy::Wiretap,
+    publisher::Recorder,
     relay::{fast_relay, pending, save_orders},
-    support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
+
+use super::{SlowPublisher, assert_once_and_in_order};
 
 const RENEWAL: &str = "l SET claim_until";
 const LEASE: Duration = Duration::from_secs(1);

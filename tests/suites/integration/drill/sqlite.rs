@@ -3,14 +3,15 @@
 use std::{fs, path::Path};
 
 use outbox_runtime::{aggregate::TxPolicy, transact};
-
-use super::{assert_once_and_in_order, scale};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    fixtures::{self, order::Order},
+    load::scale,
+    publisher::Recorder,
     relay::{long_lease_relay, pending, save_orders},
-    support::{Failed, Kind, TestDb, publisher::Recorder},
 };
+
+use super::assert_once_and_in_order;
 
 const WRITERS: usize = 8;
 

@@ -1,15 +1,14 @@
 //! A handler that saves an aggregate commits the new event atomically with its other writes.
 
 use outbox_runtime::{Consumer, Delivery, Tx, testing::LocalBus};
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
     fixtures::{
+        self,
         account::{Account, AccountEvent},
         order::{Order, OrderEvent},
     },
     relay::fast_relay,
-    support::{ConsumerBuilderExt as _, TestDb},
 };
 
 #[databases(sqlite, postgres, mariadb)]

@@ -9,18 +9,19 @@ use outbox_runtime::{
     transact,
     transport::Publisher as _,
 };
-use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, TransactionTrait as _};
-use serde_json::json;
-use tokio::time::{sleep, timeout};
-
-use super::register;
-use crate::{
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::register,
+    database_server::DatabaseServer,
     fixtures::{
         self,
         order::{Order, OrderEvent},
     },
-    support::{ConsumerBuilderExt as _, Kind, TestDb, database_server::DatabaseServer, network::Link},
+    network::Link,
 };
+use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, TransactionTrait as _};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
 
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 

@@ -8,13 +8,14 @@ use outbox_runtime::{
     testing::LocalBus,
     with_headers,
 };
-
-use crate::{
-    consumer::fixture::within,
-    fixtures,
-    fixtures::order::{Order, OrderRaised},
+use outbox_test_support::{
+    TestDb,
+    fixtures::{
+        self,
+        order::{Order, OrderRaised},
+    },
     relay::fast_relay,
-    support::TestDb,
+    wait::within,
 };
 
 const ACTOR: &str = " \"Ada\"\r\n\\ 🦀";

@@ -21,19 +21,21 @@ use outbox_runtime::{
     transact,
     transport::{DatabaseBus, Destination, PublishError, Publisher, StartFrom, Transport},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Failed, Kind, TestDb,
+    consumer::register,
+    drop_after,
+    fixtures::{
+        self,
+        order::{Order, OrderEvent},
+    },
+    load::report,
+    relay::{fast_relay, pending, save_orders},
+};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement, Value};
 use tokio::{sync::watch, task::JoinHandle};
 use uuid::Uuid;
-
-use super::register;
-use crate::{
-    drill::report,
-    fixtures,
-    fixtures::order::{Order, OrderEvent},
-    relay::{fast_relay, pending, save_orders},
-    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, drop_after},
-};
 
 const AGGREGATES: usize = 10;
 const WRITERS: usize = 32;

@@ -14,19 +14,24 @@ use outbox_runtime::{
     consumer::RebuildError,
     prelude::*,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::AUDIT,
+    fixtures::journal::{
+        self, Campaign, Discounted, Fault, Journal, Launched, NAME, Priced, Release, Sale, Sold, Tariff,
+    },
+    load::report,
+    projection::{caught_up, start},
+    replace,
+    wait::within,
+};
 use sea_orm::DatabaseTransaction;
 use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::{
-    journal::{self, Campaign, Discounted, Fault, Journal, Launched, NAME, Priced, Release, Sale, Sold, Tariff},
     journal_reference::{Event, EventType, Reference, Step},
     reference::{REPLACED_CENTS, Repair},
-};
-use crate::{
-    drill::report,
-    projection::fixture::{AUDIT, caught_up, start, within},
-    support::{Kind, TestDb, replace},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,12 +4,10 @@
 
 use std::collections::BTreeSet;
 
+use outbox_test_support::fixtures::journal::{Fault, Release};
 use proptest::strategy::BoxedStrategy;
 
-use super::{
-    journal::{Fault, Release},
-    reference::{REPLACED_CENTS, Repair, operation, pairs, pick},
-};
+use super::reference::{REPLACED_CENTS, Repair, operation, pairs, pick};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventType {

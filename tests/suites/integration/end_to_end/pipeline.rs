@@ -25,6 +25,18 @@ use outbox_runtime::{
     transport::{DatabaseBus, Destination, PublishError, Publisher, StartFrom},
     with_headers,
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    bus::enable_fanout,
+    consumer::catching_up,
+    fixtures::{
+        account::{Account, AccountEvent, Credited},
+        order::{self, Order, OrderEvent, OrderPlaced, OrderRaised},
+    },
+    publisher::Recorder,
+    relay::long_lease_relay,
+    replace_json,
+};
 use sea_orm::{ConnectionTrait as _, EntityTrait as _, Statement};
 use serde_json::json;
 use tokio::{
@@ -34,19 +46,8 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
-    catching_up,
     memory_broker::MemoryBroker,
     reference::{Key, ORDERS, REPLACED_CENTS, Reference, Repair, Role, Step, TimerChange, Transport, TxOutcome},
-};
-use crate::{
-    bus::fixture::enable_fanout,
-    fixtures::{
-        account::{Account, AccountEvent, Credited},
-        order,
-        order::{Order, OrderEvent, OrderPlaced, OrderRaised},
-    },
-    relay::long_lease_relay,
-    support::{Failed, Kind, TestDb, publisher::Recorder, replace_json},
 };
 
 /// The message of a failure in which a read model lacks an event.

@@ -9,18 +9,19 @@ use outbox_runtime::{
     testing::LocalBus,
     transact,
 };
-use sea_orm::{ConnectionTrait as _, Database, DbBackend, Statement, TransactionTrait as _};
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Failed, Kind, TestDb,
     fixtures::{
+        self,
         order::{Order, OrderEvent},
         payload::{Everything, Parcel, ParcelEvent},
     },
-    notify::listener::{next_payload, subscribe},
-    relay::{fast_relay, insert_without_notification, long_lease_relay, pending},
-    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, pooler::Pooler, publisher::Recorder},
+    notify::{insert_without_notification, next_payload, subscribe},
+    pooler::Pooler,
+    publisher::Recorder,
+    relay::{fast_relay, long_lease_relay, pending},
 };
+use sea_orm::{ConnectionTrait as _, Database, DbBackend, Statement, TransactionTrait as _};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -10,17 +10,15 @@ use outbox_runtime::{
     testing::LocalBus,
     transport::{ConsumerInfo, Incoming, LagFuture, SourceError},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{Broker, until},
+    fixtures::order::{self, Order, OrderEvent},
+    publisher::{Gated, Recorder},
+    wait::within,
+};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-
-use crate::{
-    consumer::fixture::{Broker, until, within},
-    fixtures::order::{self, Order, OrderEvent},
-    support::{
-        Kind, TestDb,
-        publisher::{Gated, Recorder},
-    },
-};
 
 async fn accept(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
     Ok(())

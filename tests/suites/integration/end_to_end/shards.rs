@@ -16,27 +16,22 @@ use outbox_runtime::{
     transact, transact_once,
     transport::{Destination, PublishError, Publisher},
 };
-use sea_orm::{ConnectionTrait as _, EntityTrait as _};
-
-use crate::{
-    admin::verify::{resolve, verification},
-    bus::fixture::{open, raise, start_relay},
-    cli::outbox::outbox_ok,
-    consumer::{
-        fixture::{Broker, within},
-        shop::publish,
-    },
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{open, raise, start_relay},
+    cli::outbox_ok,
+    consumer::{Broker, shop::publish},
     fixtures::{
         ledger::Wallet,
         tally::{self, Raised, Tally, TallyEvent},
     },
+    publisher::{Failing, Recorder},
     relay::long_lease_relay,
-    saga::fixture::{Orchestrator, envelope, placed, saga},
-    support::{
-        Kind, TestDb,
-        publisher::{Failing, Recorder},
-    },
+    saga::{Orchestrator, envelope, placed, saga},
+    verify::{resolve, verification},
+    wait::within,
 };
+use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 
 async fn shard(kind: Kind, producer_id: &str) -> TestDb {
     let db = TestDb::new(kind).await;

@@ -22,6 +22,11 @@ use std::{
 };
 
 use outbox_runtime::__private::test_hooks::{Mutation, enable_mutation};
+use outbox_test_support::{
+    Kind, block_on,
+    fixtures::journal::{Fault, Release},
+    load::{report, scale},
+};
 use proptest::{
     strategy::{Just, Strategy},
     test_runner::{Config, RngSeed, TestError, TestRunner},
@@ -29,14 +34,9 @@ use proptest::{
 use proptest_state_machine::Sequential;
 
 use super::{
-    journal::{Fault, Release},
     journal_pipeline, journal_reference,
     pipeline::{MISSING_ROW, Pipeline},
     reference::{Reference, Role, Step, Transport, TxOutcome},
-};
-use crate::{
-    drill::{report, scale},
-    support::{Kind, block_on},
 };
 
 /// Runs the steps and then the repairs. Calls `on_step` before each of the former.

@@ -20,58 +20,20 @@ use outbox_runtime::{
     replay::{Replay, ReplayError, Selection},
     testing::{LocalBus, MockOutbox},
 };
-use rand::Rng as _;
-use sea_orm::{DbBackend, DbErr, MockDatabase, MockExecResult};
-
-use crate::{
-    consumer::fixture::{until, within},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::until,
     fixtures::{
         self,
         ledger::{self, Booked, Fee, Wallet},
         tally::Tally,
+        transfers::transfer_concurrently,
     },
+    publisher::{Failing, Recorder},
     relay::fast_relay,
-    support::{
-        ConsumerBuilderExt as _, Kind, TestDb,
-        publisher::{Failing, Recorder},
-    },
+    wait::within,
 };
-
-const WRITERS: usize = 32;
-const WALLETS: i64 = 10;
-
-/// Runs concurrent transfers, of which one in five is rolled back, and returns the event IDs in commit order.
-///
-/// The transfers lock wallets in random order and are not retried, so a deadlock fails the test.
-pub async fn transfer_concurrently(db: &TestDb, transfers_per_writer: usize) -> Vec<String> {
-    db.create_table(ledger::Entity).await;
-    save_all(&mut (0..WALLETS).map(Wallet::open).collect::<Vec<_>>(), &db.conn).await.unwrap();
-    let pool = db.connect_with(if db.kind == Kind::Sqlite { 1 } else { WRITERS.try_into().unwrap() }).await;
-    let committed = Mutex::new(Vec::new());
-    let transfer = async |tx: &Tx| -> Result<(), DbErr> {
-        let from = rand::rng().random_range(0..WALLETS);
-        let to = (from + rand::rng().random_range(1..WALLETS)) % WALLETS;
-        let mut ids = Vec::new();
-        for (wallet, cents) in [(from, -1), (to, 1)] {
-            ids.push(Wallet::load(tx, wallet).await?.book(cents).save(tx).await?.events[0].event_id.to_string());
-        }
-        if rand::rng().random_ratio(1, 5) {
-            return Err(DbErr::RecordNotInserted);
-        }
-        // This is the last action before `COMMIT`, and is independent of the library's sequence numbers.
-        committed.lock().unwrap().extend(ids);
-        Ok(())
-    };
-    let writer = async || {
-        for _ in 0..transfers_per_writer {
-            let result = Box::pin(transact(&pool, TxPolicy::default().max_attempts(1), &transfer)).await;
-            assert!(matches!(result, Ok(()) | Err(DbErr::RecordNotInserted)), "{result:?}");
-        }
-    };
-    futures_util::future::join_all((0..WRITERS).map(|_| writer())).await;
-    pool.close().await.unwrap();
-    committed.into_inner().unwrap()
-}
+use sea_orm::{DbBackend, DbErr, MockDatabase, MockExecResult};
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {

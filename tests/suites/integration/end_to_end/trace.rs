@@ -13,15 +13,16 @@ use outbox_runtime::{
     testing::LocalBus,
     transport::{Destination, PublishError, Publisher},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    fixtures::{
+        self,
+        order::{Order, OrderEvent},
+    },
+};
 use tracing::{Instrument as _, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
-
-use crate::{
-    fixtures,
-    fixtures::order::{Order, OrderEvent},
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-};
 
 /// Rejects the first publish.
 struct RejectOnce(LocalBus, AtomicBool);

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{
+        self,
+        payload::{Everything, Parcel, ParcelEvent},
+    },
+};
 use proptest::{
     prelude::*,
     test_runner::{Config, TestRunner},
-};
-
-use crate::{
-    fixtures,
-    fixtures::payload::{Everything, Parcel, ParcelEvent},
-    support::{Kind, TestDb},
 };
 
 /// Saves one event per pair and returns the decoded pairs in order.

@@ -7,17 +7,18 @@ use outbox_runtime::{
     event::{MAX_PAYLOAD_DEPTH, PayloadError},
     prelude::*,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{
+        self,
+        payload::{Everything, Keyed, Parcel},
+    },
+    proxy::Wiretap,
+};
 use serde_json::json;
 
 use super::round_trip::nest;
-use crate::{
-    fixtures,
-    fixtures::{
-        invalid::{Found, Inner, Odd, Unserializable},
-        payload::{Everything, Keyed, Parcel},
-    },
-    support::{Kind, TestDb, proxy::Wiretap},
-};
+use crate::event::invalid::{self, Found, Inner, Odd, Unserializable};
 
 /// Returns invalid values, each with the expected error kind and path.
 fn invalid_values() -> Vec<(Inner, &'static str, &'static str)> {
@@ -75,7 +76,7 @@ fn payload_error_reports_kind_and_path() {
 #[databases(sqlite, postgres, mariadb)]
 async fn invalid_payload_is_rejected_and_root_stays_usable(db: TestDb) {
     fixtures::create_tables(&db).await;
-    db.create_table(fixtures::invalid::Entity).await;
+    db.create_table(invalid::Entity).await;
     for (id, (what, kind, _)) in (0..).zip(invalid_values()) {
         let mut root = Odd::with_id(id);
         root.emit(Found { what: Inner::Pair(1.0, 1.0) });
@@ -107,7 +108,7 @@ async fn invalid_payload_is_rejected_and_root_stays_usable(db: TestDb) {
 async fn invalid_payload_sends_no_statement() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    db.create_table(fixtures::invalid::Entity).await;
+    db.create_table(invalid::Entity).await;
     let (tap, pool) = Wiretap::on(&db).await;
     for (what, ..) in invalid_values() {
         let mut root = Odd::with_id(1);

@@ -1,6 +1,7 @@
 //! Tests of payload validation, encoding and redaction.
 
 mod floats;
+mod invalid;
 mod invalid_payloads;
 mod malformed_input;
 mod read_back;

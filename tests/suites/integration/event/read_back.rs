@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use outbox_runtime::{aggregate::SaveError, event::PayloadError, prelude::*};
+use outbox_test_support::TestDb;
 use sea_orm::entity::prelude::*;
-
-use crate::support::TestDb;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "till.paid", version = 1, redact(secret))]

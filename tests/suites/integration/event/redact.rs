@@ -11,17 +11,20 @@ use outbox_runtime::{
     event::{DecodeError, EventDescriptor, redacted},
     prelude::*,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    cli::outbox_ok,
+    consumer::{Broker, event_of, fast_retries, last_errors, until},
+    log::Logged,
+    replace_json,
+    wait::within,
+};
 use proptest::prelude::*;
 use sea_orm::entity::prelude::*;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 use self::shapes::PassportShown;
-use crate::{
-    cli::outbox::outbox_ok,
-    consumer::fixture::{Broker, event_of, fast_retries, last_errors, until, within},
-    support::{ConsumerBuilderExt as _, Kind, TestDb, log::Logged},
-};
 
 #[path = "../../ui/pass/redact.rs"]
 #[allow(clippy::unnecessary_wraps, reason = "upcast functions return `Result`")]
@@ -276,7 +279,7 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
         repair::Replacement::from_json("passport.shown", version, &redacted("passport.shown", 3, &event.payload));
     assert!(matches!(&result, Err(AdminError::Redacted(name)) if name == "documentNumber"), "{result:?}");
     let payload = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
-    let change = crate::support::replace_json("passport.shown", version, &payload);
+    let change = replace_json("passport.shown", version, &payload);
     repair::apply(&db.conn, Target::Consumer("border"), id, None, change, audit).await.unwrap();
     assert_eq!(within(received.recv()).await.unwrap(), "s3cr3t too");
 }

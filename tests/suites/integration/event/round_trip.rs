@@ -8,14 +8,16 @@ use outbox_runtime::{
     event::{EventOf, MAX_PAYLOAD_DEPTH},
     prelude::*,
 };
+use outbox_test_support::{
+    TestDb,
+    fixtures::{
+        self,
+        payload::{Empty, Everything, Parcel, ParcelEvent},
+    },
+    publisher::Recorder,
+};
 use serde_json::{Value, json};
 use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    fixtures::payload::{Empty, Everything, Parcel, ParcelEvent},
-    support::{TestDb, publisher::Recorder},
-};
 
 /// Saves the event and reads it back from its row.
 async fn round_trip<E: DomainEvent + EventOf<Parcel>>(db: &TestDb, event: E) -> ParcelEvent {

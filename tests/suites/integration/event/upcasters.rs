@@ -10,58 +10,15 @@ use outbox_runtime::{
     event::{EventDescriptor, UpcasterError},
     prelude::*,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    consumer::{Added, Broker, add, event_of, last_errors, make_ledger, parked, shop::shop},
+    fixtures::road::{Fare, Toll},
+    wait::within,
+};
 use serde_json::{Value, json};
 
-use crate::{
-    consumer::{
-        fixture::{Added, Broker, add, event_of, last_errors, make_ledger, parked, within},
-        shop::shop,
-    },
-    schema::{LockDir, single_problem},
-    support::{Kind, TestDb},
-};
-
-/// Has no `#[upcaster]` functions.
-#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "toll.charged", version = 5)]
-#[changed(in = 2, external)]
-#[changed(in = 3, renamed(amount => euros))]
-#[changed(in = 4, removed(euros: i64), added(cents), external)]
-#[changed(in = 5, renamed(cents => total))]
-struct Toll {
-    total: i64,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "fare.set", version = 3, retired)]
-#[changed(in = 2, external)]
-#[changed(in = 3, external)]
-#[allow(clippy::duplicated_attributes, reason = "Clippy ignores the values of `in`")]
-struct OldFare {
-    amount: String,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "fare.set", version = 4, formerly = "fare.fixed")]
-#[changed(in = 4, from = OldFare, external)]
-struct Fare {
-    amount: i64,
-}
-
-#[upcaster(event = OldFare, from = 1)]
-fn unwrap_list(old: Value, _: &EventContext) -> Result<Value, &'static str> {
-    old.get(0).cloned().ok_or("empty list")
-}
-
-#[upcaster(event = OldFare, from = 2)]
-fn name_amount(old: Value, _: &EventContext) -> Result<Value, BoxError> {
-    Ok(json!({ "amount": old }))
-}
-
-#[upcaster]
-fn parse_amount(old: OldFare, _: &EventContext) -> anyhow::Result<FareV4> {
-    Ok(FareV4 { amount: old.amount.parse()? })
-}
+use crate::schema::{LockDir, single_problem};
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "gong.struck", version = 2, retired)]

@@ -11,18 +11,17 @@ use outbox_runtime::{
     notify::{Notifications, Notifier},
     relay::{RelayError, RelayStatus},
 };
-use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as _, sqlx::postgres::PgListener};
-
-use crate::{
-    fixtures,
-    fixtures::order::Order,
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    notify::{TIMEOUT, channel, insert_without_notification, listener, next_payload, subscribe},
+    proxy::Wiretap,
+    publisher::Recorder,
     relay::fast_relay,
-    support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
+use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as _};
 
 const NEVER: Duration = Duration::from_hours(1);
-/// Long enough for a busy machine. Only a failing test reaches it.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn wait_for_status(relay: &Relay, condition: impl FnMut(&RelayStatus) -> bool) {
     let mut status = relay.status();
@@ -38,41 +37,6 @@ async fn postgres() -> TestDb {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     db
-}
-
-/// Inserts a pending event with plain SQL, bypassing both the in-process signal and `NOTIFY`.
-pub async fn insert_without_notification(db: &TestDb, nth: u32) {
-    let id = format!("00000000-0000-7000-8000-{nth:012}");
-    db.run(&format!(
-        "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
-           event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
-         schema_version, payload, occurred_at)
-         VALUES ((SELECT producer_id FROM outbox_meta), 'order', '{id}', \
-           '{id}', 'order', '{id}', 1, 'order.raised', 1, '{{\"by_cents\": 1}}', now())"
-    ))
-    .await;
-    db.run(&format!("INSERT INTO outbox_pending (lane, event_id) VALUES (3, '{id}')")).await;
-}
-
-async fn channel(db: &TestDb) -> String {
-    let sql = "SELECT 'outbox_' || oid::text FROM pg_namespace WHERE nspname = current_schema()";
-    db.texts(sql).await.remove(0)
-}
-
-async fn listener(db: &TestDb, channel: &str) -> PgListener {
-    let mut listener = PgListener::connect(&db.url).await.unwrap();
-    listener.listen(channel).await.unwrap();
-    listener
-}
-
-/// Listens on the channel of the outbox in `db`.
-pub async fn subscribe(db: &TestDb) -> PgListener {
-    listener(db, &channel(db).await).await
-}
-
-pub async fn next_payload(listener: &mut PgListener) -> String {
-    let received = tokio::time::timeout(TIMEOUT, listener.recv()).await;
-    received.expect("no notification arrived").unwrap().payload().to_owned()
 }
 
 const FROM_BACKENDS_NAMED: &str = "FROM pg_stat_activity WHERE datname = current_database() AND application_name =";

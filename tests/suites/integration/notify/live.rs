@@ -8,6 +8,13 @@ use std::{future::ready, io, time::Duration};
 use axum::{Router, extract::State, response::IntoResponse as _, routing::get};
 use futures_util::StreamExt as _;
 use outbox_runtime::prelude::*;
+use outbox_test_support::{
+    TestDb,
+    fixtures::{
+        self,
+        order::{Order, OrderPlaced},
+    },
+};
 use tokio::{
     net::TcpListener,
     sync::oneshot,
@@ -16,13 +23,6 @@ use tokio::{
 };
 
 use self::updates::Updates;
-use crate::{
-    fixtures::{
-        self,
-        order::{Order, OrderPlaced},
-    },
-    support::TestDb,
-};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RESYNC: &str = "event: resync\ndata: all\n\n";

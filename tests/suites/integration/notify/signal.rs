@@ -7,14 +7,13 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, TxPolicy},
     transact,
 };
-use sea_orm::TransactionTrait as _;
-
-use crate::{
-    fixtures,
-    fixtures::order::Order,
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    publisher::Recorder,
     relay::fast_relay,
-    support::{Kind, TestDb, publisher::Recorder},
 };
+use sea_orm::TransactionTrait as _;
 
 const NEVER: Duration = Duration::from_hours(1);
 

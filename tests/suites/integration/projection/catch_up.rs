@@ -12,10 +12,18 @@ use outbox_runtime::{
     admin::{self, ConsumerProgress},
     prelude::*,
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{move_all, subscribe, until_read},
+    consumer::{AUDIT, fast_retries, shop::Gate, until},
+    projection::{
+        Activity, Joined, apply, catch_up, caught_up, create_model, gated, is_caught_up, join, model, order,
+        require_user, seed, start, totals, totals_then, until_progress, visit,
+    },
+    retention::{age, published_long_ago},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
-
-use super::fixture::*;
-use crate::{bus::fixture::subscribe, consumer::fixture::fast_retries, relay::age};
 
 /// Checks a catch-up, and rebuilds with both kinds of batching.
 async fn assert_counts_every_order(db: &TestDb, count: i64) {

@@ -1,9 +1,21 @@
 //! A projection never claims to have caught up if it may lack events.
 
 use outbox_runtime::{admin::ConsumerProgress, consumer::RebuildError, prelude::*, transport::StartFrom};
-
-use super::fixture::*;
-use crate::{consumer::shop, relay::age};
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, until_read},
+    consumer::{
+        Broker,
+        shop::{self, Gate},
+        until,
+    },
+    projection::{
+        Activity, Joined, apply, assert_waits_for, catch_up, caught_up, create_model, expire, gated, is_caught_up,
+        join, model, order, seed, start, start_on_broker, totals, until_progress, visit,
+    },
+    retention::{age, published_long_ago},
+    wait::within,
+};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn expired_events_make_a_projection_wait_while_its_service_runs(db: TestDb) {

@@ -8,15 +8,24 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     retention::Retention,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, connect, enable_fanout, move_all, publish_all, receive, subscribe, until_read},
+    consumer::{AUDIT, make_ledger, shop::Gate},
+    cost::cost,
+    mysql_series,
+    projection::{
+        Joined, LEASE, Ordered, User, assert_waits_for, catch_up, caught_up, expire, join,
+        journal::{applied, journal, record, without_handlers},
+        order, start, until_progress,
+    },
+    publisher::Recorder,
+    retention::{HOUR, age, fast_cleanup, published_long_ago},
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
 
-use super::{fixture::*, journal::*};
-use crate::{
-    bus::fixture::{connect, enable_fanout, publish_all, receive, subscribe},
-    relay::age,
-    retention::policy::{HOUR, fast_cleanup},
-    support::{Kind, cost::cost, mysql_series, publisher::Recorder},
-};
+use super::journal::*;
 
 const PROTECTIONS: &str = "SELECT count(protected_at) FROM outbox_subscriptions";
 const SKIP_TO_END: &str =

@@ -12,19 +12,22 @@ use outbox_runtime::{
     prelude::*,
     testing::TestService,
 };
+use outbox_test_support::{
+    Failed, TestDb,
+    bus::bus,
+    cli::{outbox, outbox_ok},
+    consumer::fast_retries,
+    fixtures::tally::{self, Tally},
+    projection::{
+        Activity, Joined, LEASE, Ordered, User, Visited, expire, join, journal::record, order, start, until_progress,
+    },
+    retention::published_long_ago,
+    wait::within,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
 use tokio::sync::watch;
 
-use super::{
-    fixture::*,
-    journal::{record, repair_event, until_current, until_stopped},
-};
-use crate::{
-    cli::outbox::{outbox, outbox_ok},
-    consumer::fixture::fast_retries,
-    fixtures::tally::{self, Tally},
-    support::Failed,
-};
+use super::journal::{repair_event, until_current, until_stopped};
 
 type Writes = Vec<IndexWrite<i64, String>>;
 

@@ -1,16 +1,22 @@
 //! Several instances of a projection, and what its transactions may do.
 
 use outbox_runtime::{consumer::ConsumerError, prelude::*};
-use sea_orm::TransactionTrait as _;
-
-use super::fixture::*;
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, until_read},
     consumer::{
-        fixture::{fast_retries, last_errors},
-        shop,
+        Broker, fast_retries, last_errors,
+        shop::{self, Gate},
+        until,
     },
-    support::{Kind, database_server::DatabaseServer},
+    database_server::DatabaseServer,
+    projection::{
+        Joined, LEASE, User, Visited, apply, catch_up, caught_up, create_model, join, model, order, require_user, seed,
+        start, start_on_broker, totals, totals_then,
+    },
+    wait::within,
 };
+use sea_orm::TransactionTrait as _;
 
 #[databases(sqlite, postgres, mariadb)]
 async fn standby_is_ready_and_takes_over_after_a_stop(db: TestDb) {

@@ -1,4 +1,4 @@
-//! A read model that records the order in which it has applied events.
+//! Failing variants of the `journal` read model, and helpers that observe and repair it.
 
 use std::time::Duration;
 
@@ -10,29 +10,22 @@ use outbox_runtime::{
     prelude::*,
     transport::{ConsumerInfo, Incoming, LagFuture, SourceError},
 };
+use outbox_test_support::{
+    TestDb,
+    consumer::AUDIT,
+    projection::{
+        Activity,
+        journal::{record, without_handlers},
+        until_progress,
+    },
+};
 use tokio::sync::watch;
 use uuid::Uuid;
-
-use super::fixture::{AUDIT, Activity, TestDb, until_progress};
-pub use crate::consumer::fixture::make_ledger;
-use crate::consumer::fixture::{Added, add, fast_retries};
 
 /// Only a failing test waits this long.
 pub const TIMEOUT: Duration = Duration::from_mins(1);
 
-pub async fn record<E: Send>(_: E, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    add(Added::<1> { amount: 0 }, delivery, tx).await
-}
-
-pub fn without_handlers(db: &TestDb) -> ProjectionBuilder {
-    Projection::builder(db.conn.clone(), "journal").table("ledger").retries(fast_retries())
-}
-
-pub fn journal(db: &TestDb) -> ProjectionBuilder {
-    without_handlers(db).on(record::<Activity>)
-}
-
-/// Like [`journal`], but returns `error` for the events of user 2.
+/// Like `journal`, but returns `error` for the events of user 2.
 pub fn failing_with(db: &TestDb, error: fn() -> HandlerError) -> ProjectionBuilder {
     without_handlers(db).on(async move |event: Activity, delivery: Delivery, tx: &Tx| {
         if delivery.aggregate_id() == "2" {
@@ -44,11 +37,6 @@ pub fn failing_with(db: &TestDb, error: fn() -> HandlerError) -> ProjectionBuild
 
 pub fn failing(db: &TestDb) -> ProjectionBuilder {
     failing_with(db, || HandlerError::msg("injected failure"))
-}
-
-/// Returns the aggregate ID of each applied event, in order and separated by spaces.
-pub async fn applied(db: &TestDb) -> String {
-    db.texts("SELECT aggregate FROM ledger ORDER BY id").await.join(" ")
 }
 
 /// Returns the ID of the first event with this aggregate ID.

@@ -1,7 +1,5 @@
 //! Projections, and how both kinds of consumer treat the events that precede them.
 
-pub mod fixture;
-
 mod catch_up;
 mod completeness;
 mod history;

@@ -1,14 +1,22 @@
 //! A consumer or projection moves from the feed to a broker, and back.
 
 use outbox_runtime::{Envelope, admin, prelude::*};
-
-use super::{fixture::*, journal::IdleSource};
-use crate::{
-    bus::fixture::until_empty,
-    cli::outbox::outbox,
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, move_all, until_empty, until_read},
+    cli::outbox,
+    consumer::{AUDIT, Broker, until},
+    projection::{
+        Activity, Joined, apply, assert_waits_for, caught_up, create_model, expire, is_caught_up, join, model, order,
+        start, start_on_broker, totals, visit,
+    },
+    publisher::Recorder,
     relay::long_lease_relay,
-    support::{Kind, publisher::Recorder},
+    retention::published_long_ago,
+    wait::within,
 };
+
+use super::journal::IdleSource;
 
 async fn add_user(event: Joined, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
     apply(Activity::Joined(event), delivery, tx).await

@@ -16,18 +16,18 @@ use outbox_runtime::{
     prelude::*,
     retention::Retention,
 };
+use outbox_test_support::{
+    Failed, TestDb,
+    bus::bus,
+    cli::outbox,
+    consumer::{AUDIT, until},
+    fixtures::journal::{self, Discounted, Fault, Journal, NAME, Priced, Release, Sale, Sold, Tariff},
+    projection::{catch_up, caught_up, start, until_progress},
+    retention::{HOUR, age, fast_cleanup, published_long_ago},
+    wait::within,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseTransaction};
 use uuid::Uuid;
-
-use super::fixture::{
-    AUDIT, TestDb, bus, catch_up, caught_up, published_long_ago, start, until, until_progress, within,
-};
-use crate::{
-    cli::outbox::outbox,
-    end_to_end::journal::{self, Discounted, Fault, Journal, NAME, Priced, Release, Sale, Sold, Tariff},
-    retention::policy::{HOUR, age, fast_cleanup},
-    support::Failed,
-};
 
 /// Saves a price in a transaction that the caller commits.
 async fn begin_price(db: &TestDb, cents: i64) -> (DatabaseTransaction, Uuid) {

@@ -12,14 +12,20 @@ use outbox_runtime::{
     prelude::*,
     transport::Lag,
 };
-
-use super::{fixture::*, journal::*};
-use crate::{
-    bus::fixture::enable_fanout,
-    consumer::{fixture::event, heartbeat::Lagging, shop},
-    relay::age,
-    retention::policy::HOUR,
+use outbox_test_support::{
+    TestDb,
+    bus::{enable_fanout, until_read},
+    consumer::{Broker, Lagging, event, make_ledger, shop, until},
+    projection::{
+        Joined, User, catch_up, caught_up, join,
+        journal::{applied, journal},
+        start, start_on_broker, until_progress,
+    },
+    retention::{HOUR, age},
+    wait::within,
 };
+
+use super::journal::*;
 
 async fn is_within(db: &TestDb, max_lag: Duration) -> bool {
     Projection::is_caught_up(&db.conn, "journal", max_lag).await.unwrap()

@@ -9,10 +9,21 @@ use outbox_runtime::{
     prelude::*,
     transport::StartFrom,
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{move_all, until_read},
+    consumer::{
+        AUDIT, last_errors,
+        shop::{self, Gate},
+        until,
+    },
+    projection::{
+        Activity, Buy, LEASE, User, Visited, apply, catch_up, caught_up, expire, gated, is_caught_up, join, model,
+        order, reset, seed, start, start_on_broker, totals, until_progress,
+    },
+    wait::within,
+};
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
-
-use super::fixture::*;
-use crate::consumer::{fixture::last_errors, shop};
 
 /// Returns the error of a rebuild, which must change nothing.
 async fn refusal<R>(db: &TestDb, projection: ProjectionBuilder, reset: R) -> RebuildError

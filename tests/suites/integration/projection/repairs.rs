@@ -14,11 +14,23 @@ use outbox_runtime::{
     event::Erased,
     prelude::*,
 };
+use outbox_test_support::{
+    TestDb,
+    bus::until_read,
+    consumer::{AUDIT, make_ledger, until},
+    projection::{
+        catch_up, caught_up, expire, join,
+        journal::{applied, journal, without_handlers},
+        start, until_progress,
+    },
+    replace,
+    retention::published_long_ago,
+    wait::within,
+};
 use sea_orm::ConnectionTrait as _;
 use uuid::Uuid;
 
-use super::{fixture::*, journal::*};
-use crate::support::replace;
+use super::journal::*;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "renter.housed", version = 1, redact(street))]

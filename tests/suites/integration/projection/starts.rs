@@ -2,9 +2,14 @@
 
 use chrono::Utc;
 use outbox_runtime::{admin, consumer::ConsumerError, prelude::*, transport::StartFrom};
-
-use super::fixture::*;
-use crate::{relay::age, retention::policy::HOUR};
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, move_all, until_read},
+    consumer::{AUDIT, until},
+    projection::{Ordered, User, Visited, assert_waits_for, catch_up, caught_up, expire, order, start},
+    retention::{HOUR, age, published_long_ago},
+    wait::within,
+};
 
 const BILLS: &str = "SELECT count(*) FROM outbox_events WHERE event_type = 'user.visited'";
 

@@ -11,9 +11,21 @@ use outbox_runtime::{
     consumer::{ConsumerError, permanent, unavailable},
     prelude::*,
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, move_all, until_read},
+    consumer::{fast_retries, make_ledger, until},
+    projection::{
+        Activity, Joined, Ordered, Visited, apply, catch_up, caught_up, create_model, join,
+        journal::{applied, journal, record, without_handlers},
+        model, order, require_user, start, totals_then, until_progress, visit,
+    },
+    replace,
+    retention::HOUR,
+    wait::within,
+};
 
-use super::{fixture::*, journal::*};
-use crate::{consumer::fixture::fast_retries, retention::policy::HOUR, support::replace};
+use super::journal::*;
 
 #[databases(sqlite, postgres, mariadb)]
 async fn no_event_overtakes_a_failure_in_a_batch_or_after_a_takeover(db: TestDb) {

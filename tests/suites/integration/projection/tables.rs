@@ -5,9 +5,17 @@ use outbox_runtime::{
     consumer::{ConsumerError, RebuildError, RebuildReport},
     prelude::*,
 };
-
-use super::fixture::*;
-use crate::{bus::fixture::messages, fixtures::tally};
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, messages, until_read},
+    consumer::{AUDIT, until},
+    fixtures::tally,
+    projection::{
+        apply, assert_waits_for, catch_up, caught_up, create_model, is_caught_up, join, model, order, reset, seed,
+        start, totals, until_progress,
+    },
+    wait::within,
+};
 
 fn undeclared(db: &TestDb, name: &str) -> ProjectionBuilder {
     Projection::builder(db.conn.clone(), name).on(apply)

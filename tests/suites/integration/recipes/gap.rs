@@ -7,12 +7,15 @@ use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*, sea_query::OnConflict};
 
 // ANCHOR_END: imports
-use super::order::{self, Order, OrderEvent, OrderPlaced, OrderSnapshot};
-use crate::{
-    cli::outbox::{CliOutput, outbox},
-    consumer::fixture::{Broker, parked},
-    support::TestDb,
+use outbox_test_support::{
+    TestDb,
+    cli::{CliOutput, outbox},
+    consumer::{Broker, parked},
+    fixtures::create_tables,
+    relay::save_orders,
 };
+
+use super::order::{self, Order, OrderEvent, OrderPlaced, OrderSnapshot};
 
 mod total {
     use sea_orm::entity::prelude::*;
@@ -179,8 +182,8 @@ async fn idle_order_is_corrected_even_if_its_loss_was_acknowledged_first(db: Tes
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn gap_of_an_unhandled_aggregate_needs_no_snapshot(db: TestDb) {
     let mut scenario = Box::pin(Scenario::start(db, &[2])).await;
-    crate::fixtures::create_tables(&scenario.producer).await;
-    crate::relay::save_orders(&scenario.producer, 1, 3).await;
+    create_tables(&scenario.producer).await;
+    save_orders(&scenario.producer, 1, 3).await;
     scenario.deliver().await;
     scenario.expire_log().await;
     assert_eq!(scenario.consumer.rows("consumer_parked").await, 5);

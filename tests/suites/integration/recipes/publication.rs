@@ -6,12 +6,12 @@ use std::time::Duration;
 use sea_orm::{DbBackend, Statement, entity::prelude::*};
 
 // ANCHOR_END: imports
-use super::order::{self, Order};
-use crate::{
-    admin::fanout::run_relay,
-    bus::fixture::{move_all, subscribe},
-    support::TestDb,
+use outbox_test_support::{
+    TestDb,
+    bus::{move_all, run_relay, subscribe},
 };
+
+use super::order::{self, Order};
 
 // ANCHOR: confirm
 async fn confirm_publication(db: &DatabaseConnection, event_id: Uuid, timeout: Duration) -> bool {

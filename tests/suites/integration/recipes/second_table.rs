@@ -5,8 +5,9 @@ use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*};
 
 // ANCHOR_END: imports
+use outbox_test_support::TestDb;
+
 use super::order::{self, Order};
-use crate::support::TestDb;
 
 mod fee {
     use sea_orm::entity::prelude::*;

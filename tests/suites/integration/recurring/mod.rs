@@ -2,63 +2,39 @@
 
 mod cron;
 
-use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
+use chrono::{DurationRound as _, TimeDelta};
 use chrono_tz::Europe::Berlin;
 use futures_util::future::join_all;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
-    ServiceBuilder, ServiceError,
+    ServiceError,
     admin::{repair::Audit, timers},
-    aggregate::{NotCancelSafe, Timer, with_tenant},
+    aggregate::{NotCancelSafe, with_tenant},
     prelude::*,
     testing::{ProblemKind, TestService},
 };
-
-use self::cron::cron;
-use crate::{
-    cli::outbox::{outbox, outbox_ok},
-    support::TestDb,
-    testing::fixture::{DAY, HOUR, assert_problem, service},
+use outbox_test_support::{
+    TestDb,
+    cli::{outbox, outbox_ok},
+    fixtures::chore::{Chore, ChoreDue, Release, Time, due, interval, release, store_hourly_timer, timer},
+    test_service::{DAY, HOUR, assert_problem, service},
 };
 
+use self::cron::cron;
+
 const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
-
-type Time = DateTime<Utc>;
-type Release = ServiceBuilder;
-
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "chore.due", version = 1)]
-pub struct ChoreDue {
-    due_at: DateTime<Utc>,
-}
-
-#[aggregate(name = "chore", key = String, events(ChoreDue))]
-pub struct Chore;
 
 #[aggregate(name = "tenant_chore", key = String, tenant, events(ChoreDue))]
 pub struct TenantChore;
 
-pub fn due(due_at: Time) -> ChoreDue {
-    ChoreDue { due_at }
-}
-
 fn at(hour: i64) -> Time {
     "2080-01-01T00:00:00Z".parse::<Time>().unwrap() + TimeDelta::hours(hour)
-}
-
-/// Returns a schedule that counts from the previous occurrence.
-pub fn interval(hours: i64) -> impl Fn(Time) -> Option<Time> {
-    move |after| Some(after + TimeDelta::hours(hours))
 }
 
 /// Returns a schedule that counts from midnight.
 fn multiples_of(hours: i64) -> impl Fn(Time) -> Option<Time> {
     let period = TimeDelta::hours(hours);
     move |after| Some(after.duration_trunc(period).ok()? + period)
-}
-
-fn release(db: &TestDb, schedule: impl Fn(Time) -> Option<Time> + Send + Sync + 'static) -> Release {
-    service(db).recurring(Chore, "sweep", Missed::All, schedule, due)
 }
 
 /// Runs `releases` side by side from the hour `start` to the hour `end`.
@@ -74,18 +50,6 @@ async fn run(releases: Vec<Release>, start: i64, end: i64) -> TestService {
 
 async fn appended(db: &TestDb) -> Vec<Time> {
     db.log().await.iter().map(|event| event.payload["due_at"].as_str().unwrap().parse().unwrap()).collect()
-}
-
-async fn timer(db: &TestDb) -> Timer {
-    let mut found = timers::list(&db.conn, None, None, 10).await.unwrap();
-    assert_eq!(found.len(), 1);
-    found.remove(0)
-}
-
-/// Leaves the timer of an hourly schedule that no process declares.
-pub async fn store_hourly_timer(db: &TestDb) -> Timer {
-    release(db, interval(1)).start().await.unwrap().stop().await.unwrap();
-    timer(db).await
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use outbox_runtime::__private::test_hooks::advance_clock;
-
-use super::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    support::{Kind, TestDb, proxy::Wiretap, publisher::Gated},
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    proxy::Wiretap,
+    publisher::Gated,
+    relay::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders},
 };
 
 #[databases(extended(sqlite, postgres, mariadb))]

@@ -3,14 +3,10 @@
 use std::time::Duration;
 
 use outbox_runtime::{__private::test_hooks::advance_clock, Envelope, transport::PublishError};
-
-use super::{hold_for_an_hour, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    support::{
-        TestDb,
-        publisher::{Failing, Gated, Recorder},
-    },
+use outbox_test_support::{
+    TestDb, fixtures,
+    publisher::{Failing, Gated, Recorder},
+    relay::{hold_for_an_hour, long_lease_relay, pending, save_orders},
 };
 
 const EVENT_BYTES: usize = 20_000;

@@ -11,16 +11,16 @@ use outbox_runtime::{
     testing::fault::{Fault, FaultPoint, arm},
     transport::{Destination, PublishError, Publisher},
 };
+use outbox_test_support::{
+    RETRY, TestDb,
+    fixtures::{self, order::Order},
+    publisher::Recorder,
+    relay::{fast_relay, long_lease_relay, pending},
+    replace_json,
+};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc, watch};
 use uuid::Uuid;
-
-use super::{fast_relay, long_lease_relay, pending};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{TestDb, publisher::Recorder},
-};
 
 const AUDIT: Audit<'static> = Audit::new("ada", "the amount was wrong");
 
@@ -90,14 +90,14 @@ async fn replacement_is_published_after_original_is_acknowledged(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
     repair::apply(
         &db.conn,
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
         AUDIT,
     )
     .await
@@ -117,14 +117,14 @@ async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
     repair::apply(
         &db.conn,
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
         AUDIT,
     )
     .await
@@ -144,7 +144,7 @@ async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
     responder.send(Err(PublishError::unavailable("down"))).unwrap();
     relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
@@ -153,7 +153,7 @@ async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
         AUDIT,
     )
     .await
@@ -208,7 +208,7 @@ async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
         Target::Outbox,
         event_id,
         None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
         AUDIT,
     )
     .await;
@@ -217,7 +217,7 @@ async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
     assert!(matches!(skipped, Err(AdminError::NotHeld(_))), "{skipped:?}");
     assert_eq!(db.rows("outbox_repairs").await, 0);
     // A retry still releases the blocked event.
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     publisher.recorder.wait_for(2).await;
     relay.stop().await.unwrap();
@@ -235,7 +235,7 @@ async fn repeated_hold_write_does_not_undo_repair(db: TestDb) {
     let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(Err(PublishError::rejected("no"))).unwrap();
     delay.reached().await;
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
     tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
         .await
         .expect("the event was not retried");

@@ -7,8 +7,7 @@ use outbox_runtime::{
     relay::RelayError,
     transport::{Destination, PublishError, Publisher},
 };
-
-use crate::support::{Kind, TestDb, publisher::Recorder};
+use outbox_test_support::{Kind, TestDb, publisher::Recorder};
 
 struct WithClientTimeout;
 

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use outbox_runtime::relay::RelayError;
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    publisher::Recorder,
+    relay::{fast_relay, long_lease_relay, save_orders},
+};
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use tokio::time::timeout;
-
-use super::{fast_relay, long_lease_relay, save_orders};
-use crate::{
-    fixtures,
-    support::{Kind, TestDb, publisher::Recorder},
-};
 
 const RELAY_CONNECTIONS: &str =
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox relay'";

@@ -3,15 +3,11 @@
 use std::time::Duration;
 
 use outbox_runtime::{Envelope, RetryPolicy, transport::PublishError};
-
-use super::{fast_relay, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    support::{
-        Kind, TestDb,
-        proxy::Wiretap,
-        publisher::{Failing, Gated, Recorder},
-    },
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    proxy::Wiretap,
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
 
 const MAX_POLL_INTERVAL: Duration = Duration::from_hours(1);

@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use outbox_runtime::{Consumer, Delivery, Projection, Tx, aggregate::TxPolicy, testing::LocalBus, transact};
-use sea_orm::ConnectionTrait as _;
-
-use super::{fast_relay, long_lease_relay, pending};
-use crate::{
-    bus::fixture::register_projection,
-    fixtures,
-    fixtures::order::{Order, OrderEvent},
-    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, publisher::Recorder},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Failed, Kind, TestDb,
+    bus::register_projection,
+    consumer::Broker,
+    fixtures::{
+        self,
+        order::{Order, OrderEvent},
+    },
+    publisher::Recorder,
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
+use sea_orm::ConnectionTrait as _;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -172,7 +175,7 @@ async fn with_ordinary_role(test: impl AsyncFnOnce(&TestDb, sea_orm::DatabaseCon
 #[ignore = "requires PostgreSQL"]
 async fn relay_is_not_ready_while_row_level_security_hides_events() {
     with_ordinary_role(async |db, pool| {
-        super::save_orders(db, 10, 1).await;
+        save_orders(db, 10, 1).await;
         db.run("ALTER TABLE outbox_pending ENABLE ROW LEVEL SECURITY").await;
         let publisher = Recorder::new();
         let relay = fast_relay(&pool, publisher.clone()).start().await.unwrap();
@@ -202,7 +205,7 @@ async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
             let error = format!("{:#}", result.unwrap_err());
             assert!(error.contains("row-level security"), "{error}");
         };
-        super::save_orders(db, 10, 1).await;
+        save_orders(db, 10, 1).await;
         // To this role, every event now appears published.
         db.run("ALTER TABLE outbox_pending ENABLE ROW LEVEL SECURITY").await;
         let cleanup = outbox_runtime::admin::Cleanup::older_than(Duration::ZERO).run(&pool).await;
@@ -220,7 +223,7 @@ async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
 
         for table in ["consumer_parked", "consumer_meta"] {
             db.run(&format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")).await;
-            assert_refused(consumer().run(crate::consumer::fixture::Broker::new().1).await.map_err(Into::into));
+            assert_refused(consumer().run(Broker::new().1).await.map_err(Into::into));
         }
     })
     .await;
@@ -259,7 +262,7 @@ async fn consumer_that_cannot_record_events_does_not_start() {
         let role: String = pool.query_one_raw(current).await.unwrap().unwrap().try_get_by_index(0).unwrap();
         db.run(&format!("REVOKE INSERT ON consumer_processed FROM {role}")).await;
         let consumer = Consumer::builder(pool, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-        let error = consumer.run(crate::consumer::fixture::Broker::new().1).await.unwrap_err();
+        let error = consumer.run(Broker::new().1).await.unwrap_err();
         assert!(format!("{:#}", anyhow::Error::from(error)).contains("consumer_processed"));
     })
     .await;
@@ -291,7 +294,7 @@ async fn disabled_autocommit_is_refused_before_any_write() {
     assert_refused(misconfigured.map(drop).map_err(Into::into));
 
     let consumer = Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-    assert_refused(consumer.run(crate::consumer::fixture::Broker::new().1).await.map_err(Into::into));
+    assert_refused(consumer.run(Broker::new().1).await.map_err(Into::into));
     assert_refused(outbox_runtime::migrate(&pool).await.map(drop).map_err(Into::into));
 
     let audit = Audit::new("operator", "test");

@@ -13,15 +13,11 @@ use outbox_runtime::{
     Envelope, RetryPolicy,
     transport::{Destination, PublishError, Publisher},
 };
-
-use super::{fast_relay, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{
-        Kind, TestDb,
-        publisher::{Failing, Gated, Recorder},
-    },
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
 
 #[databases(sqlite, postgres, mariadb)]

@@ -10,15 +10,11 @@ use std::{
 };
 
 use outbox_runtime::{Envelope, transport::PublishError};
-
-use super::{fast_relay, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
+use outbox_test_support::{
+    TestDb,
+    fixtures::{self, order::Order},
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
 
 /// Aggregates whose events fail to publish until `recovered` is set.

@@ -7,18 +7,15 @@ use outbox_runtime::{
     admin::repair::{self, Audit, Change, Target},
     transport::PublishError,
 };
-use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, TransactionTrait as _};
-
-use super::{age, fast_relay, long_lease_relay, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{
-        Kind, TestDb,
-        proxy::Wiretap,
-        publisher::{Failing, Gated, Recorder},
-    },
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    proxy::Wiretap,
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, long_lease_relay, save_orders},
+    retention::age,
 };
+use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, TransactionTrait as _};
 
 /// Exceeds the 10 s after which the server aborts an idle transaction.
 const TIMEOUT: Duration = Duration::from_secs(25);

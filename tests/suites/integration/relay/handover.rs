@@ -11,16 +11,12 @@ use outbox_runtime::{
     testing::fault::{Fault, FaultPoint, arm},
     transport::PublishError,
 };
-use uuid::Uuid;
-
-use super::{fast_relay, lane_of, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    support::{
-        TestDb,
-        publisher::{Failing, Gated, Recorder},
-    },
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, lane_of, long_lease_relay, pending, save_orders},
 };
+use uuid::Uuid;
 
 #[databases(sqlite, postgres, mariadb)]
 async fn stop_completes_in_flight_events_and_releases_lanes(db: TestDb) {
@@ -138,9 +134,9 @@ async fn relay_completes_nothing_after_lane_takeover(db: TestDb) {
     gated.wait_for_arrivals(1).await;
     // Simulate a takeover while the first event is in flight.
     let far_future = match db.kind {
-        crate::support::Kind::Postgres => "clock_timestamp() + interval '1 hour'",
-        crate::support::Kind::Sqlite => "9999999999999999",
-        crate::support::Kind::MariaDb => "UTC_TIMESTAMP(6) + INTERVAL 1 HOUR",
+        Kind::Postgres => "clock_timestamp() + interval '1 hour'",
+        Kind::Sqlite => "9999999999999999",
+        Kind::MariaDb => "UTC_TIMESTAMP(6) + INTERVAL 1 HOUR",
     };
     db.run(&format!(
         "UPDATE outbox_lanes SET claimed_by = 'successor', claim_until = {far_future}, fence = fence + 1 \

@@ -3,12 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use outbox_runtime::{Health, relay::RelayStatus};
-
-use super::{fast_relay, outage::Outage, save_orders};
-use crate::{
-    fixtures,
-    support::{Kind, TestDb, publisher::Recorder},
+use outbox_test_support::{
+    Kind, TestDb, fixtures,
+    publisher::Recorder,
+    relay::{fast_relay, save_orders},
 };
+
+use super::outage::Outage;
 
 async fn wait_for_health(
     status: &mut tokio::sync::watch::Receiver<RelayStatus>,

@@ -14,17 +14,13 @@ use outbox_runtime::{
     admin::repair::{self, Change, Target},
     transport::{Destination, PublishError, Publisher},
 };
-use tokio::sync::watch;
-
-use super::{fast_relay, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{
-        Kind, TestDb,
-        publisher::{Failing, Gated, Recorder},
-    },
+use outbox_test_support::{
+    Failed, Kind, RETRY, TestDb,
+    fixtures::{self, order::Order},
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
+use tokio::sync::watch;
 
 /// Returns a publisher that rejects all events of aggregate `bad` while `is_failing` is set.
 fn rejecting(
@@ -79,13 +75,13 @@ async fn failing_event_is_quarantined_and_blocks_later_events(db: TestDb) {
             order.raise(9);
             order.save(tx).await?;
         }
-        Ok::<_, crate::support::Failed>(())
+        Ok::<_, Failed>(())
     })
     .await
     .unwrap();
     publisher.recorder.wait_for(37).await;
     is_failing.store(false, Ordering::SeqCst);
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
     publisher.recorder.wait_for(42).await;
     assert_eq!(publisher.recorder.sequences(&bad), [1, 2, 3, 4, 5]);
     status.wait_for(|status| status.published == 42).await.unwrap();
@@ -149,7 +145,7 @@ async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
                 let mut order = Order::load(tx, id).await?;
                 order.raise(1);
                 order.save(tx).await?;
-                Ok::<_, crate::support::Failed>(())
+                Ok::<_, Failed>(())
             })
             .await
             .unwrap();
@@ -158,7 +154,7 @@ async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
         emitted
     });
     is_failing.store(false, Ordering::SeqCst);
-    repair::apply(&db.conn, Target::Outbox, head.event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, head.event_id, None, Change::Retry, RETRY).await.unwrap();
     publisher.recorder.wait_for(1_500).await;
     stop.send_replace(true);
     let total = 1_500 + emitting.await.unwrap();

@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use outbox_runtime::Relay;
-use sea_orm::{ConnectOptions, Database};
-
-use super::save_orders;
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
     fixtures::{self, order::Order},
-    support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
+    proxy::Wiretap,
+    publisher::Recorder,
+    relay::save_orders,
 };
+use sea_orm::{ConnectOptions, Database};
 
 /// Measures three lease renewals with the default settings, which takes about 15 s.
 #[stage(extended)]

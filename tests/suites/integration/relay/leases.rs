@@ -5,14 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use uuid::Uuid;
-
-use super::{age, fast_relay, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{TestDb, publisher::Recorder},
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    publisher::Recorder,
+    relay::{fast_relay, save_orders},
+    retention::age,
 };
+use uuid::Uuid;
 
 #[databases(sqlite, postgres, mariadb)]
 async fn concurrently_started_relays_share_lanes_evenly(db: TestDb) {
@@ -92,15 +92,15 @@ async fn lanes_of_dropped_relay_are_claimable_after_lease_expires(db: TestDb) {
     relay.status().wait_for(|status| status.lanes == 64).await.unwrap();
     drop(relay);
     let left = match db.kind {
-        crate::support::Kind::Postgres => {
+        Kind::Postgres => {
             "SELECT CAST(EXTRACT(EPOCH FROM max(claim_until) - clock_timestamp()) * 1000 AS bigint) \
              FROM outbox_lanes"
         }
-        crate::support::Kind::Sqlite => {
+        Kind::Sqlite => {
             "SELECT (max(claim_until) - CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000) \
              / 1000 FROM outbox_lanes"
         }
-        crate::support::Kind::MariaDb => {
+        Kind::MariaDb => {
             "SELECT TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), max(claim_until)) DIV 1000 FROM outbox_lanes"
         }
     };

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use outbox_runtime::testing::fault::{Fault, FaultPoint, arm};
+use outbox_test_support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder, relay::long_lease_relay};
 use tokio::time::timeout;
-
-use super::long_lease_relay;
-use crate::support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder};
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]

@@ -3,14 +3,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_runtime::{BoxError, aggregate::TxPolicy, transact};
-use sea_orm::{ConnectionTrait as _, DbBackend, Statement, TransactionTrait as _};
-
-use super::{fast_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{Kind, TestDb, publisher::Recorder},
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    publisher::Recorder,
+    relay::{fast_relay, pending, save_orders},
 };
+use sea_orm::{ConnectionTrait as _, DbBackend, Statement, TransactionTrait as _};
 
 /// Captures the statement with which a relay selects lanes, and changes its limit to 20.
 async fn claim_statement(db: &TestDb) -> Statement {

@@ -1,6 +1,6 @@
 //! Relay and cleanup metrics. The tests are single-threaded so that a thread-local recorder captures everything.
 
-use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+use metrics_util::debugging::DebuggingRecorder;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx, admin, metrics,
     retention::{CleanupConfig, Retention},
@@ -10,36 +10,17 @@ use outbox_runtime::{
     },
     transport::PublishError,
 };
-
-use super::{fast_relay, long_lease_relay, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::{Order, OrderEvent},
-    retention::policy::{HOUR, age, fast_cleanup, published_long_ago, relay_with_retention},
-    support::{
-        ConsumerBuilderExt as _, Kind, TestDb,
-        publisher::{Failing, Recorder},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    fixtures::{
+        self,
+        order::{Order, OrderEvent},
     },
+    metrics::metric_counts,
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, long_lease_relay, save_orders},
+    retention::{HOUR, age, fast_cleanup, published_long_ago, relay_with_retention},
 };
-
-pub type MetricCount = (String, Vec<String>, u64);
-
-/// Returns the sorted name, labels and count of each metric. For a histogram, the count is the number of samples.
-pub fn metric_counts(snapshotter: &Snapshotter) -> Vec<MetricCount> {
-    let mut counts: Vec<MetricCount> = Vec::new();
-    for (key, _, description, value) in snapshotter.snapshot().into_vec() {
-        assert!(description.is_some(), "{key:?} has no description");
-        let value = match value {
-            DebugValue::Counter(value) => value,
-            DebugValue::Histogram(samples) => samples.len() as u64,
-            DebugValue::Gauge(_) => panic!("{key:?} is a gauge"),
-        };
-        let labels = key.key().labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
-        counts.push((key.key().name().to_owned(), labels, value));
-    }
-    counts.sort();
-    counts
-}
 
 #[tokio::test]
 async fn publications_rejections_and_quarantines_are_counted() {

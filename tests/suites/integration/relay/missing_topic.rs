@@ -9,17 +9,13 @@ use std::{
 };
 
 use outbox_runtime::{Envelope, aggregate::save_all, transport::PublishError};
-use tokio::sync::watch;
-
-use super::{long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::{order::Order, tally::Tally},
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
+use outbox_test_support::{
+    TestDb,
+    fixtures::{self, order::Order, tally::Tally},
+    publisher::{Failing, Recorder},
+    relay::{long_lease_relay, pending, save_orders},
 };
+use tokio::sync::watch;
 
 /// Exceeds the relay's buffer capacity.
 const TALLIES: i64 = 120;

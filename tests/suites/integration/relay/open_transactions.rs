@@ -15,18 +15,15 @@ use outbox_runtime::{
     retention::{CleanupConfig, Retention},
     transport::PublishError,
 };
+use outbox_test_support::{
+    RETRY, TestDb,
+    fixtures::{self, order::Order},
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, pending, save_orders},
+    retention::age,
+};
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
 use uuid::Uuid;
-
-use super::{age, fast_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
-};
 
 /// Well below MariaDB's lock wait timeout of 50 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -94,12 +91,9 @@ async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
                 .await
                 .unwrap();
         } else {
-            with_timeout(
-                "retry",
-                repair::apply(&db.conn, Target::Outbox, event, None, Change::Retry, crate::support::RETRY),
-            )
-            .await
-            .unwrap();
+            with_timeout("retry", repair::apply(&db.conn, Target::Outbox, event, None, Change::Retry, RETRY))
+                .await
+                .unwrap();
         }
     }
     with_timeout("release", recorder.wait_for(24)).await;

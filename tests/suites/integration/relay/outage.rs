@@ -15,17 +15,13 @@ use outbox_runtime::{
     aggregate::save_all,
     transport::{Destination, PublishError, Publisher},
 };
-use uuid::Uuid;
-
-use super::{fast_relay, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::tally::Tally,
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
+use outbox_test_support::{
+    RETRY, TestDb,
+    fixtures::{self, tally::Tally},
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
+use uuid::Uuid;
 
 /// A publisher that is unavailable while `is_down` is set.
 #[derive(Clone)]
@@ -174,7 +170,7 @@ async fn consecutive_rejections_across_aggregates_count_as_outage(db: TestDb) {
     assert_eq!(db.rows("outbox_holds").await, 4);
     is_down.store(false, Ordering::SeqCst);
     publisher.recorder.wait_for(56 * 2).await;
-    repair::retry_all(&db.conn, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap();
+    repair::retry_all(&db.conn, Target::Outbox, &RepairFilter::default(), RETRY).await.unwrap();
     publisher.recorder.wait_for(120).await;
     for id in ids {
         assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2]);

@@ -1,10 +1,11 @@
 //! On PostgreSQL, the relay's work per event is independent of table size and planner statistics.
 
-use super::{fast_relay, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{Kind, TestDb, publisher::Recorder},
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    load::report,
+    publisher::Recorder,
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
 
 /// Number of pending events. Each aggregate has two, far apart in the queue.
@@ -49,7 +50,7 @@ const RELAY_CONNECTIONS: &str =
 async fn assert_buffers_per_event(db: &TestDb, before: i64) {
     db.until(RELAY_CONNECTIONS, 0).await;
     let per_event = (db.buffers("outbox_%").await - before) / EVENTS;
-    crate::drill::report(&format!("{per_event} buffers per event"));
+    report(&format!("{per_event} buffers per event"));
     assert!((1..=40).contains(&per_event), "{per_event} buffers per event");
 }
 

@@ -6,18 +6,14 @@ use std::{
 };
 
 use outbox_runtime::{Envelope, transport::PublishError};
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    publisher::{Failing, Recorder},
+    relay::{long_lease_relay, pending, save_orders},
+};
 use sea_orm::{ConnectOptions, Database, TransactionTrait as _};
 use uuid::Uuid;
-
-use super::{long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{
-        Kind, TestDb,
-        publisher::{Failing, Recorder},
-    },
-};
 
 /// Inserts the pending rows again, ordered by `order`, an expression over the log.
 async fn permute(db: &TestDb, order: &str) {

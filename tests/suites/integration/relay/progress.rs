@@ -12,16 +12,14 @@ use outbox_runtime::{
     event::SKIPPED_EVENT,
     transport::PublishError,
 };
+use outbox_test_support::{
+    TestDb, fixtures,
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
+};
 use tokio::sync::watch;
 
-use super::{fast_relay, long_lease_relay, outage::Outage, pending, save_orders};
-use crate::{
-    fixtures,
-    support::{
-        TestDb,
-        publisher::{Failing, Gated, Recorder},
-    },
-};
+use super::outage::Outage;
 
 async fn wait_for_lanes(relay: &Relay, lanes: usize) {
     relay.status().wait_for(|status| status.lanes == lanes).await.unwrap();

@@ -6,18 +6,14 @@ use std::{
 };
 
 use outbox_runtime::transport::Destination;
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    publisher::{Gated, Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
+};
 use sea_orm::TransactionTrait as _;
 use uuid::Uuid;
-
-use super::{fast_relay, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{
-        TestDb,
-        publisher::{Gated, Recorder},
-    },
-};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn committed_events_are_published_in_sequence_order(db: TestDb) {
@@ -132,7 +128,7 @@ impl outbox_runtime::transport::Publisher for SlowForAggregate {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn late_commit_with_lower_position_is_published() {
-    let db = TestDb::new(crate::support::Kind::Postgres).await;
+    let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
     let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
@@ -156,7 +152,7 @@ async fn concurrent_writers_and_relays_preserve_aggregate_order(db: TestDb) {
         fast_relay(&db.conn, recorder.clone()).start().await.unwrap(),
         fast_relay(&db.connect().await, recorder.clone()).start().await.unwrap(),
     ];
-    let rounds: i64 = if db.kind == crate::support::Kind::Sqlite { 10 } else { 40 };
+    let rounds: i64 = if db.kind == Kind::Sqlite { 10 } else { 40 };
     let writers: Vec<_> = (0..16)
         .map(|writer: usize| {
             let db = db.conn.clone();

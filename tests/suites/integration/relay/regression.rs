@@ -14,18 +14,14 @@ use outbox_runtime::{
     relay::RelayError,
     transport::{Destination, PublishError, Publisher},
 };
-use uuid::Uuid;
-
-use super::{fast_relay, lane_of, long_lease_relay, pending, save_orders};
-use crate::{
-    fixtures,
-    fixtures::{account::Account, order::Order, tally::Tally},
-    support::{
-        Kind, TestDb,
-        proxy::Wiretap,
-        publisher::{Failing, Gated, Recorder},
-    },
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, account::Account, order::Order, tally::Tally},
+    proxy::Wiretap,
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, lane_of, long_lease_relay, pending, save_orders},
 };
+use uuid::Uuid;
 
 const NEVER: Duration = Duration::from_hours(1);
 

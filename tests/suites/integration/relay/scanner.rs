@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{self, order::Order},
+    publisher::Gated,
+    relay::fast_relay,
+};
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use uuid::Uuid;
-
-use super::fast_relay;
-use crate::{
-    fixtures,
-    fixtures::order::Order,
-    support::{Kind, TestDb, publisher::Gated},
-};
 
 /// Returns the SQL that inserts a pending event of aggregate type `name`, sequenced under `sequence_name`.
 fn insert_event_sql(nth: u32, (name, sequence_name): (&str, &str), id: &str, sequence: u32) -> [String; 2] {

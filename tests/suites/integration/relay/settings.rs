@@ -6,12 +6,11 @@ use outbox_runtime::{
     Relay, RetryPolicy,
     relay::{RelayBuilder, RelaySettings},
     retention::{CleanupConfig, Retention},
-    transport::{BoxPublisher, Publisher as _},
+    transport::Publisher as _,
 };
+use outbox_test_support::{Kind, TestDb, publisher::Recorder};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, from_value, json};
-
-use crate::support::{Kind, TestDb, publisher::Recorder};
 
 fn builder() -> RelayBuilder {
     Relay::builder(DatabaseConnection::default(), Recorder::new().boxed())

@@ -7,17 +7,14 @@ use outbox_runtime::{
     replay::{Replay, ReplayError, Selection},
     transport::PublishError,
 };
+use outbox_test_support::{
+    TestDb, fixtures,
+    publisher::{Failing, Recorder},
+    relay::{long_lease_relay, pending, save_orders},
+};
 use uuid::Uuid;
 
 use super::publisher::track;
-use crate::{
-    fixtures,
-    relay::{long_lease_relay, pending, save_orders},
-    support::{
-        TestDb,
-        publisher::{Failing, Recorder},
-    },
-};
 
 async fn publish_all(db: &TestDb) {
     let recorder = Recorder::new();

@@ -20,18 +20,19 @@ use outbox_runtime::{
     transact,
     transport::{PublishError, Publisher},
 };
+use outbox_test_support::{
+    Failed, Kind, RETRY, TestDb,
+    fixtures::{
+        self,
+        order::{Order, OrderRaised},
+    },
+    publisher::{Failing, Gated, Recorder},
+    relay::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders},
+    replace,
+    retention::age,
+};
 use tokio::{sync::watch, task::JoinHandle};
 use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    fixtures::order::{Order, OrderRaised},
-    relay::{age, fast_relay, long_lease_relay, pending, save_orders},
-    support::{
-        Failed, TestDb,
-        publisher::{Failing, Gated, Recorder},
-    },
-};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -146,7 +147,7 @@ async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
     // Block the replay after its first page.
     gated.let_through(255);
     tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(256)).await.unwrap();
-    if db.kind == crate::support::Kind::MariaDb {
+    if db.kind == Kind::MariaDb {
         stop.send(()).unwrap();
         gated.let_through(1);
         assert!(running.await.unwrap().unwrap().was_stopped);
@@ -232,9 +233,7 @@ async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
     assert_eq!(outcome.sent, 3);
     // After the repair, a replay sends the replacement.
     let audit = Audit::new("ada", "unlucky");
-    repair::apply(&db.conn, Target::Outbox, held, None, crate::support::replace(&OrderRaised { by_cents: 12 }), audit)
-        .await
-        .unwrap();
+    repair::apply(&db.conn, Target::Outbox, held, None, replace(&OrderRaised { by_cents: 12 }), audit).await.unwrap();
     let after_repair = Recorder::new();
     let outcome = Replay::publish(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
     relay.stop().await.unwrap();
@@ -270,7 +269,7 @@ async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
         Uuid::parse_str(&db.log().await[0].event_id).unwrap(),
         None,
         Change::Retry,
-        crate::support::RETRY,
+        RETRY,
     )
     .await
     .unwrap();
@@ -284,7 +283,7 @@ async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
 async fn held_aggregate_stays_omitted_after_release_until_resume(db: TestDb) {
     fixtures::create_tables(&db).await;
     let held = save_orders(&db, 1, 1).await[0];
-    crate::relay::hold_for_an_hour(&db, "1 = 1").await;
+    hold_for_an_hour(&db, "1 = 1").await;
     age(&db, "outbox_holds", "since", 1, "1 = 1").await;
     save_orders(&db, 1, 250).await;
     db.run("DELETE FROM outbox_pending WHERE NOT held").await;

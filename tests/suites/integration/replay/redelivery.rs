@@ -6,14 +6,15 @@ use outbox_runtime::{
     Consumer,
     replay::{Replay, Selection},
 };
-
-use crate::{
+use outbox_test_support::{
+    TestDb,
     consumer::{
-        fixture::{Broker, effects, fast_retries, inbox_rows, parked, within},
+        Broker, effects, fast_retries, inbox_rows, parked,
         shop::{book, expire_inbox, publish, raise, shop},
     },
-    relay::age,
-    support::{TestDb, publisher::Recorder},
+    publisher::Recorder,
+    retention::age,
+    wait::within,
 };
 
 fn start_billing(db: &TestDb) -> Broker {

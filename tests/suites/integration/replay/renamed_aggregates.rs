@@ -1,13 +1,8 @@
 //! Replays of renamed aggregates. The sequence counter keeps the old name, while later events use the new one.
 
 use outbox_runtime::replay::{Replay, ReplayError, Selection};
+use outbox_test_support::{TestDb, fixtures, publisher::Recorder, relay::save_orders};
 use uuid::Uuid;
-
-use crate::{
-    fixtures,
-    relay::save_orders,
-    support::{TestDb, publisher::Recorder},
-};
 
 /// Renames the aggregate from sequence `from` onwards. The new name sorts before the old one.
 async fn rename(db: &TestDb, aggregate: Uuid, from: i64) {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
-use crate::support::{Kind, TestDb};
+use outbox_test_support::{Kind, TestDb};
 
 fn book_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../book/src")

@@ -3,9 +3,9 @@
 use std::{fs, path::Path};
 
 use outbox_runtime::metrics;
+use outbox_test_support::{Kind, TestDb};
 
 use super::layering::visit;
-use crate::support::{Kind, TestDb};
 
 fn page(name: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../book/src").join(name)).unwrap()

@@ -7,14 +7,13 @@ use outbox_runtime::{
     retention::{CleanupConfig, Retention},
     testing::fault::{Fault, FaultPoint, arm},
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-
-use super::policy::{HOUR, age, published_long_ago, relay_with_retention};
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    TestDb, drop_after, fixtures,
+    publisher::Recorder,
     relay::{long_lease_relay, pending, save_orders},
-    support::{TestDb, drop_after, publisher::Recorder},
+    retention::{HOUR, age, published_long_ago, relay_with_retention},
 };
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn cleanup_that_lost_its_lease_deletes_nothing(db: TestDb) {

@@ -1,11 +1,10 @@
 //! The record of the events that retention has deleted.
 
 use outbox_runtime::admin::Cleanup;
-
-use super::policy::{HOUR, age};
-use crate::{
-    bus::fixture::{create_tables, open},
-    support::TestDb,
+use outbox_test_support::{
+    TestDb,
+    bus::{create_tables, open},
+    retention::{HOUR, age},
 };
 
 #[databases(sqlite, postgres, mariadb)]

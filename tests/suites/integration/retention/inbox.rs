@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use outbox_runtime::{Consumer, consumer::ConsumerStatus, retention::CleanupConfig};
-use uuid::Uuid;
-
-use crate::{
-    consumer::fixture::*,
-    relay::age,
-    support::{ConsumerBuilderExt as _, TestDb},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::{Broker, add, effects, event, last_sequence, make_ledger, parked, until},
+    retention::age,
+    wait::within,
 };
+use uuid::Uuid;
 
 const HOUR: Duration = Duration::from_hours(1);
 

@@ -10,15 +10,15 @@ use outbox_runtime::{
     retention::Retention,
     testing::LocalBus,
 };
-
-use super::policy::{HOUR, age, fast_cleanup};
-use crate::{
-    admin::verify::{AUDIT, run_and_stop, run_parked},
+use outbox_test_support::{
+    TestDb,
     consumer::{
-        fixture::{Broker, add, effects, event, parked, within},
+        Broker, add, effects, event, parked, run_and_stop, run_parked,
         shop::{book, expire_inbox, publish, raise, shop},
     },
-    support::TestDb,
+    retention::{HOUR, age, fast_cleanup},
+    verify::AUDIT,
+    wait::within,
 };
 
 /// Waits until a whole pass of `billing` has begun and ended, and returns the number of its inbox rows.

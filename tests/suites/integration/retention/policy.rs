@@ -5,46 +5,17 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, Relay, Tx,
     relay::{RelayBuilder, RelayError, RelayStatus},
-    retention::{CleanupConfig, Retention},
+    retention::Retention,
     testing::LocalBus,
-    transport::Publisher,
+};
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    fixtures::{self, order::OrderEvent},
+    publisher::Recorder,
+    relay::{fast_relay, pending, save_orders},
+    retention::{HOUR, SHORTEST, age, fast_cleanup, relay_with_retention},
 };
 use tokio::sync::watch;
-
-use crate::{
-    fixtures,
-    fixtures::order::OrderEvent,
-    relay::{fast_relay, pending, save_orders},
-    support::{ConsumerBuilderExt as _, TestDb, publisher::Recorder},
-};
-
-pub const HOUR: Duration = Duration::from_hours(1);
-pub const SHORTEST: Retention = Retention::For(Duration::from_millis(1));
-
-/// Returns a configuration that runs cleanup passes almost continuously.
-pub fn fast_cleanup() -> CleanupConfig {
-    CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0)
-}
-
-pub fn relay_with_retention<P: Publisher>(db: &TestDb, publisher: P, retention: Retention) -> RelayBuilder {
-    fast_relay(&db.conn, publisher).retention(retention).cleanup_config(fast_cleanup())
-}
-
-/// Moves `column` back by `hours` in the rows that match `filter`.
-pub async fn age(db: &TestDb, table: &str, column: &str, hours: i64, filter: &str) {
-    let time = match db.kind {
-        crate::support::Kind::Sqlite => format!("{hours} * 3600000000"),
-        crate::support::Kind::Postgres => format!("interval '{hours} hours'"),
-        crate::support::Kind::MariaDb => format!("INTERVAL {hours} HOUR"),
-    };
-    db.run(&format!("UPDATE {table} SET {column} = {column} - {time} WHERE {filter}")).await;
-}
-
-/// Makes all stored events appear published and two hours old.
-pub async fn published_long_ago(db: &TestDb) {
-    db.run("DELETE FROM outbox_pending").await;
-    age(db, "outbox_events", "recorded_at", 2, "1 = 1").await;
-}
 
 /// Waits for two more cleanup passes, so that at least one of them started after this call.
 pub async fn wait_for_cleanup(status: &mut watch::Receiver<RelayStatus>) -> RelayStatus {

@@ -9,13 +9,12 @@ use outbox_runtime::{
     testing::LocalBus,
     transport::{DatabaseBus, Source as _},
 };
-
-use super::policy::{HOUR, age, fast_cleanup, published_long_ago};
-use crate::{
-    admin::sampler::sampled_gauges,
-    bus::fixture::{bus, connect, create_tables, open, receive},
-    cli::outbox::outbox_ok,
-    support::TestDb,
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, connect, create_tables, open, receive},
+    cli::outbox_ok,
+    metrics::sampled_gauges,
+    retention::{HOUR, age, fast_cleanup, published_long_ago},
 };
 
 const EVENTS: &str = "SELECT count(*) FROM outbox_events";

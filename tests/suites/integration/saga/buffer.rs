@@ -14,17 +14,18 @@ use outbox_runtime::{
     event::{CAUSATION_HEADER, TENANT_HEADER},
     saga::Repair,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::outbox_ok,
+    consumer::Broker,
+    saga::{
+        self, HOUR, Orchestrator, envelope, find, placed,
+        prepaid::{Paid, RefundDue, paid, pay, refund_due, reserve, saga, ship, start},
+        sent, wait_for,
+    },
+    wait::within,
+};
 use serde_json::{Value, json};
-
-use super::{
-    fixture::{self, HOUR, Orchestrator, envelope, find, placed, sent, wait_for},
-    prepaid::{Paid, RefundDue, paid, pay, refund_due, reserve, saga, ship, start},
-};
-use crate::{
-    cli::outbox::outbox_ok,
-    consumer::fixture::{Broker, within},
-    support::{Kind, TestDb},
-};
 
 const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
 const BUFFERED: &str = "SELECT count(*) FROM consumer_saga_buffer";
@@ -387,7 +388,7 @@ async fn key_cannot_be_erased_while_it_has_buffered_events(db: TestDb) {
 #[tokio::test]
 async fn saga_without_a_wait_uses_neither_keys_nor_the_buffer() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let mut shop = Orchestrator::start(&db.conn, fixture::saga()).await;
+    let mut shop = Orchestrator::start(&db.conn, saga::saga()).await;
     db.run("DROP TABLE consumer_saga_keys; DROP TABLE consumer_saga_buffer").await;
     shop.fail_refund(1).await;
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE, Refund::TYPE]);

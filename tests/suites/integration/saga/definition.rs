@@ -5,8 +5,7 @@ use std::time::Duration;
 use checkout::{events::*, shop::Checkout};
 use expect_test::expect;
 use outbox_runtime::saga::{Saga, SagaBuilder};
-
-use super::fixture::HOUR;
+use outbox_test_support::saga::HOUR;
 
 type Builder = SagaBuilder<Checkout, i32>;
 

@@ -2,9 +2,7 @@
 
 mod buffer;
 mod definition;
-pub mod fixture;
 mod operations;
-pub mod prepaid;
 mod replies;
 mod runtime;
 mod transitions;

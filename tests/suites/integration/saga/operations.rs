@@ -10,13 +10,12 @@ use outbox_runtime::{
     admin::{self, AdminError, Sampler, repair::Audit, sagas, unstable::Severity},
     saga::Repair,
 };
-use serde_json::json;
-
-use super::fixture::{HOUR, Orchestrator, charged, find, placed, saga, sent, wait_for};
-use crate::{
-    cli::outbox::{outbox, outbox_ok},
-    support::{Kind, TestDb},
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{outbox, outbox_ok},
+    saga::{HOUR, Orchestrator, charged, find, placed, saga, sent, wait_for},
 };
+use serde_json::json;
 
 const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
 

@@ -12,11 +12,12 @@ use outbox_runtime::{
     event::CAUSATION_HEADER,
     saga::Repair,
 };
+use outbox_test_support::{
+    TestDb,
+    saga::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for},
+};
 use serde_json::json;
 use uuid::Uuid;
-
-use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for};
-use crate::support::TestDb;
 
 #[databases(sqlite, postgres, mariadb)]
 async fn unrelated_event_with_the_key_is_not_the_reply(db: TestDb) {

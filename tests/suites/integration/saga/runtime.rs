@@ -25,14 +25,14 @@ use outbox_runtime::{
     testing::LocalBus,
     transport::StartFrom,
 };
-
-use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for};
-use crate::{
-    cli::outbox::outbox_ok,
-    consumer::fixture::{Broker, until, within},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, RETRY, TestDb,
+    cli::outbox_ok,
+    consumer::{Broker, until},
     relay::fast_relay,
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
-    testing::fixture::deploy,
+    saga::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for},
+    test_service::deploy,
+    wait::within,
 };
 
 const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas";
@@ -98,9 +98,7 @@ async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
     db.run("ALTER TABLE unavailable RENAME TO outbox_pending").await;
     assert_eq!((db.count(INSTANCES).await, db.stored("consumer_processed").await), (2, [2; 4]));
 
-    repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default(), crate::support::RETRY)
-        .await
-        .unwrap();
+    repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default(), RETRY).await.unwrap();
     advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
     until(&mut shop.status, |status| status.applied == 4).await;
     wait_for(&db.conn, 2, "compensating reserve").await;

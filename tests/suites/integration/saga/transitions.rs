@@ -6,8 +6,7 @@ use outbox_runtime::{
     saga::{Cause, Phase, Repair, Saga, SagaBuilder},
     testing::SagaTest,
 };
-
-use super::fixture::{HOUR, builder, charged, placed, saga};
+use outbox_test_support::saga::{HOUR, builder, charged, placed, saga};
 
 const ORDER: i32 = 1;
 

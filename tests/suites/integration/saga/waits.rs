@@ -6,12 +6,11 @@ use outbox_runtime::{
     saga::{Phase, Repair, Saga},
     testing::SagaTest,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-
-use super::{
-    fixture::{HOUR, charged, placed},
+use outbox_test_support::saga::{
+    HOUR, charged, placed,
     prepaid::{Paid, RefundDue, paid, pay, refund_due, reserve, saga, ship, start},
 };
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 /// Returns the receipt and reason of each `RefundDue`, and the type of every other event.
 fn sent(test: &mut SagaTest) -> Vec<String> {

@@ -1,5 +1,7 @@
 //! Locking of aggregate names, which identify event sequences.
 
+use outbox_runtime::prelude::*;
+
 use super::{LockDir, assert_contains};
 
 #[test]
@@ -24,10 +26,27 @@ fn aggregate_renamed_without_formerly_is_reported() {
     assert_contains(text, "formerly = \"parcel.of.old\"");
 }
 
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "bill.sent", version = 1)]
+pub struct BillSent {}
+
+mod before {
+    use super::BillSent;
+
+    #[outbox_runtime::aggregate(name = "bill", key = i64, events(BillSent))]
+    pub struct Bill;
+}
+
+mod after {
+    use super::BillSent;
+
+    #[outbox_runtime::aggregate(name = "invoice", key = i64, formerly = "bill", events(BillSent))]
+    pub struct Invoice;
+}
+
 #[test]
 fn shared_aggregate_name_is_reported_unless_listed_twice() {
     let locks = LockDir::new();
-    // `store::lanes` declares both `Bill` and its renamed successor `Invoice`.
     let bill_problems = || {
         let error = locks.lock().add_missing(true).check().unwrap_err();
         error.problems.into_iter().filter(|text| text.contains("share the sequence name `bill`")).collect::<Vec<_>>()

@@ -4,15 +4,15 @@ use std::{fs, process::ExitCode};
 
 use expect_test::expect_file;
 use outbox_runtime::event::redacted;
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::{outbox_ok, run_cli},
+    fixtures,
+    relay::save_orders,
+};
 use serde_json::{Value, json};
 
 use super::LockDir;
-use crate::{
-    cli::{help::run_cli, outbox::outbox_ok},
-    fixtures,
-    relay::save_orders,
-    support::{Kind, TestDb},
-};
 
 async fn export(locks: &LockDir) -> Value {
     let (code, output) = run_cli(&["schema", "asyncapi", "--schemas", locks.path().to_str().unwrap()]).await;

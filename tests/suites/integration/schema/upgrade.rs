@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{drill::until, support::TestDb};
+use outbox_test_support::{TestDb, wait::until};
 
 const BEFORE: &str = env!("CARGO_BIN_EXE_before");
 const AFTER: &str = env!("CARGO_BIN_EXE_after");

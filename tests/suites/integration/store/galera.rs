@@ -2,9 +2,8 @@
 
 use futures_util::future::try_join_all;
 use outbox_runtime::MigrateOptions;
+use outbox_test_support::{Kind, TestDb, database::server_address};
 use sea_orm::{ConnectionTrait as _, Database};
-
-use crate::support::{Kind, TestDb, database::server_address};
 
 #[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,16 +1,16 @@
 //! Lanes are part of the stored format.
 
 use outbox_runtime::{aggregate::SaveError, prelude::*, relay::lane_of};
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, TestDb,
+    cli::outbox_ok,
     fixtures::{
+        self,
         order::Order,
         payload::{Empty, Parcel},
         seat::Seat,
         tally::Tally,
     },
-    support::{Failed, TestDb},
 };
 
 /// Computed with Python's `hashlib`: `int(sha256(type + b"\0" + id).hexdigest()[:6], 16)`, modulo the lanes.
@@ -157,7 +157,7 @@ async fn renamed_aggregate_is_found_under_either_name(db: TestDb) {
         for (id, count) in [("", 4), ("--aggregate-id 1", 3), ("--aggregate-id 2", 1), ("--aggregate-id 3", 0)] {
             let command = format!("events list --json {name} {id}");
             let args: Vec<_> = command.split_whitespace().collect();
-            let events = crate::cli::outbox::outbox_ok(&db, &args).await.json();
+            let events = outbox_ok(&db, &args).await.json();
             assert_eq!(events.as_array().unwrap().len(), count, "{command}");
         }
     }

@@ -1,16 +1,16 @@
 //! Contents of the event log, the pending queue and the status view.
 
 use outbox_runtime::{Tx, aggregate::NotCancelSafe, prelude::*};
-use sea_orm::{Database, EntityTrait as _};
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, Kind, TestDb,
     fixtures::{
+        self,
         payload::{Everything, Parcel, ParcelEvent},
         tally::Tally,
     },
-    support::{Failed, Kind, TestDb, publisher::Recorder},
+    publisher::Recorder,
 };
+use sea_orm::{Database, EntityTrait as _};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn status_view_shows_pending_then_published(db: TestDb) {

@@ -5,18 +5,19 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, SaveError},
     prelude::*,
 };
-use sea_orm::{ConnectionTrait as _, DatabaseTransaction, TransactionTrait as _};
-use tokio::sync::oneshot;
-
-use crate::{
-    fixtures,
+use outbox_test_support::{
+    Failed, Kind, TestDb,
     fixtures::{
+        self,
         customer::Customer,
         payload::{Empty, Parcel},
         tally::Tally,
     },
-    support::{Failed, Kind, TestDb},
+    publisher::Recorder,
+    relay::fast_relay,
 };
+use sea_orm::{ConnectionTrait as _, DatabaseTransaction, TransactionTrait as _};
+use tokio::sync::oneshot;
 
 /// SeaORM can insert a row with an application-assigned key and then fail to read it back.
 #[tokio::test]
@@ -42,7 +43,7 @@ async fn statements_do_not_use_returning() {
     let (pool, statements) = db.connect_recording().await;
     Customer::register("ana").save(&pool).await.unwrap();
     save_all(&mut ["bob", "eve"].map(Customer::register), &pool).await.unwrap();
-    let relay = crate::relay::fast_relay(&pool, crate::support::publisher::Recorder::new()).start().await.unwrap();
+    let relay = fast_relay(&pool, Recorder::new()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
     let sql: String = statements.try_iter().map(|statement| statement.sql).collect();

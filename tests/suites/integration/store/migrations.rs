@@ -11,16 +11,16 @@ use outbox_runtime::{
     prelude::*,
     testing::fault::{Fault, FaultPoint, arm},
 };
+use outbox_test_support::{
+    Failed, Kind, TestDb,
+    cli::outbox_ok,
+    database::server_address,
+    fixtures::{self, tally::Tally},
+    pooler::Pooler,
+    wait::within,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 use sea_orm_migration::{MigrationName, MigrationTrait, MigratorTrait, SchemaManager};
-
-use crate::{
-    cli::outbox::outbox_ok,
-    consumer::fixture::within,
-    fixtures,
-    fixtures::tally::Tally,
-    support::{Failed, Kind, TestDb, pooler::Pooler},
-};
 
 /// An application migration.
 struct CreateUsers;
@@ -329,7 +329,7 @@ async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn missing_database_name_is_not_reported_as_a_timeout() {
-    let server = crate::support::database::server_address("OUTBOX_TEST_MARIADB");
+    let server = server_address("OUTBOX_TEST_MARIADB");
     let error = migrate(&sea_orm::Database::connect(server).await.unwrap()).await.unwrap_err();
     assert!(format!("{error:?}").contains("No database selected"), "{error:?}");
 }

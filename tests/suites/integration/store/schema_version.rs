@@ -9,15 +9,17 @@ use outbox_runtime::{
     relay::RelayError,
     testing::fault::{Fault, FaultPoint, arm},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, create_tables, open, raise, record, register_projection, until_applied},
+    cli::{outbox, outbox_ok},
+    consumer::{Broker, add, make_ledger},
+    publisher::Recorder,
+    relay::fast_relay,
+    wait::within,
+};
 
 use super::migrations::library_tables;
-use crate::{
-    bus::fixture::{bus, create_tables, open, raise, record, register_projection, until_applied},
-    cli::outbox::{outbox, outbox_ok},
-    consumer::fixture::{Broker, add, make_ledger, within},
-    relay::fast_relay,
-    support::{Kind, TestDb, publisher::Recorder},
-};
 
 /// An older revision than the current one, and a newer one that is incompatible.
 const OTHER_VERSIONS: [i32; 2] = [0, 2];

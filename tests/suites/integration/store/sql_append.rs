@@ -8,16 +8,16 @@ use outbox_runtime::{
     prelude::*,
     relay::lane_of,
 };
-use sea_orm::{ConnectionTrait as _, DbErr};
-
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
     fixtures::{
         self,
         tally::{self, Paid},
     },
+    publisher::Recorder,
     relay::{long_lease_relay, save_orders},
-    support::{Kind, TestDb, publisher::Recorder},
 };
+use sea_orm::{ConnectionTrait as _, DbErr};
 
 #[aggregate(name = "meter", formerly = "dial", events(Paid))]
 #[derive(Clone, Debug)]

@@ -10,13 +10,9 @@ use outbox_runtime::{
     relay::lane_of,
     testing::LocalBus,
 };
-
-use crate::{
-    drill::until,
-    fixtures::order::OrderEvent,
-    relay::fast_relay,
-    released::schema_of_0_1,
-    support::{Kind, TestDb, publisher::Recorder},
+use outbox_test_support::{
+    Kind, RETRY, TestDb, fixtures::order::OrderEvent, publisher::Recorder, relay::fast_relay, released::schema_of_0_1,
+    wait::until,
 };
 
 /// An event: ID suffix, aggregate, sequence, whether it is pending, and whether it is held.
@@ -128,9 +124,7 @@ async fn drain_outbox(db: &TestDb) {
     assert_eq!(recorder.sequences("poison"), Vec::<i64>::new());
     let quarantined = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!((quarantined.len(), quarantined[0].event_id.to_string()), (1, id(9)));
-    repair::apply(&db.conn, Target::Outbox, quarantined[0].event_id, None, Change::Retry, crate::support::RETRY)
-        .await
-        .unwrap();
+    repair::apply(&db.conn, Target::Outbox, quarantined[0].event_id, None, Change::Retry, RETRY).await.unwrap();
     recorder.wait_for(12).await;
     for (aggregate, expected) in [
         ("plain", vec![2, 3]),

@@ -20,20 +20,20 @@ use outbox_runtime::{
     testing::LocalBus,
     transport::Incoming,
 };
-use serde_json::{Value, json};
-use tokio::{net::TcpListener, sync::mpsc};
-use tracing::{Instrument as _, info_span};
-use tracing_subscriber::layer::SubscriberExt as _;
-
-use crate::{
-    consumer::fixture::{Added, Broker, event, event_of, fast_retries, until, within},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, Kind, TestDb,
+    consumer::{Added, Broker, event, event_of, fast_retries, until},
     fixtures::{
         self,
         order::{Order, OrderEvent},
     },
-    relay::metrics::metric_counts,
-    support::{ConsumerBuilderExt as _, Kind, TestDb},
+    metrics::metric_counts,
+    wait::within,
 };
+use serde_json::{Value, json};
+use tokio::{net::TcpListener, sync::mpsc};
+use tracing::{Instrument as _, info_span};
+use tracing_subscriber::layer::SubscriberExt as _;
 
 const SECRET: &str = "ada@example.com";
 

@@ -11,13 +11,13 @@ use outbox_runtime::{
     retention::{CleanupConfig, Retention},
     testing::LocalBus,
 };
-use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Schema};
-
-use crate::{
-    consumer::fixture::{until, within},
+use outbox_test_support::{
+    ConsumerBuilderExt as _, TestDb,
+    consumer::until,
     fixtures::order::{self, Order, OrderEvent},
-    support::{ConsumerBuilderExt as _, TestDb},
+    wait::within,
 };
+use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Schema};
 
 async fn handle(_: OrderEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     tx.execute_unprepared("SELECT 'from_handler'").await?;

@@ -5,12 +5,11 @@ use outbox_runtime::{
     prelude::*,
     testing::{TestError, TestService},
 };
-use sea_orm::{ConnectionTrait as _, EntityTrait as _};
-
-use crate::{
+use outbox_test_support::{
+    TestDb,
     fixtures::cart::{self, Cart, CartId, LineAdded, line},
-    support::TestDb,
 };
+use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 
 /// The SKU selects how the handler reads.
 async fn count_lines(added: LineAdded, _: Delivery, tx: &Tx) -> anyhow::Result<()> {

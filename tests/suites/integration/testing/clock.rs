@@ -10,13 +10,14 @@ use outbox_runtime::{
     prelude::*,
     testing::{ProblemKind, TestError, TestService},
 };
+use outbox_test_support::{
+    Kind, TestDb, block_on,
+    fixtures::tally::{Closed, Opened, Tally},
+    saga::saga,
+    test_service::{DAY, HOUR, assert_problem, deploy, service},
+};
 
 use super::fixture::*;
-use crate::{
-    fixtures::tally::{Closed, Opened, Tally},
-    saga::fixture::saga,
-    support::block_on,
-};
 
 const TICK: Duration = Duration::from_micros(1);
 

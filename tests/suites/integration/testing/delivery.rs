@@ -6,14 +6,18 @@ use outbox_runtime::{
     prelude::*,
     testing::{TestError, TestService},
 };
+use outbox_test_support::{
+    Kind,
+    fixtures::{
+        account::Credited,
+        order::{self, Order, OrderPlaced},
+        tally::{Closed, Opened, Paid, Tally},
+    },
+    test_service::{DAY, HOUR, deploy, service, settle},
+};
 use serde_json::json;
 
 use super::fixture::*;
-use crate::fixtures::{
-    account::Credited,
-    order::{self, Order, OrderPlaced},
-    tally::{Closed, Opened, Paid, Tally},
-};
 
 #[databases(sqlite, postgres, mariadb)]
 async fn events_emitted_by_handlers_are_delivered_too(kind: Kind) {

@@ -7,9 +7,13 @@ use outbox_runtime::{
     prelude::*,
     testing::{ProblemKind, TestError, TestService, explore},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::tally::{Closed, Opened, Raised, Tally},
+    test_service::{DAY, assert_problem, deploy, service, settle},
+};
 
 use super::fixture::*;
-use crate::fixtures::tally::{Closed, Opened, Raised, Tally};
 
 #[track_caller]
 fn assert_invalid(result: Result<TestService, TestError>, part: &str) {

@@ -7,9 +7,13 @@ use outbox_runtime::{
     prelude::*,
     testing::{ProblemKind, explore},
 };
+use outbox_test_support::{
+    Kind,
+    fixtures::tally::Opened,
+    test_service::{HOUR, assert_problem, deploy},
+};
 
 use super::fixture::*;
-use crate::fixtures::tally::Opened;
 
 async fn fulfil(effects: Effects, remote: Requests) -> anyhow::Result<String> {
     let charge = effects.idempotent("charge", async |key| {

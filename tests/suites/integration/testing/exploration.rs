@@ -7,15 +7,19 @@ use outbox_runtime::{
     prelude::*,
     testing::{TestError, explore},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{
+        account::Account,
+        ledger::{self, Booked, Wallet},
+        order::{self, Order, OrderEvent},
+        tally::{Opened, Tally, TallyEvent},
+    },
+    test_service::deploy,
+};
 use uuid::Uuid;
 
 use super::fixture::*;
-use crate::fixtures::{
-    account::Account,
-    ledger::{self, Booked, Wallet},
-    order::{self, Order, OrderEvent},
-    tally::{Opened, Tally, TallyEvent},
-};
 
 async fn note_batch(events: Vec<(TallyEvent, Delivery)>, tx: &Tx) -> anyhow::Result<()> {
     for (event, delivery) in events {

@@ -5,9 +5,13 @@ use outbox_runtime::{
     prelude::*,
     testing::{LocalBus, ProblemKind, TestService},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::tally::{Opened, Tally},
+    test_service::{assert_problem, service, settle},
+};
 
 use super::fixture::*;
-use crate::fixtures::tally::{Opened, Tally};
 
 fn local(db: &TestDb) -> ServiceBuilder {
     service(db).projection("report", |report| report.table("notes").on(note_id::<Opened>))

@@ -1,26 +1,16 @@
 //! Services, handlers and assertions for the tests of `TestService`.
 
-use std::{
-    fmt::Debug,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex};
 
-use outbox_runtime::{
-    ServiceBuilder,
-    prelude::*,
-    testing::{LocalBus, ProblemKind, TestError, TestService, Trace},
+use outbox_runtime::{ServiceBuilder, prelude::*, testing::LocalBus};
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{
+        account::{self, Account, Credited},
+        tally::{self, Opened, Tally},
+    },
 };
 use sea_orm::ConnectionTrait as _;
-
-use crate::fixtures::{
-    account::{self, Account, Credited},
-    tally::{self, Opened, Tally},
-};
-pub use crate::support::{Kind, TestDb};
-
-pub const HOUR: Duration = Duration::from_hours(1);
-pub const DAY: Duration = Duration::from_hours(24);
 
 /// The memory of a fake service, which no rollback changes.
 #[derive(Clone, Default)]
@@ -107,42 +97,9 @@ pub fn report(db: &TestDb) -> ProjectionBuilder {
     Projection::builder(db.conn.clone(), "report").table("notes")
 }
 
-pub fn service(db: &TestDb) -> ServiceBuilder {
-    Service::builder(db.conn.clone())
-}
-
 /// Returns a service on a broker that accepts one consumer.
 pub fn on_broker(db: &TestDb, consumer: &str) -> ServiceBuilder {
     Service::builder(db.conn.clone()).transport(LocalBus::new([consumer]).unwrap())
-}
-
-/// Starts the consumers on the database transport.
-pub async fn deploy(
-    db: &TestDb,
-    consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
-) -> Result<TestService, TestError> {
-    let bus = DatabaseBus::new(db.conn.clone());
-    let service = consumers.into_iter().fold(service(db), |service, next| service.add_consumer(next, bus.source()));
-    Box::pin(TestService::new(service)).await
-}
-
-/// Runs the consumers until they are idle.
-pub async fn settle(
-    db: &TestDb,
-    consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
-) -> Result<Trace, TestError> {
-    Box::pin(deploy(db, consumers)).await?.settle().await
-}
-
-/// Asserts that a call has failed with exactly one problem, and that its message contains `part`.
-#[track_caller]
-pub fn assert_problem<T: Debug>(result: Result<T, TestError>, name: &str, kind: ProblemKind, part: &str) -> Trace {
-    let error = result.unwrap_err();
-    let TestError::Problems(trace) = &error else { panic!("{error:?}") };
-    let [problem] = trace.problems() else { panic!("{error:?}") };
-    assert_eq!((problem.name.as_str(), problem.kind), (name, kind), "{error:?}");
-    assert!(problem.message.contains(part) && error.to_string().contains(part), "{error:?}");
-    trace.clone()
 }
 
 /// Returns the number of seeds to explore. Each needs a new database, so servers get only the systematic ones.

@@ -5,13 +5,15 @@ use outbox_runtime::{
     prelude::*,
     testing::{TestError, explore},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::tally::{Closed, Opened, Tally},
+    projection::{Activity, Ordered, apply, create_model, join, model, order, require_user},
+    test_service::{DAY, deploy},
+};
 use uuid::Uuid;
 
 use super::fixture::*;
-use crate::{
-    fixtures::tally::{Closed, Opened, Tally},
-    projection::fixture::{Activity, Ordered, apply, create_model, join, model, order, require_user},
-};
 
 /// Asserts that `test` first fails at `first_seed` because of `reason`, repeats that failure, and passes once it is
 /// corrected. Returns the report.

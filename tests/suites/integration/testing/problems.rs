@@ -10,18 +10,19 @@ use outbox_runtime::{
     prelude::*,
     testing::{ProblemKind, TestError, TestService, Trace},
 };
-
-use super::fixture::*;
-use crate::{
+use outbox_test_support::{
+    Kind, RETRY, TestDb,
     fixtures::{
         account::{Account, Credited},
         cart::{self, Cart, CartId, LineAdded, line},
         tally::{Closed, Opened, Paid, Tally},
     },
-    projection::fixture::{create_model, join, model, order, require_user, totals_then},
-    saga::fixture::envelope,
-    support::RETRY,
+    projection::{create_model, join, model, order, require_user, totals_then},
+    saga::envelope,
+    test_service::{DAY, HOUR, assert_problem, deploy, settle},
 };
+
+use super::fixture::*;
 
 async fn repair_last(db: &TestDb, trace: &Trace, change: Change) {
     let failed = trace.deliveries().into_iter().rfind(|delivery| delivery.error.is_some()).unwrap();

@@ -6,10 +6,14 @@ use outbox_runtime::{
     prelude::*,
     testing::{TestError, TestService},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{account::Credited, tally::Opened},
+    test_service::{DAY, deploy},
+};
 use sea_orm::{ConnectionTrait as _, DbErr};
 
 use super::fixture::*;
-use crate::fixtures::{account::Credited, tally::Opened};
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "patron.enrolled", version = 1, redact(email))]

@@ -1,10 +1,9 @@
 //! Resetting the library's tables between tests.
 
 use outbox_runtime::{MigrateError, MigrateOptions, StoreError, migrate, testing::reset};
-
-use crate::{
+use outbox_test_support::{
+    Kind, TestDb,
     fixtures::account::{self, Account},
-    support::{Kind, TestDb},
 };
 
 fn credited(id: i64) -> Account {

@@ -11,19 +11,19 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     transport::{DatabaseBus, StartFrom},
 };
+use outbox_test_support::{
+    RETRY,
+    bus::{move_all, subscribe},
+    consumer::{Broker, run_and_stop, shop::publish, until},
+    fixtures::order::{Order, OrderEvent},
+    publisher::Recorder,
+    relay::{long_lease_relay, save_orders},
+    verify::{assert_report, resolve},
+    wait::within,
+};
 
 use super::{grants, on_both_databases};
-use crate::{
-    admin::verify::{assert_report, billing, resolve, run_and_stop},
-    bus::fixture::{move_all, subscribe},
-    consumer::{
-        fixture::{Broker, until, within},
-        shop::publish,
-    },
-    fixtures::order::{Order, OrderEvent},
-    relay::{long_lease_relay, save_orders},
-    support::{RETRY, publisher::Recorder},
-};
+use crate::admin::verify::billing;
 
 const READING_A_LOG: &str = "\n## Reading a log\n";
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -13,17 +13,15 @@ use outbox_runtime::{
     },
     retention::CleanupConfig,
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _,
+    consumer::{Added, Broker, add, event, event_of, fast_retries, parked, until},
+    retention::age,
+    saga::{self, Orchestrator, prepaid},
+    wait::within,
+};
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
-use crate::{
-    consumer::fixture::{Added, Broker, add, event, event_of, fast_retries, parked, until, within},
-    relay::age,
-    saga::{
-        fixture::{self as saga, Orchestrator},
-        prepaid,
-    },
-    support::ConsumerBuilderExt as _,
-};
 
 const HOUR: Duration = Duration::from_hours(1);
 

@@ -11,14 +11,10 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
+use outbox_test_support::{Kind, TestDb, consumer::make_ledger, fixtures};
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, Statement};
 
 use super::grants;
-use crate::{
-    consumer::fixture::make_ledger,
-    fixtures,
-    support::{Kind, TestDb},
-};
 
 /// Application tables, which every test user can read and write.
 const APPLICATION_TABLES: [&str; 3] = ["orders", "accounts", "ledger"];

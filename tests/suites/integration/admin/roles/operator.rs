@@ -13,20 +13,21 @@ use outbox_runtime::{
     saga::Repair,
     transport::{PublishError, StartFrom},
 };
+use outbox_test_support::{
+    ConsumerBuilderExt as _, RETRY,
+    consumer::{Broker, event_of, until},
+    fixtures::order::{Order, OrderEvent, OrderRaised},
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, save_orders},
+    replace, replace_json,
+    retention::age,
+    saga::{self, Orchestrator},
+    wait::within,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::json;
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
-use crate::{
-    consumer::fixture::{Broker, event_of, until, within},
-    fixtures::order::{Order, OrderEvent, OrderRaised},
-    relay::{age, fast_relay, save_orders},
-    saga::fixture::{self as saga, Orchestrator},
-    support::{
-        ConsumerBuilderExt as _,
-        publisher::{Failing, Recorder},
-    },
-};
 
 const HOUR: Duration = Duration::from_hours(1);
 const AUDIT: Audit<'static> = Audit::new("ada", "it brings bad luck");
@@ -47,34 +48,24 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     within(status.wait_for(|status| status.quarantined == 5)).await.unwrap();
     assert_eq!(admin::unstable::backlog(db).await.unwrap().quarantined, 5);
     let held = repair::list(db, Target::Outbox, None, 10).await.unwrap();
-    repair::apply(db, Target::Outbox, held[0].event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(db, Target::Outbox, held[0].event_id, None, Change::Retry, RETRY).await.unwrap();
     within(status.wait_for(|status| status.quarantined == 6)).await.unwrap();
-    repair::apply(
-        db,
-        Target::Outbox,
-        held[1].event_id,
-        None,
-        crate::support::replace(&OrderRaised { by_cents: 12 }),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    repair::apply(db, Target::Outbox, held[1].event_id, None, replace(&OrderRaised { by_cents: 12 }), AUDIT)
+        .await
+        .unwrap();
     repair::apply(
         db,
         Target::Outbox,
         held[2].event_id,
         None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
         AUDIT,
     )
     .await
     .unwrap();
     repair::apply(db, Target::Outbox, held[3].event_id, None, Change::Skip, AUDIT).await.unwrap();
     within(status.wait_for(|status| status.published == 65 + 6)).await.unwrap();
-    assert_eq!(
-        repair::retry_all(db, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap(),
-        2
-    );
+    assert_eq!(repair::retry_all(db, Target::Outbox, &RepairFilter::default(), RETRY).await.unwrap(), 2);
     within(status.wait_for(|status| status.quarantined == 8)).await.unwrap();
     repair::apply(db, Target::Outbox, held[0].event_id, None, Change::Skip, AUDIT).await.unwrap();
     repair::apply(db, Target::Outbox, held[4].event_id, None, Change::Skip, AUDIT).await.unwrap();
@@ -140,35 +131,23 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
     assert!(!admin::unstable::attempts(db, "billing", a).await.unwrap().is_empty());
-    repair::apply(db, Target::Consumer("billing"), a, None, Change::Retry, crate::support::RETRY).await.unwrap();
-    repair::apply(
-        db,
-        Target::Consumer("billing"),
-        b,
-        None,
-        crate::support::replace(&OrderRaised { by_cents: 12 }),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    repair::apply(db, Target::Consumer("billing"), a, None, Change::Retry, RETRY).await.unwrap();
+    repair::apply(db, Target::Consumer("billing"), b, None, replace(&OrderRaised { by_cents: 12 }), AUDIT)
+        .await
+        .unwrap();
     repair::apply(
         db,
         Target::Consumer("billing"),
         c,
         None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
         AUDIT,
     )
     .await
     .unwrap();
     repair::apply(db, Target::Consumer("billing"), d, None, Change::Skip, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 2 && status.quarantined == 5).await;
-    assert_eq!(
-        repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default(), crate::support::RETRY)
-            .await
-            .unwrap(),
-        1
-    );
+    assert_eq!(repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default(), RETRY).await.unwrap(), 1);
     until(&mut status, |status| status.quarantined == 6).await;
 
     // Accept the gap at sequence 2, then skip that event when it arrives late.

@@ -6,18 +6,18 @@ use outbox_runtime::{
     notify::Notifier,
     transact, transact_once,
 };
-use sea_orm::ConnectionTrait as _;
-
-use super::{Client, RoleFixture, assert_minimal, assert_sufficient, grants, on_both_databases};
-use crate::{
-    admin::erasure::{admit, erase},
+use outbox_test_support::{
+    Failed, Kind,
     fixtures::{
         account::Account,
         order::{Order, OrderRaised},
+        patient::{admit, erase},
     },
-    notify::listener::{next_payload, subscribe},
-    support::{Failed, Kind},
+    notify::{next_payload, subscribe},
 };
+use sea_orm::ConnectionTrait as _;
+
+use super::{Client, RoleFixture, assert_minimal, assert_sufficient, grants, on_both_databases};
 
 async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let notifier = if fixture.db.kind == Kind::Postgres {

@@ -20,16 +20,16 @@ use outbox_runtime::{
     retention::{CleanupConfig, Retention},
     transport::{DatabaseBus, PublishError},
 };
+use outbox_test_support::{
+    Kind, RETRY,
+    fixtures::order::{Order, OrderRaised},
+    notify::insert_without_notification,
+    publisher::{Failing, Recorder},
+    relay::{fast_relay, pending, save_orders},
+    retention::age,
+};
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
-use crate::{
-    fixtures::order::{Order, OrderRaised},
-    relay::{age, fast_relay, insert_without_notification, pending, save_orders},
-    support::{
-        Kind,
-        publisher::{Failing, Recorder},
-    },
-};
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -66,7 +66,7 @@ async fn publish_events(fixture: &RoleFixture, Client { db, .. }: &Client) {
     wait_for_relay(&relay, |status| status.quarantined == 5 && status.published == 67).await;
     owner.until("SELECT count(*) FROM outbox_timers WHERE last_error IS NOT NULL", 1).await;
     rejecting.store(false, Ordering::SeqCst);
-    repair::retry_all(&owner.conn, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap();
+    repair::retry_all(&owner.conn, Target::Outbox, &RepairFilter::default(), RETRY).await.unwrap();
     wait_for_relay(&relay, |status| status.published == 77).await;
     owner.until("SELECT count(*) FROM outbox_holds", 0).await;
     let other = fast_relay(db, Recorder::new()).start().await.unwrap();

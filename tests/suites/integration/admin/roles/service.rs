@@ -6,14 +6,16 @@ use outbox_runtime::{
     consumer::{ExternalIndex, IndexWrite},
     prelude::*,
 };
+use outbox_test_support::{
+    fixtures::{
+        chore::{Chore, due, interval},
+        order::{Order, OrderEvent},
+    },
+    test_service::HOUR,
+};
 use sea_orm::DatabaseConnection;
 
 use super::{grants, on_both_databases};
-use crate::{
-    fixtures::order::{Order, OrderEvent},
-    recurring::{Chore, due, interval},
-    testing::fixture::HOUR,
-};
 
 struct EmptyIndex;
 

@@ -9,12 +9,22 @@ use outbox_runtime::{
     relay::{RelayBuilder, RelayError},
     replay::{Replay, Selection},
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{
+        bus, enable_fanout, messages, move_all, publish_all, start_relay, subscribe, until_empty, until_read, within,
+    },
+    consumer::{AUDIT, make_ledger},
+    projection::{
+        Joined, User, join,
+        journal::{journal, record},
+        start_on_broker,
+    },
+    relay::fast_relay,
+};
 
 use super::fixture::*;
-use crate::projection::{
-    fixture::{Joined, User, start_on_broker},
-    journal::{record, until_current},
-};
+use crate::projection::journal::until_current;
 
 /// Saves events of the users from 100 before, during and after `change`.
 async fn under_load<T>(db: &TestDb, change: impl Future<Output = T>) -> T {

@@ -11,23 +11,16 @@ use outbox_runtime::{
     admin::repair::{self, Change, Target},
     transport::{Destination, PublishError, Publisher, Transport},
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, start_relay, within},
+    consumer::AUDIT,
+    projection::journal::{applied, journal},
+    publisher::Recorder,
+    relay::fast_relay,
+};
 
-pub use crate::{
-    bus::fixture::{
-        bus, connect, enable_fanout, messages, move_all, publish_all, receive, start_relay, subscribe, until_empty,
-        until_read, within,
-    },
-    projection::{
-        fixture::{AUDIT, catch_up, join, start},
-        journal::{applied, journal, make_ledger},
-    },
-    relay::{fast_relay, pending},
-    support::{Kind, TestDb},
-};
-use crate::{
-    projection::journal::{IdleSource, event_of},
-    support::publisher::Recorder,
-};
+use crate::projection::journal::{IdleSource, event_of};
 
 #[derive(Clone, Copy)]
 pub enum State {

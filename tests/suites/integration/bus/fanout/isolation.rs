@@ -7,13 +7,21 @@ use outbox_runtime::{
     testing::fault::{Fault, FaultPoint, arm},
     transport::Source as _,
 };
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{bus, connect, enable_fanout, publish_all, receive, subscribe, until_empty, until_read, within},
+    consumer::make_ledger,
+    cost::cost,
+    mysql_series,
+    projection::{
+        catch_up, join,
+        journal::{applied, journal},
+    },
+    relay::{long_lease_relay, pending},
+};
 
 use super::fixture::*;
-use crate::{
-    projection::journal::until_current,
-    relay::long_lease_relay,
-    support::{cost::cost, mysql_series},
-};
+use crate::projection::journal::until_current;
 
 const FREEZE: Fault = Fault::Delay(Duration::from_hours(1));
 

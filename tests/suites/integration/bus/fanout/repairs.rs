@@ -7,16 +7,21 @@ use outbox_runtime::{
     consumer::ProjectionBuilder,
     event::{Erased, SKIPPED_EVENT},
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{enable_fanout, move_all, publish_all, until_read, within},
+    consumer::make_ledger,
+    projection::{
+        catch_up,
+        journal::{applied, without_handlers},
+        start,
+    },
+    replace,
+};
 use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
-use crate::{
-    projection::{
-        journal::without_handlers,
-        repairs::{Housed, Renter, erase},
-    },
-    support::replace,
-};
+use crate::projection::repairs::{Housed, Renter, erase};
 
 /// A payload of this size is loaded by a second query.
 const LARGE: usize = 70_000;

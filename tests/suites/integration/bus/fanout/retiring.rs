@@ -7,9 +7,23 @@ use outbox_runtime::{
     relay::RelayError,
     transport::Source as _,
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{
+        bus, connect, enable_fanout, messages, move_all, publish_all, receive, subscribe, until_empty, until_read,
+        within,
+    },
+    consumer::{AUDIT, make_ledger},
+    projection::{
+        join,
+        journal::{applied, journal},
+        start,
+    },
+    relay::{fast_relay, long_lease_relay, pending},
+    retention::age,
+};
 
 use super::fixture::*;
-use crate::relay::{age, long_lease_relay};
 
 #[track_caller]
 fn assert_refused(result: Result<impl Debug, AdminError>, expected: &str) {

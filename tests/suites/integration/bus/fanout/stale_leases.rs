@@ -7,14 +7,18 @@ use outbox_runtime::{
     aggregate::{Append as _, NotCancelSafe},
     relay::RelayError,
 };
+use outbox_test_support::{
+    TestDb,
+    bus::{bus, connect, enable_fanout, publish_all, receive, subscribe, within},
+    consumer::AUDIT,
+    projection::{Joined, User, join},
+    publisher::Gated,
+    relay::{long_lease_relay, pending},
+    retention::age,
+};
 use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
-use crate::{
-    projection::fixture::{Joined, User},
-    relay::{age, long_lease_relay},
-    support::publisher::Gated,
-};
 
 /// A relay that is publishing an event of user 1, and has no reason to renew its leases.
 struct StaleRelay {

@@ -1,0 +1,6 @@
+//! Tests of the consumer.
+
+#[macro_use]
+extern crate outbox_test_macros;
+
+mod consumer;
