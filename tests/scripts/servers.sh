@@ -156,20 +156,26 @@ require_kafka() {
   await_server kafka
 }
 
+# The other areas use neither a broker nor the Python packages.
+needs_brokers() { [[ ${area:-brokers} == brokers ]]; }
+
 # Some tests start servers of their own, so these are needed even if every shared server is external.
 require_service_programs() {
   require_packages postgresql:initdb postgresql-client:psql pgbouncer:pgbouncer \
     mariadb-server:mariadbd-or-mysqld mariadb-client:mariadb-or-mysql \
-    nats-server:nats-server redis-server:redis-server rabbitmq-server:rabbitmq-server \
-    faketime:libfaketime prometheus:promtool python3-pip:pip3 iproute2:ss util-linux:setpriv
+    faketime:libfaketime prometheus:promtool iproute2:ss util-linux:setpriv
+  needs_brokers || return 0
+  require_packages nats-server:nats-server redis-server:redis-server rabbitmq-server:rabbitmq-server python3-pip:pip3
 }
 
 # Starts the shared servers and installs the programs that tests start themselves.
 require_services() {
   require_service_programs
-  require_python_packages
   require_databases
-  require_brokers
+  if needs_brokers; then
+    require_python_packages
+    require_brokers
+  fi
   # Each test creates a database. Avoid vacuuming hundreds of them every minute, and creating a file for each table.
   [[ -z ${server_pids[postgres]:-} ]] ||
     postgres_sql -c "ALTER SYSTEM SET autovacuum_naptime = '1h'" -c 'SELECT pg_reload_conf()' >/dev/null

@@ -33,7 +33,7 @@ nextest() {
   [[ ${options[*]} == *--run-ignored* ]] || options+=(--run-ignored all)
   # The tests spend much of their time waiting for timers and servers.
   TMPDIR=$SCRATCH NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))} \
-    cargo nextest run "${EVERYTHING[@]}" "${options[@]}" \
+    cargo nextest run "${EVERYTHING[@]}" ${area:+"--test=area_$area"} "${options[@]}" \
     -E "($1) & (${filter:-all()}) - $CHILD_PROGRAMS" || status=$?
   if [[ $filter ]] && ((status == no_tests)); then return 0; fi
   touch "$SCRATCH/tests-selected"
@@ -55,6 +55,7 @@ run_quietly() {
 
 stage_lint() {
   tests/scripts/check-runner
+  check_areas
   cargo fmt --all --check
   cargo clippy "${EVERYTHING[@]}" --all-targets -- -D warnings
 }
@@ -77,11 +78,13 @@ stage_docs() {
 }
 
 # Usage: stage_build [PROGRAM...]
-# Builds the tests, the programs that the default tier runs, and further programs.
+# Builds the tests, the programs that the default tier runs, and further programs. An area needs none of those programs.
 stage_build() {
   local programs=("${SELF_CHECKING_EXAMPLES[@]}" checkout outbox quickstart "$@")
+  local targets=(--tests "${programs[@]/#/--bin=}")
+  [[ -z $area ]] || targets=("--test=area_$area")
   # Selecting outbox-macros would build it, and then its dependents, with other settings than the tests use.
-  cargo build --profile test "${EVERYTHING[@]}" --exclude outbox-macros --tests "${programs[@]/#/--bin=}"
+  cargo build --profile test "${EVERYTHING[@]}" --exclude outbox-macros "${targets[@]}"
 }
 
 # The tests of plain `cargo test`. No server is configured, so a test that needs one fails.
@@ -287,7 +290,7 @@ stage_crash_mutations() {
 }
 
 stage_drills() {
-  require_kafka
+  if needs_brokers; then require_kafka; fi
   require_services
   OUTBOX_TEST_FULL=1 nextest 'test(::stage_drills) | test(/^drill::/)' --profile full --test-threads 2
 }
@@ -458,7 +461,7 @@ stage_plain() {
   TMPDIR=$SCRATCH cargo test --quiet --locked --no-fail-fast
 }
 
-# Used by `tests/run -E EXPR`. Omits the tests that need the servers of their own stage.
+# Used by `-E` and `--area` without a stage. Omits the tests that need the servers of their own stage.
 stage_filtered() {
   stage_build
   require_services
@@ -468,8 +471,9 @@ stage_filtered() {
 stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
-  cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" --run-ignored all \
-    -E "(${filter:-all()}) & ($ORDINARY | test(::stage_drills)) - $CHILD_PROGRAMS" 2>&1 | tee "$SCRATCH/output"
+  cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" ${area:+"--test=area_$area"} \
+    --run-ignored all -E "(${filter:-all()}) & ($ORDINARY | test(::stage_drills)) - $CHILD_PROGRAMS" 2>&1 |
+    tee "$SCRATCH/output"
   # `--ignore-run-fail` also ignores this error.
   if grep -q 'no tests to run' "$SCRATCH/output"; then die "the coverage stage selected no test"; fi
   touch "$SCRATCH/tests-selected"
