@@ -16,6 +16,8 @@ use sea_orm::{
     sqlx::sqlite::SqliteJournalMode,
 };
 
+use super::database_slots::{self, Contents};
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Sqlite,
@@ -68,7 +70,16 @@ impl TestDb {
                 Self::open(kind, sqlite_url(&dir.path().join("outbox.db")), Some(dir)).await
             }
             Kind::Postgres => Self::empty_on(kind, server_address("OUTBOX_TEST_POSTGRES")).await,
-            Kind::MariaDb => Self::empty_on(kind, server_address("OUTBOX_TEST_MARIADB")).await,
+            Kind::MariaDb => Self::claim(Contents::Empty).await,
+        }
+    }
+
+    /// Reuses a database of the shared MariaDB server, or creates an empty one if this process has too many slots.
+    async fn claim(contents: Contents) -> Self {
+        let server = server_address("OUTBOX_TEST_MARIADB");
+        match database_slots::claim(&server, contents).await {
+            Some(url) => Self::open(Kind::MariaDb, url, None).await,
+            None => Self::empty_on(Kind::MariaDb, server).await,
         }
     }
 
@@ -84,7 +95,7 @@ impl TestDb {
         Self::open(kind, format!("{server}/{name}"), None).await
     }
 
-    /// Creates a database with the outbox and inbox tables. Copies a template, except on MariaDB, which has none.
+    /// Creates a database with the outbox and inbox tables. Copies a template, or reuses a database on MariaDB.
     pub async fn new(kind: Kind) -> Self {
         let db = match kind {
             Kind::Sqlite => {
@@ -98,11 +109,13 @@ impl TestDb {
                 let server = server_address("OUTBOX_TEST_POSTGRES");
                 let admin = Box::pin(connect_admin(kind, &server)).await;
                 let template = Box::pin(postgres_template(&admin, &server)).await;
-                let name = create(&admin, &format!("TEMPLATE {template}")).await;
+                // Copying files takes less CPU time, but forces two checkpoints, which are slow on a disk.
+                let strategy = if env::temp_dir().starts_with("/dev/shm") { "STRATEGY FILE_COPY" } else { "" };
+                let name = create(&admin, &format!("TEMPLATE {template} {strategy}")).await;
                 admin.close().await.unwrap();
                 Self::open(kind, format!("{server}/{name}"), None).await
             }
-            Kind::MariaDb => Self::empty(kind).await,
+            Kind::MariaDb => Self::claim(Contents::Migrated).await,
         };
         if kind != Kind::MariaDb {
             // A copy has the random IDs of its template.

@@ -27,6 +27,7 @@ pub mod consumer;
 pub mod cost;
 pub mod database;
 pub mod database_server;
+pub mod database_slots;
 pub mod error;
 pub mod fixtures;
 pub mod gateway;
