@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use outbox_runtime::MigrateOptions;
 use sea_orm::{
     ConnectOptions, ConnectionTrait, Database, DatabaseConnection, DbBackend, EntityTrait, Schema, Statement,
@@ -63,15 +64,17 @@ pub fn adapt_casts(backend: DbBackend, sql: &str) -> Cow<'_, str> {
 
 impl TestDb {
     /// Creates a database without tables.
-    pub async fn empty(kind: Kind) -> Self {
-        match kind {
-            Kind::Sqlite => {
-                let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-                Self::open(kind, sqlite_url(&dir.path().join("outbox.db")), Some(dir)).await
+    pub fn empty(kind: Kind) -> BoxFuture<'static, Self> {
+        Box::pin(async move {
+            match kind {
+                Kind::Sqlite => {
+                    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+                    Self::open(kind, sqlite_url(&dir.path().join("outbox.db")), Some(dir)).await
+                }
+                Kind::Postgres => Self::empty_on(kind, server_address("OUTBOX_TEST_POSTGRES")).await,
+                Kind::MariaDb => Self::claim(Contents::Empty).await,
             }
-            Kind::Postgres => Self::empty_on(kind, server_address("OUTBOX_TEST_POSTGRES")).await,
-            Kind::MariaDb => Self::claim(Contents::Empty).await,
-        }
+        })
     }
 
     /// Reuses a database of the shared MariaDB server, or creates an empty one if this process has too many slots.
@@ -96,39 +99,41 @@ impl TestDb {
     }
 
     /// Creates a database with the outbox and inbox tables. Copies a template, or reuses a database on MariaDB.
-    pub async fn new(kind: Kind) -> Self {
-        let db = match kind {
-            Kind::Sqlite => {
-                let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-                let file = dir.path().join("outbox.db");
-                let template = Box::pin(sqlite_template()).await;
-                fs::copy(template, &file).expect("failed to copy the template");
-                Self::open(kind, sqlite_url(&file), Some(dir)).await
-            }
-            Kind::Postgres => {
-                let server = server_address("OUTBOX_TEST_POSTGRES");
-                let admin = Box::pin(connect_admin(kind, &server)).await;
-                let template = Box::pin(postgres_template(&admin, &server)).await;
-                // Copying files takes less CPU time, but forces two checkpoints, which are slow on a disk.
-                let strategy = if env::temp_dir().starts_with("/dev/shm") { "STRATEGY FILE_COPY" } else { "" };
-                let name = create(&admin, &format!("TEMPLATE {template} {strategy}")).await;
-                admin.close().await.unwrap();
-                Self::open(kind, format!("{server}/{name}"), None).await
-            }
-            Kind::MariaDb => Self::claim(Contents::Migrated).await,
-        };
-        if kind != Kind::MariaDb {
-            // A copy has the random IDs of its template.
-            let [producer, inbox] = rand::random::<[u64; 2]>();
-            let sql = format!(
-                "UPDATE outbox_meta SET producer_id = '{producer:016x}'; \
+    pub fn new(kind: Kind) -> BoxFuture<'static, Self> {
+        Box::pin(async move {
+            let db = match kind {
+                Kind::Sqlite => {
+                    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+                    let file = dir.path().join("outbox.db");
+                    let template = Box::pin(sqlite_template()).await;
+                    fs::copy(template, &file).expect("failed to copy the template");
+                    Self::open(kind, sqlite_url(&file), Some(dir)).await
+                }
+                Kind::Postgres => {
+                    let server = server_address("OUTBOX_TEST_POSTGRES");
+                    let admin = Box::pin(connect_admin(kind, &server)).await;
+                    let template = Box::pin(postgres_template(&admin, &server)).await;
+                    // Copying files takes less CPU time, but forces two checkpoints, which are slow on a disk.
+                    let strategy = if env::temp_dir().starts_with("/dev/shm") { "STRATEGY FILE_COPY" } else { "" };
+                    let name = create(&admin, &format!("TEMPLATE {template} {strategy}")).await;
+                    admin.close().await.unwrap();
+                    Self::open(kind, format!("{server}/{name}"), None).await
+                }
+                Kind::MariaDb => Self::claim(Contents::Migrated).await,
+            };
+            if kind != Kind::MariaDb {
+                // A copy has the random IDs of its template.
+                let [producer, inbox] = rand::random::<[u64; 2]>();
+                let sql = format!(
+                    "UPDATE outbox_meta SET producer_id = '{producer:016x}'; \
                  UPDATE consumer_meta SET inbox_id = '{inbox:016x}'"
-            );
-            db.run(&sql).await;
-        }
-        // In a copy, this only declares the aggregates.
-        db.migrate().await;
-        db
+                );
+                db.run(&sql).await;
+            }
+            // In a copy, this only declares the aggregates.
+            db.migrate().await;
+            db
+        })
     }
 
     pub async fn migrate(&self) {
@@ -210,11 +215,13 @@ impl TestDb {
         self.conn.execute(&table).await.expect("failed to create the entity's table");
     }
 
-    pub async fn run(&self, sql: &str) {
-        self.conn
-            .execute_unprepared(&adapt_casts(self.conn.get_database_backend(), sql))
-            .await
-            .unwrap_or_else(|error| panic!("{sql}: {error}"));
+    pub fn run<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.conn
+                .execute_unprepared(&adapt_casts(self.conn.get_database_backend(), sql))
+                .await
+                .unwrap_or_else(|error| panic!("{sql}: {error}"));
+        })
     }
 
     /// Updates the sizes in the log after a direct change of payloads. The other databases generate them.
@@ -226,19 +233,23 @@ impl TestDb {
     }
 
     /// Runs a query that returns one integer.
-    pub async fn count(&self, sql: &str) -> i64 {
-        let backend = self.conn.get_database_backend();
-        let statement = Statement::from_string(backend, adapt_casts(backend, sql));
-        let row = self.conn.query_one_raw(statement).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
-        row.expect("query returned no rows").try_get_by_index(0).unwrap_or_else(|error| panic!("{sql}: {error}"))
+    pub fn count<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, i64> {
+        Box::pin(async move {
+            let backend = self.conn.get_database_backend();
+            let statement = Statement::from_string(backend, adapt_casts(backend, sql));
+            let row = self.conn.query_one_raw(statement).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
+            row.expect("query returned no rows").try_get_by_index(0).unwrap_or_else(|error| panic!("{sql}: {error}"))
+        })
     }
 
     /// Runs a query that returns one text column.
-    pub async fn texts(&self, sql: &str) -> Vec<String> {
-        let backend = self.conn.get_database_backend();
-        let statement = Statement::from_string(backend, adapt_casts(backend, sql));
-        let rows = self.conn.query_all_raw(statement).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
-        rows.iter().map(|row| row.try_get_by_index(0).unwrap_or_else(|error| panic!("{sql}: {error}"))).collect()
+    pub fn texts<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let backend = self.conn.get_database_backend();
+            let statement = Statement::from_string(backend, adapt_casts(backend, sql));
+            let rows = self.conn.query_all_raw(statement).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
+            rows.iter().map(|row| row.try_get_by_index(0).unwrap_or_else(|error| panic!("{sql}: {error}"))).collect()
+        })
     }
 }
 
