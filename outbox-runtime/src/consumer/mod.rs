@@ -8,12 +8,14 @@
 //! emit events or call other systems through [`effects`].
 
 pub(crate) mod api;
-mod crashes;
+pub(crate) mod base;
 pub(crate) mod delivery;
 pub mod effects;
 mod history;
 pub(crate) mod instance;
+pub(crate) mod lifecycle;
 mod projection;
+mod saga;
 pub(crate) mod scheduling;
 #[cfg(feature = "testing")]
 pub(crate) mod stepping;
@@ -21,13 +23,17 @@ pub(crate) mod stepping;
 pub(crate) use api::control::{ConsumerControl, ConsumerTask};
 pub use api::{
     builder::{Consumer, ConsumerBuilder, Projection, ProjectionBuilder},
+    settings::ConsumerSettings,
+};
+pub use base::{
     config::OrderPolicy,
     delivery::Delivery,
     error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for},
-    handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler},
-    index::{ExternalIndex, IndexWrite},
     key::{FromAggregateId, KeyError},
-    settings::ConsumerSettings,
     status::ConsumerStatus,
 };
-pub use projection::rebuild::{Omission, RebuildError, RebuildReport};
+pub use delivery::{
+    handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler},
+    index::{ExternalIndex, IndexWrite},
+};
+pub use lifecycle::rebuild::{Omission, RebuildError, RebuildReport};

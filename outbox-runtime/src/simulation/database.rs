@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::clock::now;
 use crate::{
     bus::buffer::Entry,
-    consumer::delivery::arrival::{Arrival, DeliveryDecision, decide},
+    consumer::base::arrival::{Arrival, DeliveryDecision, decide},
     event::Envelope,
     store::{
         inbox::{Evidence, record::Record},

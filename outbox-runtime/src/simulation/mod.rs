@@ -32,7 +32,7 @@ use process::{Process, SECOND, World, chance, up_to};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::{
-    consumer::api::config::Config,
+    consumer::base::config::Config,
     fault::{Mutation, THREAD_MUTATION},
 };
 

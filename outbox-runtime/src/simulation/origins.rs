@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     consumer::{
-        api::config::Config,
+        base::config::Config,
         scheduling::{
             scheduler::{AggregateBatch, Job, UnackedDelivery},
             state::{Command, Input, JobEnd, LoopState, Origin, Polled},

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     bus::{buffer::Buffer, options::Options, subscriber::Subscriber},
-    consumer::{api::config::Config, instance::presence::Presence},
+    consumer::{base::config::Config, instance::presence::Presence},
     store::inbox::instances::{HEARTBEAT_INTERVAL, ROLL_CALL},
     transport::ConsumerInfo,
 };

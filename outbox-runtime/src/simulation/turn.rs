@@ -14,14 +14,14 @@ use super::{
 };
 use crate::{
     consumer::{
-        api::config::Config,
-        delivery::{
+        base::{
             arrival::DeliveryDecision,
+            config::Config,
+            memory::MemoryBudget,
             types::{Halt, Interest},
         },
+        delivery::batching::BatchLimits,
         scheduling::{
-            batching::BatchLimits,
-            memory::MemoryBudget,
             permits::{Permit, Permits},
             scheduler::{AggregateBatch, Job, Task, UnackedDelivery},
             state::{Capacity, Command, Input, JobEnd, LoopState, Origin, Phase, Polled, Resources},

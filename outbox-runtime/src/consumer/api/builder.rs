@@ -12,26 +12,32 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY, OrderPolicy},
     control::{ConsumerControl, ConsumerTask},
-    delivery::Delivery,
-    error::{ConsumerError, HandlerError},
-    handler::{BatchHandler, Handled, Handler, Handlers, Next, OutcomeHandler, UnitResult},
-    index::ExternalIndex,
     settings::ConsumerSettings,
-    status::{ConsumerStatus, StatusReporter},
 };
 use crate::{
     backoff::RetryPolicy,
     consumer::{
-        delivery::{processor::Processor, saga::SagaRunner},
-        effects::Effects,
-        instance::{lifecycle, presence::Presence, shared::Instance},
-        projection::{
-            progress,
-            rebuild::{self, RebuildError, RebuildReport},
+        base::{
+            config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY, OrderPolicy},
+            delivery::Delivery,
+            error::{ConsumerError, HandlerError},
+            memory::MemoryBudget,
+            status::{ConsumerStatus, StatusReporter},
         },
-        scheduling::memory::MemoryBudget,
+        delivery::{
+            handler::{BatchHandler, Handled, Handler, Handlers, Next, OutcomeHandler, UnitResult},
+            index::ExternalIndex,
+            processor::Processor,
+        },
+        effects::Effects,
+        instance::{presence::Presence, shared::Instance},
+        lifecycle::{
+            rebuild::{self, RebuildError, RebuildReport},
+            turns,
+        },
+        projection::progress,
+        saga::SagaRunner,
     },
     db::{PoolShare, StoreError, Tx},
     event::{EventContext, EventSet},
@@ -1044,7 +1050,7 @@ impl ConsumerBuilder {
             let _ended = self.status.end_guard();
             let name = Arc::clone(&self.name);
             let result = match self.into_processor() {
-                Ok(processor) => lifecycle::run(processor, source, shutdown).await,
+                Ok(processor) => turns::run(processor, source, shutdown).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = &result {
@@ -1124,7 +1130,7 @@ impl ConsumerBuilder {
         let instance = Instance {
             presence: Presence::new(config.lease),
             #[cfg(feature = "testing")]
-            probe: crate::consumer::stepping::probe::Probe::default(),
+            probe: crate::consumer::base::probe::Probe::default(),
             name,
             config,
             db,

@@ -6,8 +6,10 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{error::ConsumerError, status::ConsumerStatus};
-use crate::telemetry::Health;
+use crate::{
+    consumer::base::{error::ConsumerError, status::ConsumerStatus},
+    telemetry::Health,
+};
 
 /// Runs a consumer until its [`ConsumerControl`] stops it.
 pub(crate) type ConsumerTask = BoxFuture<'static, Result<(), ConsumerError>>;

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::config::OrderPolicy;
-use crate::{backoff::RetrySettings, retention::CleanupSettings, settings::optional_duration, transport::StartFrom};
+use crate::{
+    backoff::RetrySettings, consumer::base::config::OrderPolicy, retention::CleanupSettings,
+    settings::optional_duration, transport::StartFrom,
+};
 
 /// A consumer's options from a configuration file, for
 /// [`ConsumerBuilder::settings`](crate::consumer::ConsumerBuilder::settings).

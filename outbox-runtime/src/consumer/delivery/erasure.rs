@@ -11,10 +11,12 @@ use tokio::time::{error::Elapsed, timeout};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::types::{FailedAttempt, Failure, key_of};
 use crate::{
     consumer::{
-        api::error::{HandlerError, causes},
+        base::{
+            error::{HandlerError, causes},
+            types::{FailedAttempt, Failure, key_of},
+        },
         effects::EffectError,
         instance::shared::Instance,
     },
@@ -142,7 +144,7 @@ async fn lock_and_scrub(instance: &Instance, tx: &Tx, marker_id: Uuid) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consumer::api::error::{permanent, unavailable};
+    use crate::consumer::base::error::{permanent, unavailable};
 
     #[derive(Debug, thiserror::Error)]
     #[error(transparent)]

@@ -2,8 +2,15 @@
 
 use std::time::Duration;
 
-use super::types::{AttemptError, key_of};
-use crate::{consumer::instance::shared::Instance, event::Envelope, store::outbox::history, telemetry::chain};
+use crate::{
+    consumer::{
+        base::types::{AttemptError, key_of},
+        instance::shared::Instance,
+    },
+    event::Envelope,
+    store::outbox::history,
+    telemetry::chain,
+};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

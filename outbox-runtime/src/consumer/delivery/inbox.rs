@@ -14,20 +14,22 @@ use futures_util::future::BoxFuture;
 use sea_orm::{DbErr, SqlErr};
 use uuid::Uuid;
 
-use super::{
-    arrival::{self, Arrival, DeliveryDecision, RetryDecision, Route},
-    erasure::{Rejection, classify},
-    retry::park_state_after,
-    types::{
-        AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Outcome, PriorAttempt,
-        WorkItem, key_of,
-    },
-};
+use super::erasure::{Rejection, classify};
 use crate::{
     consumer::{
-        api::config::OrderPolicy,
-        instance::shared::{Instance, Turn},
-        scheduling::memory::Reservation,
+        base::{
+            arrival::{self, Arrival, DeliveryDecision, RetryDecision, Route},
+            config::OrderPolicy,
+            memory::Reservation,
+            types::{
+                AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Outcome,
+                PriorAttempt, WorkItem, key_of,
+            },
+        },
+        instance::{
+            retry::park_state_after,
+            shared::{Instance, Turn},
+        },
     },
     db::{StoreError, Tx, default_options},
     event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},

@@ -25,31 +25,32 @@ use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
+    batching::{BatchLimits, BatchSize, time_limit},
     erasure::{Rejection, rejection},
     first_sequence,
+    gate::GATE,
+    handler::{BatchCall, Handlers},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
-    retry::{ProcessError, Retry},
+    indexer::Indexer,
     timeout::{timed_out, with_pool_hint},
-    types::{
-        AttemptError, AttemptInfo, CompletedEffects, Continuity, FailedAttempt, Failure, Halt, Handling, Interest,
-        Outcome, PriorAttempt, WorkItem,
-    },
     watchdog::Watchdog,
 };
 use crate::{
     consumer::{
-        api::{
+        base::{
             delivery::Delivery,
-            handler::{BatchCall, Handlers},
-        },
-        crashes::{gate::GATE, suspects::Precaution},
-        effects::{
-            EffectContext,
             outcome::{EffectOutcome, EffectOutcomes},
+            suspects::Precaution,
+            types::{
+                AttemptError, AttemptInfo, CompletedEffects, Continuity, FailedAttempt, Failure, Halt, Handling,
+                Interest, Outcome, PriorAttempt, WorkItem,
+            },
         },
-        instance::shared::Instance,
-        projection::indexer::Indexer,
-        scheduling::batching::{BatchLimits, BatchSize, time_limit},
+        effects::EffectContext,
+        instance::{
+            retry::{ProcessError, Retry},
+            shared::Instance,
+        },
     },
     db::{
         ConnectionPermit, ConnectionRef, PROBE, Session, StoreError, Tx, TxError, copy, default_options, in_effects,

@@ -4,12 +4,11 @@ use futures_util::future::BoxFuture;
 use sea_orm::{ConnAcquireErr, ConnectionTrait as _};
 use tokio::time::timeout;
 
-use super::{
-    retry::UNRESPONSIVE_AFTER,
-    types::{AttemptInfo, Failure, HandlerTimeout},
-};
 use crate::{
-    consumer::instance::shared::Instance,
+    consumer::{
+        base::types::{AttemptInfo, Failure, HandlerTimeout},
+        instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
+    },
     db::{PROBE, Tx},
     event::BoxError,
     telemetry::chain,

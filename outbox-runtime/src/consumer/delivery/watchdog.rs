@@ -21,7 +21,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::Instrument as _;
 use uuid::Uuid;
 
-use crate::{consumer::api::status::StatusReporter, db::with_deadlines};
+use crate::{consumer::base::status::StatusReporter, db::with_deadlines};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

@@ -19,12 +19,14 @@ use uuid::Uuid;
 use super::error::{CallError, EffectError};
 use crate::{
     consumer::{
-        api::error::HandlerError,
-        delivery::{
-            retry::{rejection_backoff, try_with_retry},
+        base::{
+            error::HandlerError,
             types::{AttemptError, Halt, key_of},
         },
-        instance::shared::Instance,
+        instance::{
+            retry::{rejection_backoff, try_with_retry},
+            shared::Instance,
+        },
     },
     db::{StoreError, is_invalid_data},
     event::{ERASED_TEXT, Envelope},

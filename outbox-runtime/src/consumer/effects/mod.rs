@@ -6,10 +6,10 @@
 
 mod context;
 mod error;
-pub(crate) mod outcome;
 mod step;
 
 pub(super) use context::EffectContext;
 pub use error::{CallError, EffectError};
-pub use outcome::EffectOutcome;
 pub use step::{Effects, MAX_EFFECT_RESPONSE};
+
+pub use super::base::outcome::EffectOutcome;

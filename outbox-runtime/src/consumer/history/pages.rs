@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::logs::Logs;
 use crate::{
-    consumer::api::config::Config,
+    consumer::base::config::Config,
     db::{Dialect, StoreError},
     event::ANY_EVENT_TYPE,
     store::{

@@ -12,12 +12,9 @@ use futures_util::future::{BoxFuture, join};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::shared::Instance;
+use super::{retry::with_retry, shared::Instance};
 use crate::{
-    consumer::{
-        api::status::OutageGuard,
-        delivery::{retry::with_retry, types::Halt},
-    },
+    consumer::base::{status::OutageGuard, types::Halt},
     store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
     telemetry::{chain, quiet},
 };

@@ -1,8 +1,7 @@
-//! One running instance: its startup, its heartbeat and the turns that it takes. Start with `lifecycle`.
+//! One instance without its handlers: its startup, its heartbeat and its retries. Start with `shared`.
 
 pub(crate) mod heartbeat;
-pub(crate) mod lifecycle;
-mod moving;
 pub(crate) mod presence;
+pub(crate) mod retry;
 pub(crate) mod shared;
 pub(crate) mod startup;

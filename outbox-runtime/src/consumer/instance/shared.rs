@@ -13,14 +13,15 @@ use uuid::Uuid;
 use super::presence::Presence;
 use crate::{
     consumer::{
-        api::{config::Config, status::StatusReporter},
-        crashes::suspects::Suspects,
-        delivery::{
+        base::{
             arrival::{Joining, Route},
-            saga::SagaRunner,
+            config::Config,
+            memory::MemoryBudget,
+            status::StatusReporter,
+            suspects::Suspects,
             types::Halt,
         },
-        scheduling::memory::MemoryBudget,
+        saga::SagaRunner,
     },
     db::{PoolShare, Schemas, StoreError},
     event::{Envelope, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER},
@@ -85,7 +86,7 @@ pub(crate) struct Instance {
     pub(crate) tracked_version: tokio::sync::Mutex<u64>,
     pub(crate) presence: Presence,
     #[cfg(feature = "testing")]
-    pub(crate) probe: crate::consumer::stepping::probe::Probe,
+    pub(crate) probe: crate::consumer::base::probe::Probe,
     pub(crate) sagas: Vec<SagaRunner>,
     pub(crate) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.

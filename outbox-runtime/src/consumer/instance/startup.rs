@@ -6,15 +6,12 @@ use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbBackend};
 use uuid::Uuid;
 
-use super::shared::Instance;
+use super::{
+    retry::{try_with_retry, with_retry},
+    shared::Instance,
+};
 use crate::{
-    consumer::{
-        api::{config::Config, error::ConsumerError},
-        delivery::{
-            retry::{try_with_retry, with_retry},
-            types::Halt,
-        },
-    },
+    consumer::base::{config::Config, error::ConsumerError, types::Halt},
     db::{ConnectionRef, Dialect, StoreError, autocommit},
     event::ANY_EVENT_TYPE,
     store::{

@@ -21,10 +21,9 @@ use super::{
 };
 use crate::{
     consumer::{
-        api::error::ConsumerError,
-        delivery::{processor::Processor, types::Halt},
+        base::{error::ConsumerError, types::Halt},
+        delivery::{indexer::Indexer, processor::Processor},
         instance::shared::Instance,
-        projection::indexer::Indexer,
     },
     store::inbox::record::Record,
     transport::{Incoming, SourceError},

@@ -11,7 +11,7 @@ use super::{
     state::{Origin, Phase},
 };
 use crate::{
-    consumer::{delivery::retry::UNRESPONSIVE_AFTER, instance::shared::Instance},
+    consumer::instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     transport::{Incoming, SourceError},
 };
 

@@ -17,15 +17,15 @@ use super::{
 };
 use crate::{
     consumer::{
-        api::error::ConsumerError,
-        crashes::isolation,
-        delivery::{
-            processor::Processor,
-            retry::{ProcessError, Retry, rejection_backoff},
+        base::{
+            error::ConsumerError,
             types::{AggregateKey, Halt, Outcome, PriorAttempt, WorkItem},
-            watchdog::supervise,
         },
-        instance::shared::Instance,
+        delivery::{isolation, processor::Processor, watchdog::supervise},
+        instance::{
+            retry::{ProcessError, Retry, rejection_backoff},
+            shared::Instance,
+        },
     },
     db::with_deadlines,
     fault::{FaultPoint, reach},

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::reader::Reader;
 use crate::{
-    consumer::api::status::StatusReporter,
+    consumer::base::status::StatusReporter,
     telemetry::chain,
     transport::{Incoming, LagFuture, SourceError},
 };

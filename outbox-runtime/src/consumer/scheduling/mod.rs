@@ -1,14 +1,12 @@
 //! The loop of a turn, which decides which work runs next. Start with `state`.
 //!
-//! `state` and its parts (`scheduler`, `unhandled`, `throttle`, `permits` and `memory`) perform no I/O. The `driver`
+//! `state` and its parts (`scheduler`, `unhandled`, `throttle` and `permits`) perform no I/O. The `driver`
 //! runs its commands through `intake`, `jobs`, `poller` and `omission`.
 
-pub(crate) mod batching;
 pub(crate) mod driver;
 pub(crate) mod intake;
 pub(crate) mod jobs;
 pub(crate) mod lag;
-pub(crate) mod memory;
 pub(crate) mod omission;
 pub(crate) mod permits;
 pub(crate) mod poller;

@@ -7,12 +7,9 @@ use futures_util::future::join_all;
 use super::{scheduler::UnackedDelivery, unhandled::OMIT_DELAY};
 use crate::{
     consumer::{
-        delivery::{
-            processor::Processor,
-            retry::UNRESPONSIVE_AFTER,
-            types::{AttemptInfo, Continuity, Interest, Outcome},
-        },
-        instance::shared::Instance,
+        base::types::{AttemptInfo, Continuity, Interest, Outcome},
+        delivery::processor::Processor,
+        instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
     db::{StoreError, with_timeout},
     event::Envelope,

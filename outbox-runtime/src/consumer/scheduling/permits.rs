@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::consumer::delivery::types::Halt;
+use crate::consumer::base::types::Halt;
 
 pub(crate) struct Permits {
     semaphore: Arc<Semaphore>,

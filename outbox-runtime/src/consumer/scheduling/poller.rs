@@ -10,9 +10,8 @@ use tokio_util::sync::CancellationToken;
 use super::state::Polled;
 use crate::{
     consumer::{
-        api::status::OutageGuard,
-        delivery::{retry::UNRESPONSIVE_AFTER, types::AggregateKey},
-        instance::shared::Instance,
+        base::{status::OutageGuard, types::AggregateKey},
+        instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
     db::StoreError,
     telemetry::{chain, quiet},

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use crate::{
     backoff::Backoff,
     consumer::{
-        api::status::StatusReporter,
-        delivery::retry::{SOURCE_TIMEOUT, UNRESPONSIVE_AFTER, outage_backoff},
+        base::status::StatusReporter,
+        instance::retry::{SOURCE_TIMEOUT, UNRESPONSIVE_AFTER, outage_backoff},
     },
     telemetry::chain,
     transport::{BoxSource, ConsumerInfo, Incoming, LagFuture, SourceError, Subscription},

@@ -21,20 +21,16 @@ use std::{
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use super::{
-    batching::{BatchLimits, MAX_DURATION, MAX_HOLD},
-    memory::Reservation,
-};
 use crate::{
     consumer::{
-        api::{
+        base::{
             config::{BatchKeyFn, MAX_BATCH_SIZE},
+            memory::Reservation,
             status::StatusReporter,
-        },
-        delivery::{
-            retry::SOURCE_TIMEOUT,
             types::{AggregateKey, Interest, Outcome},
         },
+        delivery::batching::{BatchLimits, MAX_DURATION, MAX_HOLD},
+        instance::retry::SOURCE_TIMEOUT,
     },
     event::{Envelope, RECIPIENT_HEADER},
     telemetry::chain,
@@ -483,7 +479,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::consumer::scheduling::memory::MemoryBudget;
+    use crate::consumer::base::memory::MemoryBudget;
 
     /// The limits that handlers reach if they take microseconds, or many milliseconds.
     const FAST: BatchLimits = BatchLimits { min: 256, max: 256 };

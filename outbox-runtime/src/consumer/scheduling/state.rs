@@ -8,8 +8,6 @@ use std::{mem, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::{
-    batching::BatchLimits,
-    memory::MemoryBudget,
     permits::{Permit, Permits},
     scheduler::{AggregateBatch, Job, Scheduler, UnackedDelivery},
     throttle::Throttle,
@@ -17,11 +15,13 @@ use super::{
 };
 use crate::{
     consumer::{
-        api::config::Config,
-        delivery::{
-            retry::UNRESPONSIVE_AFTER,
+        base::{
+            config::Config,
+            memory::MemoryBudget,
             types::{AggregateKey, Halt},
         },
+        delivery::batching::BatchLimits,
+        instance::retry::UNRESPONSIVE_AFTER,
     },
     event::Envelope,
     fault::{Mutation, is_mutated},

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::{consumer::api::config::Config, rate_limiter::RateLimiter};
+use crate::{consumer::base::config::Config, rate_limiter::RateLimiter};
 
 /// The number of retries that may fail per second, or per minimum backoff if that is shorter. Successful retries do not
 /// count, so a recovery is not slowed.

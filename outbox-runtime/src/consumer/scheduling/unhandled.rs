@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::scheduler::{Scheduler, UnackedDelivery};
 use crate::{
-    consumer::delivery::types::Interest,
+    consumer::base::types::Interest,
     event::{Envelope, UNREADABLE_EVENT},
     store::inbox::record::Record,
 };

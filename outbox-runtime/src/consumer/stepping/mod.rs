@@ -1,4 +1,3 @@
 //! Runs an instance one transaction at a time, for `TestService`. Start with `stepper`.
 
-pub(crate) mod probe;
 pub(crate) mod stepper;

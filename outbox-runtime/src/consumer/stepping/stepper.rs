@@ -7,26 +7,25 @@ use futures_util::future::join;
 use sea_orm::DatabaseConnection;
 use tokio::sync::Mutex;
 
-use super::probe::{Faults, Intervention, Observations};
 use crate::{
     consumer::{
-        api::{builder::ConsumerBuilder, error::ConsumerError},
-        delivery::{
-            erasure::scrub,
-            processor::Processor,
-            retry::{ProcessError, Retry},
+        api::builder::ConsumerBuilder,
+        base::{
+            error::ConsumerError,
+            probe::{Faults, Intervention, Observations},
             types::{Halt, Interest, Outcome, PriorAttempt, WorkItem},
         },
+        delivery::{erasure::scrub, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
-            lifecycle::{Findings, Lifecycle, Role, TurnState},
+            retry::{ProcessError, Retry},
             shared::Instance,
         },
-        projection::{
-            progress::find_missed,
+        lifecycle::{
             rebuild::{self, RebuildError},
-            stop::Upkeep,
+            turns::{Findings, Lifecycle, Role, TurnState},
         },
+        projection::{progress::find_missed, stop::Upkeep},
         scheduling::{omission, reader::Reader, unhandled::is_omitted},
     },
     db::StoreError,

@@ -8,7 +8,7 @@ use std::{
 
 use super::{recorder::Recorder, schedule::Candidate};
 use crate::{
-    consumer::{api::config::Config, delivery::types::key_of},
+    consumer::base::{config::Config, types::key_of},
     event::Envelope,
 };
 

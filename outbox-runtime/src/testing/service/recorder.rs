@@ -12,9 +12,9 @@ use super::{
 };
 use crate::{
     clock,
-    consumer::{
-        delivery::types::Outcome,
-        stepping::probe::{Observation, Observations},
+    consumer::base::{
+        probe::{Observation, Observations},
+        types::Outcome,
     },
     event::{CAUSATION_HEADER, Envelope},
 };

@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::HashMap};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::consumer::stepping::probe::Faults;
+use crate::consumer::base::probe::Faults;
 
 /// A delivery that production could run next.
 #[derive(Clone, Copy, Debug)]

@@ -18,12 +18,12 @@ use super::{
 use crate::{
     clock,
     consumer::{
-        delivery::types::{Outcome, WorkItem},
-        instance::shared::Instance,
-        stepping::{
+        base::{
             probe::{Faults, has_failed_call},
-            stepper::{Mode, Stepper},
+            types::{Outcome, WorkItem},
         },
+        instance::shared::Instance,
+        stepping::stepper::{Mode, Stepper},
     },
     db::{ConnectionRef, StoreError},
     event::{BoxError, Envelope},

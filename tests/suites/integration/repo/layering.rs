@@ -26,6 +26,19 @@ const LAYERS: [&[&str]; 14] = [
     &["testing", "prelude", "__private", "simulation"],
 ];
 
+/// The same rule applies to the modules of `consumer`.
+const CONSUMER_LAYERS: [&[&str]; 9] = [
+    &["base"],
+    &["saga"],
+    &["instance"],
+    &["effects", "history"],
+    &["delivery", "projection"],
+    &["scheduling"],
+    &["lifecycle"],
+    &["api"],
+    &["stepping"],
+];
+
 /// Calls `inspect` with the path and text of each Rust file below `directory`.
 pub fn visit(directory: &Path, inspect: &mut impl FnMut(&Path, &str)) {
     for entry in fs::read_dir(directory).unwrap() {
@@ -115,10 +128,10 @@ fn cycles(mut graph: Graph) -> Graph {
     }
 }
 
-#[test]
-fn modules_import_only_earlier_layers() {
-    let top = |module: &str| module.split("::").nth(1).map(str::to_owned);
-    let layer = |name: &str| LAYERS.iter().position(|layer| layer.contains(&name)).expect(name);
+/// Checks the imports between the modules that directly follow `prefix`.
+fn assert_layers(prefix: &str, layers: &[&[&str]]) {
+    let top = |module: &str| module.strip_prefix(prefix)?.split("::").next().map(str::to_owned);
+    let layer = |name: &str| layers.iter().position(|layer| layer.contains(&name)).expect(name);
     let mut violations = Vec::new();
     for (module, targets) in dependencies(&modules()) {
         for target in targets {
@@ -128,6 +141,16 @@ fn modules_import_only_earlier_layers() {
         }
     }
     assert!(violations.is_empty(), "{violations:#?}");
+}
+
+#[test]
+fn modules_import_only_earlier_layers() {
+    assert_layers("crate::", &LAYERS);
+}
+
+#[test]
+fn consumer_modules_import_only_earlier_layers() {
+    assert_layers("crate::consumer::", &CONSUMER_LAYERS);
 }
 
 #[test]

@@ -11,12 +11,12 @@ use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{
-    delivery::Delivery,
-    error::{HandlerError, into_boxed, is_marked, is_permanent, safe, unavailable},
-};
 use crate::{
-    consumer::delivery::types::Failure,
+    consumer::base::{
+        delivery::Delivery,
+        error::{HandlerError, into_boxed, is_marked, is_permanent, safe, unavailable},
+        types::Failure,
+    },
     event::{BoxError, EventSet, is_erasure},
 };
 
@@ -357,7 +357,7 @@ fn send_failure(error: HandlerError) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consumer::api::error::{permanent, unavailable_for};
+    use crate::consumer::base::error::{permanent, unavailable_for};
 
     #[test]
     fn call_size_halves_after_a_timeout_and_recovers() {

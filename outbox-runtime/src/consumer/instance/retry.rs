@@ -17,13 +17,15 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use sea_orm::ConnectionTrait as _;
 use tokio::time::Instant;
 
-use super::types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Halt, PriorAttempt};
+use super::shared::Instance;
 use crate::{
     backoff::Backoff,
-    consumer::{
-        api::{config::Config, error::ConsumerError, status::OutageGuard},
-        crashes::suspects::Precaution,
-        instance::shared::Instance,
+    consumer::base::{
+        config::Config,
+        error::ConsumerError,
+        status::OutageGuard,
+        suspects::Precaution,
+        types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Halt, PriorAttempt},
     },
     db::{self, ConnectionPermit, PROBE, StoreError},
     store::inbox::{ParkReason, ParkState},

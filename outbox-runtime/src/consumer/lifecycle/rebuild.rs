@@ -8,19 +8,18 @@ use futures_util::future::BoxFuture;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend};
 use uuid::Uuid;
 
-use super::stop;
+use super::turns::{Lifecycle, TurnError};
 pub use crate::store::inbox::erasure::Omission;
 use crate::{
     consumer::{
-        api::error::{ConsumerError, HandlerError, into_boxed},
-        delivery::{processor::Processor, retry::outage_backoff, types::Halt},
-        history::logs::Logs,
-        instance::{
-            heartbeat::Heartbeat,
-            lifecycle::{Lifecycle, TurnError},
-            shared::Instance,
-            startup,
+        base::{
+            error::{ConsumerError, HandlerError, into_boxed},
+            types::Halt,
         },
+        delivery::processor::Processor,
+        history::logs::Logs,
+        instance::{heartbeat::Heartbeat, retry::outage_backoff, shared::Instance, startup},
+        projection::stop,
         scheduling::jobs::retry_parked,
     },
     db::{PROBE, StoreError, Tx, is_outage, read_committed},

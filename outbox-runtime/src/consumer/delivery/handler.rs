@@ -17,20 +17,18 @@ use std::{
 use futures_util::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
 use tracing::{Instrument as _, Span};
 
-use super::{
-    delivery::Delivery,
-    error::{ConsumerError, HandlerError, permanent},
-    index::{ExternalIndex, Refresh},
-};
+use super::index::{ExternalIndex, Refresh};
 #[cfg(feature = "testing")]
 use crate::event::Reader;
 use crate::{
     consumer::{
-        delivery::types::{Failure, Handling},
-        effects::{
-            EffectContext, Effects,
+        base::{
+            delivery::Delivery,
+            error::{ConsumerError, HandlerError, permanent},
             outcome::{EffectOutcome, EffectOutcomes, EffectValue},
+            types::{Failure, Handling},
         },
+        effects::{EffectContext, Effects},
         instance::shared::Instance,
     },
     db::{Scope, Tx},

@@ -15,16 +15,18 @@ use uuid::Uuid;
 
 use super::{
     gate::{GATE, GateGuard},
-    suspects::{Precaution, may_have_crashed},
+    processor::Processor,
 };
 use crate::{
     consumer::{
-        delivery::{
-            processor::Processor,
-            retry::{ProcessError, Retry, try_with_retry, with_retry},
+        base::{
+            suspects::{Precaution, may_have_crashed},
             types::{AttemptInfo, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
         },
-        instance::shared::Instance,
+        instance::{
+            retry::{ProcessError, Retry, try_with_retry, with_retry},
+            shared::Instance,
+        },
     },
     event::Envelope,
     store::inbox::instances::{HEARTBEAT_INTERVAL, ROLL_CALL},

@@ -22,17 +22,17 @@ use futures_util::FutureExt as _;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+use super::{
+    index::{Calls, Refresh},
+    watchdog::Watchdog,
+};
 use crate::{
     backoff::FailureBackoff,
     consumer::{
-        api::{
+        base::{
             config::MAX_BATCH_SIZE,
             delivery::Delivery,
-            index::{Calls, Refresh},
-        },
-        delivery::{
             types::{AttemptError, AttemptInfo, Failure},
-            watchdog::Watchdog,
         },
         instance::shared::Instance,
     },

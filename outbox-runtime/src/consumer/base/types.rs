@@ -4,12 +4,12 @@ use std::{any::Any, sync::Arc, time::Duration};
 
 use uuid::Uuid;
 
+use super::{
+    error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay, safe_text},
+    outcome::EffectOutcomes,
+    suspects::Precaution,
+};
 use crate::{
-    consumer::{
-        api::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay, safe_text},
-        crashes::suspects::Precaution,
-        effects::outcome::EffectOutcomes,
-    },
     db::StoreError,
     event::{BoxError, DecodeError, Envelope, OrderingKey},
     store::{

@@ -6,9 +6,8 @@
 //!
 //! The subscription stays where it was. It has every later event, so a return needs no catch-up.
 
-use super::shared::Instance;
 use crate::{
-    consumer::history::logs::Logs,
+    consumer::{history::logs::Logs, instance::shared::Instance},
     db::StoreError,
     store::{
         inbox::{instances::ConsumerState, registry::Entry},

@@ -13,8 +13,8 @@ use chrono::{DateTime, TimeDelta, Utc};
 use tokio::{sync::watch, time::Instant};
 use uuid::Uuid;
 
+use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
-    consumer::delivery::types::{AttemptInfo, Continuity, Outcome},
     db::StoreError,
     event::FOREIGN_PRODUCER,
     store::{

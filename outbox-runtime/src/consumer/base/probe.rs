@@ -9,11 +9,8 @@ use std::{
 use chrono::TimeDelta;
 use uuid::Uuid;
 
-use crate::{
-    clock::test_clock::ClockShift,
-    consumer::delivery::types::{AttemptError, Outcome},
-    event::Envelope,
-};
+use super::types::{AttemptError, Outcome};
+use crate::{clock::test_clock::ClockShift, event::Envelope};
 
 /// The interference with one work item.
 #[derive(Clone, Copy, Debug, Default)]

@@ -14,25 +14,19 @@ use sea_orm::DatabaseConnection;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    heartbeat::{self, Heartbeat},
-    moving,
-    shared::Instance,
-    startup,
-    startup::OlderEvents,
-};
+use super::moving;
 use crate::{
     backoff::Backoff,
     consumer::{
-        api::{config::OrderPolicy, error::ConsumerError},
-        crashes::isolation,
-        delivery::{
-            erasure::scrub_periodically,
-            processor::Processor,
-            retry::{UNRESPONSIVE_AFTER, outage_backoff, with_retry},
-            types::Halt,
-        },
+        base::{config::OrderPolicy, error::ConsumerError, types::Halt},
+        delivery::{erasure::scrub_periodically, isolation, processor::Processor},
         history::{catch_up, logs::Logs},
+        instance::{
+            heartbeat::{self, Heartbeat},
+            retry::{UNRESPONSIVE_AFTER, outage_backoff, with_retry},
+            shared::Instance,
+            startup::{self, OlderEvents},
+        },
         projection::{
             progress::{self, Progress},
             stop::{self, Upkeep},

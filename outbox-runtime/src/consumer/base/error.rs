@@ -220,7 +220,7 @@ pub(crate) fn safe_text(error: &(dyn Error + 'static)) -> Option<String> {
     })
 }
 
-pub(super) fn is_marked(error: &(dyn Error + 'static)) -> bool {
+pub(crate) fn is_marked(error: &(dyn Error + 'static)) -> bool {
     is_permanent(error) || outage_delay(error).is_some()
 }
 

@@ -23,14 +23,14 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::types::{Failure, Handling};
+use super::base::{
+    config::Config,
+    error::{ConsumerError, permanent, safe},
+    status::{ConsumerStatus, StatusReporter},
+    types::{Failure, Handling},
+};
 use crate::{
     clock,
-    consumer::api::{
-        config::Config,
-        error::{ConsumerError, permanent, safe},
-        status::{ConsumerStatus, StatusReporter},
-    },
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, HeaderBuilder, Headers,
