@@ -12,6 +12,7 @@ use crate::{
             record::{Record, Stage},
             registry::{self, Entry, Registry},
             repair::{self, audit_statement},
+            states::Kind,
         },
         migrations::{Schema, read_inbox_id},
         outbox::subscriptions,
@@ -84,7 +85,7 @@ pub async fn start_consumer(
 ) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     let entry = find(db, name).await?;
-    if entry.record.is_projection {
+    if entry.record.kind != Kind::Consumer {
         return Err(AdminError::IsProjection(name.to_owned()));
     }
     let change = |record: &mut Record, now| record.set_start(start.resolve(now));
@@ -147,7 +148,7 @@ pub async fn remove_consumer(
     }
     // Such a projection has no inbox to keep, and its record would hide one that is renamed to its name.
     let has_only_waited = record.stage == Stage::New && record.table_conflict.is_some();
-    let deletes_inbox = inbox == InboxPolicy::Delete || has_only_waited || record.is_index;
+    let deletes_inbox = inbox == InboxPolicy::Delete || has_only_waited || record.is_index();
     let statements = repair::removal(Dialect::of(db)?, &name, deletes_inbox);
     Box::pin(execute(db, &name, "remove", audit, statements)).await?;
     Ok(())

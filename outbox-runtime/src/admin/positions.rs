@@ -14,7 +14,10 @@ use crate::{
     db::{Dialect, StoreError, autocommit},
     event::UNREADABLE_EVENT,
     store::{
-        inbox::repair::{PositionReset, audit_statement},
+        inbox::{
+            repair::{PositionReset, audit_statement},
+            states::Kind,
+        },
         stats::{
             coverage::{self, Trace},
             verify::{self as store, Numbered, PAGE_ROWS},
@@ -54,7 +57,7 @@ pub async fn reset_positions(
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     let entry = find(db, name).await?;
-    if entry.record.is_projection {
+    if entry.record.kind != Kind::Consumer {
         return Err(AdminError::IsProjection(name.to_owned()));
     }
     let consumer = entry.name.as_str();

@@ -29,7 +29,7 @@ pub(super) async fn retention_ms(db: &DatabaseConnection, consumer: &str) -> Res
     // Another log may keep its events for longer, and running or verifying them needs their rows.
     let reads_only_own_log = if record.is_on_feed() {
         // An aggregate that has moved to this log keeps its first producer ID.
-        record.feed_producer.iter().chain(record.catch_up.logs.keys()).all(|id| *id == own_id)
+        record.input.feed_producer().into_iter().chain(record.catch_up.logs.keys()).all(|id| *id == own_id)
     } else {
         !received.is_empty() && received.iter().all(|(id, _)| *id == own_id)
     };

@@ -119,6 +119,8 @@ impl<'a> Barrier<'a> {
     /// A subscription with another ID belongs to another inbox, or began after events that the consumer still needs.
     async fn feed_position(&self) -> Result<Option<i64>, StoreError> {
         let found = subscriptions::find(self.db, &self.subject.name).await?;
-        Ok(found.filter(|found| Some(found.id) == self.subject.record.subscription).map(|found| found.next_position))
+        Ok(found
+            .filter(|found| Some(found.id) == self.subject.record.input.subscription())
+            .map(|found| found.next_position))
     }
 }

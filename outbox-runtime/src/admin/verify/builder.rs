@@ -156,7 +156,7 @@ impl Verify {
         let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
         let found = &report.candidates;
         let would_reorder = action == Action::Repair && subject.record.keeps_feed_order() && !found.missing.is_empty();
-        if would_reorder || (action == Action::RunMissed && subject.record.is_projection) {
+        if would_reorder || (action == Action::RunMissed && subject.record.is_projection()) {
             Err(AdminError::RebuildRequired)
         } else if action == Action::RunMissed && self.since.is_none() {
             Err(AdminError::StartRequired)
@@ -243,7 +243,7 @@ impl Verify {
         if self.aggregate_types.is_empty() {
             report.other_producers = others;
             // A handler for every type does not show which of a broker's topics the consumer reads.
-            let has_known_topics = !record.handles(ANY_EVENT_TYPE) || record.subscription.is_some_and(|id| id != 0);
+            let has_known_topics = !record.handles(ANY_EVENT_TYPE) || record.input.subscription().is_some();
             for prefix @ (id, name) in stored.iter().filter(|(_, name)| record.reads(name)) {
                 if has_known_topics || record.added_aggregates.contains_key(name) {
                     read.insert(prefix.clone());

@@ -66,7 +66,7 @@ impl<'a> Reader<'a> {
     pub(super) fn new(record: &'a Record, (producer_id, name): &Prefix, is_received: bool) -> Self {
         let added_at = record.reads_since(name).filter(|_| !record.has_always_read(name));
         let Record { policy, start, created_at, .. } = *record;
-        let is_partial = record.accepts_partial_history || (record.is_projection && record.catch_up.logs.is_empty());
+        let is_partial = record.accepts_partial_history || (record.is_projection() && record.catch_up.logs.is_empty());
         // A join that a catch-up has caused is dated at the start.
         let joined_at = policy.joined_at.map(|at| if Some(at) == start { at.max(created_at) } else { at });
         let prefix = format!("{producer_id}/{name}");

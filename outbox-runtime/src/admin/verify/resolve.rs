@@ -86,7 +86,7 @@ async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Res
     let mut events = found.unlogged.clone();
     events.extend(found.missed.iter().map(|event| (event.event_id, event.recorded_at)));
     let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
-    Box::pin(missed::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection.then_some(audit))).await
+    Box::pin(missed::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection().then_some(audit))).await
 }
 
 async fn waive_rebuild(subject: &Subject, reason: &str) -> Result<u64, StoreError> {

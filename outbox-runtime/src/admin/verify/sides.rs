@@ -52,9 +52,9 @@ impl Subject {
     }
 
     pub(super) fn empty_report(&self) -> Report {
-        let mut report = Report { as_of: self.as_of, is_projection: self.record.is_projection, ..Report::default() };
+        let mut report = Report { as_of: self.as_of, is_projection: self.record.is_projection(), ..Report::default() };
         report.keeps_feed_order = self.record.keeps_feed_order();
-        report.is_index = self.record.is_index;
+        report.is_index = self.record.is_index();
         report.candidates.owner = (self.name.clone(), self.record.catch_up.finished_at);
         report
     }
@@ -67,7 +67,7 @@ impl Subject {
         }
         let record = &entry.record;
         // A consumer that has never subscribed has no catch-up to wait for.
-        let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.subscription.is_some())
+        let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.input.is_subscribed())
             || matches!(entry.progress(), ConsumerProgress::Waiting { .. })
             || (!record.added_types.is_empty() && record.unknown.is_none())
             || !record.needs_rebuild.is_empty()
@@ -75,7 +75,7 @@ impl Subject {
         if is_blocked {
             return Ok(Some(entry.progress()));
         }
-        let mut has_changed = (record.server, record.subscription) != (self.record.server, self.record.subscription);
+        let mut has_changed = record.server != self.record.server || !record.input.is_same_source(&self.record.input);
         for origin in origins {
             has_changed |= store::server(&origin.db).await? != origin.server;
         }

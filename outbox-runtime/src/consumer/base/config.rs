@@ -12,7 +12,11 @@ use crate::{
     backoff::RetryPolicy,
     event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, EventDescriptor, FOREIGN_PRODUCER, emitters},
     saga::Saga,
-    store::inbox::{record::Record, tables::Table},
+    store::inbox::{
+        record::Record,
+        states::{Kind, Order},
+        tables::Table,
+    },
     transport::StartFrom,
 };
 
@@ -73,6 +77,15 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    pub(crate) fn kind(&self) -> Kind {
+        let order = if self.orders_by_aggregate { Order::Aggregate } else { Order::Feed };
+        match (self.is_projection, self.is_index) {
+            (false, _) => Kind::Consumer,
+            (true, false) => Kind::Projection { order },
+            (true, true) => Kind::Index { order },
+        }
+    }
+
     pub(crate) fn max_concurrency(&self) -> usize {
         self.concurrency.unwrap_or(if self.is_projection { 1 } else { DEFAULT_CONCURRENCY })
     }

@@ -354,13 +354,12 @@ impl StatusReporter {
         let progress = entry.progress();
         let record = &entry.record;
         self.set_clock(entry.now);
-        let caught_up = if record.is_projection {
+        let caught_up = if record.is_projection() {
             self.observed().started_at.is_some_and(|time| entry.has_applied_until(time))
         } else {
             matches!(progress, ConsumerProgress::Live { .. })
         };
-        let waiting =
-            record.table_conflict.as_ref().filter(|_| state == ConsumerState::Waiting).or(record.waiting.as_ref());
+        let waiting = record.wait_reason(state == ConsumerState::Waiting);
 
         let is_changed = self.status.send_if_modified(|status| {
             let before = *status;
@@ -371,7 +370,7 @@ impl StatusReporter {
             status.lag = status.lag.filter(|_| state == ConsumerState::Running);
             *status != before
         });
-        let problem = waiting.or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
+        let problem = waiting.as_ref().or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
         if mem::replace(&mut self.observed().problem, problem.cloned()).as_ref() != problem && problem.is_some() {
             tracing::warn!(consumer, "{progress}");
         } else if is_changed && self.current().stopped_at.is_none() {

@@ -102,7 +102,8 @@ async fn read(
 ) -> Result<(), StoreError> {
     let Instance { db, config, store, .. } = instance;
     let joins = record.joins_mid_stream;
-    let repairs = if record.is_projection { store.repeats.list(db, record.repairs_since()).await? } else { [].into() };
+    let repairs =
+        if record.is_projection() { store.repeats.list(db, record.repairs_since()).await? } else { [].into() };
     let mut history = History::new(logs, &record, config);
     loop {
         let Page { mut rows, passed, read_at } = history.next_page().await?;

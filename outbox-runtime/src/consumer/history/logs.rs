@@ -10,7 +10,10 @@ use crate::{
     db::{Dialect, StoreError, autocommit},
     event::ANY_EVENT_TYPE,
     store::{
-        inbox::record::{BEGINNING, Record},
+        inbox::{
+            record::{BEGINNING, Record},
+            states::{ExpiryRemedy, WaitReason},
+        },
         migrations::Schema,
         outbox::{
             history::{self, MAX_CLOCK_SKEW, Range},
@@ -52,7 +55,7 @@ impl Logs {
         }
         if let Some(db) = transport {
             logs.insert(producer::id(db).await?, db.clone());
-        } else if let Some(id) = record.feed_producer.as_ref().filter(|id| !logs.contains_key(*id))
+        } else if let Some(id) = record.input.feed_producer().filter(|id| !logs.contains_key(*id))
             && is_log_of(&instance.db, id).await?
         {
             logs.insert(id.clone(), instance.db.clone());
@@ -84,7 +87,7 @@ impl Logs {
     /// Sets `record.waiting` if the rest of the catch-up would lack events that it needs, and clears it otherwise.
     pub(crate) async fn check(&self, record: &mut Record) -> Result<(), StoreError> {
         let missing = record.catch_up.logs.keys().find(|id| !self.all.contains_key(*id));
-        record.waiting = missing.map(|id| format!("the log of producer `{id}` is missing; pass it to `log`"));
+        record.waiting = missing.map(|id| WaitReason::MissingLog { producer_id: id.clone() });
         if record.waiting.is_some() || record.catch_up.is_covered {
             return Ok(());
         }
@@ -101,15 +104,15 @@ impl Logs {
             // A manual `EventSet` may list no types.
             let is_needed = |name: &str| record.handles(name) || record.event_types.is_empty();
             if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
-                let remedy = if record.is_projection {
-                    "`accept_partial_history` continues without them, but the projection then permanently lacks their \
-                     data, unless you emit snapshot events"
+                let remedy = if record.is_projection() {
+                    ExpiryRemedy::AcceptPartialHistory
                 } else if record.catch_up.is_repeated || has_begun {
-                    "set `join_mid_stream` to continue without them"
+                    ExpiryRemedy::JoinMidStream
                 } else {
-                    "choose a later start, or set `join_mid_stream` to continue without them"
+                    ExpiryRemedy::StartLater
                 };
-                record.waiting = Some(format!("`{name}` events have expired from the log of `{id}`; {remedy}"));
+                record.waiting =
+                    Some(WaitReason::Expired { event_type: name.clone(), producer_id: id.clone(), remedy });
             } else if !expired.is_empty() {
                 record.join_mid_stream();
             }

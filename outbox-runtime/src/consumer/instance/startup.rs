@@ -18,6 +18,7 @@ use crate::{
         inbox::{
             record::{BEGINNING, Record, Stage},
             registry::{self, Entry, Registry},
+            states::TableConflict,
             tables::{Conflict, Contents},
         },
         migrations::{Schema, check_inbox, check_outbox, pin_schemas},
@@ -27,7 +28,7 @@ use crate::{
         },
         stats::{database, doctor},
     },
-    telemetry::{chain, shell_word},
+    telemetry::chain,
 };
 
 /// Checks the schema, settings and privileges. Returns the inbox ID.
@@ -78,8 +79,8 @@ pub(crate) async fn check_order(instance: &Instance, feed: Option<&DatabaseConne
     Ok(())
 }
 
-/// Claims the declared tables. Returns why that is impossible, with the remedy.
-pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result<Option<String>, StoreError> {
+/// Claims the declared tables. Returns why that is impossible.
+pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result<Option<TableConflict>, StoreError> {
     let Instance { name, db, config, store, .. } = instance;
     if config.tables.is_empty() {
         return Ok(None);
@@ -89,23 +90,12 @@ pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result
     if conflict.is_none() {
         Box::pin(notify_former_owners(instance)).await?;
     }
-    let quoted = shell_word(name);
     Ok(conflict.map(|conflict| match conflict {
-        Conflict::Owned { table, owner } if is_first => format!(
-            "table `{table}` belongs to projection `{owner}`; if this is a rename, deploy `renamed_from(\"{owner}\")` \
-             and then run `outbox consumers remove {quoted} --reason TEXT` to remove this waiting entry. Otherwise \
-             use another table, or release this one by removing `{owner}` or rebuilding it without the table"
-        ),
-        Conflict::Owned { table, owner } => {
-            format!(
-                "table `{table}` belongs to projection `{owner}`; use another table, or release this one by removing \
-             `{owner}` or rebuilding it without the table"
-            )
+        Conflict::Owned { table, owner } if is_first => {
+            TableConflict::PossibleRename { table, owner, name: name.to_string() }
         }
-        Conflict::NotEmpty { table } => format!(
-            "table `{table}` has rows, to which a new projection would add every event again; use a new table, or \
-             truncate this one if the log can restore it. For a seeded or shared table, use `unmanaged_tables`"
-        ),
+        Conflict::Owned { table, owner } => TableConflict::Owned { table, owner },
+        Conflict::NotEmpty { table } => TableConflict::NotEmpty { table },
     }))
 }
 
@@ -129,7 +119,7 @@ async fn notify_former_owners(instance: &Instance) -> Result<(), StoreError> {
 }
 
 /// Adds this release's settings to the consumer's record, and reschedules the parked events that it may be able to
-/// apply.
+/// apply. Changes nothing unless the record [is supported](Record::is_supported).
 pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>> {
     Box::pin(async move {
         let Instance { name, db, config, store, status, .. } = instance;
@@ -151,7 +141,10 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
         } else {
             with_retry(instance, || store.registry.update(db, &change)).await?
         };
-        if entry.record.is_projection != config.is_projection {
+        if !entry.record.is_supported() {
+            return Ok(entry);
+        }
+        if entry.record.is_projection() != config.is_projection {
             let kind = if config.is_projection { "consumer" } else { "projection" };
             return Err(refuse(format!("`{name}` has run as a {kind}, which cannot change; use another name")));
         }
@@ -170,15 +163,18 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
 /// Records the order and tables of the release that takes over a projection. Another release may have started since
 /// this one, during a rollout or a rollback.
 pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry, StoreError> {
-    let change = |entry: &mut Entry| declare(&instance.config, &BTreeSet::new(), &mut entry.record);
+    let change = |entry: &mut Entry| {
+        if entry.record.is_supported() {
+            declare(&instance.config, &BTreeSet::new(), &mut entry.record);
+        }
+    };
     let mut changed = entry.clone();
     change(&mut changed);
     if changed.record == entry.record { Ok(entry) } else { instance.store.registry.update(&instance.db, &change).await }
 }
 
 fn declare(config: &Config, unfilled: &BTreeSet<String>, record: &mut Record) {
-    record.set_order(config.orders_by_aggregate);
-    record.is_index = config.is_index;
+    record.set_kind(config.kind());
     record.set_tables(&config.tables.iter().map(ToString::to_string).collect(), unfilled);
 }
 
@@ -211,9 +207,12 @@ async fn unfilled_tables(instance: &Instance, record: &Record) -> Result<BTreeSe
 fn merge(config: &Config, unfilled: &BTreeSet<String>, entry: &mut Entry) {
     let record = &mut entry.record;
     let now = entry.now;
+    if !record.is_supported() {
+        return;
+    }
     if record.created_at == BEGINNING {
-        (record.created_at, record.is_projection) = (now, config.is_projection);
-    } else if record.is_projection != config.is_projection {
+        record.created_at = now;
+    } else if record.is_projection() != config.is_projection {
         return;
     }
     entry.alias = config.alias.clone().or(entry.alias.take());

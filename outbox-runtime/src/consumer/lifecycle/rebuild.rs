@@ -214,9 +214,12 @@ fn open(instance: &Instance) -> BoxFuture<'_, Result<(Entry, Logs), RebuildError
             return Err(error.into());
         }
         let is_projection =
-            |entry: &Entry| entry.name == **name && entry.record.is_projection && entry.record.subscription.is_some();
-        let found = registry::find(db, name).await?.filter(is_projection);
-        let entry = found.ok_or_else(|| RebuildError::NotFound(name.to_string()))?;
+            |entry: &Entry| entry.name == **name && entry.record.is_projection() && entry.record.input.is_subscribed();
+        let found = registry::find(db, name).await?;
+        if let Some(reason) = found.as_ref().and_then(|entry| entry.record.upgrade_reason()) {
+            return Err(ConsumerError::InvalidConfig(reason).into());
+        }
+        let entry = found.filter(is_projection).ok_or_else(|| RebuildError::NotFound(name.to_string()))?;
         if entry.is_paused {
             return Err(RebuildError::Paused);
         }
@@ -240,7 +243,7 @@ async fn find_feed<'a>(
     instance: &'a Instance,
     record: &Record,
 ) -> Result<Option<&'a DatabaseConnection>, RebuildError> {
-    if record.subscription == Some(0) {
+    if record.input.is_broker() {
         return Ok(None);
     }
     for db in instance.config.logs.iter().chain([&instance.db]) {
@@ -294,7 +297,7 @@ async fn find_unneeded(instance: &Instance, logs: &Logs, entry: &Entry) -> Resul
             continue;
         }
         // The types are incomplete if the projection has had the producer's log, or has left its broker.
-        let is_complete = record.subscription == Some(0) && !record.catch_up.logs.contains_key(producer_id);
+        let is_complete = record.input.is_broker() && !record.catch_up.logs.contains_key(producer_id);
         if is_complete && !needs_all && !types.iter().any(|name| config.event_types.contains(name.as_str())) {
             unneeded.insert(prefix.clone());
         } else if record.unneeded.contains(prefix) && !config.accept_partial_history {
@@ -357,7 +360,7 @@ fn restart(instance: &Instance, logs: &Logs, entry: &mut Entry) {
         accepts_partial_history: instance.config.accept_partial_history,
         joins_mid_stream: false,
         tables: instance.config.tables.iter().map(|table| (table.to_string(), false)).collect(),
-        orders_by_aggregate: instance.config.orders_by_aggregate,
+        kind: instance.config.kind(),
         repairs_forgotten_at: instance.config.forgets_repairs.then_some(entry.now).or(old.repairs_forgotten_at),
         unknown: None,
         table_conflict: None,
@@ -404,6 +407,11 @@ fn commit_reset<'a>(
 ) -> BoxFuture<'a, Result<(), StoreError>> {
     Box::pin(async move {
         let mut entry = instance.store.registry.lock(&tx).await?;
+        if !entry.record.is_supported() {
+            tx.abort().await;
+            let problem = "a newer release has changed the projection during its reset".to_owned();
+            return Err(StoreError::Setting { problem, remedy: "rebuild it with that release" });
+        }
         restart(instance, logs, &mut entry);
         entry.record.unneeded = unneeded;
         instance.store.registry.clear_applied_until(&tx).await?;
@@ -445,6 +453,9 @@ async fn take_turn(
     let is_read = entry.record.stage != Stage::Reading;
     let is_reader = store.registry.is_reader(&entry);
     status.set_paused(entry.is_paused);
+    if let Some(reason) = entry.record.upgrade_reason() {
+        return interrupted(&reason);
+    }
     if !is_read && !is_reader {
         return interrupted("another instance or rebuild has taken over");
     }
@@ -475,7 +486,7 @@ async fn take_turn(
         status.set_state(ConsumerState::CatchingUp, &entry);
         lifecycle.catch_up(logs, &entry.record).await?;
     } else if let Some(problem) = &entry.record.waiting {
-        return interrupted(problem);
+        return interrupted(&problem.to_string());
     }
     Ok(ControlFlow::Continue(()))
 }

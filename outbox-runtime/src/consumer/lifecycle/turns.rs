@@ -39,6 +39,7 @@ use crate::{
             instances::ConsumerState,
             record::{BEGINNING, Record, Stage},
             registry::Entry,
+            states::{Input, Order, WaitReason},
             stops::{self, Stop},
         },
         outbox::subscriptions,
@@ -55,8 +56,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often a projection records its progress while it is processing events.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 
-const NEEDS_START: &str = "older events exist and it has no start; set `start_from` or run \
-    `outbox consumers start NAME --from START --reason TEXT`, or set `renamed_from` if it had another name";
 const HAS_NO_LOG: &str = "it has read only what its broker retained; pass each outbox to `log` and rebuild it";
 
 /// Why a turn has failed.
@@ -131,7 +130,7 @@ async fn run_until_shutdown(
     reader.follow_server(entry.record.server);
     // Subscribing publishes the pending events, so the search for older ones must come first.
     let must_search = lifecycle.findings.feed.is_some() && entry.record.is_undecided();
-    if !config.is_serial() && config.logs.is_empty() && !must_search {
+    if !config.is_serial() && config.logs.is_empty() && !must_search && entry.record.is_supported() {
         reader.prepare(lifecycle.describe(&entry.record), entry.record.is_undecided()).await;
     }
     let _running = status.running_guard();
@@ -169,7 +168,9 @@ async fn run_until_shutdown(
 #[derive(Default)]
 pub(crate) struct TurnState {
     owns_tables: bool,
-    has_joined_feed: bool,
+    is_registered: bool,
+    /// The producer ID of the feed, once this instance has joined it.
+    joined_feed: Option<String>,
     /// The result of the first search. A second one would find the events that the subscription has published.
     has_older_events: Option<bool>,
     pub(crate) upkeep: Upkeep,
@@ -185,6 +186,8 @@ pub(crate) struct Lifecycle<'a> {
 #[derive(Clone, Default)]
 pub(crate) struct Findings {
     pub(crate) inbox_id: String,
+    /// Whether the record was supported, so that it has the settings of this release.
+    is_registered: bool,
     /// The database of the source, if that is the database transport.
     feed: Option<DatabaseConnection>,
     /// Found before the relays of the consumer's service have started.
@@ -219,6 +222,7 @@ impl<'a> Lifecycle<'a> {
             with_retry(instance, || autocommit::check_flush(&instance.db)).await?;
             self.findings.feed = feed;
             let entry = startup::register(instance).await?;
+            self.findings.is_registered = entry.record.is_supported();
             if instance.config.is_in_service && self.findings.feed.is_none() && entry.record.is_undecided() {
                 self.findings.older_events =
                     with_retry(instance, || Box::pin(startup::search_service(instance, &entry.record))).await?;
@@ -306,6 +310,19 @@ impl<'a> Lifecycle<'a> {
         let Instance { db, config, store, status, .. } = self.instance;
         let mut entry = store.registry.load(db).await?;
         status.set_paused(entry.is_paused);
+        if !entry.record.is_supported() {
+            self.release(&entry).await?;
+            status.set_state(ConsumerState::Standby, &entry);
+            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+            return Ok(Role::IDLE);
+        }
+        if !self.findings.is_registered && !kept.is_registered {
+            match startup::register(self.instance).await {
+                Err(Halt::Fatal(error)) => return Err(error.into()),
+                result => kept.is_registered = result.is_ok_and(|entry| entry.record.is_supported()),
+            }
+            return Ok(Role::IDLE);
+        }
         kept.owns_tables = kept.owns_tables || Box::pin(self.claim_tables(reader, &mut entry)).await?;
         if !kept.owns_tables || !Box::pin(self.leave_feed(reader, &mut entry)).await? {
             return Ok(Role::IDLE);
@@ -331,6 +348,10 @@ impl<'a> Lifecycle<'a> {
         let Some(mut entry) = Box::pin(self.subscribe(reader, entry, kept)).await? else { return Ok(Role::IDLE) };
         if self.must_leave_feed(&entry.record) || (config.is_serial() && !store.registry.is_reader(&entry)) {
             // Another instance has joined the feed or taken the lease during this turn.
+            return Ok(Role::IDLE);
+        }
+        if entry.record.stage == Stage::Live && matches!(entry.record.waiting, Some(WaitReason::Unknown(_))) {
+            store.registry.update(db, &|entry| entry.record.clear_unknown_wait()).await?;
             return Ok(Role::IDLE);
         }
         let is_reader = entry.record.stage == Stage::Reading && self.claim(&mut entry).await?;
@@ -409,13 +430,13 @@ impl<'a> Lifecycle<'a> {
     async fn stand_by(&self, reader: &mut Reader<'_>, entry: &Entry) {
         let record = &entry.record;
         // A service takes standing by as proof of a subscription, and begins its cleanup.
-        if self.findings.feed.is_none() || record.subscription.is_some() {
+        if self.findings.feed.is_none() || record.input.is_subscribed() {
             self.instance.status.set_state(ConsumerState::Standby, entry);
         }
         let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
         // The active instance may be an older release that cannot do this.
         if record.stage == Stage::Live
-            && record.orders_by_aggregate
+            && record.kind.order() == Some(Order::Aggregate)
             && !progress::unsearched_types(self.instance, record).is_empty()
         {
             let search = async {
@@ -458,7 +479,7 @@ impl<'a> Lifecycle<'a> {
     fn describe(&self, record: &Record) -> ConsumerInfo {
         let config = &self.instance.config;
         // If the transport has lost the subscription, starting from now again would skip events.
-        let is_now = record.subscription.is_none() && record.start == Some(record.created_at);
+        let is_now = !record.input.is_subscribed() && record.start == Some(record.created_at);
         let overlap = (config.is_projection && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
         ConsumerInfo {
             inbox_id: self.findings.inbox_id.clone(),
@@ -502,12 +523,13 @@ impl<'a> Lifecycle<'a> {
         let subscription = reader.subscription();
         let id = subscription.as_ref().map(|subscription| subscription.id);
         if let Some(subscription) = &subscription
-            && (!kept.has_joined_feed || entry.record.former_subscription.is_some())
+            && (kept.joined_feed.is_none() || entry.record.input.former_subscription().is_some())
         {
-            entry = Box::pin(moving::join_feed(self.instance, subscription)).await?;
-            kept.has_joined_feed = true;
+            let (joined, producer_id) = Box::pin(moving::join_feed(self.instance, subscription)).await?;
+            (entry, kept.joined_feed) = (joined, Some(producer_id));
         }
-        let is_new = |record: &Record| record.stage == Stage::New || (id.is_some() && id != record.subscription);
+        let is_new =
+            |record: &Record| record.stage == Stage::New || (id.is_some() && id != record.input.subscription());
         if !is_new(&entry.record) || (entry.record.start.is_none() && !is_undecided) {
             return Ok(Some(entry));
         }
@@ -515,22 +537,25 @@ impl<'a> Lifecycle<'a> {
         let logs = Logs::open(self.instance, &entry.record, reader.log().as_ref()).await?;
         let is_complete = subscription.is_some_and(|subscription| subscription.is_complete) && logs.ids().count() == 1;
         let decide = |Entry { record, .. }: &mut Entry| {
-            if !is_new(record) {
+            if !is_new(record) || !record.is_supported() {
                 return;
             }
             let is_first = record.stage == Stage::New;
-            record.subscription = id.or(Some(0));
+            match kept.joined_feed.clone().zip(id) {
+                Some((producer_id, subscription)) => record.input = Input::Feed { producer_id, subscription },
+                None => record.input.switch_to_broker(None),
+            }
             if record.start.is_none() && has_older {
-                record.waiting = Some(NEEDS_START.to_owned());
+                record.waiting = Some(WaitReason::NeedsStart);
                 return;
             }
             if is_first && (id.is_some() || self.findings.older_events == OlderEvents::OfOtherAggregates) {
                 record.aggregates.clone_from(&config.aggregates);
             }
             let start = *record.start.get_or_insert(BEGINNING);
-            if logs.is_empty() || (is_first && is_complete && !record.is_projection) {
+            if logs.is_empty() || (is_first && is_complete && !record.is_projection()) {
                 (record.stage, record.waiting) = (Stage::Live, None);
-                if record.is_projection {
+                if record.is_projection() {
                     record.unknown = Some(HAS_NO_LOG.to_owned());
                     record.join_mid_stream();
                 }
@@ -589,7 +614,7 @@ impl<'a> Lifecycle<'a> {
         let stop = self.instance.shutdown.child_token();
         let log = reader.log();
         let watch = async {
-            if record.is_projection || record.former_subscription.is_some() {
+            if record.is_projection() || record.input.former_subscription().is_some() {
                 quiet(self.watch(&record, log.as_ref())).await;
             } else {
                 pending::<()>().await;
@@ -646,7 +671,7 @@ impl<'a> Lifecycle<'a> {
                 if !entry.record.is_same_turn(turn) {
                     return Ok(false);
                 }
-                if !turn.is_projection {
+                if !turn.is_projection() {
                     return Ok(true);
                 }
                 status.set_state(ConsumerState::Running, &entry);

@@ -118,7 +118,7 @@ impl<'a> Progress<'a> {
     async fn observe(&self, entry: &Entry) -> Result<Option<Observation>, StoreError> {
         let Instance { name, db, status, .. } = self.instance;
         if let Some(log) = self.logs.feed() {
-            let Some(feed) = progress::of_feed(log, entry.record.subscription).await? else { return Ok(None) };
+            let Some(feed) = progress::of_feed(log, entry.record.input.subscription()).await? else { return Ok(None) };
             // A later protection belongs to a rebuild that is about to reset the projection.
             let obsolete_until = entry.record.catch_up.finished_at.max(Some(entry.now - MAX_RESET_TIME));
             if feed.protected_at.is_some() && feed.protected_at <= obsolete_until {

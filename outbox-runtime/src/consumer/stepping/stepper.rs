@@ -154,7 +154,7 @@ impl Stepper {
                 Mode::CatchingUp
             }
             Role::Live(record) => {
-                if record.is_projection && !self.logs.is_empty() {
+                if record.is_projection() && !self.logs.is_empty() {
                     Box::pin(find_missed(instance, &self.logs, &record)).await?;
                 }
                 Mode::Live

@@ -78,7 +78,7 @@ pub(crate) async fn enqueue(
 
 async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope, late: bool) -> Result<bool, DbErr> {
     scope.set_timeouts(tx).await?;
-    if record.is_projection
+    if record.is_projection()
         && Registry::new(scope.clone(), InstanceRow::new(scope.clone()))
             .share_generation(tx)
             .await?

@@ -23,6 +23,7 @@ pub(crate) mod repeats;
 pub(crate) mod saga_buffer;
 pub(crate) mod sagas;
 mod scope;
+pub(crate) mod states;
 pub(crate) mod stops;
 pub(crate) mod tables;
 

@@ -14,8 +14,10 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use uuid::Uuid;
 
+use super::states::{FormerFeed, Input, Kind, Order, TableConflict, WaitReason};
 use crate::{
     event::{ANY_EVENT_TYPE, Envelope, OrderingKey, UNREADABLE_EVENT},
     store::{
@@ -200,25 +202,15 @@ pub struct Verification {
 /// The content of `consumer_registry.record`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(crate) struct Record {
-    pub(crate) is_projection: bool,
-    /// Whether the projection maintains an external index.
-    pub(crate) is_index: bool,
-    /// Whether the latest release of a projection has given up the feed's order.
-    pub(crate) orders_by_aggregate: bool,
+    pub(crate) kind: Kind,
     /// When a rebuild last forgot the repairs.
     pub(crate) repairs_forgotten_at: Option<DateTime<Utc>>,
     pub(crate) created_at: DateTime<Utc>,
     /// Incremented when a projection is reset, is taken over, or gains an event type or an aggregate.
     pub(crate) generation: i64,
     pub(crate) start: Option<DateTime<Utc>>,
-    /// `None` until it has subscribed. The ID is 0 on a broker.
-    pub(crate) subscription: Option<i64>,
-    /// The producer ID of the outbox whose feed it reads, or has read last.
-    pub(crate) feed_producer: Option<String>,
-    /// The subscription that it had before it moved to a broker.
-    pub(crate) former_subscription: Option<i64>,
+    pub(crate) input: Input,
     pub(crate) stage: Stage,
     pub(crate) catch_up: CatchUp,
     /// Each handled type, and since when it is handled.
@@ -244,9 +236,8 @@ pub(crate) struct Record {
     pub(crate) joins_mid_stream: bool,
     pub(crate) policy: Policy,
     // The reasons of the corresponding variants of `ConsumerProgress`.
-    pub(crate) waiting: Option<String>,
-    /// Why an instance waits for a declared table.
-    pub(crate) table_conflict: Option<String>,
+    pub(crate) waiting: Option<WaitReason>,
+    pub(crate) table_conflict: Option<TableConflict>,
     pub(crate) unknown: Option<String>,
     /// By cause, such as the event type or producer ID whose earlier events are missing.
     pub(crate) needs_rebuild: BTreeMap<String, String>,
@@ -263,24 +254,60 @@ pub(crate) struct Record {
     /// Identifies the server from which this copy was read.
     #[serde(skip)]
     pub(crate) server: i64,
-    /// Preserves the fields of a newer version.
-    #[serde(flatten)]
-    pub(crate) other: serde_json::Map<String, serde_json::Value>,
 }
 
 impl Record {
-    pub(crate) fn keeps_feed_order(&self) -> bool {
-        self.is_projection && !self.orders_by_aggregate
+    /// Returns the JSON text that replaces `stored`, with the fields of `stored` that this release does not know.
+    pub(super) fn encode(&self, stored: &str) -> serde_json::Result<String> {
+        let known = serde_json::to_value(serde_json::from_str::<Self>(stored)?)?;
+        let mut new = serde_json::to_value(self)?;
+        copy_unknown_fields(serde_json::from_str(stored)?, &known, &mut new);
+        Ok(new.to_string())
     }
 
-    /// Records the order of a release. Only a rebuild restores the feed's order.
-    pub(crate) fn set_order(&mut self, by_aggregate: bool) {
-        if by_aggregate {
+    /// Returns whether this release knows the kind and the input. Otherwise its instances must stand by.
+    pub(crate) fn is_supported(&self) -> bool {
+        self.upgrade_reason().is_none()
+    }
+
+    /// Describes an unknown kind or input, with the remedy.
+    pub(crate) fn upgrade_reason(&self) -> Option<String> {
+        let (field, value) = match (&self.kind, &self.input) {
+            (Kind::Unknown(value), _) => ("kind", value),
+            (_, Input::Unknown(value)) => ("input", value),
+            _ => return None,
+        };
+        Some(format!("a newer release has stored the {field} {value}, which this one does not support; upgrade it"))
+    }
+
+    /// Describes why it waits, with the remedy. A table conflict counts only with `includes_tables`.
+    pub(crate) fn wait_reason(&self, includes_tables: bool) -> Option<String> {
+        self.upgrade_reason()
+            .or_else(|| self.table_conflict.as_ref().filter(|_| includes_tables).map(ToString::to_string))
+            .or_else(|| self.waiting.as_ref().map(ToString::to_string))
+    }
+
+    /// Returns whether it is a projection, which includes an index.
+    pub(crate) fn is_projection(&self) -> bool {
+        self.kind.order().is_some()
+    }
+
+    pub(crate) fn is_index(&self) -> bool {
+        matches!(self.kind, Kind::Index { .. })
+    }
+
+    pub(crate) fn keeps_feed_order(&self) -> bool {
+        self.kind.order() == Some(Order::Feed)
+    }
+
+    /// Records the kind of a release. Only a rebuild restores the feed's order.
+    pub(crate) fn set_kind(&mut self, kind: Kind) {
+        if kind.order() == Some(Order::Aggregate) {
             self.needs_rebuild.remove(FEED_ORDER);
-        } else if self.orders_by_aggregate && self.stage != Stage::New {
+        } else if self.kind.order() == Some(Order::Aggregate) && self.stage != Stage::New {
             self.needs_rebuild.insert(FEED_ORDER.to_owned(), "it has run with `order_by_aggregate`".to_owned());
         }
-        self.orders_by_aggregate = by_aggregate;
+        self.kind = kind;
     }
 
     /// Records the tables of a release. One that is new and `unfilled` needs a rebuild for as long as it is declared.
@@ -387,8 +414,8 @@ impl Record {
     /// Returns whether the event's type must be added to [`unlogged_types`](Self::unlogged_types).
     pub(crate) fn lacks_unlogged_type(&self, event: &Envelope) -> bool {
         let key = event.context.ordering_key();
-        self.is_projection
-            && self.subscription == Some(0)
+        self.is_projection()
+            && self.input.is_broker()
             && !self.catch_up.logs.contains_key(key.producer_id)
             && !event.context.is_foreign()
             && event.event_type != UNREADABLE_EVENT
@@ -405,7 +432,8 @@ impl Record {
     }
 
     pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
-        if self.is_projection && self.stage != Stage::New && !self.is_waiting_to_begin() && !self.handles(event_type) {
+        if self.is_projection() && self.stage != Stage::New && !self.is_waiting_to_begin() && !self.handles(event_type)
+        {
             self.added_types.insert(event_type.to_owned());
         }
         self.event_types.entry(event_type.to_owned()).or_insert(now);
@@ -420,12 +448,20 @@ impl Record {
 
     /// Returns whether it has no start, and no instance has found older events.
     pub(crate) fn is_undecided(&self) -> bool {
-        self.start.is_none() && self.waiting.is_none()
+        self.start.is_none() && self.waiting != Some(WaitReason::NeedsStart)
+    }
+
+    /// Clears a reason to wait that this release does not know, because an instance has found none.
+    pub(crate) fn clear_unknown_wait(&mut self) {
+        self.waiting.take_if(|reason| matches!(reason, WaitReason::Unknown(_)));
     }
 
     /// Returns whether work that began under `earlier` may continue.
     pub(crate) fn is_same_turn(&self, earlier: &Self) -> bool {
-        (self.generation, self.subscription, self.server) == (earlier.generation, earlier.subscription, earlier.server)
+        self.generation == earlier.generation
+            && self.server == earlier.server
+            && self.input.is_same_source(&earlier.input)
+            && self.is_supported()
     }
 
     fn is_waiting_to_begin(&self) -> bool {
@@ -461,17 +497,17 @@ impl Record {
 
     /// Returns how live events reach the consumer.
     pub(crate) fn route(&self) -> Route {
-        if self.subscription.is_some_and(|id| id != 0) { Route::Feed } else { Route::Relay }
+        if self.input.subscription().is_some() { Route::Feed } else { Route::Relay }
     }
 
     /// Returns whether an instance on a broker must [leave the feed](Self::leave_feed) before it takes events.
     pub(crate) fn is_on_feed(&self) -> bool {
-        self.route() == Route::Feed && self.feed_producer.is_some() && self.stage != Stage::New
+        self.route() == Route::Feed && self.stage != Stage::New
     }
 
     /// Returns whether it has moved to a broker, and needs this subscription only for a return.
     pub(crate) fn has_left(&self, subscription: i64) -> bool {
-        self.former_subscription == Some(subscription) && self.stage == Stage::Live
+        self.input.former_subscription() == Some(subscription) && self.stage == Stage::Live
     }
 
     /// Moves to a broker, and adds the `unread` events of the subscription to a catch-up. If they are unknown, it reads
@@ -482,7 +518,7 @@ impl Record {
         unread: Option<Vec<Segment>>,
         measured_at: DateTime<Utc>,
     ) {
-        let producer_id = self.feed_producer.clone().unwrap_or_default();
+        let producer_id = self.input.feed_producer().cloned().unwrap_or_default();
         if self.stage == Stage::Live {
             let read = std::mem::take(&mut self.catch_up.logs);
             self.begin_catch_up(logs);
@@ -496,13 +532,12 @@ impl Record {
         self.catch_up.total = 0;
         let rest = self.catch_up.logs.entry(producer_id).or_default();
         *rest = rest.take().zip(unread).map(|(earlier, later)| earlier.into_iter().chain(later).collect());
-        self.former_subscription = self.subscription.replace(0);
+        self.input.switch_to_broker(self.input.subscription());
         self.waiting = None;
     }
 
     /// Undoes a move if `subscription` is the former one. Any other needs a catch-up.
     pub(crate) fn join_feed(&mut self, producer_id: &str, subscription: i64, now: DateTime<Utc>) {
-        self.feed_producer = Some(producer_id.to_owned());
         if self.stage == Stage::Live {
             self.waiting = None;
         }
@@ -511,9 +546,15 @@ impl Record {
             self.catch_up.is_repeated = true;
             self.catch_up.finished_at = Some(now);
         }
-        if self.former_subscription.take() == Some(subscription) {
-            self.subscription = Some(subscription);
-        }
+        let producer_id = producer_id.to_owned();
+        self.input = match self.input {
+            Input::Feed { subscription: stored, .. } => Input::Feed { producer_id, subscription: stored },
+            Input::Broker { .. } if self.input.former_subscription() == Some(subscription) => {
+                Input::Feed { producer_id, subscription }
+            }
+            Input::Broker { .. } => Input::Broker { former_feed: Some(FormerFeed { producer_id, subscription: None }) },
+            Input::Unsubscribed | Input::Unknown(_) => return,
+        };
     }
 
     /// Stores a result, unless it is older than the stored one or would hide a loss without disproving it.
@@ -549,8 +590,7 @@ impl Record {
     pub(crate) fn progress(&self, is_leased: bool, lag: Option<Duration>) -> ConsumerProgress {
         let CatchUp { read, total, micros_per_event, .. } = self.catch_up;
         // The release that waits for a table may have been withdrawn, while another one keeps running.
-        let conflict = self.table_conflict.clone().filter(|_| lag.is_none_or(|lag| lag > Duration::from_secs(15)));
-        if let Some(reason) = conflict.or_else(|| self.waiting.clone()) {
+        if let Some(reason) = self.wait_reason(lag.is_none_or(|lag| lag > Duration::from_secs(15))) {
             ConsumerProgress::Waiting { reason }
         } else if self.stage != Stage::Live {
             let seconds = |micros| total.saturating_sub(read).saturating_mul(micros).div_ceil(1_000_000);
@@ -566,10 +606,22 @@ impl Record {
             }
         } else if let Some(name) = self.added_types.first() {
             ConsumerProgress::Unknown { reason: format!("it has yet to search its logs for earlier `{name}` events") }
-        } else if self.is_projection && lag.is_none() {
+        } else if self.is_projection() && lag.is_none() {
             ConsumerProgress::CatchingUp { read, total: 0, remaining: None }
         } else {
             ConsumerProgress::Live { lag }
+        }
+    }
+}
+
+/// Copies the fields that `stored` has and `known` lacks, unless `new` no longer has the object that contained them.
+fn copy_unknown_fields(stored: Value, known: &Value, new: &mut Value) {
+    let (Value::Object(stored), Value::Object(new)) = (stored, new) else { return };
+    for (name, value) in stored {
+        match (known.get(&name), new.get_mut(&name)) {
+            (Some(known), Some(new)) => copy_unknown_fields(value, known, new),
+            (None, None) => drop(new.insert(name, value)),
+            _ => {}
         }
     }
 }
@@ -585,7 +637,58 @@ fn prefix_of(key: OrderingKey<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    fn rewrite(stored: &Value, change: impl FnOnce(&mut Record)) -> serde_json::Result<Value> {
+        let mut record = serde_json::from_str(&stored.to_string())?;
+        change(&mut record);
+        record.encode(&stored.to_string())?.parse()
+    }
+
+    #[test]
+    fn unknown_fields_last_as_long_as_their_object() -> serde_json::Result<()> {
+        let stored = json!({
+            "new": 1,
+            "kind": { "projection": { "order": "feed", "new": 2 } },
+            "catch_up": { "new": 3 },
+            "input": { "feed": { "producer_id": "shop", "subscription": 7, "new": 4 } },
+            "event_types": { "paid": BEGINNING },
+        });
+        let written = rewrite(&stored, |record| {
+            assert!(record.is_supported() && record.drop_event_type("paid"));
+            record.set_kind(Kind::Projection { order: Order::Aggregate });
+            record.input.switch_to_broker(Some(7));
+        })?;
+        for (path, expected) in [
+            ("/new", json!(1)),
+            ("/kind", json!({ "projection": { "order": "aggregate", "new": 2 } })),
+            ("/catch_up/new", json!(3)),
+            ("/input", json!({ "broker": { "former_feed": { "producer_id": "shop", "subscription": 7 } } })),
+            ("/event_types", json!({})),
+        ] {
+            assert_eq!(written.pointer(path), Some(&expected));
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn unknown_variants_are_kept_and_reported() -> serde_json::Result<()> {
+        for (field, is_supported) in [("kind", false), ("input", false), ("waiting", true), ("table_conflict", true)] {
+            for value in [json!("novel"), json!({ "novel": { "id": 1 } }), json!({ "index": { "order": "novel" } })] {
+                let written = rewrite(&json!({ field: value }), |record| {
+                    assert_eq!(record.is_supported(), is_supported);
+                    assert_eq!(record.is_same_turn(&Record::default()), is_supported);
+                    assert!(record.is_undecided());
+                    let progress = record.progress(false, None);
+                    assert!(matches!(progress, ConsumerProgress::Waiting { reason } if reason.contains("novel")));
+                })?;
+                assert_eq!(written.get(field), Some(&value));
+            }
+        }
+        Ok(())
+    }
 
     #[test]
     fn repeated_cleanup_counts_each_unhandled_event_once() {
@@ -617,13 +720,14 @@ mod tests {
     #[test]
     fn move_continues_an_unfinished_catch_up() {
         let segments = [1, 5].map(|next| Segment::Feed { next, end: next + 4 });
-        let mut record = Record { subscription: Some(7), stage: Stage::Reading, ..Record::default() };
+        let input = Input::Feed { producer_id: "shop".into(), subscription: 7 };
+        let mut record = Record { input, stage: Stage::Reading, ..Record::default() };
         record.join_feed("shop", 7, BEGINNING);
         record.catch_up.logs.insert("shop".into(), Some(vec![segments[0]]));
         record.leave_feed(std::iter::once("shop".into()), Some(vec![segments[1]]), BEGINNING);
         assert_eq!((record.route(), record.has_left(7)), (Route::Relay, false));
         record.join_feed("shop", 7, BEGINNING);
-        assert_eq!((record.subscription, record.stage), (Some(7), Stage::Reading));
+        assert_eq!((record.input.subscription(), record.stage), (Some(7), Stage::Reading));
         assert_eq!(record.catch_up.logs.get("shop"), Some(&Some(segments.to_vec())));
     }
 

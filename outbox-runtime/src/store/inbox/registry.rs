@@ -199,7 +199,7 @@ impl Registry {
 
     /// Writes the record and alias of a [locked](Self::lock) row.
     pub(crate) async fn write(&self, tx: &impl ConnectionTrait, entry: &Entry) -> Result<(), DbErr> {
-        let record = serde_json::to_string(&entry.record).map_err(|error| DbErr::Json(error.to_string()))?;
+        let record = entry.record.encode(&entry.stored_record).map_err(|error| DbErr::Json(error.to_string()))?;
         let sql = "UPDATE consumer_registry SET record = $2, alias = $3 WHERE consumer_name = $1";
         tx.execute_raw(self.scope.statement(sql, [record.into(), entry.alias.clone().into()])).await.map(drop)
     }
@@ -305,7 +305,7 @@ impl Registry {
     ) -> Result<bool, StoreError> {
         if !entry.is_leased() && !self.is_reader(entry) {
             let tx = begin(db, read_committed(db)).await?;
-            if entry.record.is_projection {
+            if entry.record.is_projection() {
                 // A stopping or frozen instance can keep its transaction for a minute. Waiting for its lock would
                 // resemble an outage of the database.
                 if !self.try_lock_generation(&tx).await? {
@@ -334,7 +334,7 @@ impl Registry {
         state: ConsumerState,
         ttl: Duration,
     ) -> Result<(), DbErr> {
-        if entry.record.is_projection {
+        if entry.record.is_projection() {
             self.next_generation(tx, entry).await?;
         }
         entry.reader = Some(self.instance.id());

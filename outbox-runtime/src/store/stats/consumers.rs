@@ -139,8 +139,8 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
         let consumer = consumers.entry(row.consumer_name.clone()).or_insert_with(|| ConsumerHealth {
             name: row.consumer_name.clone(),
             alias: entry.and_then(|entry| entry.alias.clone()),
-            is_projection: entry.is_some_and(|entry| entry.record.is_projection),
-            uses_broker: entry.is_some_and(|entry| entry.record.subscription == Some(0)),
+            is_projection: entry.is_some_and(|entry| entry.record.is_projection()),
+            uses_broker: entry.is_some_and(|entry| entry.record.input.is_broker()),
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
             lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased()),
@@ -189,8 +189,9 @@ pub(crate) async fn inputs(db: &DatabaseConnection) -> Result<Vec<Inputs>, Store
     }
     for Entry { name, record, .. } in registry::list(db).await? {
         let received = received_names(db, &name).await?.into_iter().map(|(producer_id, _)| producer_id);
-        let producers = received.chain(record.feed_producer).chain(record.catch_up.logs.into_keys()).collect();
-        all.push(Inputs { consumer: name, uses_broker: record.subscription == Some(0), producers });
+        let producers =
+            received.chain(record.input.feed_producer().cloned()).chain(record.catch_up.logs.into_keys()).collect();
+        all.push(Inputs { consumer: name, uses_broker: record.input.is_broker(), producers });
     }
     Ok(all)
 }

@@ -302,8 +302,8 @@ impl Worker {
         let record = self.stepper.record();
         let mut found = Vec::new();
         if self.stepper.mode() == Mode::Waiting {
-            let reason = record.table_conflict.as_deref().or(record.waiting.as_deref());
-            found.push((ProblemKind::Waiting, reason.unwrap_or("another instance has its lease").to_owned()));
+            let reason = record.wait_reason(true).unwrap_or_else(|| "another instance has its lease".to_owned());
+            found.push((ProblemKind::Waiting, reason));
         }
         found.extend(record.needs_rebuild.values().map(|reason| (ProblemKind::NeedsRebuild, reason.clone())));
         for row in &self.parked {

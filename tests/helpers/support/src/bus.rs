@@ -154,7 +154,8 @@ pub fn register<'a>(db: &'a TestDb, name: &'a str) -> BoxFuture<'a, ()> {
 
 /// Stores the record of a projection that has subscribed to a broker, so that it can be rebuilt.
 pub async fn register_projection(db: &TestDb, name: &str) {
-    let record = r#"{"is_projection": true, "start": "1970-01-01T00:00:00Z", "subscription": 0, "stage": "live"}"#;
+    let record = r#"{"kind": {"projection": {"order": "feed"}}, "start": "1970-01-01T00:00:00Z",
+        "input": {"broker": {}}, "stage": "live"}"#;
     db.run(&format!("INSERT INTO consumer_registry (consumer_name, record) VALUES ('{name}', '{record}')")).await;
 }
 

@@ -142,8 +142,9 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     // The subscription is a leftover while the consumer reads a broker.
     Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(422, "no publisher");
     billing.stop().await;
-    let subscription = "(SELECT subscription_id FROM outbox_subscriptions)";
-    db.run(&format!("UPDATE consumer_registry SET record = json_set(record, '$.subscription', {subscription})")).await;
+    let input = "json_object('feed', json_object('producer_id', (SELECT producer_id FROM outbox_meta),
+        'subscription', (SELECT subscription_id FROM outbox_subscriptions)))";
+    db.run(&format!("UPDATE consumer_registry SET record = json_set(record, '$.input', {input})")).await;
     Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(200, "Events sent: 1.");
     assert_eq!(outbox_runtime::admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }

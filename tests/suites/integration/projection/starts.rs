@@ -143,3 +143,19 @@ async fn returning_consumer_keeps_its_start_while_it_waits(db: TestDb) {
     catch_up(&db, mailer().join_mid_stream(true)).await;
     assert_eq!(db.count(BILLS).await, 2);
 }
+
+#[databases(sqlite)]
+async fn older_release_stands_by_at_an_unknown_kind_and_keeps_unknown_fields(db: TestDb) {
+    catch_up(&db, worker(&db, "billing")).await;
+    db.run("UPDATE consumer_registry SET record = json_set(record, '$.kind', 'novel', '$.added', 1)").await;
+    order(&db, 1..=2).await;
+    let instance = start(&db, worker(&db, "billing")).await;
+    assert!(until(&mut instance.status(), |status| status.waiting).await.health().ready);
+    assert_waits_for(&db, "novel").await;
+    assert_eq!(db.count(BILLS).await, 0);
+
+    db.run("UPDATE consumer_registry SET record = json_set(record, '$.kind', 'consumer', '$.waiting', 'novel')").await;
+    caught_up(&instance).await;
+    assert_billed(&db, 2).await;
+    assert_eq!(db.count("SELECT json_extract(record, '$.added') FROM consumer_registry").await, 1);
+}

@@ -1,0 +1,233 @@
+//! The enums of a consumer's record: its kind, its input and its reasons to wait.
+//!
+//! Releases overlap in a rollout, so each has an `Unknown` variant that keeps the value of a newer release.
+
+use std::{fmt, mem::discriminant};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::telemetry::shell_word;
+
+const UNKNOWN_REASON: &str = "a newer release has stored the reason";
+
+/// The kind of reader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Kind {
+    #[default]
+    Consumer,
+    Projection {
+        order: Order,
+    },
+    /// A projection that maintains an external index.
+    Index {
+        order: Order,
+    },
+    /// Instances of this release stand by.
+    #[serde(untagged)]
+    Unknown(Value),
+}
+
+impl Kind {
+    /// Returns `None` unless this is a projection or an index.
+    pub(crate) fn order(&self) -> Option<Order> {
+        match self {
+            Self::Projection { order } | Self::Index { order } => Some(*order),
+            Self::Consumer | Self::Unknown(_) => None,
+        }
+    }
+}
+
+/// The order in which the latest release of a projection applies its events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Order {
+    Feed,
+    Aggregate,
+}
+
+/// The source of a reader's live events.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Input {
+    #[default]
+    Unsubscribed,
+    Feed {
+        producer_id: String,
+        subscription: i64,
+    },
+    Broker {
+        former_feed: Option<FormerFeed>,
+    },
+    /// Instances of this release stand by.
+    #[serde(untagged)]
+    Unknown(Value),
+}
+
+/// The feed that a reader on a broker has joined last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FormerFeed {
+    pub(crate) producer_id: String,
+    /// The subscription to which the reader can return without a catch-up.
+    pub(crate) subscription: Option<i64>,
+}
+
+impl Input {
+    pub(crate) fn is_subscribed(&self) -> bool {
+        !matches!(self, Self::Unsubscribed)
+    }
+
+    pub(crate) fn is_broker(&self) -> bool {
+        matches!(self, Self::Broker { .. })
+    }
+
+    /// Returns the ID of the current subscription to the feed.
+    pub(crate) fn subscription(&self) -> Option<i64> {
+        if let Self::Feed { subscription, .. } = self { Some(*subscription) } else { None }
+    }
+
+    /// See [`FormerFeed::subscription`].
+    pub(crate) fn former_subscription(&self) -> Option<i64> {
+        if let Self::Broker { former_feed: Some(feed) } = self { feed.subscription } else { None }
+    }
+
+    /// Returns the producer ID of the current or former feed.
+    pub(crate) fn feed_producer(&self) -> Option<&String> {
+        match self {
+            Self::Feed { producer_id, .. } | Self::Broker { former_feed: Some(FormerFeed { producer_id, .. }) } => {
+                Some(producer_id)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether both have the same transport and subscription.
+    pub(crate) fn is_same_source(&self, other: &Self) -> bool {
+        discriminant(self) == discriminant(other) && self.subscription() == other.subscription()
+    }
+
+    /// Changes to a broker. See [`FormerFeed::subscription`] for the argument.
+    pub(crate) fn switch_to_broker(&mut self, subscription: Option<i64>) {
+        let former_feed = self.feed_producer().cloned().map(|producer_id| FormerFeed { producer_id, subscription });
+        *self = Self::Broker { former_feed };
+    }
+}
+
+/// Why a reader cannot begin, catch up or switch to a broker. Displays the problem and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum WaitReason {
+    NeedsStart,
+    MissingLog {
+        producer_id: String,
+    },
+    Expired {
+        event_type: String,
+        producer_id: String,
+        remedy: ExpiryRemedy,
+    },
+    SwitchNeedsLog {
+        producer_id: String,
+    },
+    SwitchNeedsRelay,
+    /// The next instance that could take events replaces this with its own finding.
+    #[serde(untagged)]
+    Unknown(Value),
+}
+
+impl fmt::Display for WaitReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NeedsStart => f.write_str(
+                "older events exist and it has no start; set `start_from` or run \
+                 `outbox consumers start NAME --from START --reason TEXT`, or set `renamed_from` if it had another \
+                 name",
+            ),
+            Self::MissingLog { producer_id } => {
+                write!(f, "the log of producer `{producer_id}` is missing; pass it to `log`")
+            }
+            Self::Expired { event_type, producer_id, remedy } => {
+                write!(f, "`{event_type}` events have expired from the log of `{producer_id}`; {remedy}")
+            }
+            Self::SwitchNeedsLog { producer_id } => {
+                write!(f, "it needs the log of producer `{producer_id}` to move to a broker; pass it to `log`")
+            }
+            Self::SwitchNeedsRelay => f.write_str(
+                "it cannot move to a broker, because no relay publishes its outbox; add `publish_to` to that service. \
+                 If it needs no further events of that outbox, run `outbox subscriptions remove NAME --reason TEXT`",
+            ),
+            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
+        }
+    }
+}
+
+/// How a reader can continue without expired events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ExpiryRemedy {
+    AcceptPartialHistory,
+    JoinMidStream,
+    StartLater,
+}
+
+impl fmt::Display for ExpiryRemedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::AcceptPartialHistory => {
+                "`accept_partial_history` continues without them, but the projection then permanently lacks their \
+                 data, unless you emit snapshot events"
+            }
+            Self::JoinMidStream => "set `join_mid_stream` to continue without them",
+            Self::StartLater => "choose a later start, or set `join_mid_stream` to continue without them",
+        })
+    }
+}
+
+/// Why one release of a projection waits for a declared table. Other releases may keep running meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TableConflict {
+    Owned {
+        table: String,
+        owner: String,
+    },
+    /// The new projection `name` declares the table of `owner`.
+    PossibleRename {
+        table: String,
+        owner: String,
+        name: String,
+    },
+    NotEmpty {
+        table: String,
+    },
+    /// The next instance that claims its tables replaces this with its own finding.
+    #[serde(untagged)]
+    Unknown(Value),
+}
+
+impl fmt::Display for TableConflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Owned { table, owner } => write!(
+                f,
+                "table `{table}` belongs to projection `{owner}`; use another table, or release this one by removing \
+                 `{owner}` or rebuilding it without the table"
+            ),
+            Self::PossibleRename { table, owner, name } => write!(
+                f,
+                "table `{table}` belongs to projection `{owner}`; if this is a rename, deploy \
+                 `renamed_from(\"{owner}\")` and then run `outbox consumers remove {} --reason TEXT` to remove this \
+                 waiting entry. Otherwise use another table, or release this one by removing `{owner}` or rebuilding \
+                 it without the table",
+                shell_word(name)
+            ),
+            Self::NotEmpty { table } => write!(
+                f,
+                "table `{table}` has rows, to which a new projection would add every event again; use a new table, or \
+                 truncate this one if the log can restore it. For a seeded or shared table, use `unmanaged_tables`"
+            ),
+            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
+        }
+    }
+}
