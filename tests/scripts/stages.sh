@@ -310,7 +310,7 @@ stage_randomized() {
 stage_simulation() {
   OUTBOX_SIMULATION_SEEDS=${OUTBOX_SIMULATION_SEEDS:-100000} \
     cargo_test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib simulation::invariants -- --nocapture
-  grep -q ' 2 passed' "$SCRATCH/output" || die "the filter must select the relay's and the consumer's simulation"
+  grep -q ' 3 passed' "$SCRATCH/output" || die "the filter must select the relay's simulation and the consumer's two"
 }
 
 # Saves failing inputs in target/fuzz-artifacts. Sanitizers require nightly Rust, and the library has no unsafe code.

@@ -47,6 +47,20 @@ pub enum Mutation {
     NoBufferExpiry,
     /// Keeps working while every job hangs.
     NoStall,
+    /// Processes live events although a catch-up is unfinished.
+    NoCatchUp,
+    /// Runs a serial projection while another instance has its lease.
+    NoLease,
+    /// Keeps standing by after the lease has become free.
+    NoTakeover,
+    /// Resets a projection without beginning a catch-up.
+    ResetStaysLive,
+    /// Continues a turn after a rebuild or a takeover, until a delivery fails.
+    TurnIgnoresGeneration,
+    /// Switches to a broker without the events that the subscription has not acknowledged.
+    SwitchDropsUnread,
+    /// Switches to a broker while another instance reads the feed.
+    SwitchIgnoresFeedReaders,
 }
 
 #[cfg(test)]

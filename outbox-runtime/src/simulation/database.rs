@@ -2,7 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    iter::once,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -12,16 +13,33 @@ use uuid::Uuid;
 use super::clock::now;
 use crate::{
     bus::buffer::Entry,
-    consumer::base::arrival::{Arrival, DeliveryDecision, decide},
+    consumer::{
+        base::{
+            arrival::{Arrival, DeliveryDecision, decide},
+            config::Config,
+        },
+        lifecycle::beginning::restart,
+    },
     event::Envelope,
     store::{
-        inbox::{Evidence, record::Record},
+        inbox::{
+            Evidence,
+            record::{BEGINNING, Record, Stage},
+            registry::Lease,
+        },
         outbox::cursors::{Cursor, Progress, SLOTS},
     },
 };
 
 /// The default of both the consumer and the bus.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
+pub(super) const PRODUCER: &str = "shop";
+pub(super) const SUBSCRIPTION: i64 = 1;
+/// The instance ID of every rebuild.
+const REBUILD: i64 = 0;
+
+/// The offsets of a source's acknowledged events.
+pub(super) type Acknowledged = Arc<Mutex<BTreeSet<usize>>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -64,11 +82,17 @@ pub(super) struct Database {
     aggregates: BTreeMap<String, Aggregate>,
     /// The cursors and the ends of their heartbeats, by instance and slots.
     subscribers: BTreeMap<(i64, i64), (Cursor, Instant)>,
-    floor: i64,
+    pub(super) floor: i64,
+    /// The first event of the subscription, once that exists.
+    pub(super) feed_start: Option<usize>,
+    /// The first event of the broker's queue, once that exists.
+    pub(super) broker_start: Option<usize>,
+    pub(super) broker: Acknowledged,
+    pub(super) feed_readers: BTreeSet<i64>,
     pub(super) instances: BTreeMap<i64, Heartbeat>,
-    /// The owner of the lease, which only a serial consumer claims.
+    /// The owner of the lease.
     reader: Option<i64>,
-    pub(super) generation: i64,
+    pub(super) record: Record,
     pub(super) is_paused: bool,
     last_handled: Option<usize>,
 }
@@ -82,6 +106,10 @@ pub(super) fn index_of(event: &Envelope) -> usize {
 }
 
 impl Database {
+    pub(super) fn new(config: &Config) -> Self {
+        Self { record: Record { kind: config.kind(), start: Some(BEGINNING), ..Record::default() }, ..Self::default() }
+    }
+
     pub(super) fn append(&mut self, aggregate: usize, kind: Kind) {
         let mut envelope = Envelope::new("changed", 1, serde_json::Value::Null);
         envelope.context.event_id = Uuid::from_u128(self.feed.len() as u128);
@@ -107,7 +135,12 @@ impl Database {
     }
 
     pub(super) fn is_drained(&self) -> bool {
-        self.floor == self.end() && self.feed.iter().all(|one| one.applied_at.is_some() != (one.kind == Kind::Omitted))
+        let has_read_feed = self.floor == self.end();
+        let has_read_broker =
+            self.broker_start.is_some_and(|start| start + self.broker.lock().unwrap().len() == self.feed.len());
+        self.record.stage == Stage::Live
+            && (has_read_feed || has_read_broker)
+            && self.feed.iter().all(|one| one.applied_at.is_some() != (one.kind == Kind::Omitted))
     }
 
     pub(super) fn entry(&self, position: i64) -> Entry {
@@ -144,18 +177,67 @@ impl Database {
         self.subscribers.iter().any(|(&(owner, slots), (_, until))| owner == id && slots != 0 && *until > now())
     }
 
-    /// Returns the generation of the instance's lease, or else when that of its owner expires.
-    pub(super) fn claim(&mut self, id: i64) -> Result<i64, Instant> {
-        if self.reader != Some(id) {
-            let owner = self.reader.and_then(|owner| self.instances.get(&owner));
-            if let Some(owner) = owner.filter(|owner| owner.expires_at > now() && !owner.is_withdrawn) {
-                return Err(owner.expires_at);
-            }
-            self.instances.insert(id, Heartbeat { expires_at: now() + LEASE, is_withdrawn: false });
-            self.reader = Some(id);
-            self.generation += 1;
+    /// Creates the subscription or the broker's queue, which receives only later events.
+    pub(super) fn subscribe(&mut self, reads_feed: bool) {
+        if !reads_feed {
+            self.broker_start.get_or_insert(self.feed.len());
+        } else if self.feed_start.is_none() {
+            self.feed_start = Some(self.feed.len());
+            self.floor = self.end();
         }
-        Ok(self.generation)
+    }
+
+    pub(super) fn has_feed_reader(&self) -> bool {
+        self.feed_readers.iter().any(|id| self.instances[id].expires_at > now())
+    }
+
+    pub(super) fn lease(&self, id: i64) -> Lease {
+        match self.reader.map(|owner| &self.instances[&owner]) {
+            _ if self.reader == Some(id) => Lease::Own,
+            Some(owner) if owner.expires_at > now() && !owner.is_withdrawn => Lease::Taken(owner.expires_at - now()),
+            _ => Lease::Free,
+        }
+    }
+
+    pub(super) fn claim(&mut self, id: i64) {
+        if self.lease(id) == Lease::Free {
+            self.take_over(id);
+        }
+    }
+
+    fn take_over(&mut self, id: i64) {
+        self.instances.insert(id, Heartbeat { expires_at: now() + LEASE, is_withdrawn: false });
+        self.reader = Some(id);
+        self.record.generation += i64::from(self.record.is_projection());
+    }
+
+    pub(super) fn release(&mut self, id: i64) {
+        self.reader.take_if(|owner| *owner == id);
+    }
+
+    /// Resets a projection that has subscribed. The caller of the rebuild then dies, so the instances must finish it.
+    pub(super) fn reset(&mut self, config: &Config) {
+        if !self.record.input.is_subscribed() {
+            return;
+        }
+        for aggregate in self.aggregates.values_mut() {
+            aggregate.position = 0;
+            aggregate.parked.clear();
+        }
+        for event in &mut self.feed {
+            event.applied_at = None;
+        }
+        self.last_handled = None;
+        restart(config, once(PRODUCER.into()), &mut self.record, BEGINNING);
+        self.feed_readers.insert(REBUILD);
+        self.take_over(REBUILD);
+    }
+
+    /// Ends the calls of aborted jobs, as their timeouts would.
+    pub(super) fn expire_calls(&mut self, id: i64) {
+        for event in &mut self.feed {
+            event.caller.take_if(|caller| *caller == id);
+        }
     }
 
     /// Starts an idempotent call, unless a live peer is making it.
@@ -191,7 +273,7 @@ impl Database {
         let event = &mut self.feed[index];
         let aggregate = self.aggregates.get_mut(&event.key).unwrap();
         assert!(aggregate.events.get(aggregate.position) == Some(&index), "order: {index} is repeated or early");
-        if self.reader.is_some() && event.kind != Kind::Ignored {
+        if self.record.keeps_feed_order() && event.kind != Kind::Ignored {
             assert!(self.last_handled.replace(index) < Some(index), "order: {index} was overtaken in the feed");
         }
         aggregate.position += 1;

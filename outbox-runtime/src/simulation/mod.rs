@@ -1,11 +1,11 @@
-//! Deterministic simulation of a consumer's instances on the database transport.
+//! Deterministic simulation of a consumer's instances on the database transport and on a broker.
 //!
-//! The production `LoopState`, `Presence`, `Subscriber`, `Buffer`, `Progress` and `arrival::decide` run against models
-//! of their I/O. A seed determines the configuration, the workload and every delay and fault. Each run must end with
-//! all events applied and acknowledged.
+//! The production `next_step`, `Record`, `LoopState`, `Presence`, `Subscriber`, `Buffer`, `Progress` and
+//! `arrival::decide` run against models of their I/O. A seed determines the configuration, the workload and every delay
+//! and fault. Each run must end with all events applied and acknowledged.
 //!
 //! `OUTBOX_TEST_SEED` runs one seed and prints its trace. A tenth of `OUTBOX_SIMULATION_SEEDS` is the number of seeds,
-//! because a run takes longer than the relay's.
+//! because a run takes longer than the relay's. A hundredth is the number with catch-ups, rebuilds and switches.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
@@ -19,14 +19,16 @@
 
 mod clock;
 mod database;
+mod lifecycle;
 mod origins;
 mod process;
+mod source;
 mod turn;
 
 use std::{cell::RefCell, panic::catch_unwind, time::Duration};
 
 use clock::{block_on, now, sleep, sleep_until};
-use database::{Event, Kind};
+use database::{Database, Event, Kind};
 use futures_util::{StreamExt as _, future::join, stream::FuturesUnordered};
 use process::{Process, SECOND, World, chance, up_to};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -53,9 +55,20 @@ enum Fault {
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
-    Append { aggregate: usize, kind: Kind },
-    Inject { replica: usize, fault: Fault },
+    Append {
+        aggregate: usize,
+        kind: Kind,
+    },
+    Inject {
+        replica: usize,
+        fault: Fault,
+    },
     SetPaused(bool),
+    Rebuild,
+    /// Selects the source of the processes that start from now on.
+    Deploy {
+        reads_feed: bool,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -108,6 +121,38 @@ impl Scenario {
         scenario
     }
 
+    /// Adds a history, rebuilds, and rollouts between the feed and a broker to a random scenario.
+    fn changing() -> Self {
+        let mut scenario = Self::random();
+        scenario.add_history(pick([0, 40]));
+        if chance(0.4) {
+            let concurrency = pick([1, 4]);
+            let orders_by_aggregate = concurrency > 1 || chance(0.5);
+            scenario.config =
+                Config { is_projection: true, concurrency: Some(concurrency), orders_by_aggregate, ..scenario.config };
+        }
+        for reads_feed in [false, true, false].into_iter().take(pick([1, 2, 3])) {
+            if scenario.config.is_projection && chance(0.5) {
+                scenario.script.push((up_to(FAULTY_PERIOD), Action::Rebuild));
+            }
+            if !scenario.config.keeps_feed_order() {
+                scenario.roll_out(up_to(FAULTY_PERIOD), reads_feed, up_to(SECOND * 10));
+            }
+        }
+        scenario
+    }
+
+    /// Appends events before the consumer subscribes.
+    fn add_history(&mut self, count: usize) {
+        (0..count).for_each(|index| self.append(Duration::ZERO, index % 20, Kind::Handled(SECOND / 10), 1));
+    }
+
+    /// Restarts one replica after each `interval`.
+    fn roll_out(&mut self, at: Duration, reads_feed: bool, interval: Duration) {
+        self.script.push((at, Action::Deploy { reads_feed }));
+        (0..self.replicas).for_each(|replica| self.inject(at + interval * replica as u32, replica, Fault::Stop));
+    }
+
     /// Appends events of different aggregates for 20 seconds, and disturbs the first replica after about 5.
     fn steady(config: Config, replicas: usize, fault: Fault) -> Self {
         let mut scenario = Self { config, replicas, ..Self::default() };
@@ -125,14 +170,19 @@ impl Scenario {
     }
 
     /// Runs until the feed has drained, and returns its events.
-    fn run(mut self) -> Vec<Event> {
+    fn run(self) -> Vec<Event> {
+        self.run_to_end().feed
+    }
+
+    fn run_to_end(mut self) -> Database {
         self.script.sort_by_key(|(at, _)| *at);
         let is_traced = env("OUTBOX_TEST_SEED").is_some();
         if is_traced {
             println!("{self:?}");
         }
         let Self { config, replicas, loss, script } = self;
-        let world = World { config, database: RefCell::default(), loss, start: now(), is_traced };
+        let database = RefCell::new(Database::new(&config));
+        let world = World { config, database, reads_feed: true.into(), loss, start: now(), is_traced };
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..replicas).map(|_| unbounded_channel()).unzip();
         let play = async {
             for (at, action) in script {
@@ -141,6 +191,8 @@ impl Scenario {
                     Action::Append { aggregate, kind } => world.database.borrow_mut().append(aggregate, kind),
                     Action::Inject { replica, fault } => senders[replica].send(fault).unwrap(),
                     Action::SetPaused(is_paused) => world.database.borrow_mut().is_paused = is_paused,
+                    Action::Rebuild => world.database.borrow_mut().reset(&world.config),
+                    Action::Deploy { reads_feed } => world.reads_feed.set(reads_feed),
                 }
             }
             while !world.database.borrow().is_drained() {
@@ -156,7 +208,7 @@ impl Scenario {
                 _ = replicas.next() => {}
             }
         });
-        world.database.into_inner().feed
+        world.database.into_inner()
     }
 }
 
@@ -168,7 +220,7 @@ async fn supervise(world: &World, mut faults: UnboundedReceiver<Fault>) {
             process.register().await;
             tokio::select! {
                 biased;
-                () = turn::take_turns(&process) => {}
+                () = lifecycle::take_turns(&process) => {}
                 () = process.keep_alive() => {}
             }
             process.buffer.close();
@@ -229,6 +281,65 @@ fn invariants_hold_under_faults() {
 }
 
 #[test]
+fn invariants_hold_through_catch_ups_rebuilds_and_switches() {
+    check(env("OUTBOX_SIMULATION_SEEDS").map_or(12, |seeds| seeds / 100), || drop(Scenario::changing().run()));
+}
+
+/// The bound is the eight seconds of the history, one lease and the polls.
+#[test]
+fn peer_continues_the_catch_up_of_a_killed_instance() {
+    check(6, || {
+        let config = Config { is_projection: chance(0.5), concurrency: Some(1), ..Config::default() };
+        let mut scenario = Scenario::steady(config, 2, Fault::Kill(SECOND * 90));
+        scenario.add_history(80);
+        assert_fast_events_within(SECOND * 20, &scenario.run());
+    });
+}
+
+#[test]
+fn idle_instances_finish_an_abandoned_rebuild_after_one_lease() {
+    check(4, || {
+        let concurrency = pick([1, 4]);
+        let config = Config {
+            is_projection: true,
+            concurrency: Some(concurrency),
+            orders_by_aggregate: concurrency > 1,
+            ..Config::default()
+        };
+        let mut scenario =
+            Scenario { config, replicas: pick([1, 2]), loss: 0.0, script: vec![(SECOND * 5, Action::Rebuild)] };
+        (0..10).for_each(|aggregate| scenario.append(SECOND * 3, aggregate, FAST, 2));
+        assert_fast_events_within(SECOND * 13, &scenario.run());
+    });
+}
+
+#[test]
+fn switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds() {
+    check(6, || {
+        let config = Config { is_projection: chance(0.5), orders_by_aggregate: true, ..Config::default() };
+        // Without a second replica, the events of the downtime precede the broker's queue.
+        let mut scenario = Scenario::steady(config, pick([1, 2]), Fault::Kill(SECOND));
+        scenario.script.push((SECOND * 3, Action::Deploy { reads_feed: false }));
+        scenario.inject(SECOND * 9, scenario.replicas - 1, Fault::Stop);
+        scenario.roll_out(SECOND * 16, true, SECOND);
+        let database = scenario.run_to_end();
+        assert_fast_events_within(SECOND * 6, &database.feed);
+        assert!(database.record.is_on_feed() && !database.broker.lock().unwrap().is_empty());
+    });
+}
+
+#[test]
+fn canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed() {
+    check(2, || {
+        let mut scenario = Scenario::steady(Config::default(), 2, Fault::Stop);
+        scenario.script.push((SECOND * 3, Action::Deploy { reads_feed: false }));
+        let database = scenario.run_to_end();
+        assert!(database.broker.lock().unwrap().is_empty(), "canary has taken events");
+        assert_fast_events_within(SECOND * 4, &database.feed);
+    });
+}
+
+#[test]
 fn restart_after_a_kill_delays_events_by_less_than_four_seconds() {
     check(12, || {
         let config = Config { is_projection: chance(0.5), ..Config::default() };
@@ -283,7 +394,7 @@ fn backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_sta
 fn a_seed_determines_the_whole_run() {
     let delays = |seed| -> Vec<_> {
         fastrand::seed(seed);
-        Scenario::random().run().iter().map(|event| Some(event.applied_at? - event.appended_at)).collect()
+        Scenario::changing().run().iter().map(|event| Some(event.applied_at? - event.appended_at)).collect()
     };
     (0..3).for_each(|seed| assert_eq!(delays(seed), delays(seed), "seed {seed}"));
 }
@@ -299,6 +410,13 @@ fn removing_a_rule_violates_an_invariant() {
         (Mutation::NoBufferExpiry, backlog, "expired"),
         (Mutation::NoStall, peer_takes_over_from_a_stalled_or_frozen_instance, "delay"),
         (Mutation::JoinKeepsTerm, backlog, "the driver would spin"),
+        (Mutation::NoCatchUp, peer_continues_the_catch_up_of_a_killed_instance, "order"),
+        (Mutation::NoLease, peer_takes_over_from_a_stalled_or_frozen_instance, "lease"),
+        (Mutation::NoTakeover, peer_continues_the_catch_up_of_a_killed_instance, "delay"),
+        (Mutation::ResetStaysLive, idle_instances_finish_an_abandoned_rebuild_after_one_lease, "delay"),
+        (Mutation::TurnIgnoresGeneration, idle_instances_finish_an_abandoned_rebuild_after_one_lease, "delay"),
+        (Mutation::SwitchDropsUnread, switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds, "delay"),
+        (Mutation::SwitchIgnoresFeedReaders, canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed, "canary"),
     ] {
         THREAD_MUTATION.set(Some(mutation));
         let message = first_failure(100, test).unwrap_or_default();

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     clock::{now, sleep, sleep_until},
-    database::{Database, Heartbeat, LEASE},
+    database::{Database, Heartbeat, LEASE, SUBSCRIPTION},
 };
 use crate::{
     bus::{buffer::Buffer, options::Options, subscriber::Subscriber},
@@ -36,12 +36,15 @@ pub(super) struct World {
     pub(super) database: RefCell<Database>,
     /// The probability that a message is lost, and also that it is late.
     pub(super) loss: f64,
+    /// Whether new processes read the feed instead of a broker.
+    pub(super) reads_feed: Cell<bool>,
     pub(super) start: Instant,
     pub(super) is_traced: bool,
 }
 
 pub(super) struct Process<'a> {
     pub(super) id: i64,
+    pub(super) reads_feed: bool,
     pub(super) world: &'a World,
     pub(super) presence: Presence,
     pub(super) buffer: Arc<Buffer>,
@@ -62,6 +65,7 @@ impl<'a> Process<'a> {
         presence.share.watch(Arc::clone(&wakeup));
         Self {
             id: fastrand::i64(1..),
+            reads_feed: world.reads_feed.get(),
             world,
             presence,
             buffer: Arc::new(Buffer::new(Arc::clone(&wakeup))),
@@ -139,10 +143,11 @@ impl<'a> Process<'a> {
             ..ConsumerInfo::new("simulated")
         };
         let guard = CancellationToken::new().drop_guard();
-        let mut subscriber = Subscriber::new(consumer, 1, Options::default(), Arc::clone(&self.buffer), guard);
+        let mut subscriber =
+            Subscriber::new(consumer, SUBSCRIPTION, Options::default(), Arc::clone(&self.buffer), guard);
         subscriber.instance_id = self.id;
         let mut heartbeat_at = now();
-        while !self.buffer.is_closed() {
+        while self.reads_feed && !self.buffer.is_closed() {
             self.follow_share(&mut subscriber).await;
             if self.synchronize(&mut subscriber, &mut heartbeat_at).await.is_none() {
                 sleep(SECOND / 2).await;

@@ -1,4 +1,4 @@
-//! Plays the lifecycle, the driver and the jobs around the production [`LoopState`].
+//! Plays the driver and the jobs around the production [`LoopState`].
 
 use std::{
     sync::{Arc, Weak},
@@ -9,8 +9,9 @@ use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, strea
 
 use super::{
     clock::{now, sleep, sleep_until},
-    database::{Database, Kind, index_of, record},
+    database::{Database, Kind, PRODUCER, index_of, record},
     process::{Process, SECOND, chance},
+    source::Source,
 };
 use crate::{
     consumer::{
@@ -28,7 +29,13 @@ use crate::{
             throttle::Throttle,
         },
     },
-    store::MAX_BUFFER_AGE,
+    store::{
+        MAX_BUFFER_AGE,
+        inbox::{
+            record::{Record, Stage},
+            registry::Lease,
+        },
+    },
     transport::Incoming,
 };
 
@@ -48,16 +55,12 @@ pub(super) fn capacity(config: &Config) -> Capacity {
     Capacity { batch: BatchLimits { min: max.min(4), max }, parallelism: config.max_concurrency() }
 }
 
-pub(super) async fn take_turns(process: &Process<'_>) {
-    let config = &process.world.config;
-    while !process.shutdown.is_cancelled() {
-        match process.retry(|db| if config.is_serial() { db.claim(process.id) } else { Ok(0) }).await {
-            Ok(generation) => Turn { process, generation, resources: resources(config) }.drive().await,
-            Err(expires_at) => sleep_until(expires_at.min(now() + SECOND)).await,
-        }
-        process.presence.share.leave();
-        process.presence.set_withdrawn(process.shutdown.is_cancelled());
-    }
+pub(super) async fn run(process: &Process<'_>, record: &Record, origin: Origin) {
+    let source = Source::new(process, record, origin);
+    Turn { process, record, origin, source, resources: resources(&process.world.config) }.drive().await;
+    process.world.database.borrow_mut().expire_calls(process.id);
+    process.presence.share.leave();
+    process.presence.set_withdrawn(process.shutdown.is_cancelled());
 }
 
 /// The indexes of the events that have not started, each with a token that lives as long as its delivery.
@@ -65,17 +68,24 @@ type Waiting = Vec<(usize, Weak<()>)>;
 
 struct Turn<'a> {
     process: &'a Process<'a>,
-    generation: i64,
+    record: &'a Record,
+    origin: Origin,
+    source: Source<'a>,
     resources: Resources,
 }
 
 impl Turn<'_> {
     /// Calls the state only for the reasons for which the production driver does.
     async fn drive(&self) {
-        let Process { world, presence, buffer, shutdown, .. } = self.process;
-        let mut state = LoopState::new(&world.config, Origin::Feed, record(), self.resources.clone(), now());
+        let Process { world, shutdown, .. } = self.process;
+        let mut state = LoopState::new(&world.config, self.origin, record(), self.resources.clone(), now());
         state.set_paused(world.database.borrow().is_paused, now());
         let mut operations = FuturesUnordered::new();
+        if self.origin == Origin::Logs {
+            operations.push(self.save_checkpoints().boxed_local());
+        } else if self.record.can_be_superseded() {
+            operations.push(self.watch().boxed_local());
+        }
         let mut waiting = Waiting::new();
         let mut is_shut_down = false;
         for _ in 0..MAX_ITERATIONS {
@@ -89,15 +99,7 @@ impl Turn<'_> {
             let deadline = state.next_deadline();
             assert!(deadline.is_none_or(|at| at > now()), "the driver would spin");
             let can_read = state.can_read();
-            let pop = || buffer.pop(presence.share.term(now())).unwrap();
-            let next = async {
-                loop {
-                    match pop() {
-                        Some(incoming) => return incoming,
-                        None => buffer.changed.notified().await,
-                    }
-                }
-            };
+            let next = self.source.next();
             tokio::select! {
                 biased;
                 () = shutdown.cancelled(), if !is_shut_down => {
@@ -110,16 +112,48 @@ impl Turn<'_> {
                 () = self.resources.permits.released() => {}
                 () = self.resources.memory.freed(), if !can_read => {}
             }
-            if self.fence(&world.database.borrow()).is_err() && chance(0.5) {
-                state.handle(Input::EndTurn, now());
-            }
             while state.can_read()
-                && let Some(incoming) = pop()
+                && let Some(incoming) = self.source.pop()
             {
                 state.handle(self.receive(incoming, &mut waiting), now());
             }
         }
         panic!("the driver would spin");
+    }
+
+    async fn watch(&self) -> Input {
+        while self.process.retry(|db| db.record.is_same_turn(self.record)).await {
+            sleep(SECOND).await;
+        }
+        Input::EndTurn
+    }
+
+    async fn save_checkpoints(&self) -> Input {
+        loop {
+            let rest = self.source.checkpoint();
+            let save = |db: &mut Database| {
+                let is_current = db.lease(self.process.id) == Lease::Own && db.record.is_same_turn(self.record);
+                if is_current {
+                    db.record.catch_up.logs.insert(PRODUCER.into(), Some(rest.clone()));
+                    if rest.is_empty() {
+                        db.record.stage = Stage::Live;
+                    }
+                }
+                is_current
+            };
+            if self.process.query(save).await != Some(true) || rest.is_empty() {
+                return Input::EndTurn;
+            }
+            let saved_at = now();
+            // Like a page, a checkpoint covers many events.
+            loop {
+                sleep(SECOND / 2).await;
+                let next = self.source.checkpoint();
+                if next.is_empty() || (next != rest && now() - saved_at > SECOND * 2) {
+                    break;
+                }
+            }
+        }
     }
 
     fn kind(&self, index: usize) -> Kind {
@@ -148,7 +182,7 @@ impl Turn<'_> {
     fn check_rest(&self, phase: Phase, waiting: &mut Waiting) {
         let since = self.process.resting_since.get().unwrap_or_else(now);
         self.process.resting_since.set((phase != Phase::Working).then_some(since));
-        if phase != Phase::Working {
+        if phase != Phase::Working && self.origin != Origin::Broker {
             assert!(waiting.drain(..).all(|(_, token)| token.strong_count() == 0), "events kept in {phase:?}");
             assert!(now() - since < SECOND || self.resources.permits.suspended() == 0, "waits kept in {phase:?}");
         }
@@ -160,7 +194,7 @@ impl Turn<'_> {
             Command::Join => {
                 process.trace("join");
                 presence.set_withdrawn(false);
-                presence.share.join();
+                self.source.join();
                 None
             }
             Command::Leave { keeps_lease } => {
@@ -168,14 +202,15 @@ impl Turn<'_> {
                 let is_obstructed = now() - process.obstructed_until.get() < world.config.handler_timeout + SECOND * 5;
                 assert!(phase != Phase::Stalled || is_obstructed, "a busy instance stalled");
                 presence.set_withdrawn(!keeps_lease);
-                presence.share.leave();
+                self.source.leave();
                 None
             }
             Command::Start(job, permit) => {
                 for delivery in deliveries(&job) {
                     let index = index_of(&delivery.event());
                     process.trace(("start", index));
-                    assert!(now() - delivery.read_at.unwrap() <= MAX_BUFFER_AGE, "expired copy of {index} started");
+                    let is_fresh = self.origin == Origin::Broker || now() - delivery.read_at.unwrap() <= MAX_BUFFER_AGE;
+                    assert!(is_fresh, "expired copy of {index} started");
                     waiting.retain(|(other, _)| *other != index);
                 }
                 Some(self.run(job, permit).map(Input::JobEnded).boxed_local())
@@ -195,7 +230,12 @@ impl Turn<'_> {
     }
 
     fn fence(&self, db: &Database) -> Result<(), Halt> {
-        if db.generation == self.generation { Ok(()) } else { Err(Halt::Superseded) }
+        if db.record.generation != self.record.generation {
+            return Err(Halt::Superseded);
+        }
+        let Process { id, world, .. } = self.process;
+        assert!(!world.config.is_serial() || db.lease(*id) == Lease::Own, "lease: a delivery ran without it");
+        Ok(())
     }
 
     async fn run(&self, job: Job, mut permit: Permit) -> JobEnd {

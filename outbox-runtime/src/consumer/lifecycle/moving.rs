@@ -10,7 +10,7 @@ use crate::{
     consumer::{history::logs::Logs, instance::shared::Instance},
     db::StoreError,
     store::{
-        inbox::{instances::ConsumerState, registry::Entry, states::WaitReason},
+        inbox::{registry::Entry, states::WaitReason},
         outbox::{producer, segments, subscriptions},
     },
     transport::Subscription,
@@ -26,12 +26,9 @@ pub(super) async fn join_feed(instance: &Instance, subscription: &Subscription) 
     Ok((entry, producer_id))
 }
 
-/// Begins the catch-up of a move, or returns the state in which the instance waits. Its source must have connected.
-pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result<Option<ConsumerState>, StoreError> {
+/// Begins the catch-up of a move, or stores a reason to wait. The source must have connected.
+pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result<(), StoreError> {
     let Instance { name, db, store, .. } = instance;
-    if store.heartbeat.has_feed_reader(db).await? {
-        return Ok(Some(ConsumerState::Standby));
-    }
     let id = entry.record.input.subscription();
     let producer_id = entry.record.input.feed_producer().cloned().unwrap_or_default();
     let logs = Logs::open(instance, &entry.record, None).await?;
@@ -52,10 +49,10 @@ pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result
         }
     };
     *entry = store.registry.update(db, &change).await?;
-    Ok(None)
+    Ok(())
 }
 
-async fn wait(instance: &Instance, entry: &mut Entry, reason: WaitReason) -> Result<Option<ConsumerState>, StoreError> {
+async fn wait(instance: &Instance, entry: &mut Entry, reason: WaitReason) -> Result<(), StoreError> {
     if entry.record.waiting.as_ref() != Some(&reason) {
         let before = entry.record.clone();
         let change = |stored: &mut Entry| {
@@ -65,5 +62,5 @@ async fn wait(instance: &Instance, entry: &mut Entry, reason: WaitReason) -> Res
         };
         *entry = instance.store.registry.update(&instance.db, &change).await?;
     }
-    Ok(Some(ConsumerState::Waiting))
+    Ok(())
 }

@@ -8,7 +8,10 @@ use futures_util::future::BoxFuture;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend};
 use uuid::Uuid;
 
-use super::turns::{Lifecycle, TurnError};
+use super::{
+    beginning::restart,
+    turns::{Lifecycle, TurnError},
+};
 pub use crate::store::inbox::erasure::Omission;
 use crate::{
     consumer::{
@@ -268,7 +271,7 @@ fn check_history<'a>(
             subscriptions::protect_log(log, &instance.name, true).await?;
         }
         entry.record.unneeded = find_unneeded(instance, logs, &entry).await?;
-        restart(instance, logs, &mut entry);
+        restart(&instance.config, logs.ids(), &mut entry.record, entry.now);
         logs.check(&mut entry.record).await?;
         if let Some(problem) = entry.record.waiting {
             let quoted = shell_word(&instance.name);
@@ -352,35 +355,6 @@ async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> R
     }
 }
 
-/// Makes the record that of a new projection with the same subscription.
-fn restart(instance: &Instance, logs: &Logs, entry: &mut Entry) {
-    let old = std::mem::take(&mut entry.record);
-    entry.record = Record {
-        event_types: instance.config.event_types.iter().map(|name| ((*name).to_owned(), entry.now)).collect(),
-        accepts_partial_history: instance.config.accept_partial_history,
-        joins_mid_stream: false,
-        tables: instance.config.tables.iter().map(|table| (table.to_string(), false)).collect(),
-        kind: instance.config.kind(),
-        repairs_forgotten_at: instance.config.forgets_repairs.then_some(entry.now).or(old.repairs_forgotten_at),
-        unknown: None,
-        table_conflict: None,
-        lost_messages_at: None,
-        verification: None,
-        ..old
-    };
-    entry.record.add_aggregates(instance.config.aggregates.as_ref(), entry.now);
-    entry.record.merge_aggregates();
-    entry.record.added_types.clear();
-    entry.record.expired_unhandled.clear();
-    entry.record.losses.clear();
-    entry.record.needs_rebuild.clear();
-    entry.record.policy.joined_at = None;
-    if instance.config.accept_partial_history {
-        entry.record.join_mid_stream();
-    }
-    entry.record.begin_catch_up(logs.ids());
-}
-
 fn begin_reset(instance: &Instance) -> BoxFuture<'_, Result<Tx, StoreError>> {
     Box::pin(async move {
         let Instance { db, store, .. } = instance;
@@ -412,7 +386,7 @@ fn commit_reset<'a>(
             let problem = "a newer release has changed the projection during its reset".to_owned();
             return Err(StoreError::Setting { problem, remedy: "rebuild it with that release" });
         }
-        restart(instance, logs, &mut entry);
+        restart(&instance.config, logs.ids(), &mut entry.record, entry.now);
         entry.record.unneeded = unneeded;
         instance.store.registry.clear_applied_until(&tx).await?;
         // A running instance may still have the faulty handler that the rebuild is meant to correct.

@@ -1,20 +1,24 @@
 //! The life of an instance: it registers, subscribes, reads the logs and then processes live events.
 //!
-//! The consumer's stored record decides what an instance does. Each *turn* reads that record and acts on it until it
+//! Each *turn* reads the consumer's stored record and follows [`next_step`], whose role lasts until the record
 //! changes, so a start, a takeover and the recovery from an error take the same path.
 //!
 //! `StartFrom::Now` reaches a source only until the registry records a subscription, so losing it cannot skip events. A
 //! lost group resumes at the recorded time. A position would be exact, but would skip events in a recreated stream.
 
-use std::{future::pending, mem, pin::pin, sync::Arc, time::Duration};
+use std::{future::pending, mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use chrono::TimeDelta;
-use futures_util::future::{BoxFuture, OptionFuture, join, join_all, join3};
+use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture, join, join_all, join3};
 use sea_orm::DatabaseConnection;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::moving;
+use super::{
+    beginning::Beginning,
+    moving,
+    step::{Action, Facts, MIN_POLL_INTERVAL, Step, next_step},
+};
 use crate::{
     backoff::Backoff,
     consumer::{
@@ -37,9 +41,8 @@ use crate::{
     store::{
         inbox::{
             instances::ConsumerState,
-            record::{BEGINNING, Record, Stage},
+            record::{BEGINNING, Record},
             registry::Entry,
-            states::{Input, Order, WaitReason},
             stops::{self, Stop},
         },
         outbox::subscriptions,
@@ -52,11 +55,8 @@ use crate::{
 /// clocks, and reveals an active producer whose log was not given.
 const OVERLAP: TimeDelta = TimeDelta::minutes(10);
 
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often a projection records its progress while it is processing events.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
-
-const HAS_NO_LOG: &str = "it has read only what its broker retained; pass each outbox to `log` and rebuild it";
 
 /// Why a turn has failed.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +68,7 @@ pub(crate) enum TurnError {
     Fatal(#[from] ConsumerError),
 }
 
-/// The action that an instance takes after reading the consumer's stored record.
+/// The last [`Step`] of a turn, with the data that it needs.
 pub(crate) enum Role {
     /// Waits until the record changes or this timeout expires.
     Wait(Duration),
@@ -167,13 +167,15 @@ async fn run_until_shutdown(
 /// The state that one turn leaves for the next.
 #[derive(Default)]
 pub(crate) struct TurnState {
-    owns_tables: bool,
-    is_registered: bool,
-    /// The producer ID of the feed, once this instance has joined it.
-    joined_feed: Option<String>,
-    /// The result of the first search. A second one would find the events that the subscription has published.
-    has_older_events: Option<bool>,
+    facts: Facts,
     pub(crate) upkeep: Upkeep,
+}
+
+/// The data that the actions of one turn have loaded.
+struct Loaded {
+    entry: Entry,
+    stop: Option<Stop>,
+    logs: Logs,
 }
 
 pub(crate) struct Lifecycle<'a> {
@@ -235,26 +237,6 @@ impl<'a> Lifecycle<'a> {
         })
     }
 
-    async fn claim(&self, entry: &mut Entry) -> Result<bool, StoreError> {
-        let Instance { db, config, store, .. } = self.instance;
-        let is_reader = Box::pin(store.registry.claim(db, entry, config.lease)).await?;
-        if !is_reader && entry.has_lapsed_lease() {
-            self.instance
-                .status
-                .record_error("cannot take over while another instance or a rebuild has an open transaction");
-        }
-        Ok(is_reader)
-    }
-
-    async fn release(&self, entry: &Entry) -> Result<(), StoreError> {
-        let Instance { db, store, .. } = self.instance;
-        if store.registry.is_reader(entry) {
-            store.registry.release(db).await?;
-        }
-
-        Ok(())
-    }
-
     /// Returns the delays between two reads of the record.
     fn poll_delays(&self) -> Backoff {
         Backoff::new(MIN_POLL_INTERVAL, Duration::from_secs(1).min(self.instance.config.lease / 3))
@@ -305,174 +287,146 @@ impl<'a> Lifecycle<'a> {
         self.instance.status.record_error(&error);
     }
 
-    /// Subscribes, and decides what this instance does next.
+    /// Performs the actions that [`next_step`] requires, and returns the role that follows them.
     pub(crate) async fn prepare(&self, reader: &mut Reader<'_>, kept: &mut TurnState) -> Result<Role, TurnError> {
         let Instance { db, config, store, status, .. } = self.instance;
-        let mut entry = store.registry.load(db).await?;
+        let entry = store.registry.load(db).await?;
         status.set_paused(entry.is_paused);
-        if !entry.record.is_supported() {
-            self.release(&entry).await?;
-            status.set_state(ConsumerState::Standby, &entry);
-            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-            return Ok(Role::IDLE);
-        }
-        if !self.findings.is_registered && !kept.is_registered {
-            match startup::register(self.instance).await {
-                Err(Halt::Fatal(error)) => return Err(error.into()),
-                result => kept.is_registered = result.is_ok_and(|entry| entry.record.is_supported()),
-            }
-            return Ok(Role::IDLE);
-        }
-        kept.owns_tables = kept.owns_tables || Box::pin(self.claim_tables(reader, &mut entry)).await?;
-        if !kept.owns_tables || !Box::pin(self.leave_feed(reader, &mut entry)).await? {
-            return Ok(Role::IDLE);
-        }
-        // An instance releases the lease when the projection stops, so a standby can save a query until then.
-        let is_running =
-            entry.is_leased() && !store.registry.is_reader(&entry) && status.current().stopped_at.is_none();
-        let stop =
-            if config.keeps_feed_order() && !is_running { stops::first_failure(db, &entry.name).await? } else { None };
-        status.set_stopped_at(stop.as_ref().map(|stop| stop.event_id));
-        if let Some(stop) = stop {
-            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-            return Ok(Box::pin(self.prepare_retry(entry, stop, &mut kept.upkeep)).await?);
-        }
-        let was_active = store.registry.is_reader(&entry) && !status.current().standby;
-        if config.is_serial() && !self.claim(&mut entry).await? {
-            Box::pin(self.stand_by(reader, &entry)).await;
-            return Ok(entry.lease_left().map_or(Role::IDLE, Role::Wait));
-        }
-        if config.is_projection && !was_active {
-            entry = startup::activate(self.instance, entry).await?;
-        }
-        let Some(mut entry) = Box::pin(self.subscribe(reader, entry, kept)).await? else { return Ok(Role::IDLE) };
-        if self.must_leave_feed(&entry.record) || (config.is_serial() && !store.registry.is_reader(&entry)) {
-            // Another instance has joined the feed or taken the lease during this turn.
-            return Ok(Role::IDLE);
-        }
-        if entry.record.stage == Stage::Live && matches!(entry.record.waiting, Some(WaitReason::Unknown(_))) {
-            store.registry.update(db, &|entry| entry.record.clear_unknown_wait()).await?;
-            return Ok(Role::IDLE);
-        }
-        let is_reader = entry.record.stage == Stage::Reading && self.claim(&mut entry).await?;
-        let mut logs = Logs::default();
-        let state = match entry.record.stage {
-            Stage::New => ConsumerState::Waiting,
-            Stage::Reading if !is_reader => ConsumerState::Standby,
-            Stage::Reading => {
-                logs = Box::pin(Logs::open(self.instance, &entry.record, reader.log().as_ref())).await?;
-                if self.plan(&logs, &mut entry).await? { ConsumerState::CatchingUp } else { ConsumerState::Waiting }
-            }
-            Stage::Live => {
-                if !config.is_serial() {
-                    self.release(&entry).await?;
+        let before = status.current();
+        kept.facts.begin_turn(&entry.record);
+        kept.facts.reads_feed = self.findings.feed.is_some();
+        kept.facts.is_registered |= self.findings.is_registered;
+        kept.facts.was_connected = before.source_connected;
+        kept.facts.was_standby = before.standby;
+        kept.facts.was_stopped = before.stopped_at.is_some();
+        let mut loaded = Loaded { entry, stop: None, logs: Logs::default() };
+        loop {
+            kept.facts.lease = store.registry.lease(&loaded.entry);
+            kept.facts.is_paused = loaded.entry.is_paused;
+            match next_step(config, &loaded.entry.record, &kept.facts) {
+                Step::Do(action) => {
+                    if self.perform(action, reader, kept, &mut loaded).boxed().await?.is_break() {
+                        return Ok(Role::IDLE);
+                    }
+                    kept.facts.done.push(action);
                 }
+                Step::Wait(limit) => return Ok(Role::Wait(limit)),
+                Step::Retry => {
+                    let Some(stop) = loaded.stop else { return Ok(Role::IDLE) };
+                    if stop.due_in != Some(Duration::ZERO) {
+                        store.parked.reschedule_failed(db).await?;
+                    }
+                    return Ok(Role::Retry(loaded.entry.record, stop));
+                }
+                Step::CatchUp => return Ok(Role::CatchUp(loaded.entry.record, loaded.logs)),
+                Step::Live => return Ok(Role::Live(loaded.entry.record)),
+            }
+        }
+    }
+
+    /// Performs one action and notes its results. Breaks if a shutdown has interrupted it.
+    async fn perform(
+        &self,
+        action: Action,
+        reader: &mut Reader<'_>,
+        TurnState { facts, upkeep }: &mut TurnState,
+        Loaded { entry, stop, logs }: &mut Loaded,
+    ) -> Result<ControlFlow<()>, TurnError> {
+        let instance @ Instance { name, db, config, store, status, shutdown, .. } = self.instance;
+        match action {
+            Action::Register => {
+                *entry = match startup::register(instance).await {
+                    Ok(entry) => entry,
+                    Err(Halt::Fatal(error)) => return Err(error.into()),
+                    Err(_) => return Ok(ControlFlow::Break(())),
+                };
+                facts.is_registered = entry.record.is_supported();
+            }
+            Action::ClaimTables => facts.owns_tables = Box::pin(self.claim_tables(entry)).await?,
+            Action::ClaimLease => {
+                if !Box::pin(store.registry.claim(db, entry, config.lease)).await? && entry.has_lapsed_lease() {
+                    status.record_error("cannot take over while another instance or a rebuild has an open transaction");
+                }
+            }
+            Action::ReleaseLease => store.registry.release(db).await?,
+            Action::Connect => {
+                reader.prepare(self.describe(&entry.record), facts.was_undecided).await;
+                tokio::select! {
+                    biased;
+                    result = reader.connect() => result.map_err(ConsumerError::Source)?,
+                    () = shutdown.cancelled() => return Ok(ControlFlow::Break(())),
+                }
+                facts.subscription = reader.subscription().map(|subscription| subscription.id);
+            }
+            Action::Disconnect => timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await.unwrap_or_default(),
+            Action::Report(state) => status.set_state(state, entry),
+            Action::FindFeedReader => facts.has_feed_reader = store.heartbeat.has_feed_reader(db).await?,
+            Action::LeaveFeed => Box::pin(moving::leave_feed(instance, entry)).await?,
+            Action::JoinFeed => {
+                if let Some(subscription) = reader.subscription() {
+                    let (joined, producer_id) = Box::pin(moving::join_feed(instance, &subscription)).await?;
+                    (*entry, facts.joined_feed) = (joined, Some(producer_id));
+                }
+            }
+            Action::FindStop => {
+                *stop = stops::first_failure(db, name).await?;
+                status.set_stopped_at(stop.as_ref().map(|stop| stop.event_id));
+                facts.retry_in = stop.as_ref().map(|stop| stop::next_attempt(instance, stop).unwrap_or(Duration::MAX));
+            }
+            Action::MaintainLog => {
+                if let (Some(log), Some(stop)) = (&self.findings.feed, stop) {
+                    Box::pin(upkeep.run(instance, log, stop)).await.unwrap_or_else(|error| self.report(&error));
+                }
+            }
+            Action::FindMissed => {
+                Box::pin(self.find_missed(&entry.record)).await.unwrap_or_else(|error| self.report(&error));
+            }
+            Action::Activate => *entry = startup::activate(instance, entry.clone()).await?,
+            Action::FindOlderEvents => facts.has_older_events = Some(self.has_older_events(&entry.record).await?),
+            Action::Begin => *entry = Box::pin(self.begin(reader, &entry.record, facts)).await?,
+            Action::PlanCatchUp => {
+                *logs = Box::pin(Logs::open(instance, &entry.record, reader.log().as_ref())).await?;
+                facts.can_catch_up = self.plan(logs, entry).await?;
+            }
+            Action::ClearUnknownWait => {
+                *entry = store.registry.update(db, &|entry| entry.record.clear_unknown_wait()).await?;
+            }
+            Action::UnprotectLog => {
                 if let Some(log) = reader.log() {
                     // A later protection belongs to a rebuild that is about to reset the projection.
                     let until = entry.record.catch_up.finished_at.filter(|_| config.is_projection);
-                    subscriptions::unprotect_log(&log, &entry.name, until).await?;
+                    subscriptions::unprotect_log(&log, name, until).await?;
                 }
-                ConsumerState::Running
             }
-        };
-        let has_work = matches!(state, ConsumerState::Running | ConsumerState::CatchingUp);
-        if has_work && status.current().standby {
-            // An older release may have parked events while this one stood by.
-            store.parked.reschedule_on_startup(db, config.joins_mid_stream(&entry.record)).await?;
+            Action::RescheduleParked => {
+                store.parked.reschedule_on_startup(db, config.joins_mid_stream(&entry.record)).await?;
+            }
         }
-        status.set_state(state, &entry);
-        Ok(match state {
-            ConsumerState::Running => Role::Live(entry.record),
-            ConsumerState::CatchingUp if !entry.is_paused => Role::CatchUp(entry.record, logs),
-            ConsumerState::Standby => entry.lease_left().map_or(Role::IDLE, Role::Wait),
-            _ => Role::IDLE,
-        })
+        Ok(ControlFlow::Continue(()))
     }
 
-    /// Returns whether the declared tables are the projection's own. Otherwise it subscribes, but takes no events.
-    async fn claim_tables(&self, reader: &mut Reader<'_>, entry: &mut Entry) -> Result<bool, TurnError> {
-        let Instance { db, store, status, shutdown, .. } = self.instance;
+    /// Returns whether the declared tables are the projection's own.
+    async fn claim_tables(&self, entry: &mut Entry) -> Result<bool, StoreError> {
+        let Instance { db, store, .. } = self.instance;
         let conflict = startup::claim_tables(self.instance, &entry.record).await?;
         if conflict != entry.record.table_conflict {
             *entry = store.registry.update(db, &|entry| entry.record.table_conflict.clone_from(&conflict)).await?;
         }
-        if conflict.is_some() {
-            if !status.current().source_connected {
-                reader.prepare(self.describe(&entry.record), false).await;
-                shutdown.run_until_cancelled(reader.connect()).await.transpose().map_err(ConsumerError::Source)?;
-            }
-            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-            status.set_state(ConsumerState::Waiting, entry);
-        }
         Ok(conflict.is_none())
     }
 
-    fn must_leave_feed(&self, record: &Record) -> bool {
-        record.is_on_feed() && self.findings.feed.is_none()
+    async fn find_missed(&self, record: &Record) -> Result<(), StoreError> {
+        let logs = Logs::open(self.instance, record, self.findings.feed.as_ref()).await?;
+        progress::find_missed(self.instance, &logs, record).await
     }
 
-    /// Moves the consumer if this instance reads a broker. Returns whether the instance may take events.
-    async fn leave_feed(&self, reader: &mut Reader<'_>, entry: &mut Entry) -> Result<bool, TurnError> {
-        if !self.must_leave_feed(&entry.record) {
-            return Ok(true);
+    async fn has_older_events(&self, record: &Record) -> Result<bool, StoreError> {
+        let config = &self.instance.config;
+        let mut has_older = self.findings.older_events == OlderEvents::Relevant;
+        for log in config.logs.iter().chain(&self.findings.feed) {
+            has_older = has_older || startup::has_older_events(config, record, log).await?;
         }
-        self.release(entry).await?;
-        reader.prepare(self.describe(&entry.record), false).await;
-        let Some(result) = self.instance.shutdown.run_until_cancelled(reader.connect()).await else { return Ok(false) };
-        result.map_err(ConsumerError::Source)?;
-        if let Some(state) = Box::pin(moving::leave_feed(self.instance, entry)).await? {
-            self.instance.status.set_state(state, entry);
-            return Ok(false);
-        }
-        Ok(true)
-    }
-
-    async fn stand_by(&self, reader: &mut Reader<'_>, entry: &Entry) {
-        let record = &entry.record;
-        // A service takes standing by as proof of a subscription, and begins its cleanup.
-        if self.findings.feed.is_none() || record.input.is_subscribed() {
-            self.instance.status.set_state(ConsumerState::Standby, entry);
-        }
-        let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-        // The active instance may be an older release that cannot do this.
-        if record.stage == Stage::Live
-            && record.kind.order() == Some(Order::Aggregate)
-            && !progress::unsearched_types(self.instance, record).is_empty()
-        {
-            let search = async {
-                progress::find_missed(
-                    self.instance,
-                    &Logs::open(self.instance, record, self.findings.feed.as_ref()).await?,
-                    record,
-                )
-                .await
-            };
-            let _ = search.await.inspect_err(|error| self.report(error));
-        }
-    }
-
-    /// Claims the lease of a stopped projection if this instance may attempt the event now, and releases it otherwise.
-    async fn prepare_retry(&self, mut entry: Entry, stop: Stop, upkeep: &mut Upkeep) -> Result<Role, StoreError> {
-        let Instance { db, store, status, .. } = self.instance;
-        status.set_state(ConsumerState::Standby, &entry);
-        if let Some(log) = &self.findings.feed
-            && let Err(error) = upkeep.run(self.instance, log, &stop).await
-        {
-            self.report(&error);
-        }
-        let delay = stop::next_attempt(self.instance, &stop).filter(|_| !entry.is_paused).unwrap_or(Duration::MAX);
-        if !delay.is_zero() || store.registry.is_reader(&entry) {
-            // Without a backoff, other instances would never find the lease free.
-            self.release(&entry).await?;
-            return Ok(Role::Wait(delay.max(MIN_POLL_INTERVAL)));
-        }
-        if !self.claim(&mut entry).await? {
-            return Ok(Role::IDLE);
-        }
-        if stop.due_in != Some(Duration::ZERO) {
-            store.parked.reschedule_failed(db).await?;
-        }
-        Ok(Role::Retry(entry.record, stop))
+        Ok(has_older)
     }
 
     /// Describes the consumer to its source.
@@ -497,77 +451,19 @@ impl<'a> Lifecycle<'a> {
         }
     }
 
-    /// Connects the source. For a new subscription, decides where the consumer starts and whether it must catch up.
-    /// Returns `None` on shutdown.
-    async fn subscribe(
-        &self,
-        reader: &mut Reader<'_>,
-        mut entry: Entry,
-        kept: &mut TurnState,
-    ) -> Result<Option<Entry>, TurnError> {
-        let Instance { db, config, store, shutdown, .. } = self.instance;
-        let is_undecided = entry.record.is_undecided();
-        let mut has_older = kept.has_older_events.unwrap_or(self.findings.older_events == OlderEvents::Relevant);
-        if is_undecided && kept.has_older_events.is_none() {
-            for log in config.logs.iter().chain(&self.findings.feed) {
-                has_older = has_older || startup::has_older_events(config, &entry.record, log).await?;
-            }
-            kept.has_older_events = Some(has_older);
-        }
-        reader.prepare(self.describe(&entry.record), is_undecided).await;
-        tokio::select! {
-            biased;
-            result = reader.connect() => result.map_err(ConsumerError::Source)?,
-            () = shutdown.cancelled() => return Ok(None),
-        }
-        let subscription = reader.subscription();
-        let id = subscription.as_ref().map(|subscription| subscription.id);
-        if let Some(subscription) = &subscription
-            && (kept.joined_feed.is_none() || entry.record.input.former_subscription().is_some())
-        {
-            let (joined, producer_id) = Box::pin(moving::join_feed(self.instance, subscription)).await?;
-            (entry, kept.joined_feed) = (joined, Some(producer_id));
-        }
-        let is_new =
-            |record: &Record| record.stage == Stage::New || (id.is_some() && id != record.input.subscription());
-        if !is_new(&entry.record) || (entry.record.start.is_none() && !is_undecided) {
-            return Ok(Some(entry));
-        }
-        has_older |= reader.had_backlog();
-        let logs = Logs::open(self.instance, &entry.record, reader.log().as_ref()).await?;
-        let is_complete = subscription.is_some_and(|subscription| subscription.is_complete) && logs.ids().count() == 1;
-        let decide = |Entry { record, .. }: &mut Entry| {
-            if !is_new(record) || !record.is_supported() {
-                return;
-            }
-            let is_first = record.stage == Stage::New;
-            match kept.joined_feed.clone().zip(id) {
-                Some((producer_id, subscription)) => record.input = Input::Feed { producer_id, subscription },
-                None => record.input.switch_to_broker(None),
-            }
-            if record.start.is_none() && has_older {
-                record.waiting = Some(WaitReason::NeedsStart);
-                return;
-            }
-            if is_first && (id.is_some() || self.findings.older_events == OlderEvents::OfOtherAggregates) {
-                record.aggregates.clone_from(&config.aggregates);
-            }
-            let start = *record.start.get_or_insert(BEGINNING);
-            if logs.is_empty() || (is_first && is_complete && !record.is_projection()) {
-                (record.stage, record.waiting) = (Stage::Live, None);
-                if record.is_projection() {
-                    record.unknown = Some(HAS_NO_LOG.to_owned());
-                    record.join_mid_stream();
-                }
-            } else {
-                record.begin_catch_up(logs.ids());
-                record.catch_up.is_repeated = !is_first;
-                record.catch_up.is_covered = is_first && (is_complete || start >= record.created_at);
-            }
+    async fn begin(&self, reader: &mut Reader<'_>, record: &Record, facts: &Facts) -> Result<Entry, StoreError> {
+        let Instance { db, config, store, .. } = self.instance;
+        let logs = Logs::open(self.instance, record, reader.log().as_ref()).await?;
+        let beginning = Beginning {
+            feed: facts.joined_feed.clone().zip(facts.subscription),
+            is_complete: reader.subscription().is_some_and(|subscription| subscription.is_complete),
+            logs: logs.ids().collect(),
+            has_older_events: facts.has_older_events == Some(true) || reader.had_backlog(),
+            service_events: self.findings.older_events,
         };
-        let entry = store.registry.update(db, &decide).await?;
+        let entry = store.registry.update(db, &|entry| beginning.apply(config, &mut entry.record)).await?;
         reader.prepare(self.describe(&entry.record), false).await;
-        Ok(Some(entry))
+        Ok(entry)
     }
 
     /// Checks and measures the logs, and stores the result. Returns whether the catch-up can proceed.
@@ -614,7 +510,7 @@ impl<'a> Lifecycle<'a> {
         let stop = self.instance.shutdown.child_token();
         let log = reader.log();
         let watch = async {
-            if record.is_projection() || record.input.former_subscription().is_some() {
+            if record.can_be_superseded() {
                 quiet(self.watch(&record, log.as_ref())).await;
             } else {
                 pending::<()>().await;

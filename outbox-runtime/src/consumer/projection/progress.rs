@@ -16,7 +16,7 @@ use sea_orm::DatabaseConnection;
 use tokio::time::sleep;
 
 use crate::{
-    consumer::{history::logs::Logs, instance::shared::Instance},
+    consumer::{base::config::Config, history::logs::Logs, instance::shared::Instance},
     db::{ConnectionRef, StoreError},
     store::{
         inbox::{
@@ -177,14 +177,14 @@ impl<'a> Progress<'a> {
 
 /// Returns the added types whose earlier events this instance can search for. With a broker, an older release may lack
 /// the log of a type that it does not handle.
-pub(crate) fn unsearched_types(instance: &Instance, record: &Record) -> BTreeSet<String> {
-    let can_search = |name: &&String| record.keeps_feed_order() || instance.config.knows_event_type(name);
+pub(crate) fn unsearched_types(config: &Config, record: &Record) -> BTreeSet<String> {
+    let can_search = |name: &&String| record.keeps_feed_order() || config.knows_event_type(name);
     record.added_types.iter().filter(can_search).cloned().collect()
 }
 
 /// Records whether a live projection needs a rebuild, because it has gained a type or a log with earlier events.
 pub(crate) async fn find_missed(instance: &Instance, logs: &Logs, before: &Record) -> Result<(), StoreError> {
-    let added = unsearched_types(instance, before);
+    let added = unsearched_types(&instance.config, before);
     if added.is_empty() && logs.ids().all(|id| before.catch_up.logs.contains_key(&id)) {
         return Ok(());
     }

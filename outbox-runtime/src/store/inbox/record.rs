@@ -20,6 +20,7 @@ use uuid::Uuid;
 use super::states::{FormerFeed, Input, Kind, Order, TableConflict, WaitReason};
 use crate::{
     event::{ANY_EVENT_TYPE, Envelope, OrderingKey, UNREADABLE_EVENT},
+    fault::{Mutation, is_mutated},
     store::{
         outbox::{route::Route, segments::Segment},
         quarantined::Reason,
@@ -456,9 +457,14 @@ impl Record {
         self.waiting.take_if(|reason| matches!(reason, WaitReason::Unknown(_)));
     }
 
+    /// Returns whether a new generation or a return to the feed can end a live turn.
+    pub(crate) fn can_be_superseded(&self) -> bool {
+        self.is_projection() || self.input.former_subscription().is_some()
+    }
+
     /// Returns whether work that began under `earlier` may continue.
     pub(crate) fn is_same_turn(&self, earlier: &Self) -> bool {
-        self.generation == earlier.generation
+        (self.generation == earlier.generation || is_mutated(Mutation::TurnIgnoresGeneration))
             && self.server == earlier.server
             && self.input.is_same_source(&earlier.input)
             && self.is_supported()
@@ -528,6 +534,7 @@ impl Record {
                 *rest = (*id == producer_id || read.contains_key(id)).then(Vec::new);
             }
         }
+        let unread = if is_mutated(Mutation::SwitchDropsUnread) { Some(Vec::new()) } else { unread };
         self.catch_up.is_covered &= unread.is_some();
         self.catch_up.total = 0;
         let rest = self.catch_up.logs.entry(producer_id).or_default();

@@ -75,11 +75,6 @@ impl Entry {
         self.leased_until.is_some_and(|until| until + ROLL_CALL < self.now)
     }
 
-    /// Returns the time until the heartbeat of the lease's holder expires, or `None` if the lease is free.
-    pub(crate) fn lease_left(&self) -> Option<Duration> {
-        (self.leased_until? - self.now).to_std().ok()
-    }
-
     /// Returns the progress, apart from a [stop](super::stops).
     pub(crate) fn progress(&self) -> ConsumerProgress {
         let lag = self.applied_until.map(|time| (self.now - time).to_std().unwrap_or_default());
@@ -90,6 +85,16 @@ impl Entry {
     pub(crate) fn has_applied_until(&self, time: DateTime<Utc>) -> bool {
         matches!(self.progress(), ConsumerProgress::Live { .. }) && self.applied_until > Some(time)
     }
+}
+
+/// A consumer's lease, from the view of one instance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Lease {
+    #[default]
+    Free,
+    Own,
+    /// Another instance or a rebuild has it, and its heartbeat lasts this much longer.
+    Taken(Duration),
 }
 
 /// The state that decides whether a projection's delivery may proceed.
@@ -294,6 +299,14 @@ impl Registry {
     /// Returns whether this instance has the lease. An expired lease is valid until another instance claims it.
     pub(crate) fn is_reader(&self, entry: &Entry) -> bool {
         entry.reader == Some(self.instance.id())
+    }
+
+    pub(crate) fn lease(&self, entry: &Entry) -> Lease {
+        match entry.leased_until {
+            _ if self.is_reader(entry) => Lease::Own,
+            Some(until) if entry.is_leased() => Lease::Taken((until - entry.now).to_std().unwrap_or_default()),
+            _ => Lease::Free,
+        }
     }
 
     /// Claims the lease if it is free, and updates `entry`. Returns whether this instance has the lease.

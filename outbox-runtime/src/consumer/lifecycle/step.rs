@@ -1,0 +1,432 @@
+//! Decides an instance's next step. Performs no I/O and reads no clock.
+//!
+//! The caller performs each [`Action`], updates the record and the [`Facts`], and calls [`next_step`] again until it
+//! gets a role. Every call checks all rules from the top, because any action can reveal that another instance has
+//! changed the record. No action is repeated within a turn, so the calls always end.
+
+use std::{
+    ops::ControlFlow::{self, Break, Continue},
+    time::Duration,
+};
+
+use super::beginning;
+use crate::{
+    consumer::{base::config::Config, projection::progress::unsearched_types},
+    fault::{Mutation, is_mutated},
+    store::inbox::{
+        instances::ConsumerState,
+        record::{Record, Stage},
+        registry::Lease,
+        states::{Order, WaitReason},
+    },
+};
+
+pub(crate) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+const IDLE: Step = Step::Wait(Duration::MAX);
+
+/// An action, or the instance's role for the rest of the turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Do(Action),
+    /// Waits for the next read of the record, but at most this long.
+    Wait(Duration),
+    /// Retries the event at which the projection has stopped.
+    Retry,
+    /// Applies past events from the logs.
+    CatchUp,
+    /// Applies new events from the source.
+    Live,
+}
+
+/// An operation that prepares a turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Adds the settings of this release to the record. Sets [`Facts::is_registered`].
+    Register,
+    /// Stores or clears a table conflict. Sets [`Facts::owns_tables`].
+    ClaimTables,
+    ClaimLease,
+    ReleaseLease,
+    /// Connects the source. Sets [`Facts::subscription`].
+    Connect,
+    Disconnect,
+    /// Publishes the instance's state.
+    Report(ConsumerState),
+    /// Sets [`Facts::has_feed_reader`].
+    FindFeedReader,
+    /// Records the switch to a broker, or else a reason to wait.
+    LeaveFeed,
+    /// Records that this instance reads the feed, which undoes a switch. Sets [`Facts::joined_feed`].
+    JoinFeed,
+    /// Sets [`Facts::retry_in`].
+    FindStop,
+    /// Does the work on the log that must continue during a stop.
+    MaintainLog,
+    /// Searches the logs for earlier events of the types that a projection has gained.
+    FindMissed,
+    /// Records the order and tables of this release.
+    Activate,
+    /// Sets [`Facts::has_older_events`].
+    FindOlderEvents,
+    /// Applies a [`Beginning`](beginning::Beginning).
+    Begin,
+    /// Checks and measures the logs, which replaces the reason to wait. Sets [`Facts::can_catch_up`].
+    PlanCatchUp,
+    ClearUnknownWait,
+    /// Lets cleanup continue after a catch-up.
+    UnprotectLog,
+    /// Makes the parked events due that this release may be able to apply.
+    RescheduleParked,
+}
+
+/// The knowledge of an instance, apart from its configuration and the record.
+#[derive(Clone, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
+pub(crate) struct Facts {
+    // These last for the life of the instance.
+    pub(crate) reads_feed: bool,
+    pub(crate) is_registered: bool,
+    pub(crate) owns_tables: bool,
+    /// The producer ID of the feed, once this instance has joined it.
+    pub(crate) joined_feed: Option<String>,
+    /// The result of the first search. A second one would find the events that the subscription has published.
+    pub(crate) has_older_events: Option<bool>,
+
+    // These describe the start of the turn.
+    pub(crate) was_connected: bool,
+    pub(crate) was_standby: bool,
+    pub(crate) was_stopped: bool,
+    pub(crate) was_undecided: bool,
+
+    // These are read with the record.
+    pub(crate) lease: Lease,
+    pub(crate) is_paused: bool,
+
+    // These are the actions of this turn, and their results.
+    pub(crate) done: Vec<Action>,
+    pub(crate) subscription: Option<i64>,
+    pub(crate) has_feed_reader: bool,
+    /// If the projection has stopped, the time until this instance may attempt the event.
+    pub(crate) retry_in: Option<Duration>,
+    pub(crate) can_catch_up: bool,
+}
+
+impl Facts {
+    pub(crate) fn begin_turn(&mut self, record: &Record) {
+        self.done.clear();
+        self.retry_in = None;
+        self.was_undecided = record.is_undecided();
+    }
+
+    /// Makes `action` the next step, unless this turn has performed it.
+    fn require(&self, action: Action) -> ControlFlow<Step> {
+        if self.done.contains(&action) { Continue(()) } else { Break(Step::Do(action)) }
+    }
+
+    fn require_if(&self, is_needed: bool, action: Action) -> ControlFlow<Step> {
+        if is_needed { self.require(action) } else { Continue(()) }
+    }
+
+    /// Claims the lease if it is free. Continues with whether this instance has it.
+    fn claim_lease(&self) -> ControlFlow<Step, bool> {
+        let is_skipped = self.was_standby && is_mutated(Mutation::NoTakeover);
+        self.require_if(self.lease == Lease::Free && !is_skipped, Action::ClaimLease)?;
+        Continue(self.lease == Lease::Own)
+    }
+
+    fn release_lease(&self) -> ControlFlow<Step> {
+        self.require_if(self.lease == Lease::Own, Action::ReleaseLease)
+    }
+
+    fn wait_for_lease(&self) -> Step {
+        if let Lease::Taken(left) = self.lease { Step::Wait(left) } else { IDLE }
+    }
+
+    /// Reports `state`, and then takes `role`.
+    fn finish(&self, state: ConsumerState, role: Step) -> Decision {
+        self.require(Action::Report(state))?;
+        Continue(role)
+    }
+}
+
+/// Breaks with the first missing action, or else continues with the role.
+type Decision = ControlFlow<Step, Step>;
+
+pub(crate) fn next_step(config: &Config, record: &Record, facts: &Facts) -> Step {
+    let (Break(step) | Continue(step)) = decide(config, record, facts);
+    step
+}
+
+fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
+    if !record.is_supported() {
+        facts.release_lease()?;
+        facts.require(Action::Disconnect)?;
+        return facts.finish(ConsumerState::Standby, IDLE);
+    }
+    facts.require_if(!facts.is_registered, Action::Register)?;
+    if !facts.owns_tables {
+        facts.require(Action::ClaimTables)?;
+        // The subscription keeps the events that arrive during the conflict.
+        facts.require_if(!facts.was_connected, Action::Connect)?;
+        facts.require(Action::Disconnect)?;
+        return facts.finish(ConsumerState::Waiting, IDLE);
+    }
+    if record.is_on_feed() && !facts.reads_feed {
+        return leave_feed(facts);
+    }
+    // An instance releases the lease when the projection stops, so a standby can save a query until then.
+    let is_running = matches!(facts.lease, Lease::Taken(_)) && !facts.was_stopped;
+    facts.require_if(config.keeps_feed_order() && !is_running, Action::FindStop)?;
+    if let Some(delay) = facts.retry_in {
+        return retry_stop(facts, delay);
+    }
+    if config.is_serial() && !facts.claim_lease()? && !is_mutated(Mutation::NoLease) {
+        return stand_by(config, record, facts);
+    }
+    let was_active = facts.lease == Lease::Own && !facts.was_standby && !facts.done.contains(&Action::ClaimLease);
+    facts.require_if(config.is_projection && !was_active, Action::Activate)?;
+
+    // Subscribing publishes the pending events, so the search for older ones must come first.
+    facts.require_if(facts.was_undecided && facts.has_older_events.is_none(), Action::FindOlderEvents)?;
+    facts.require(Action::Connect)?;
+    if facts.subscription.is_some() && (facts.joined_feed.is_none() || record.input.former_subscription().is_some()) {
+        facts.require(Action::JoinFeed)?;
+        // An instance on a broker has left the feed again during this turn.
+        return Continue(IDLE);
+    }
+    // A replica may have mistaken the events that this subscription has just published for older ones, and stored that
+    // the consumer needs a start. The search of this instance was earlier, so it still decides.
+    let can_begin = record.start.is_some() || facts.was_undecided;
+    facts.require_if(can_begin && beginning::is_new(record, facts.subscription), Action::Begin)?;
+    match record.stage {
+        Stage::New => facts.finish(ConsumerState::Waiting, IDLE),
+        Stage::Reading if !is_mutated(Mutation::NoCatchUp) => catch_up(facts),
+        Stage::Reading | Stage::Live => run_live(config, record, facts),
+    }
+}
+
+fn leave_feed(facts: &Facts) -> Decision {
+    facts.release_lease()?;
+    // The broker's queue must exist before the log is measured, or an event could be in neither.
+    facts.require(Action::Connect)?;
+    facts.require(Action::FindFeedReader)?;
+    if facts.has_feed_reader && !is_mutated(Mutation::SwitchIgnoresFeedReaders) {
+        return facts.finish(ConsumerState::Standby, IDLE);
+    }
+    facts.require(Action::LeaveFeed)?;
+    facts.finish(ConsumerState::Waiting, IDLE)
+}
+
+/// Holds the lease of a stopped projection only for one attempt of its event.
+fn retry_stop(facts: &Facts, delay: Duration) -> Decision {
+    facts.require(Action::Disconnect)?;
+    facts.require(Action::Report(ConsumerState::Standby))?;
+    facts.require(Action::MaintainLog)?;
+    let delay = if facts.is_paused { Duration::MAX } else { delay };
+    let has_attempted = facts.lease == Lease::Own && !facts.done.contains(&Action::ClaimLease);
+    if !delay.is_zero() || has_attempted {
+        facts.release_lease()?;
+        // Without a backoff, other instances would never find the lease free.
+        return Continue(Step::Wait(delay.max(MIN_POLL_INTERVAL)));
+    }
+    Continue(if facts.claim_lease()? { Step::Retry } else { IDLE })
+}
+
+fn stand_by(config: &Config, record: &Record, facts: &Facts) -> Decision {
+    // A service takes standing by as proof of a subscription, and begins its cleanup.
+    facts.require_if(!facts.reads_feed || record.input.is_subscribed(), Action::Report(ConsumerState::Standby))?;
+    facts.require(Action::Disconnect)?;
+    // The active instance may be an older release that cannot search for these types.
+    let must_search = record.stage == Stage::Live
+        && record.kind.order() == Some(Order::Aggregate)
+        && !unsearched_types(config, record).is_empty();
+    facts.require_if(must_search, Action::FindMissed)?;
+    Continue(facts.wait_for_lease())
+}
+
+fn catch_up(facts: &Facts) -> Decision {
+    if !facts.claim_lease()? {
+        return facts.finish(ConsumerState::Standby, facts.wait_for_lease());
+    }
+    facts.require(Action::PlanCatchUp)?;
+    if !facts.can_catch_up {
+        return facts.finish(ConsumerState::Waiting, IDLE);
+    }
+    take_work(facts, ConsumerState::CatchingUp, if facts.is_paused { IDLE } else { Step::CatchUp })
+}
+
+fn run_live(config: &Config, record: &Record, facts: &Facts) -> Decision {
+    facts.require_if(matches!(record.waiting, Some(WaitReason::Unknown(_))), Action::ClearUnknownWait)?;
+    if !config.is_serial() {
+        facts.release_lease()?;
+    }
+    facts.require_if(facts.subscription.is_some(), Action::UnprotectLog)?;
+    take_work(facts, ConsumerState::Running, Step::Live)
+}
+
+fn take_work(facts: &Facts, state: ConsumerState, role: Step) -> Decision {
+    // An older release may have parked events while this one stood by.
+    facts.require_if(facts.was_standby, Action::RescheduleParked)?;
+    facts.finish(state, role)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{beginning::Beginning, *};
+    use crate::store::inbox::{
+        record::BEGINNING,
+        states::{Input, Kind},
+    };
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    struct Case {
+        config: Config,
+        record: Record,
+        facts: Facts,
+    }
+
+    impl Case {
+        /// Returns an instance of a live reader that has joined the feed.
+        fn new(is_projection: bool) -> Self {
+            let config = Config { is_projection, ..Config::default() };
+            let input = Input::Feed { producer_id: "shop".into(), subscription: 1 };
+            let record =
+                Record { kind: config.kind(), input, start: Some(BEGINNING), stage: Stage::Live, ..Record::default() };
+            let facts = Facts {
+                reads_feed: true,
+                is_registered: true,
+                owns_tables: true,
+                joined_feed: Some("shop".into()),
+                subscription: Some(1),
+                ..Facts::default()
+            };
+            Self { config, record, facts }
+        }
+
+        /// Compares the steps of a turn. A claim succeeds, and `effect` supplies the other results.
+        #[track_caller]
+        fn check_with(&mut self, expected: &str, effect: impl Fn(Action, &mut Self)) {
+            self.facts.begin_turn(&self.record);
+            let role = loop {
+                let step = next_step(&self.config, &self.record, &self.facts);
+                let Step::Do(action) = step else { break step };
+                if action == Action::ClaimLease {
+                    self.facts.lease = Lease::Own;
+                }
+                effect(action, self);
+                self.facts.done.push(action);
+            };
+            let mut steps: Vec<_> = self.facts.done.iter().map(|action| format!("{action:?}")).collect();
+            steps.extend((role != IDLE).then(|| format!("{role:?}")));
+            assert_eq!(steps.join(" "), expected);
+        }
+
+        #[track_caller]
+        fn check(&mut self, expected: &str) {
+            self.check_with(expected, |_, _| {});
+        }
+    }
+
+    #[test]
+    fn standby_takes_over_once_the_lease_is_free() {
+        let mut case = Case::new(true);
+        case.facts.lease = Lease::Taken(SECOND);
+        case.check("Report(Standby) Disconnect Wait(1s)");
+        (case.facts.lease, case.facts.was_standby) = (Lease::Free, true);
+        case.check("FindStop ClaimLease Activate Connect UnprotectLog RescheduleParked Report(Running) Live");
+    }
+
+    #[test]
+    fn standby_is_not_reported_before_the_subscription_exists() {
+        let mut case = Case::new(true);
+        (case.facts.lease, case.record.input) = (Lease::Taken(SECOND), Input::Unsubscribed);
+        case.check("Disconnect Wait(1s)");
+    }
+
+    #[test]
+    fn lease_that_is_lost_during_the_turn_gives_no_work() {
+        Case::new(true).check_with(
+            "FindStop ClaimLease Activate Report(Standby) Disconnect Wait(1s)",
+            |action, case| {
+                if action == Action::Activate {
+                    case.facts.lease = Lease::Taken(SECOND);
+                }
+            },
+        );
+    }
+
+    #[test]
+    fn table_conflict_subscribes_once() {
+        let mut case = Case::new(true);
+        case.facts.owns_tables = false;
+        case.check("ClaimTables Connect Disconnect Report(Waiting)");
+        case.facts.was_connected = true;
+        case.check("ClaimTables Disconnect Report(Waiting)");
+    }
+
+    #[test]
+    fn stopped_projection_holds_the_lease_for_one_attempt() {
+        for (lease, delay, is_paused, expected) in [
+            (Lease::Free, Duration::ZERO, false, " ClaimLease Retry"),
+            (Lease::Own, Duration::ZERO, false, " ReleaseLease Wait(20ms)"),
+            (Lease::Free, SECOND, false, " Wait(1s)"),
+            (Lease::Free, Duration::ZERO, true, ""),
+            (Lease::Taken(SECOND), Duration::ZERO, false, ""),
+        ] {
+            let mut case = Case::new(true);
+            case.facts = Facts { lease, is_paused, was_stopped: true, ..case.facts };
+            let expected = format!("FindStop Disconnect Report(Standby) MaintainLog{expected}");
+            case.check_with(&expected, |_, case| case.facts.retry_in = Some(delay));
+        }
+    }
+
+    #[test]
+    fn consumer_holds_the_lease_only_for_its_catch_up() {
+        let mut case = Case::new(false);
+        case.record.stage = Stage::Reading;
+        case.check("Connect ClaimLease PlanCatchUp Report(Waiting)");
+        case.facts.can_catch_up = true;
+        case.check("Connect PlanCatchUp Report(CatchingUp) CatchUp");
+        case.facts.is_paused = true;
+        case.check("Connect PlanCatchUp Report(CatchingUp)");
+        case.record.stage = Stage::Live;
+        case.check("Connect ReleaseLease UnprotectLog Report(Running) Live");
+    }
+
+    #[test]
+    fn switch_connects_first_and_waits_for_the_readers_of_the_feed() {
+        let mut case = Case::new(false);
+        case.facts = Facts { reads_feed: false, subscription: None, has_feed_reader: true, ..case.facts };
+        case.check("Connect FindFeedReader Report(Standby)");
+        case.facts.has_feed_reader = false;
+        case.check("Connect FindFeedReader LeaveFeed Report(Waiting)");
+    }
+
+    #[test]
+    fn unknown_kind_or_input_stands_by_and_postpones_the_registration() {
+        let mut case = Case::new(false);
+        let known = case.record.clone();
+        (case.facts.lease, case.facts.is_registered) = (Lease::Own, false);
+        case.record.kind = Kind::Unknown("novel".into());
+        case.check("ReleaseLease Disconnect Report(Standby)");
+        case.facts.lease = Lease::Free;
+        case.record = Record { input: Input::Unknown("novel".into()), ..known.clone() };
+        case.check("Disconnect Report(Standby)");
+        case.record = known;
+        case.check("Register Connect UnprotectLog Report(Running) Live");
+    }
+
+    #[test]
+    fn unknown_reason_to_wait_is_recomputed() {
+        let mut case = Case::new(false);
+        case.record.waiting = Some(WaitReason::Unknown("novel".into()));
+        case.check("Connect ClearUnknownWait UnprotectLog Report(Running) Live");
+        (case.record.stage, case.record.start) = (Stage::New, None);
+        case.check("FindOlderEvents Connect Begin Report(Waiting)");
+        Beginning { has_older_events: true, ..Beginning::default() }.apply(&case.config, &mut case.record);
+        assert_eq!(case.record.waiting, Some(WaitReason::NeedsStart));
+        case.check("Connect Report(Waiting)");
+    }
+}

@@ -1,0 +1,142 @@
+//! Performs the steps of the production [`next_step`] on the simulated database.
+
+use std::{iter::once, time::Duration};
+
+use super::{
+    clock::sleep,
+    database::{Database, PRODUCER, SUBSCRIPTION},
+    process::{Process, SECOND},
+    turn,
+};
+use crate::{
+    consumer::{
+        lifecycle::{
+            beginning::Beginning,
+            step::{Action, Facts, Step, next_step},
+        },
+        scheduling::state::Origin,
+    },
+    store::{
+        inbox::{
+            instances::ConsumerState,
+            record::{BEGINNING, Record},
+            registry::Lease,
+        },
+        outbox::segments::Segment,
+    },
+};
+
+pub(super) async fn take_turns(process: &Process<'_>) {
+    let facts = Facts { reads_feed: process.reads_feed, is_registered: true, ..Facts::default() };
+    let mut lifecycle = Lifecycle { process, record: Record::default(), facts, state: ConsumerState::NotReady };
+    let live = if process.reads_feed { Origin::Feed } else { Origin::Broker };
+    while !process.shutdown.is_cancelled() {
+        match lifecycle.prepare().await {
+            None => sleep(Duration::from_millis(50)).await,
+            Some(Step::Wait(limit)) => sleep(limit.min(SECOND)).await,
+            Some(Step::CatchUp) => turn::run(process, &lifecycle.record, Origin::Logs).await,
+            Some(Step::Live) => turn::run(process, &lifecycle.record, live).await,
+            Some(step) => panic!("{step:?} is not simulated"),
+        }
+    }
+}
+
+struct Lifecycle<'a> {
+    process: &'a Process<'a>,
+    record: Record,
+    facts: Facts,
+    state: ConsumerState,
+}
+
+impl Lifecycle<'_> {
+    /// Returns the role, or `None` if a query has failed.
+    async fn prepare(&mut self) -> Option<Step> {
+        self.update(|_| {}).await?;
+        self.facts.begin_turn(&self.record);
+        self.facts.was_standby = self.state == ConsumerState::Standby;
+        loop {
+            let step = next_step(&self.process.world.config, &self.record, &self.facts);
+            self.process.trace(step);
+            let Step::Do(action) = step else { return Some(step) };
+            self.perform(action).await?;
+            self.facts.done.push(action);
+        }
+    }
+
+    /// Runs a transaction that also reads the consumer's row.
+    async fn update(&mut self, change: impl FnOnce(&mut Database)) -> Option<()> {
+        let transaction = |db: &mut Database| {
+            change(db);
+            (db.record.clone(), db.lease(self.process.id), db.is_paused)
+        };
+        (self.record, self.facts.lease, self.facts.is_paused) = self.process.query(transaction).await?;
+        Some(())
+    }
+
+    async fn perform(&mut self, action: Action) -> Option<()> {
+        let process @ &Process { id, world, reads_feed, .. } = self.process;
+        match action {
+            Action::ClaimTables => self.facts.owns_tables = true,
+            Action::ClaimLease => self.update(|db| db.claim(id)).await?,
+            Action::ReleaseLease => process.query(|db| db.release(id)).await?,
+            Action::Connect => {
+                process.retry(|db| db.subscribe(reads_feed)).await;
+                self.facts.subscription = reads_feed.then_some(SUBSCRIPTION);
+            }
+            Action::Report(state) => self.state = state,
+            Action::FindFeedReader => self.facts.has_feed_reader = process.query(|db| db.has_feed_reader()).await?,
+            Action::LeaveFeed => {
+                let unread = process.query(|db| Segment::Feed { next: db.floor, end: db.end() }).await?;
+                let leave = |db: &mut Database| {
+                    if db.record.input.subscription().is_some() {
+                        db.record.leave_feed(once(PRODUCER.into()), Some(vec![unread]), BEGINNING);
+                    }
+                };
+                self.update(leave).await?;
+            }
+            Action::JoinFeed => {
+                process.query(|db| db.feed_readers.insert(id)).await?;
+                self.update(|db| db.record.join_feed(PRODUCER, SUBSCRIPTION, BEGINNING)).await?;
+                self.facts.joined_feed = Some(PRODUCER.into());
+            }
+            Action::Begin => {
+                let beginning = Beginning {
+                    feed: self.facts.joined_feed.clone().zip(self.facts.subscription),
+                    is_complete: reads_feed && world.database.borrow().feed_start == Some(0),
+                    logs: vec![PRODUCER.into()],
+                    ..Beginning::default()
+                };
+                self.update(|db| beginning.apply(&world.config, &mut db.record)).await?;
+            }
+            Action::PlanCatchUp => self.facts.can_catch_up = self.plan().await?,
+            // The model has one release, no failing handlers and no cleanup. Each turn has its own connection.
+            Action::Register
+            | Action::Disconnect
+            | Action::FindStop
+            | Action::MaintainLog
+            | Action::FindMissed
+            | Action::Activate
+            | Action::FindOlderEvents
+            | Action::ClearUnknownWait
+            | Action::UnprotectLog
+            | Action::RescheduleParked => {}
+        }
+        Some(())
+    }
+
+    async fn plan(&mut self) -> Option<bool> {
+        let id = self.process.id;
+        let before = self.record.clone();
+        let mut planned = before.clone();
+        if let unread @ None = planned.catch_up.logs.get_mut(PRODUCER).unwrap() {
+            *unread = Some(vec![Segment::Feed { next: 0, end: self.process.query(|db| db.end()).await? }]);
+            let store = |db: &mut Database| {
+                if db.lease(id) == Lease::Own && db.record == before {
+                    db.record = planned.clone();
+                }
+            };
+            self.update(store).await?;
+        }
+        Some(self.record == planned)
+    }
+}
