@@ -24,7 +24,7 @@ use crate::{
             types::{AttemptInfo, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
         },
         instance::{
-            retry::{ProcessError, Retry, try_with_retry, with_retry},
+            retry::{SUSPECT_DELAY, Setback, try_with_retry, with_retry},
             shared::Instance,
         },
     },
@@ -34,9 +34,6 @@ use crate::{
 };
 
 const MAX_CRASHES: usize = 3;
-
-/// Longer than for other events, because each attempt of a suspect holds back the whole process.
-const CONTENDED_DELAY: Duration = Duration::from_secs(1);
 
 /// Searches for instances that may have crashed.
 pub(crate) fn detect(instance: &Instance) -> BoxFuture<'_, Result<(), Halt>> {
@@ -87,7 +84,7 @@ impl Drop for Tracked<'_> {
 pub(crate) async fn track<'a>(
     processor: &'a Processor,
     events: &[Arc<Envelope>],
-) -> Result<Option<Tracked<'a>>, ProcessError> {
+) -> Result<Option<Tracked<'a>>, Setback<'static>> {
     let instance = processor.instance();
     if !instance.suspects().is_active() {
         return Ok(None);
@@ -107,7 +104,7 @@ pub(crate) async fn track<'a>(
 }
 
 /// Waits until the row has every change so far. Concurrent calls share a write.
-fn store_running(instance: &Instance) -> BoxFuture<'_, Result<(), ProcessError>> {
+fn store_running(instance: &Instance) -> BoxFuture<'_, Result<(), Setback<'static>>> {
     Box::pin(async move {
         let needed = instance.suspects().version();
         let mut stored = instance.tracked_version.lock().await;
@@ -116,7 +113,7 @@ fn store_running(instance: &Instance) -> BoxFuture<'_, Result<(), ProcessError>>
                 let (events, version) = instance.suspects().running();
                 instance.store.heartbeat.set_running(&instance.db, &events).await.map(|()| version)
             };
-            *stored = try_with_retry(instance, write).await?.map_err(ProcessError::Rejected)?;
+            *stored = try_with_retry(instance, write).await?.map_err(Setback::Rejected)?;
         }
         Ok(())
     })
@@ -128,50 +125,66 @@ pub(crate) async fn admit(instance: &Instance, isolated_event: Option<Uuid>) -> 
     instance.finish_within(Duration::ZERO, entering).await.ok_or(Halt::Shutdown)
 }
 
-/// Like [`Processor::process`], but also records a failure, and tracks, isolates or quarantines the event.
-pub(crate) async fn process(
-    processor: &Processor,
-    item: &WorkItem,
-    prior: &mut PriorAttempt,
-    retry: &mut Retry<'_>,
-) -> Result<Outcome, ProcessError> {
-    let instance = processor.instance();
-    let mut suspect = None;
-    let mut guard = admit(instance, None).await?;
-    let mut tracked = Vec::new();
-    if let WorkItem::Delivery(event) = item {
-        tracked.extend(track(processor, slice::from_ref(event)).await?);
+/// A work item's permission to run, and the precautions that last across its attempts.
+pub(crate) struct Admission<'a> {
+    processor: &'a Processor,
+    tracked: Vec<Tracked<'a>>,
+    guard: Option<GateGuard<'static>>,
+    isolated_event: Option<Uuid>,
+}
+
+impl<'a> Admission<'a> {
+    pub(crate) fn new(processor: &'a Processor) -> Self {
+        Self { processor, tracked: Vec::new(), guard: None, isolated_event: None }
     }
-    let result = loop {
-        let result = processor.process(item, prior, retry).await;
-        match result {
-            // `retry` keeps a connection permit for this, so it must not wait at the gate again.
-            Err(ProcessError::Failed(failed)) => *prior = PriorAttempt::Failed(failed),
-            // Only the transaction reveals which parked event is next.
-            Err(ProcessError::Suspect(info, Precaution::Track)) => {
-                tracked.extend(track(processor, info.event.as_slice()).await?);
+
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.isolated_event.is_some()
+    }
+
+    /// Waits until `item` may run, unless it has been admitted. Only a transaction reveals which parked event is next,
+    /// so the previous attempt may have found a `suspect`, which this tracks, isolates or quarantines.
+    pub(crate) async fn enter(
+        &mut self,
+        item: &WorkItem,
+        suspect: Option<(AttemptInfo, Precaution)>,
+        prior: &mut PriorAttempt,
+    ) -> Result<(), Setback<'a>> {
+        let instance = self.processor.instance();
+        match suspect {
+            Some((info, Precaution::Track)) => self.tracked.extend(track(self.processor, info.event.as_slice()).await?),
+            // Another parked event became the next one while the first suspect was waiting.
+            Some((_, Precaution::Isolate)) if self.is_isolated() => self.leave(None).await,
+            Some((info, Precaution::Isolate)) => {
+                let event_id = info.event_id;
+                self.leave(None).await;
+                self.guard = Some(isolate(instance, info, prior).await?);
+                self.isolated_event = Some(event_id);
             }
-            Err(ProcessError::Suspect(info, Precaution::Isolate)) if suspect.is_none() => {
-                tracked.clear();
-                suspect = Some(info.event_id);
-                drop(guard);
-                guard = isolate(instance, info, prior).await?;
-            }
-            result => break result,
+            None => {}
         }
-    };
-    let Some(event_id) = suspect else { return result };
-    let has_ended = result.as_ref().is_ok_and(|outcome| !matches!(outcome, Outcome::Unchanged));
-    if has_ended {
-        instance.suspects().acquit(event_id);
+        if self.guard.is_none() {
+            self.guard = Some(admit(instance, None).await?);
+            if let WorkItem::Delivery(event) = item {
+                self.tracked.extend(track(self.processor, slice::from_ref(event)).await?);
+            }
+        }
+        Ok(())
     }
-    let db = &instance.db;
-    let row = &instance.store.heartbeat;
-    // An error must not hide a commit. At worst, it attributes one unrelated crash to the event.
-    let _ = Box::pin(try_with_retry(instance, || row.end_isolation(db, event_id, has_ended))).await;
-    match result {
-        Err(ProcessError::Contended(_)) => Err(ProcessError::Contended(CONTENDED_DELAY)),
-        result => result,
+
+    /// Ends the precautions and the permission. `outcome` is that of the last attempt, if it has committed.
+    pub(crate) async fn leave(&mut self, outcome: Option<&Outcome>) {
+        if let Some(event_id) = self.isolated_event.take() {
+            let instance @ Instance { db, store, .. } = self.processor.instance();
+            let has_ended = outcome.is_some_and(|outcome| !matches!(outcome, Outcome::Unchanged));
+            if has_ended {
+                instance.suspects().acquit(event_id);
+            }
+            // An error must not hide a commit. At worst, it attributes one unrelated crash to the event.
+            let _ = Box::pin(try_with_retry(instance, || store.heartbeat.end_isolation(db, event_id, has_ended))).await;
+        }
+        self.tracked.clear();
+        self.guard = None;
     }
 }
 
@@ -180,13 +193,13 @@ fn isolate<'a>(
     instance: &'a Instance,
     info: AttemptInfo,
     prior: &'a mut PriorAttempt,
-) -> BoxFuture<'a, Result<GateGuard<'static>, ProcessError>> {
+) -> BoxFuture<'a, Result<GateGuard<'static>, Setback<'static>>> {
     Box::pin(async move {
         let db = &instance.db;
         let row = &instance.store.heartbeat;
         let event_id = info.event_id;
 
-        let mut peers = try_with_retry(instance, || row.peers(db)).await?.map_err(ProcessError::Rejected)?;
+        let mut peers = try_with_retry(instance, || row.peers(db)).await?.map_err(Setback::Rejected)?;
         peers.retain(|peer| peer.isolated_event == Some(event_id));
         let crashes = peers.iter().filter(|peer| peer.has_crashed).count();
         if crashes >= MAX_CRASHES {
@@ -199,11 +212,11 @@ fn isolate<'a>(
         }
         if peers.len() >= MAX_CRASHES {
             // Each of the others will either end its attempt or miss a heartbeat.
-            return Err(ProcessError::Contended(CONTENDED_DELAY));
+            return Err(Setback::Blocked(SUSPECT_DELAY));
         }
         tracing::warn!(consumer = &*instance.name, %event_id, "event was running in several crashes; running it alone");
         let guard = admit(instance, Some(event_id)).await?;
-        try_with_retry(instance, || row.begin_isolation(db, event_id)).await?.map_err(ProcessError::Rejected)?;
+        try_with_retry(instance, || row.begin_isolation(db, event_id)).await?.map_err(Setback::Rejected)?;
         Ok(guard)
     })
 }

@@ -1,8 +1,8 @@
 //! The path of a delivery, from top to bottom.
 //!
 //! 1. `run_transaction` locks the aggregate and decides what to do. A duplicate or an early event ends here.
-//! 2. `record_and_handle` records the event as processed. If it has effects, `process` rolls back, runs them and starts
-//!    again.
+//! 2. `record_and_handle` records the event as processed. If it has effects, `attempt` rolls back and runs them, and
+//!    the next attempt continues.
 //! 3. `handle` calls the handlers and sagas.
 //! 4. `run_transaction` commits. After a failure it rolls back, and the next transaction parks the event.
 //!
@@ -48,7 +48,7 @@ use crate::{
         },
         effects::EffectContext,
         instance::{
-            retry::{ProcessError, Retry},
+            retry::{Retry, Setback},
             shared::Instance,
         },
     },
@@ -175,85 +175,75 @@ impl Processor {
         self.handlers.has_effects()
     }
 
-    /// Runs transactions for `item` until one commits or `retry` returns an error.
+    /// Runs one transaction for `item`. If that needs work outside a transaction first, does that work instead.
     ///
-    /// To continue after an error, call this again with the same `prior` and `retry`.
-    pub(crate) async fn process(
+    /// Pass a setback to [`Retry::decide`], and continue with the same `prior` and `retry`.
+    pub(crate) async fn attempt<'a>(
         &self,
         item: &WorkItem,
         prior: &mut PriorAttempt,
-        retry: &mut Retry<'_>,
-    ) -> Result<Outcome, ProcessError> {
-        loop {
-            let is_new = matches!(prior, PriorAttempt::None);
-            let connection = tokio::select! {
-                biased;
-                permit = retry.acquire_connection() => permit,
-                () = self.instance.shutdown.cancelled(), if is_new => return Err(Halt::Shutdown.into()),
-            };
-            let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
-                Ok(outcome) => return Ok(outcome),
-                Err(aborted) => aborted,
-            };
-            match reason {
-                Rollback::Error(AttemptError::Failed(failed)) if !is_transient => {
-                    Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
-                }
-                Rollback::Error(error) => {
-                    retry.on_attempt_error(error, is_transient, prior, Some(connection)).await?;
-                }
-                Rollback::ReadLog(event) => {
-                    drop(connection);
-                    match Box::pin(first_sequence::store(&self.instance, &event)).await {
-                        Ok(()) => {}
-                        Err(AttemptError::Contended(delay)) => return Err(ProcessError::Contended(delay)),
-                        Err(error) => retry.on_attempt_error(error, false, prior, None).await?,
-                    }
-                }
-                Rollback::UnloggedType(event) => {
-                    drop(connection);
-                    if let Err(error) = self.instance.store_unlogged_type(&event).boxed().await {
-                        retry.on_attempt_error(error.into(), false, prior, None).await?;
-                    }
-                }
-                Rollback::EffectsPending { info, delivery } => {
-                    drop(connection);
-                    match self.run_effects(info, &delivery).await {
-                        Ok(completed) => *prior = PriorAttempt::EffectsCompleted(completed),
-                        Err(AttemptError::Failed(failed)) => {
-                            let connection = retry.acquire_connection().await;
-                            Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
-                        }
-                        Err(error) => retry.on_attempt_error(error, false, prior, None).await?,
-                    }
+        retry: &mut Retry<'a>,
+    ) -> Result<Outcome, Setback<'a>> {
+        let is_new = matches!(prior, PriorAttempt::None);
+        let connection = tokio::select! {
+            biased;
+            permit = retry.acquire_connection() => permit,
+            () = self.instance.shutdown.cancelled(), if is_new => return Err(Halt::Shutdown.into()),
+        };
+        let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
+            Ok(outcome) => return Ok(outcome),
+            Err(aborted) => aborted,
+        };
+        Err(match reason {
+            Rollback::Error(AttemptError::Failed(failed)) if !is_transient => {
+                Box::pin(self.classify_failure(failed, prior, connection)).await
+            }
+            Rollback::Error(error) => Setback::Error { error, is_transient, connection: Some(connection) },
+            Rollback::ReadLog(event) => {
+                drop(connection);
+                match Box::pin(first_sequence::store(&self.instance, &event)).await {
+                    Ok(()) => Setback::Prepared,
+                    Err(AttemptError::Contended(delay)) => Setback::Blocked(delay),
+                    Err(error) => error.into(),
                 }
             }
-        }
+            Rollback::UnloggedType(event) => {
+                drop(connection);
+                self.instance.store_unlogged_type(&event).boxed().await.map_err(AttemptError::Store)?;
+                Setback::Prepared
+            }
+            Rollback::EffectsPending { info, delivery } => {
+                drop(connection);
+                match self.run_effects(info, &delivery).await {
+                    Ok(completed) => {
+                        *prior = PriorAttempt::EffectsCompleted(completed);
+                        Setback::Prepared
+                    }
+                    Err(AttemptError::Failed(failed)) => {
+                        let connection = retry.acquire_connection().await;
+                        Box::pin(self.classify_failure(failed, prior, connection)).await
+                    }
+                    Err(error) => error.into(),
+                }
+            }
+        })
     }
 
-    /// Makes the next transaction omit a rejected event of an erased aggregate. Passes other failures to `retry`.
-    async fn on_failure<'a>(
+    /// Distinguishes the rejection of an erased aggregate's event from other failures.
+    async fn classify_failure<'a>(
         &self,
         failed: FailedAttempt,
-        prior: &mut PriorAttempt,
-        retry: &mut Retry<'a>,
+        prior: &PriorAttempt,
         connection: ConnectionPermit<'a>,
-    ) -> Result<(), ProcessError> {
+    ) -> Setback<'a> {
         let was_omitting = failed.info.event().and_then(|event| prior.rejection(event, failed.info.attempt)).is_some();
         let found = rejection(&self.instance, &ConnectionRef::pool(&self.instance.db), &failed).await;
         let error = match found {
-            Ok(Some(kind)) if !was_omitting => {
-                drop(connection);
-                match retry.next_conflict_delay().filter(|_| kind == Rejection::IfRepeated) {
-                    Some(delay) => self.instance.sleep(delay).await?,
-                    None => *prior = PriorAttempt::Rejected(failed),
-                }
-                return Ok(());
-            }
+            Ok(Some(kind)) if !was_omitting => return Setback::Erased { failed, is_final: kind == Rejection::Final },
             Ok(_) => AttemptError::Failed(failed),
             Err(error) => error.into(),
         };
-        retry.on_attempt_error(error, false, prior, Some(connection)).await
+        Setback::Error { error, is_transient: false, connection: Some(connection) }
     }
 
     async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<CompletedEffects, AttemptError> {

@@ -1,10 +1,10 @@
-//! The consumer's retry policy.
+//! The consumer's retry policy. [`Retry::decide`] alone decides whether and when a delivery is attempted again.
 //!
 //! | Error | Response |
 //! | --- | --- |
 //! | Conflict, such as a deadlock | A few fast retries, then the backoff of an outage |
 //! | Outage | Unlimited retries with backoff, during which the consumer is not ready |
-//! | Statement rejected by an available database | Returned to the caller |
+//! | Statement rejected by an available database | A delivery retries without its slot; other callers get the error |
 //! | Closed pool | The instance stops |
 //! | Unavailable dependency of a handler | The event is parked and retried without a limit |
 //! | Failure of the event or its handler | The event is parked; see [`park_state_after`] |
@@ -45,6 +45,9 @@ const MAX_CONFLICT_RETRIES: usize = 5;
 const MIN_CALL_CHECK: Duration = Duration::from_millis(250);
 const MAX_CALL_CHECK: Duration = Duration::from_secs(2);
 
+/// Longer than for other events, because each attempt of a suspect holds back the whole process.
+pub(crate) const SUSPECT_DELAY: Duration = Duration::from_secs(1);
+
 /// Prevents a busy loop of unlimited retries if the policy has no backoff.
 const MIN_OUTAGE_DELAY: Duration = Duration::from_millis(10);
 
@@ -61,24 +64,48 @@ pub(crate) fn rejection_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(100), Duration::from_secs(30))
 }
 
-/// An error that [`Retry`] leaves to its caller.
-#[derive(Debug)]
-pub(crate) enum ProcessError {
-    /// The failure has not been recorded yet. To record it, process the item again with [`PriorAttempt::Failed`].
-    Failed(FailedAttempt),
-    /// Another instance is processing the aggregate. Try again after this delay.
-    Contended(Duration),
-    /// The event may have crashed an instance, so it must be tracked or run alone.
-    Suspect(AttemptInfo, Precaution),
-    /// The database is available but rejected a statement.
+/// Why an attempt of a work item has no outcome.
+pub(crate) enum Setback<'a> {
+    /// It has completed work that must precede the transaction, such as the effects.
+    Prepared,
+    Error {
+        error: AttemptError,
+        /// Whether a conflict occurred, possibly in a handler's statement.
+        is_transient: bool,
+        connection: Option<ConnectionPermit<'a>>,
+    },
+    /// A handler has rejected an event of an erased aggregate. Unless that `is_final`, it may have another cause.
+    Erased { failed: FailedAttempt, is_final: bool },
+    /// It cannot begin for this long.
+    Blocked(Duration),
+    /// The database is available but has rejected a statement that precedes the transaction.
     Rejected(StoreError),
-    Halt(Halt),
 }
 
-impl From<Halt> for ProcessError {
-    fn from(halt: Halt) -> Self {
-        Self::Halt(halt)
+impl From<AttemptError> for Setback<'_> {
+    fn from(error: AttemptError) -> Self {
+        Self::Error { error, is_transient: false, connection: None }
     }
+}
+
+impl From<Halt> for Setback<'_> {
+    fn from(halt: Halt) -> Self {
+        AttemptError::Halt(halt).into()
+    }
+}
+
+/// How a work item continues after a [`Setback`].
+pub(crate) enum Next {
+    Attempt,
+    /// The next attempt records the failure. It has a connection permit, so it must not wait for anything else.
+    RecordFailure,
+    /// The event may have crashed an instance, so its next attempt must be tracked or run alone.
+    Protect(AttemptInfo, Precaution),
+    /// The problem affects only this aggregate, so the job gives up its slot until the next attempt.
+    Suspend {
+        delay: Duration,
+        rejection: Option<StoreError>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +134,7 @@ pub(crate) struct Retry<'a> {
     instance: &'a Instance,
     conflict_delays: ExponentialBackoff,
     outage_delays: Backoff,
+    rejection_delays: Backoff,
     outage: Option<OutageGuard<'a>>,
     /// Kept after a failed attempt, so that recording the failure does not wait behind other handlers.
     connection: Option<ConnectionPermit<'a>>,
@@ -129,6 +157,7 @@ impl<'a> Retry<'a> {
             instance,
             conflict_delays,
             outage_delays: outage_backoff(),
+            rejection_delays: rejection_backoff(),
             outage: None,
             connection: None,
             contended_at: None,
@@ -146,7 +175,7 @@ impl<'a> Retry<'a> {
     }
 
     /// Returns the delay before the next fast retry of a conflict, or `None` if these retries are used up.
-    pub(crate) fn next_conflict_delay(&mut self) -> Option<Duration> {
+    fn next_conflict_delay(&mut self) -> Option<Duration> {
         self.conflict_delays.next()
     }
 
@@ -159,14 +188,48 @@ impl<'a> Retry<'a> {
         instance.quota.acquire().await
     }
 
-    /// Waits until a work item can be attempted again, or returns the error if the caller has to handle it.
-    pub(crate) async fn on_attempt_error(
+    /// Decides how a work item continues, and updates `prior` for its next attempt. Waits for any delay during which
+    /// the job keeps its slot. `is_isolated` tells whether the attempt ran alone in the process.
+    pub(crate) async fn decide(
+        &mut self,
+        setback: Setback<'a>,
+        prior: &mut PriorAttempt,
+        is_isolated: bool,
+    ) -> Result<Next, Halt> {
+        let next = match setback {
+            Setback::Prepared => Next::Attempt,
+            Setback::Error { error, is_transient, connection } => {
+                self.after_error(error, is_transient, prior, connection).await?
+            }
+            Setback::Erased { failed, is_final } => {
+                match self.next_conflict_delay().filter(|_| !is_final) {
+                    Some(delay) => self.instance.sleep(delay).await?,
+                    None => *prior = PriorAttempt::Rejected(failed),
+                }
+                Next::Attempt
+            }
+            Setback::Blocked(delay) => Next::Suspend { delay, rejection: None },
+            Setback::Rejected(error) => self.after_rejection(error),
+        };
+        Ok(match next {
+            Next::Suspend { rejection: None, .. } if is_isolated => {
+                Next::Suspend { delay: SUSPECT_DELAY, rejection: None }
+            }
+            next => next,
+        })
+    }
+
+    fn after_rejection(&mut self, error: StoreError) -> Next {
+        Next::Suspend { delay: self.rejection_delays.next(), rejection: Some(error) }
+    }
+
+    async fn after_error(
         &mut self,
         error: AttemptError,
         is_transient: bool,
         prior: &mut PriorAttempt,
         connection: Option<ConnectionPermit<'a>>,
-    ) -> Result<(), ProcessError> {
+    ) -> Result<Next, Halt> {
         // A fast retry after a timeout would multiply the limit.
         let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
         if is_transient
@@ -174,7 +237,7 @@ impl<'a> Retry<'a> {
             && let Some(delay) = self.next_conflict_delay()
         {
             drop(connection);
-            return Ok(self.instance.sleep(delay).await?);
+            return self.instance.sleep(delay).await.map(|()| Next::Attempt);
         }
         let error = match error {
             AttemptError::Store(error) => error,
@@ -183,14 +246,16 @@ impl<'a> Retry<'a> {
                 // A timeout causes the disconnect itself if the handler's statement does not finish.
                 if self.handler_disconnects >= MAX_DISCONNECTS || failed.failure.is_timeout() {
                     self.connection = connection;
-                    return Err(ProcessError::Failed(failed));
+                    *prior = PriorAttempt::Failed(failed);
+                    return Ok(Next::RecordFailure);
                 }
                 error
             }
             // This does not end an outage: the handler may have failed because the disk is full.
             AttemptError::Failed(failed) => {
                 self.connection = connection;
-                return Err(ProcessError::Failed(failed));
+                *prior = PriorAttempt::Failed(failed);
+                return Ok(Next::RecordFailure);
             }
             AttemptError::Contended(remaining) => {
                 self.outage = None;
@@ -198,13 +263,13 @@ impl<'a> Retry<'a> {
                 let limit = (self.contended_at.get_or_insert_with(Instant::now).elapsed() / 4)
                     .clamp(MIN_CALL_CHECK, MAX_CALL_CHECK);
                 let delay = remaining.clamp(MIN_OUTAGE_DELAY, limit);
-                return Err(ProcessError::Contended(delay));
+                return Ok(Next::Suspend { delay, rejection: None });
             }
             AttemptError::Suspect(info, precaution) => {
                 self.outage = None;
-                return Err(ProcessError::Suspect(info, precaution));
+                return Ok(Next::Protect(info, precaution));
             }
-            AttemptError::Halt(halt) => return Err(halt.into()),
+            AttemptError::Halt(halt) => return Err(halt),
         };
         drop(connection);
         // The same problem may have caused a failure that is still unrecorded, so that attempt must not count.
@@ -212,7 +277,10 @@ impl<'a> Retry<'a> {
         if !prior.failed().is_some_and(|failed| failed.failure.is_timeout()) {
             *prior = PriorAttempt::None;
         }
-        self.back_off(error, is_transient).await?.map_err(ProcessError::Rejected)
+        Ok(match self.back_off(error, is_transient).await? {
+            Ok(()) => Next::Attempt,
+            Err(error) => self.after_rejection(error),
+        })
     }
 
     /// Waits after a conflict or an outage. Returns a rejection as the inner error, without waiting.

@@ -21,9 +21,13 @@ use crate::{
             error::ConsumerError,
             types::{AggregateKey, Halt, Outcome, PriorAttempt, WorkItem},
         },
-        delivery::{isolation, processor::Processor, watchdog::supervise},
+        delivery::{
+            isolation::{self, Admission},
+            processor::Processor,
+            watchdog::supervise,
+        },
         instance::{
-            retry::{ProcessError, Retry, rejection_backoff},
+            retry::{Next, Retry},
             shared::Instance,
         },
     },
@@ -181,7 +185,7 @@ async fn suspend(permit: &Weak<Mutex<Permit>>, instance: &Instance, delay: Durat
     permit.lock().await.suspend(instance.sleep(delay)).await
 }
 
-/// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.
+/// Attempts `item` as [`Retry::decide`] directs, until a transaction commits or the job has to stop.
 async fn process_until_committed(
     context: &JobContext,
     permit: &Weak<Mutex<Permit>>,
@@ -190,38 +194,46 @@ async fn process_until_committed(
     let JobContext { processor, resources: Resources { throttle, .. } } = context;
     let instance = processor.instance();
     let mut retry = Retry::new(instance).with_disconnect_probe();
-    let mut rejection_delays = rejection_backoff();
+    let mut admission = Admission::new(processor);
+    let mut suspect = None;
     let mut prior = PriorAttempt::None;
     let is_retry = matches!(item, WorkItem::Parked(_));
     let started_at = Instant::now();
-    loop {
-        let result = isolation::process(processor, item, &mut prior, &mut retry).await;
-        match result {
-            Ok(outcome) => {
-                instance.status.record(&outcome);
-                let has_failed = outcome.has_failed();
-                let has_run_effects = matches!(prior, PriorAttempt::EffectsCompleted(_));
-                if has_failed && is_retry {
-                    // The time may include an outage of the database.
-                    let duration = started_at.elapsed().min(instance.config.handler_timeout);
-                    throttle.record_failed_retry(duration, Instant::now());
-                } else if !has_failed && !has_run_effects && !matches!(outcome, Outcome::Applied { .. }) {
-                    throttle.refund();
+    let result = loop {
+        let attempted = match admission.enter(item, suspect.take(), &mut prior).await {
+            Ok(()) => processor.attempt(item, &mut prior, &mut retry).await,
+            Err(setback) => Err(setback),
+        };
+        let setback = match attempted {
+            Ok(outcome) => break Ok(outcome),
+            Err(setback) => setback,
+        };
+        match Box::pin(retry.decide(setback, &mut prior, admission.is_isolated())).await {
+            Ok(Next::Attempt | Next::RecordFailure) => {}
+            Ok(Next::Protect(info, precaution)) => suspect = Some((info, precaution)),
+            Ok(Next::Suspend { delay, rejection }) => {
+                admission.leave(None).await;
+                if let Some(error) = rejection {
+                    instance.status.record_write_error(&item.key(), &error);
                 }
-
-                return Ok(outcome);
+                suspend(permit, instance, delay).await?;
             }
-            Err(ProcessError::Failed(failed)) => prior = PriorAttempt::Failed(failed),
-            // Another parked event became the next one while a suspect was waiting.
-            Err(ProcessError::Suspect(..)) => {}
-            Err(ProcessError::Contended(delay)) => suspend(permit, instance, delay).await?,
-            Err(ProcessError::Rejected(error)) => {
-                instance.status.record_write_error(&item.key(), &error);
-                suspend(permit, instance, rejection_delays.next()).await?;
-            }
-            Err(ProcessError::Halt(halt)) => return Err(halt),
+            Err(halt) => break Err(halt),
         }
+    };
+    admission.leave(result.as_ref().ok()).await;
+    let outcome = result?;
+    instance.status.record(&outcome);
+    let has_failed = outcome.has_failed();
+    let has_run_effects = matches!(prior, PriorAttempt::EffectsCompleted(_));
+    if has_failed && is_retry {
+        // The time may include an outage of the database.
+        let duration = started_at.elapsed().min(instance.config.handler_timeout);
+        throttle.record_failed_retry(duration, Instant::now());
+    } else if !has_failed && !has_run_effects && !matches!(outcome, Outcome::Applied { .. }) {
+        throttle.refund();
     }
+    Ok(outcome)
 }
 
 /// Applies and acknowledges as many deliveries as possible in one transaction, and returns the others.

@@ -18,7 +18,7 @@ use crate::{
         delivery::{erasure::scrub, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
-            retry::{ProcessError, Retry},
+            retry::{Next, Retry},
             shared::Instance,
         },
         lifecycle::{
@@ -206,25 +206,27 @@ impl Stepper {
         let mut contentions = 0;
         probe.begin(faults);
         let outcome = loop {
-            let error = match Box::pin(self.processor.process(item, &mut prior, &mut retry)).await {
+            let next = match Box::pin(self.processor.attempt(item, &mut prior, &mut retry)).await {
                 Ok(outcome) => break outcome,
-                Err(error) => error,
+                Err(setback) => Box::pin(retry.decide(setback, &mut prior, false)).await,
             };
+            if matches!(next, Ok(Next::Attempt)) {
+                continue;
+            }
+            let is_permanent = prior.failed().is_some_and(|failed| failed.failure.is_permanent());
             // After a fault, the effects closure runs again, as it does after a crash.
-            prior = match (error, probe.take_intervention()) {
+            prior = match (next, probe.take_intervention()) {
                 (_, Some(Intervention::DiscardedFailure)) => break Outcome::Unchanged,
-                (ProcessError::Failed(failed), fault) if fault.is_none() || failed.failure.is_permanent() => {
-                    PriorAttempt::Failed(failed)
-                }
-                (ProcessError::Failed(_) | ProcessError::Contended(_), Some(Intervention::Fault)) => PriorAttempt::None,
-                (ProcessError::Contended(_), None) if contentions < MAX_CONTENTIONS => {
+                (Ok(Next::Suspend { rejection: Some(error), .. }), _) => return Err(error.into()),
+                (Ok(Next::RecordFailure), fault) if fault.is_none() || is_permanent => prior,
+                (Ok(Next::RecordFailure | Next::Suspend { .. }), Some(Intervention::Fault)) => PriorAttempt::None,
+                (Ok(Next::Suspend { .. }), None) if contentions < MAX_CONTENTIONS => {
                     // The timeout of a cancelled call cannot pass while the clock stands still.
                     contentions += 1;
                     stepping::expire_calls(db, name).await?;
                     PriorAttempt::None
                 }
-                (ProcessError::Rejected(error), _) => return Err(error.into()),
-                (ProcessError::Halt(Halt::Fatal(error)), _) => return Err(error.into()),
+                (Err(Halt::Fatal(error)), _) => return Err(error.into()),
                 _ => return Err("another instance or transaction is using its inbox; stop that first".into()),
             };
         };
