@@ -30,10 +30,12 @@ pub use base::{
     delivery::Delivery,
     error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for},
     key::{FromAggregateId, KeyError},
-    status::ConsumerStatus,
+    status::{ConsumerStatus, Obstacle},
 };
 pub use delivery::{
     handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler},
     index::{ExternalIndex, IndexWrite},
 };
 pub use lifecycle::rebuild::{Omission, RebuildError, RebuildReport};
+
+pub use crate::store::inbox::instances::ConsumerState;

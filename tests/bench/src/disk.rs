@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
+    consumer::ConsumerState,
     prelude::*,
     retention::{CleanupConfig, Retention},
 };
@@ -105,7 +106,7 @@ async fn start(db: &DatabaseConnection, retention: Option<Duration>) -> Result<S
     }
     let service = Box::pin(builder.start()).await?;
     for name in CONSUMERS {
-        wait_for(&service, name, |status| status.source_connected && !status.catching_up).await?;
+        wait_for(&service, name, |status| status.state() == ConsumerState::Running).await?;
     }
     Ok(service)
 }

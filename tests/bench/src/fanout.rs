@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
-use outbox_runtime::{prelude::*, relay::RelayStatus};
+use outbox_runtime::{consumer::ConsumerState, prelude::*, relay::RelayStatus};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement, sea_query::Query};
 
 use crate::{
@@ -128,7 +128,7 @@ impl Pipeline {
             builder = builder.add_relay(Relay::builder(db.clone(), broker).beside_feed());
         }
         let service = Box::pin(builder.start()).await?;
-        wait_for(&service, CONSUMER, |status| status.source_connected && !status.catching_up).await?;
+        wait_for(&service, CONSUMER, |status| status.state() == ConsumerState::Running).await?;
         if self.broker.is_some() {
             wait_for_relay(&service, |status| status.lanes > 0).await?;
         }

@@ -6,7 +6,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{Envelope, event::CAUSATION_HEADER, prelude::*, saga::Saga, transport::Incoming};
+use outbox_runtime::{
+    Envelope, consumer::ConsumerState, event::CAUSATION_HEADER, prelude::*, saga::Saga, transport::Incoming,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -214,7 +216,7 @@ async fn consume(consumer: ConsumerBuilder, events: Vec<Envelope>, warm_up: Dura
     drop(broker);
     let started = Instant::now();
     // An error means that the consumer has ended too.
-    let _ = status.wait_for(|status| status.ended).await;
+    let _ = status.wait_for(|status| status.state() == ConsumerState::Stopped).await;
     let elapsed = started.elapsed();
     consumer.stop().await?;
     let applied = status.borrow().applied;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_brokers::{AwsTransport, SqsSource};
-use outbox_runtime::{Projection, Service};
+use outbox_runtime::{Projection, Service, consumer::ConsumerState};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use crate::{
@@ -75,7 +75,7 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
     let first = projection().start(account.new_source()).await.unwrap();
     until("the projection has caught up", async || first.status().borrow().caught_up).await;
     let second = projection().start(account.new_source()).await.unwrap();
-    until("the second instance stands by", async || second.status().borrow().standby).await;
+    until("the second instance stands by", async || second.status().borrow().state() == ConsumerState::Standby).await;
     append_and_expect(30).await;
     first.stop().await.unwrap();
     append_and_expect(40).await;

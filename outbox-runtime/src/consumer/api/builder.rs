@@ -278,7 +278,7 @@ impl ConsumerBuilder<Projection> {
     /// Declares a table that only this projection writes, as `name` or `schema.name` without quotes. Call this for each
     /// one.
     ///
-    /// The projection [waits](ConsumerStatus::waiting) while another one owns the table, or if the table has rows at
+    /// The projection [waits](crate::consumer::ConsumerState::Waiting) while another one owns the table, or if the table has rows at
     /// the projection's first start. It fails to start if it cannot read a new table. A [rebuild](Self::rebuild)
     /// empties the declared tables and releases all others. Removing the projection with `outbox consumers remove`
     /// releases them all.
@@ -425,7 +425,7 @@ impl ConsumerBuilder {
     /// for an earlier one. The first start is stored, and can only change while the consumer is waiting.
     ///
     /// There is no default. If older events exist when the consumer first runs, it subscribes and
-    /// [waits](ConsumerStatus::waiting) until this option or [an operator](crate::admin::start_consumer) gives it a
+    /// [waits](crate::consumer::ConsumerState::Waiting) until this option or [an operator](crate::admin::start_consumer) gives it a
     /// start. Otherwise it processes every event. Older events are any backlog in its broker, and the events of its
     /// [aggregates](Self::aggregates) that were published, have expired or have been pending for over a day.
     ///

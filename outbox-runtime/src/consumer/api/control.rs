@@ -64,5 +64,5 @@ impl ConsumerControl {
 }
 
 fn has_subscribed(status: &ConsumerStatus) -> bool {
-    status.source_connected || status.standby
+    status.source_connected || status.is_standby()
 }

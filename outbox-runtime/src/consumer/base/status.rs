@@ -30,41 +30,64 @@ use crate::{
 const MAX_PRODUCERS: usize = 10_000;
 const MAX_ERROR_CHARS: usize = 1_000;
 
-/// The state and counters of one consumer instance. See [`Consumer::status`](crate::Consumer::status).
+/// Why an instance is [not ready](ConsumerState::NotReady).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Obstacle {
+    /// It has not passed its startup checks.
+    Starting,
+    /// Parked events cannot be queried, or an operation is being retried because the database is unreachable,
+    /// read-only or full. An idle consumer detects the last two once its heartbeats have failed for 30 seconds.
+    DatabaseUnavailable,
+    /// A handler has blocked its thread for longer than its timeout, the statement of a timed-out handler is still
+    /// running, or slow handlers leave this consumer no connection.
+    BlockedByHandler,
+    /// The source cannot reach its broker.
+    SourceUnavailable,
+    /// The source has not [connected](crate::transport::Source::connect) yet.
+    Connecting,
+}
+
+impl Obstacle {
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Starting => "the consumer has not completed startup",
+            Self::DatabaseUnavailable => "the database is unreachable, read-only or full",
+            Self::BlockedByHandler => "a handler or its statement is blocking a database connection or a thread",
+            Self::SourceUnavailable => "the source is unavailable",
+            Self::Connecting => "the source has not connected yet",
+        }
+    }
+}
+
+/// The [state](Self::state) and counters of one instance. See [`Consumer::status`](crate::Consumer::status).
 ///
 /// Counters start at zero and never decrease. Use the [`admin`](crate::admin) API to list the events that are
 /// currently parked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
+#[allow(clippy::struct_excessive_bools, reason = "separate tasks set the flags from which the state is derived")]
 pub struct ConsumerStatus {
     /// The instance has passed its startup checks and has not ended.
-    pub running: bool,
+    pub(crate) running: bool,
     /// The instance has stopped, failed or been cancelled.
-    pub ended: bool,
-    /// Parked events cannot be queried, or an operation is being retried because the database is unreachable,
-    /// read-only or full. An idle consumer detects the last two once its heartbeats have failed for 30 seconds.
-    pub database_unavailable: bool,
-    /// The source has [connected](crate::transport::Source::connect). Stays `true` during later outages.
-    pub source_connected: bool,
-    /// A handler has blocked its thread for longer than its timeout, the statement of a timed-out handler is still
-    /// running, or slow handlers leave this consumer no connection.
-    pub blocked_by_handler: bool,
-    /// The source cannot reach its broker.
-    pub source_unavailable: bool,
-    /// An operator has [paused](crate::admin::pause_consumer) the consumer. The instance stays ready.
-    pub paused: bool,
-    /// The instance is reading earlier events from its logs. It stays ready.
-    pub catching_up: bool,
-    /// Another instance, or a rebuild, holds the [lease](crate::consumer::ConsumerBuilder::lease). This one stays ready.
-    pub standby: bool,
-    /// The consumer needs a start, a table, or events that its logs lack. It stays ready, and logs the reason.
-    pub waiting: bool,
+    pub(crate) ended: bool,
+    pub(crate) database_unavailable: bool,
+    /// Stays `true` during later outages.
+    pub(crate) source_connected: bool,
+    pub(crate) blocked_by_handler: bool,
+    pub(crate) source_unavailable: bool,
+    pub(crate) paused: bool,
+    pub(crate) stalled: bool,
+    /// The record has a reason to wait.
+    pub(crate) waiting: bool,
+    /// The state that the latest turn has reported.
+    pub(crate) role: Option<ConsumerState>,
     /// A consumer has finished its catch-up. A projection has applied every event that was committed before this
     /// instance started, and has not stopped. For its current lag, call
     /// [`Projection::is_caught_up`](crate::Projection::is_caught_up).
     pub caught_up: bool,
-    /// The parked event at which the projection has stopped. The instance stands by between retries, and stays ready.
+    /// The parked event at which the projection has stopped. The instance is then [waiting](ConsumerState::Waiting).
     pub stopped_at: Option<Uuid>,
     /// The latest measurement of [`Lag::events`], which covers all instances. `None` if the source does not know it.
     pub lag: Option<u64>,
@@ -105,26 +128,52 @@ impl ConsumerStatus {
         self.applied + self.ignored + self.duplicates + self.omitted
     }
 
+    pub(crate) fn is_standby(&self) -> bool {
+        self.role == Some(ConsumerState::Standby)
+    }
+
+    /// Returns the state of the instance, which its heartbeat also reports to the command line and the dashboard.
+    pub fn state(&self) -> ConsumerState {
+        match self.role {
+            _ if self.ended => ConsumerState::Stopped,
+            _ if self.obstacle().is_some() => ConsumerState::NotReady,
+            _ if self.paused => ConsumerState::Paused,
+            _ if self.waiting || self.stopped_at.is_some() => ConsumerState::Waiting,
+            Some(ConsumerState::Running) if self.stalled => ConsumerState::Stalled,
+            // A turn that waits without a reason has lost a race for the record, and the next one decides.
+            None | Some(ConsumerState::Waiting) => ConsumerState::CatchingUp,
+            Some(role) => role,
+        }
+    }
+
+    /// Returns why the [state](Self::state) is `NotReady`, and `None` in any other state. Of several obstacles, returns
+    /// the first that [`Obstacle`] lists.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        if self.ended {
+            None
+        } else if !self.running {
+            Some(Obstacle::Starting)
+        } else if self.database_unavailable {
+            Some(Obstacle::DatabaseUnavailable)
+        } else if self.blocked_by_handler {
+            Some(Obstacle::BlockedByHandler)
+        } else if self.source_unavailable && !(self.paused && self.source_connected) {
+            // A paused instance does not read, so it would not notice a recovery.
+            Some(Obstacle::SourceUnavailable)
+        } else {
+            (!self.source_connected && !self.is_standby()).then_some(Obstacle::Connecting)
+        }
+    }
+
     /// Returns the result for liveness and readiness probes.
     ///
     /// A consumer is live until it ends. It is ready while it is running, its database and source are available and no
     /// handler blocks it.
     pub fn health(&self) -> Health {
-        if self.ended {
-            Health::terminated("the consumer has stopped", None)
-        } else if !self.running {
-            Health::not_ready("the consumer has not completed startup", None)
-        } else if self.database_unavailable {
-            Health::not_ready("the database is unreachable, read-only or full", None)
-        } else if self.blocked_by_handler {
-            Health::not_ready("a handler or its statement is blocking a database connection or a thread", None)
-        } else if self.source_unavailable && !(self.paused && self.source_connected) {
-            // A paused instance does not read, so it would not notice a recovery.
-            Health::not_ready("the source is unavailable", None)
-        } else if !self.source_connected && !self.standby {
-            Health::not_ready("the source has not connected yet", None)
-        } else {
-            Health::healthy()
+        match self.obstacle() {
+            Some(obstacle) => Health::not_ready(obstacle.reason(), None),
+            None if self.ended => Health::terminated("the consumer has stopped", None),
+            None => Health::healthy(),
         }
     }
 }
@@ -273,6 +322,10 @@ impl StatusReporter {
         self.status.send_if_modified(|status| mem::replace(&mut status.source_unavailable, unavailable) != unavailable);
     }
 
+    pub(crate) fn set_stalled(&self, stalled: bool) {
+        self.status.send_if_modified(|status| mem::replace(&mut status.stalled, stalled) != stalled);
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
         self.status.borrow().paused
     }
@@ -363,8 +416,7 @@ impl StatusReporter {
 
         let is_changed = self.status.send_if_modified(|status| {
             let before = *status;
-            (status.catching_up, status.standby) =
-                (state == ConsumerState::CatchingUp, state == ConsumerState::Standby);
+            status.role = Some(state);
             status.waiting = waiting.is_some();
             status.caught_up = caught_up && status.stopped_at.is_none();
             status.lag = status.lag.filter(|_| state == ConsumerState::Running);
@@ -381,7 +433,7 @@ impl StatusReporter {
     pub(crate) fn record(&self, outcome: &Outcome) {
         if let Outcome::Applied { info, .. } = outcome
             && let Some(event) = info.event()
-            && !self.status.borrow().catching_up
+            && self.status.borrow().role != Some(ConsumerState::CatchingUp)
         {
             let lag = metrics::elapsed_since(event.context.occurred_at);
             metrics::record(&self.database(), metrics::CONSUMER_LAG_SECONDS, &[("consumer", self.consumer())], lag);
@@ -564,6 +616,27 @@ impl Drop for OutageGuard<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn state_shows_the_most_urgent_condition() {
+        let mut status = ConsumerStatus::default();
+        let mut check = |change: fn(&mut ConsumerStatus), expected| {
+            change(&mut status);
+            assert_eq!(status.state(), expected);
+            assert_eq!(status.obstacle().is_some(), expected == ConsumerState::NotReady);
+            assert_eq!(status.health().ready, !matches!(expected, ConsumerState::NotReady | ConsumerState::Stopped));
+        };
+        check(|status| status.running = true, ConsumerState::NotReady);
+        check(|status| status.source_connected = true, ConsumerState::CatchingUp);
+        check(|status| status.role = Some(ConsumerState::Running), ConsumerState::Running);
+        check(|status| status.stalled = true, ConsumerState::Stalled);
+        check(|status| status.role = Some(ConsumerState::Standby), ConsumerState::Standby);
+        check(|status| status.waiting = true, ConsumerState::Waiting);
+        check(|status| status.source_unavailable = true, ConsumerState::NotReady);
+        check(|status| status.paused = true, ConsumerState::Paused);
+        check(|status| status.database_unavailable = true, ConsumerState::NotReady);
+        check(|status| status.ended = true, ConsumerState::Stopped);
+    }
 
     #[test]
     fn database_is_unavailable_until_every_operation_recovers() {

@@ -139,26 +139,11 @@ impl<'a> Heartbeat<'a> {
         let status = self.instance.status.current();
         let incidents = self.instance.status.incidents();
         let has_work = !status.paused && status.lag.is_some_and(|lag| lag > 0);
-        let is_stalled = self.progress.update(status.processed(), has_work, now);
+        self.instance.status.set_stalled(self.progress.update(status.processed(), has_work, now));
+        let status = self.instance.status.current();
         let problem = status.health().reason.filter(|_| !self.is_rebuild);
         let is_withdrawn = self.instance.presence.is_withdrawn() && !self.is_rebuild;
-        let state = if self.is_rebuild {
-            ConsumerState::Rebuilding
-        } else if problem.is_some() {
-            ConsumerState::NotReady
-        } else if status.paused {
-            ConsumerState::Paused
-        } else if status.waiting || status.stopped_at.is_some() {
-            ConsumerState::Waiting
-        } else if status.standby {
-            ConsumerState::Standby
-        } else if status.catching_up {
-            ConsumerState::CatchingUp
-        } else if is_stalled {
-            ConsumerState::Stalled
-        } else {
-            ConsumerState::Running
-        };
+        let state = if self.is_rebuild { ConsumerState::Rebuilding } else { status.state() };
         let (error_age, last_error) = incidents.error.map(|(at, error)| (now - at, error)).unzip();
         let progress_age = self.progress.made_at.map(|at| now - at);
         let loss_age = incidents.loss.map(|at| now - at);

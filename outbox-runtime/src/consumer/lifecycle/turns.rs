@@ -297,7 +297,7 @@ impl<'a> Lifecycle<'a> {
         kept.facts.reads_feed = self.findings.feed.is_some();
         kept.facts.is_registered |= self.findings.is_registered;
         kept.facts.was_connected = before.source_connected;
-        kept.facts.was_standby = before.standby;
+        kept.facts.was_standby = before.is_standby();
         kept.facts.was_stopped = before.stopped_at.is_some();
         let mut loaded = Loaded { entry, stop: None, logs: Logs::default() };
         loop {

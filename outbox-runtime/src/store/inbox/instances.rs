@@ -38,24 +38,27 @@ fn label(host: Option<String>, variable: impl Fn(&str) -> Option<String>) -> Opt
 pub(crate) const INCIDENT_RETENTION: Duration = Duration::from_hours(1);
 
 /// The state of a consumer or of one of its instances, ordered from most to least active.
+///
+/// [`ConsumerStatus::state`](crate::consumer::ConsumerStatus::state) returns it, and the command line and the dashboard
+/// show it. An instance is ready unless it is `NotReady` or `Stopped`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum ConsumerState {
     /// It is processing events or has none to process.
     Running,
-    /// It is reading earlier events from its logs.
+    /// It is reading earlier events from its logs, or is checking whether it has to.
     #[strum(serialize = "catching up")]
     CatchingUp,
     /// It is a call of [`rebuild`](crate::consumer::ConsumerBuilder::rebuild) that is reading the logs.
     Rebuilding,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
-    /// It needs a start, a table or events that its logs lack, or its projection has stopped at an event. See
-    /// [`ConsumerProgress`](crate::admin::ConsumerProgress).
+    /// It needs a start, a table, a newer release or events that its logs lack, or its projection has stopped at an
+    /// event. It logs the reason.
     Waiting,
     /// It is starting, or cannot use its database or source. See
-    /// [`ConsumerStatus::health`](crate::consumer::ConsumerStatus::health).
+    /// [`ConsumerStatus::obstacle`](crate::consumer::ConsumerStatus::obstacle).
     #[strum(serialize = "not ready")]
     NotReady,
     /// Another instance, or a rebuild, holds the lease. An instance on a broker also stands by for those on the feed.

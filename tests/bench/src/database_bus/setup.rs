@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{consumer::ConsumerStatus, prelude::*};
+use outbox_runtime::{
+    consumer::{ConsumerState, ConsumerStatus},
+    prelude::*,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement, sqlx};
 
 use crate::{
@@ -64,7 +67,7 @@ impl Consumers {
         }
         let service = Box::pin(builder.start()).await?;
         for name in &names {
-            wait_for(&service, name, |status| status.source_connected && !status.catching_up).await?;
+            wait_for(&service, name, |status| status.state() == ConsumerState::Running).await?;
         }
         Ok(service)
     }

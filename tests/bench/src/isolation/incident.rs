@@ -4,7 +4,11 @@ use std::{process, thread, time::Duration};
 
 use anyhow::{Result, bail};
 use clap::ValueEnum;
-use outbox_runtime::{aggregate::save_all, consumer::unavailable, prelude::*};
+use outbox_runtime::{
+    aggregate::save_all,
+    consumer::{ConsumerState, unavailable},
+    prelude::*,
+};
 use sea_orm::DatabaseConnection;
 use tokio::time::sleep;
 
@@ -48,7 +52,7 @@ impl Incident {
     pub(super) async fn start_service(self, db: &DatabaseConnection) -> Result<Service> {
         let builder = Service::builder(db.clone());
         let service = Box::pin(builder.consumer(CONSUMER, |consumer| self.configure(consumer)).start()).await?;
-        wait_for(&service, CONSUMER, |status| status.source_connected && !status.catching_up).await?;
+        wait_for(&service, CONSUMER, |status| status.state() == ConsumerState::Running).await?;
         Ok(service)
     }
 

@@ -11,6 +11,7 @@ use outbox_runtime::{
         unstable::{InboxPolicy, Severity},
         verify::{Verdict, Verify},
     },
+    consumer::ConsumerState,
     saga::Saga,
     transport::StartFrom,
 };
@@ -133,7 +134,7 @@ async fn waiting_consumer_is_reported_until_it_gets_its_start(db: TestDb) {
     let (_broker, source) = Broker::new();
     let builder = Consumer::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(book);
     let consumer = within(builder.start(source)).await.unwrap();
-    until(&mut consumer.status(), |status| status.waiting).await;
+    until(&mut consumer.status(), |status| status.state() == ConsumerState::Waiting).await;
     assert_eq!(severity_of(&db, "has no start").await, Some(Severity::Problem));
     assert!(matches!(verify(&db).await.progress, Some(ConsumerProgress::Waiting { .. })));
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Relay, testing::conformance::Broker};
+use outbox_runtime::{Relay, consumer::ConsumerState, testing::conformance::Broker};
 use outbox_test_support::{
     Kind, TestDb,
     bus::{until_empty, within},
@@ -34,7 +34,7 @@ async fn assert_both_deliver(broker: &impl Broker) {
     let projection = start(&local, journal(&local)).await;
     let consumer = from_beginning(remote.conn.clone(), "billing").on(record::<Activity>);
     let consumer = within(consumer.start(broker.source("billing").await.unwrap())).await.unwrap();
-    until(&mut consumer.status(), |status| status.source_connected).await;
+    until(&mut consumer.status(), |status| status.health().ready && status.state() != ConsumerState::Standby).await;
     let start_relay = async || {
         let relay = Relay::builder(local.conn.clone(), broker.publisher().await.unwrap()).beside_feed();
         within(relay.backoff(Duration::from_millis(20), Duration::from_millis(200)).start()).await.unwrap()

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, admin, testing::conformance::Broker, transport::Publisher as _};
+use outbox_runtime::{
+    Consumer, admin, consumer::ConsumerState, testing::conformance::Broker, transport::Publisher as _,
+};
 use outbox_test_support::{
     Kind, TestDb,
     consumer::{AUDIT, add, effects, event, make_ledger, until},
@@ -20,11 +22,11 @@ async fn assert_resumes_without_loss(broker: &impl Broker, disconnect: bool) {
     let consumer = within(builder.start(broker.source("billing").await.unwrap())).await.unwrap();
     let mut status = consumer.status();
     let publisher = broker.publisher().await.unwrap();
-    until(&mut status, |status| status.source_connected).await;
+    until(&mut status, |status| status.health().ready && status.state() != ConsumerState::Standby).await;
     for sequence in 1..=20 {
         if sequence == 17 {
             admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
-            until(&mut status, |status| status.paused).await;
+            until(&mut status, |status| status.state() == ConsumerState::Paused).await;
         }
         within(publisher.publish(&event("a", sequence))).await.unwrap();
     }

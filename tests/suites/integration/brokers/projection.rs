@@ -1,6 +1,6 @@
 //! A projection reads its log, and then continues on a broker.
 
-use outbox_runtime::{Projection, testing::conformance::Broker, transport::Publisher as _};
+use outbox_runtime::{Projection, consumer::ConsumerState, testing::conformance::Broker, transport::Publisher as _};
 use outbox_test_support::{
     Kind, TestDb,
     consumer::{
@@ -44,9 +44,12 @@ async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
     };
 
     let first = start().await;
-    until(&mut first.status(), |status| status.source_connected).await;
+    until(&mut first.status(), |status| status.health().ready && status.state() != ConsumerState::Standby).await;
     let second = start().await;
-    until(&mut second.status(), |status| status.standby && status.caught_up && status.health().ready).await;
+    until(&mut second.status(), |status| {
+        status.state() == ConsumerState::Standby && status.caught_up && status.health().ready
+    })
+    .await;
     assert_eq!(db.rows("ledger").await, 20);
     traffic(1).await;
     assert_booked(3).await;

@@ -6,7 +6,7 @@ use chrono::Utc;
 use outbox_runtime::{
     Consumer, Projection,
     admin::{self, ConsumerProgress},
-    consumer::RebuildError,
+    consumer::{ConsumerState, RebuildError},
     testing::conformance::Broker,
     transport::{Publisher as _, StartFrom},
 };
@@ -31,17 +31,22 @@ async fn only_a_late_consumer_waits_for_a_start(broker: &impl Broker, db: &TestD
         within(Consumer::builder(db.conn.clone(), name).on(accept).start(source)).await.unwrap()
     };
     let first = start("billing").await;
-    until(&mut first.status(), |status| status.source_connected).await;
+    until(&mut first.status(), |status| status.health().ready && status.state() != ConsumerState::Standby).await;
     publish(broker, 1).await;
-    assert!(!until(&mut first.status(), |status| status.waiting || status.applied == 1).await.waiting);
+    assert_ne!(
+        until(&mut first.status(), |status| status.state() == ConsumerState::Waiting || status.applied == 1)
+            .await
+            .state(),
+        ConsumerState::Waiting
+    );
 
     let late = start("mail").await;
-    until(&mut late.status(), |status| status.waiting && status.health().ready).await;
+    until(&mut late.status(), |status| status.state() == ConsumerState::Waiting && status.health().ready).await;
     publish(broker, 2).await;
     until(&mut first.status(), |status| status.applied == 2).await;
     assert_eq!(late.status().borrow().applied, 0);
     admin::start_consumer(&db.conn, "mail", StartFrom::Beginning, AUDIT).await.unwrap();
-    until(&mut late.status(), |status| !status.waiting && status.applied == 2).await;
+    until(&mut late.status(), |status| status.state() != ConsumerState::Waiting && status.applied == 2).await;
 }
 
 async fn new_group_starts_at_a_time(broker: &impl Broker, db: &TestDb) {

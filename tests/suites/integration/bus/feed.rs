@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use outbox_runtime::{
     Delivery, HandlerError, Service, Tx,
     aggregate::NotCancelSafe,
+    consumer::ConsumerState,
     replay::{Replay, Selection},
     testing::fault::{Fault, FaultPoint, arm},
     transport::{DatabaseBus, DatabaseSource, Incoming, PublishError, Publisher as _, Source as _},
@@ -54,7 +55,10 @@ async fn projection_with_two_replicas_applies_saves_in_commit_order(db: TestDb) 
         let replica = Service::builder(db.connect().await).transport(bus(&db)).consumer("billing", |c| c.on(record));
         let replica = replica.projection("arrivals", |p| p.table("arrivals").on(record_arrival)).start().await.unwrap();
         let mut status = replica.status().consumer("arrivals").unwrap();
-        within(status.wait_for(|s| if is_standby { s.standby } else { s.caught_up })).await.map(drop).unwrap();
+        within(status.wait_for(|s| if is_standby { s.state() == ConsumerState::Standby } else { s.caught_up }))
+            .await
+            .map(drop)
+            .unwrap();
         replicas.push(replica);
     }
     for id in 0..80 {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Service,
+    consumer::Obstacle,
     transport::{Source as _, SourceError},
 };
 use outbox_test_support::{
@@ -59,7 +60,7 @@ async fn idle_service_stays_ready_and_reports_the_end_of_an_outage(db: TestDb) {
     until(&mut status, |status| status.caught_up && status.health().ready).await;
 
     db.run("ALTER TABLE outbox_subscribers RENAME COLUMN slots TO hidden").await;
-    until(&mut status, |status| status.source_unavailable).await;
+    until(&mut status, |status| status.obstacle() == Some(Obstacle::SourceUnavailable)).await;
     let health = service.status().health();
     assert!(health.ready && health.reason.is_some(), "{health:?}");
 

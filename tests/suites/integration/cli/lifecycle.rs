@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, admin};
+use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, admin, consumer::ConsumerState};
 use outbox_test_support::{
     TestDb,
     cli::{CliOutput, outbox, outbox_ok},
@@ -85,7 +85,7 @@ async fn waiting_consumer_is_given_its_start(db: TestDb) {
         let (_broker, source) = Broker::new();
         let builder = Consumer::builder(db.conn.clone(), name).log(db.conn.clone()).on(ignore);
         let consumer = within(builder.start(source)).await.unwrap();
-        until(&mut consumer.status(), |status| status.waiting).await;
+        until(&mut consumer.status(), |status| status.state() == ConsumerState::Waiting).await;
         let line = format!("start {name} --from {start}");
         assert_eq!(control(&db, &line).await.code, ExitCode::from(4));
         assert_eq!(control(&db, &format!("{line} --dry-run")).await.json()["dry_run"], true);

@@ -3,6 +3,7 @@
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
     admin::repair::{self, RepairFilter, Target},
+    consumer::Obstacle,
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, RETRY, TestDb,
@@ -39,7 +40,7 @@ async fn slow_handler_does_not_block_startup_of_other_instance(db: TestDb) {
     let mut status = second.status();
     let (_second_broker, source) = Broker::new();
     tokio::spawn(second.run(source));
-    until(&mut status, |status| status.running).await;
+    until(&mut status, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
     let all = RepairFilter::default();
     assert_eq!(within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all, RETRY)).await.unwrap(), 0);
     gate.open();
@@ -56,7 +57,7 @@ async fn concurrently_parked_event_counts_as_duplicate() {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    until(&mut status, |status| status.running).await;
+    until(&mut status, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
     let mut one = event("z", 2);
     let other = db.begin().await;
     park(&other, &one).await;

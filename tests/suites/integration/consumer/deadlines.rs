@@ -5,6 +5,7 @@ use std::{future::pending, time::Duration};
 use futures_util::future::try_join_all;
 use outbox_runtime::{
     Consumer, Delivery, Tx,
+    consumer::Obstacle,
     transport::{DatabaseBus, Incoming, SourceError},
 };
 use outbox_test_support::{
@@ -47,9 +48,11 @@ async fn idle_consumer_resumes_after_silent_failover(db: TestDb) {
     until(&mut status, |status| status.applied == 1).await;
 
     link.fail_over();
-    until(&mut status, |status| status.database_unavailable).await;
+    until(&mut status, |status| status.obstacle() == Some(Obstacle::DatabaseUnavailable)).await;
     feed::raise(&db, &mut tally).await;
-    let status = until(&mut status, |status| status.applied == 2 && !status.database_unavailable).await;
+    let status =
+        until(&mut status, |status| status.applied == 2 && status.obstacle() != Some(Obstacle::DatabaseUnavailable))
+            .await;
     assert_eq!(status.failures, 0);
     assert_eq!(db.count("SELECT count(*) FROM applied").await, 2);
 }
@@ -126,7 +129,10 @@ async fn statement_of_a_handler_may_take_the_whole_handler_timeout(db: TestDb) {
     let (broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     broker.deliver(&event("a", 1)).await;
-    let status = until(&mut status, |status| status.applied + status.failures > 0 || status.database_unavailable).await;
+    let status = until(&mut status, |status| {
+        status.applied + status.failures > 0 || status.obstacle() == Some(Obstacle::DatabaseUnavailable)
+    })
+    .await;
     assert_eq!((status.applied, status.failures), (1, 0));
 }
 

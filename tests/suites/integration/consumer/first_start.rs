@@ -1,6 +1,6 @@
 //! Which earlier events make a new consumer wait for a start, and which events it owes after one.
 
-use outbox_runtime::{Consumer, transport::StartFrom};
+use outbox_runtime::{Consumer, consumer::ConsumerState, transport::StartFrom};
 use outbox_test_support::{
     TestDb,
     bus::{create_tables, move_all, open, record},
@@ -45,7 +45,8 @@ async fn expire_events(db: &TestDb) {
 async fn waits_for_start(db: &TestDb) -> bool {
     let consumer = start_on_feed(db, Consumer::builder(db.conn.clone(), "mailer").on(record)).await;
     let _ = open(db, 0, 1).await;
-    let status = until(&mut consumer.status(), |status| status.waiting || status.applied > 0).await;
+    let status =
+        until(&mut consumer.status(), |status| status.state() == ConsumerState::Waiting || status.applied > 0).await;
     within(consumer.stop()).await.unwrap();
     status.applied == 0
 }

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, Tx, event::DecodeError};
+use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, Tx, consumer::Obstacle, event::DecodeError};
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
     consumer::{
@@ -151,7 +151,7 @@ async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
     let mut status = new.status();
     let (_broker, source) = Broker::new();
     tokio::spawn(new.run(source));
-    until(&mut status, |status| status.running).await;
+    until(&mut status, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
     broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
     broker.settle(&event("a", 2)).await;
     drop(broker);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Delivery, Projection, Tx, admin};
+use outbox_runtime::{Delivery, Projection, Tx, admin, consumer::ConsumerState};
 use outbox_test_support::{
     TestDb,
     bus::{bus, create_tables, envelope, move_all, open, record, register, until_applied, until_instances},
@@ -29,7 +29,7 @@ async fn assert_stop_hands_over(db: &TestDb, is_catching_up: bool) {
     let gate = Gate::new(|delivery| delivery.aggregate_id() == "0");
     let old = start_on_feed(db, mailer(&db.conn, Call::Idempotent, &gate).concurrency(1)).await;
     gate.wait_for_arrivals(1).await;
-    assert_eq!(old.status().borrow().catching_up, is_catching_up);
+    assert_eq!(old.status().borrow().state() == ConsumerState::CatchingUp, is_catching_up);
 
     let _new = start_on_feed(db, mailer(&db.conn, Call::Idempotent, &gate)).await;
     let stopping = tokio::spawn(old.stop());
@@ -107,7 +107,7 @@ async fn joining_replica_leaves_the_lease_to_a_rebuild(db: TestDb) {
         let reader = db.texts(READER).await;
         let replica = start().await;
         sleep(TAKEOVER_WINDOW).await;
-        assert!(replica.status().borrow().standby);
+        assert_eq!(replica.status().borrow().state(), ConsumerState::Standby);
         assert_eq!(db.texts(READER).await, reader);
         gate.open();
         replica
@@ -127,7 +127,7 @@ async fn paused_instance_holds_no_slots_and_rereads_its_events(db: TestDb) {
     let instance = start_on_feed(&db, mailer(&db.conn, Call::AtLeastOnce, &gate).concurrency(1)).await;
     gate.wait_for_arrivals(1).await;
     admin::pause_consumer(&db.conn, "mailer", AUDIT).await.unwrap();
-    until(&mut instance.status(), |status| status.paused).await;
+    until(&mut instance.status(), |status| status.state() == ConsumerState::Paused).await;
     until_instances(&db, 0).await;
     gate.open();
     until_applied(&db, "mailer", 1).await;

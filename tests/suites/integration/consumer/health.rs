@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, Health, Tx};
+use outbox_runtime::{Consumer, Delivery, Health, Tx, consumer::Obstacle};
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
     consumer::{Added, Broker, add, event, make_ledger, until},
@@ -73,7 +73,12 @@ async fn slow_statement_is_not_reported_as_database_outage() {
         tokio::spawn(consumer.run(source));
     }
     for (_, status) in &mut running {
-        let health = until(status, |status| status.blocked_by_handler || status.database_unavailable).await.health();
+        let health = until(status, |status| {
+            status.obstacle() == Some(Obstacle::BlockedByHandler)
+                || status.obstacle() == Some(Obstacle::DatabaseUnavailable)
+        })
+        .await
+        .health();
         assert!(
             has_reason(&health, "a handler or its statement is blocking a database connection or a thread"),
             "{health:?}"

@@ -103,7 +103,7 @@ async fn killed_consumer_is_reported_and_replaced() {
     until_health(&db, |health| health.state == ConsumerState::Running).await;
     let mut status = killed.status();
     drop(killed);
-    until(&mut status, |status| status.ended).await;
+    until(&mut status, |status| status.state() == ConsumerState::Stopped).await;
     db.run("UPDATE consumer_instances SET heartbeat_at = heartbeat_at - 31000000").await;
     assert_eq!(findings(&db, Severity::Problem).await.len(), 1);
 

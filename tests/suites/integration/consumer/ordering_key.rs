@@ -4,7 +4,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Envelope, Projection,
     admin::repair::{self, Audit, Change, Target},
-    consumer::{ConsumerStatus, RebuildError},
+    consumer::{ConsumerState, ConsumerStatus, RebuildError},
     event::UNREADABLE_EVENT,
     replay::{Replay, Selection},
 };
@@ -77,7 +77,7 @@ async fn order_is_kept_during_a_rolling_rename(db: TestDb) {
     }
     assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0", "4 behind_parked 0"]);
     drop(broker);
-    until(&mut status, |status| status.ended).await;
+    until(&mut status, |status| status.state() == ConsumerState::Stopped).await;
 
     let (mut broker, source) = Broker::new();
     tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<2>).run(source));

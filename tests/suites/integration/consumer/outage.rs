@@ -10,7 +10,7 @@ use std::{
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    consumer::{ConsumerError, effects::Effects},
+    consumer::{ConsumerError, Obstacle, effects::Effects},
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
@@ -54,7 +54,7 @@ async fn temporary_statement_errors_do_not_count_as_attempts(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    until(&mut status, |status| status.running).await;
+    until(&mut status, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
     db.conn.execute_unprepared("ALTER TABLE consumer_positions RENAME TO hidden_table").await.expect("renamed");
     let one = event("a", 1);
     broker.deliver(&one).await;

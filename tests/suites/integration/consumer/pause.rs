@@ -32,7 +32,7 @@ async fn pause_survives_a_restart_and_loses_nothing(db: TestDb) {
     let command = |verb| ["consumers", verb, "billing", "--actor", "ada", "--reason", "migration", "--yes"];
     assert!(outbox_ok(&db, &command("pause")).await.stdout.contains("running handlers finish"));
     assert!(!admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap());
-    until(&mut old.status(), |status| status.paused).await;
+    until(&mut old.status(), |status| status.state() == ConsumerState::Paused).await;
     within(old.stop()).await.unwrap();
 
     // This version could apply the parked event immediately.
@@ -41,7 +41,7 @@ async fn pause_survives_a_restart_and_loses_nothing(db: TestDb) {
     broker.deliver(&waiting).await;
     let new = within(Consumer::builder(db.conn.clone(), "billing").on(add::<2>).start(source)).await.unwrap();
     let mut status = new.status();
-    assert!(status.borrow().paused);
+    assert_eq!(status.borrow().state(), ConsumerState::Paused);
     until_health(&db, |health| matches!(&*health.instances, [only] if only.state == ConsumerState::Paused)).await;
     assert!(db.rows("ledger").await == 0 && broker.no_more_acks());
 
@@ -81,7 +81,7 @@ async fn paused_service_stays_ready_and_has_a_gauge() {
     let mut status = consumer.status();
     let service = within(ServiceBuilder::default().add_consumer(consumer, source).start()).await.unwrap();
     admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
-    until(&mut status, |status| status.paused).await;
+    until(&mut status, |status| status.state() == ConsumerState::Paused).await;
     assert!(service.status().health().ready);
 
     let recorder = DebuggingRecorder::new();

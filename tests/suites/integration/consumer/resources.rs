@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, Tx, TxError,
     aggregate::{SaveError, TxPolicy, transact},
+    consumer::Obstacle,
     transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
 use outbox_test_support::{
@@ -344,7 +345,7 @@ async fn consumer_is_not_ready_while_others_hold_a_pool_that_is_too_small() {
     });
     until(&mut waiting, |status| status.health().ready).await;
     hanging.deliver(&event("a", 1)).await;
-    until(&mut waiting, |status| status.blocked_by_handler).await;
+    until(&mut waiting, |status| status.obstacle() == Some(Obstacle::BlockedByHandler)).await;
 }
 
 #[tokio::test]
@@ -387,6 +388,6 @@ async fn one_hung_handler_does_not_silently_stop_a_consumer_among_idle_ones() {
     broker.deliver(&event("hung", 1)).await;
     within(started.notified()).await;
     broker.deliver(&event("other", 1)).await;
-    let noticed = until(status, |status| status.applied == 2 || status.blocked_by_handler);
+    let noticed = until(status, |status| status.applied == 2 || status.obstacle() == Some(Obstacle::BlockedByHandler));
     tokio::time::timeout(Duration::from_secs(20), noticed).await.expect("neither applied nor reported as blocked");
 }

@@ -7,7 +7,7 @@ use std::{
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    consumer::ConsumerError,
+    consumer::{ConsumerError, ConsumerState},
     transport::{ConsumerInfo, LagFuture, Source, SourceError},
 };
 use outbox_test_support::{
@@ -166,12 +166,12 @@ async fn graceful_stop_finishes_only_in_flight_deliveries(db: TestDb) {
     broker.deliver(&one).await;
     broker.deliver(&two).await;
     within(inside).await.expect("handler did not start");
-    assert!(status.borrow_and_update().running);
+    assert!(status.borrow_and_update().health().ready);
     stop.send(()).expect("consumer dropped the stop signal");
     within(stop_confirmed).await.expect("consumer did not observe the stop signal");
     gate.add_permits(5);
     within(run).await.expect("task panicked").expect("consumer failed");
-    assert!(!status.borrow().running);
+    assert_eq!(status.borrow().state(), ConsumerState::Stopped);
     assert_eq!(broker.acknowledged().await, one.context.event_id);
     assert!(broker.no_more_acks());
     assert_eq!(effects(&db.conn, "a").await, [1]);

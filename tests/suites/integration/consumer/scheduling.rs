@@ -13,7 +13,7 @@ use outbox_runtime::{
     __private::test_hooks::advance_clock,
     Consumer, Delivery, Tx,
     admin::unstable::Severity,
-    consumer::{effects::Effects, unavailable, unavailable_for},
+    consumer::{Obstacle, effects::Effects, unavailable, unavailable_for},
 };
 use outbox_test_support::{
     Kind, TestDb,
@@ -215,7 +215,7 @@ async fn blocked_thread_is_reported_while_other_aggregates_continue() {
         let mut status = consumer.status();
         let stuck = event("stuck", 1);
         broker.deliver(&stuck).await;
-        until(&mut status, |status| status.blocked_by_handler).await;
+        until(&mut status, |status| status.obstacle() == Some(Obstacle::BlockedByHandler)).await;
         deliver_to_each(&broker, "healthy", 60).await;
         until(&mut status, |status| status.applied == 60).await;
         let report = format!("event {} is blocking its thread", stuck.context.event_id);
@@ -227,7 +227,8 @@ async fn blocked_thread_is_reported_while_other_aggregates_continue() {
         drop(release);
         // The attempt was abandoned, but its commit may have started before its task could be cancelled.
         until(&mut status, |status| {
-            status.applied + status.duplicates + status.parked == 61 && !status.blocked_by_handler
+            status.applied + status.duplicates + status.parked == 61
+                && status.obstacle() != Some(Obstacle::BlockedByHandler)
         })
         .await;
     }
@@ -255,5 +256,5 @@ async fn event_that_blocks_the_only_slot_is_quarantined_without_another_call() {
     broker.deliver(&event("stuck", 1)).await;
     deliver_to_each(&broker, "healthy", 10).await;
     let status = until(&mut consumer.status(), |status| status.applied == 10 && status.parked == 1).await;
-    assert!(status.blocked_by_handler);
+    assert_eq!(status.obstacle(), Some(Obstacle::BlockedByHandler));
 }

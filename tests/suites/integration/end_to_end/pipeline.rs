@@ -18,7 +18,7 @@ use outbox_runtime::{
         repair::{self, Audit, Change, Reason, Target},
     },
     aggregate::{Append as _, TxPolicy},
-    consumer::{ConsumerBuilder, ProjectionBuilder, effects::Effects, permanent, unavailable},
+    consumer::{ConsumerBuilder, ConsumerState, ProjectionBuilder, effects::Effects, permanent, unavailable},
     event::{Erased, SKIPPED_EVENT},
     replay::{Replay, Selection},
     transact,
@@ -606,7 +606,11 @@ impl Pipeline {
             Bus::Broker(broker) if !reference.reads_feed(role) => builder.start(broker.source()).await.unwrap(),
             _ => builder.start(self.feed.source()).await.unwrap(),
         };
-        consumer.status().wait_for(|status| status.source_connected).await.unwrap();
+        consumer
+            .status()
+            .wait_for(|status| status.health().ready && status.state() != ConsumerState::Standby)
+            .await
+            .unwrap();
         self.consumers.insert(role, (consumer, batches));
     }
 
@@ -619,7 +623,11 @@ impl Pipeline {
         };
         assert!(is_changed.unwrap());
         if let Some((consumer, _)) = self.consumers.get(&role) {
-            consumer.status().wait_for(|status| status.paused == paused).await.unwrap();
+            consumer
+                .status()
+                .wait_for(|status| status.health().ready && (status.state() == ConsumerState::Paused) == paused)
+                .await
+                .unwrap();
         }
     }
 

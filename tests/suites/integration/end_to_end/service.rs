@@ -4,7 +4,7 @@ use std::{future::pending, time::Duration};
 
 use outbox_runtime::{
     ServiceBuilder, ServiceError, ServiceStatus,
-    consumer::ConsumerError,
+    consumer::{ConsumerError, ConsumerState, Obstacle},
     prelude::*,
     relay::RelayError,
     testing::LocalBus,
@@ -234,7 +234,7 @@ async fn relay_only_and_consumer_only_services_are_independent() {
     assert_eq!(seen.applied, 1);
     assert!(consuming.status().health().live);
     drop(consuming);
-    until(&mut status, |status| status.ended).await;
+    until(&mut status, |status| status.state() == ConsumerState::Stopped).await;
 }
 
 /// Fails to connect until the token is cancelled.
@@ -396,14 +396,14 @@ async fn consumer_handle_stops_aborts_and_reports_failures() {
 
     let consumer = within(billing().start(bus.source("billing").unwrap())).await.unwrap();
     let status = consumer.status();
-    assert!(status.borrow().running);
+    assert!(status.borrow().health().live && status.borrow().obstacle() != Some(Obstacle::Starting));
     assert_eq!(within(consumer.run_until(async { 7 })).await.unwrap(), 7);
-    assert!(status.borrow().ended);
+    assert_eq!(status.borrow().state(), ConsumerState::Stopped);
 
     let consumer = within(billing().start(bus.source("billing").unwrap())).await.unwrap();
     let mut status = consumer.status();
     drop(consumer);
-    until(&mut status, |status| status.ended).await;
+    until(&mut status, |status| status.state() == ConsumerState::Stopped).await;
 
     let (sender, source) = tokio::sync::mpsc::channel::<Incoming>(1);
     drop(sender);

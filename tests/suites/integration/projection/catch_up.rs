@@ -10,6 +10,7 @@ use std::{
 
 use outbox_runtime::{
     admin::{self, ConsumerProgress},
+    consumer::ConsumerState,
     prelude::*,
 };
 use outbox_test_support::{
@@ -141,7 +142,10 @@ async fn abort_and_resume(db: &TestDb) -> ConsumerProgress {
     let progress = until_progress(db, |now| matches!(now, ConsumerProgress::CatchingUp { read: 1.., .. })).await;
     let ConsumerProgress::CatchingUp { read, .. } = progress else { panic!("{progress:?}") };
     let status = *first.status().borrow();
-    assert!(read <= 1_200 && status.catching_up && !status.caught_up, "{progress}: {status:?}");
+    assert!(
+        read <= 1_200 && status.state() == ConsumerState::CatchingUp && !status.caught_up,
+        "{progress}: {status:?}"
+    );
     drop(first);
     age(db, "consumer_instances", "expires_at", 1, "1 = 1").await;
 
@@ -229,7 +233,7 @@ async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: Tes
     move_all(&db).await;
     let projection = totals_then(&db, require_user).order_by_aggregate();
     let instance = start(&db, projection.retries(fast_retries().max_attempts(10_000))).await;
-    until(&mut instance.status(), |status| status.failures > 0 && !status.catching_up).await;
+    until(&mut instance.status(), |status| status.failures > 0 && status.state() == ConsumerState::Running).await;
     // The progress is assessed several times during this wait.
     let waiting = Projection::wait_until_caught_up(&db.conn, "totals", Duration::from_secs(3));
     assert!(!within(waiting).await.unwrap());

@@ -1,6 +1,11 @@
 //! A projection never claims to have caught up if it may lack events.
 
-use outbox_runtime::{admin::ConsumerProgress, consumer::RebuildError, prelude::*, transport::StartFrom};
+use outbox_runtime::{
+    admin::ConsumerProgress,
+    consumer::{ConsumerState, RebuildError},
+    prelude::*,
+    transport::StartFrom,
+};
 use outbox_test_support::{
     TestDb,
     bus::{bus, until_read},
@@ -31,7 +36,10 @@ async fn expired_events_make_a_projection_wait_while_its_service_runs(db: TestDb
     join(&db, 3..=3).await;
     order(&db, 1..=3).await;
     until(&mut service.status().consumer("mailer").unwrap(), |status| status.applied == 4).await;
-    until(&mut service.status().consumer("totals").unwrap(), |status| status.waiting && status.health().ready).await;
+    until(&mut service.status().consumer("totals").unwrap(), |status| {
+        status.state() == ConsumerState::Waiting && status.health().ready
+    })
+    .await;
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((0, 0), false));
     within(service.stop()).await.unwrap();
 

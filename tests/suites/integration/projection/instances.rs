@@ -1,6 +1,9 @@
 //! Several instances of a projection, and what its transactions may do.
 
-use outbox_runtime::{consumer::ConsumerError, prelude::*};
+use outbox_runtime::{
+    consumer::{ConsumerError, ConsumerState},
+    prelude::*,
+};
 use outbox_test_support::{
     Kind, TestDb,
     bus::{bus, until_read},
@@ -24,7 +27,7 @@ async fn standby_is_ready_and_takes_over_after_a_stop(db: TestDb) {
     let active = start(&db, totals(&db.conn)).await;
     caught_up(&active).await;
     let standby = start(&db, totals(&db.conn)).await;
-    assert!(until(&mut standby.status(), |status| status.standby).await.health().ready);
+    assert!(until(&mut standby.status(), |status| status.state() == ConsumerState::Standby).await.health().ready);
     order(&db, 1..=10).await;
     until_read(&db).await;
     assert_eq!(model(&db).await, (10, 20));
@@ -49,9 +52,9 @@ async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
     let frozen = pool.begin().await.unwrap();
     broker.deliver(&live[0]).await;
     let (successor, mut redelivery) = start_on_broker(totals(&db.conn).log(db.conn.clone())).await;
-    until(&mut successor.status(), |status| status.caught_up && !status.standby).await;
+    until(&mut successor.status(), |status| status.caught_up && status.state() == ConsumerState::Running).await;
     frozen.rollback().await.unwrap();
-    until(&mut stale.status(), |status| status.standby).await;
+    until(&mut stale.status(), |status| status.state() == ConsumerState::Standby).await;
     assert!(broker.no_more_acks());
     assert_eq!(model(&db).await, (1, 1));
     redelivery.settle(&live[0]).await;
@@ -65,7 +68,7 @@ async fn concurrent_projection_runs_on_every_instance(db: TestDb) {
     let projection = || totals_then(&db, require_user).log(db.conn.clone()).concurrency(4).retries(retries);
     let mut instances = [start_on_broker(projection()).await, start_on_broker(projection()).await];
     for (instance, broker) in &mut instances {
-        until(&mut instance.status(), |status| status.caught_up && !status.standby).await;
+        until(&mut instance.status(), |status| status.caught_up && status.state() == ConsumerState::Running).await;
         order(&db, 1..=1).await;
         broker.settle(&shop::publish(&db).await[0]).await;
     }

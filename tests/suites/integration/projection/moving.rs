@@ -1,6 +1,6 @@
 //! A consumer or projection moves from the feed to a broker, and back.
 
-use outbox_runtime::{Envelope, admin, prelude::*};
+use outbox_runtime::{Envelope, admin, consumer::ConsumerState, prelude::*};
 use outbox_test_support::{
     Kind, TestDb,
     bus::{bus, move_all, until_empty, until_read},
@@ -107,7 +107,7 @@ async fn instances_on_the_broker_stand_by_while_one_reads_the_feed(db: TestDb) {
     let old = start_on_feed(&db, &db, billing(&db)).await;
     publish(&db).await;
     let (new, mut broker) = start_on_queue(billing(&db)).await;
-    let status = until(&mut new.status(), |status| status.standby).await;
+    let status = until(&mut new.status(), |status| status.state() == ConsumerState::Standby).await;
     assert!(status.health().ready);
     join(&db, 2..=2).await;
     until(&mut old.status(), |status| status.applied == 2).await;
@@ -117,7 +117,7 @@ async fn instances_on_the_broker_stand_by_while_one_reads_the_feed(db: TestDb) {
     assert_applied_once(&db, 3).await;
 
     let restarted = start(&db, billing(&db)).await;
-    until(&mut new.status(), |status| status.standby).await;
+    until(&mut new.status(), |status| status.state() == ConsumerState::Standby).await;
     join(&db, 4..=4).await;
     until(&mut restarted.status(), |status| status.applied == 1).await;
     restarted.stop().await.unwrap();
@@ -212,7 +212,7 @@ async fn projection_keeps_its_progress_and_can_be_rebuilt(db: TestDb) {
     let old = start_on_feed(&db, &db, release()).await;
     publish(&db).await;
     let (new, mut broker) = start_on_broker(release()).await;
-    until(&mut new.status(), |status| status.standby).await;
+    until(&mut new.status(), |status| status.state() == ConsumerState::Standby).await;
     join(&db, 2..=2).await;
     db.until(IS_CURRENT, 1).await;
     old.stop().await.unwrap();

@@ -12,7 +12,7 @@ use outbox_runtime::{
         verify::{Action, Verdict},
     },
     aggregate::NotCancelSafe,
-    consumer::RebuildError,
+    consumer::{ConsumerState, RebuildError},
     prelude::*,
     retention::Retention,
 };
@@ -119,7 +119,8 @@ async fn projection_with_a_new_name_waits_and_names_the_owner_of_its_table(db: T
     within(instance.stop()).await.unwrap();
 
     let renamed = start(&db, journal.named(&db, "takings", Release::Old)).await;
-    let status = until(&mut renamed.status(), |status| status.waiting || status.caught_up).await;
+    let status =
+        until(&mut renamed.status(), |status| status.state() == ConsumerState::Waiting || status.caught_up).await;
     assert_eq!((revenue(&db).await, status.caught_up), (1_000, false));
     let progress = until_progress(&db, |progress| matches!(progress, ConsumerProgress::Waiting { .. })).await;
     assert!(["`journal`", "`revenue`"].iter().all(|name| progress.to_string().contains(name)), "{progress}");
@@ -141,7 +142,10 @@ async fn retention_that_is_deployed_with_a_consumer_deletes_nothing_before_its_c
         .cleanup_config(fast_cleanup())
         .consumer("archive", |consumer| consumer.start_from(StartFrom::Beginning).batch_size(64).on(archive));
     let service = within(Box::pin(service.start())).await.unwrap();
-    until(&mut service.status().consumer("archive").unwrap(), |status| status.waiting || status.caught_up).await;
+    until(&mut service.status().consumer("archive").unwrap(), |status| {
+        status.state() == ConsumerState::Waiting || status.caught_up
+    })
+    .await;
     assert_eq!(db.rows("archived_sales").await, 4_000);
     db.until("SELECT count(*) FROM outbox_events", 0).await;
 }

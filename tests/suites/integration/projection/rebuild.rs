@@ -5,7 +5,7 @@ use std::{future::pending, time::Duration};
 use futures_util::future::select_all;
 use outbox_runtime::{
     admin::{self, ConsumerProgress},
-    consumer::RebuildError,
+    consumer::{ConsumerState, RebuildError},
     prelude::*,
     transport::StartFrom,
 };
@@ -81,7 +81,7 @@ async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: T
         let live = shop::publish(&db).await;
         broker.deliver(&live[0]).await;
         frozen.rollback().await.unwrap();
-        until(&mut replica.status(), |status| status.standby).await;
+        until(&mut replica.status(), |status| status.state() == ConsumerState::Standby).await;
         broker.deliver(&live[0]).await;
         assert_eq!((model(&db).await, is_caught_up(&db).await), ((0, 0), false));
         gate.open();

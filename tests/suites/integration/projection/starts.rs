@@ -1,7 +1,12 @@
 //! Where a consumer starts, and how it is renamed.
 
 use chrono::Utc;
-use outbox_runtime::{admin, consumer::ConsumerError, prelude::*, transport::StartFrom};
+use outbox_runtime::{
+    admin,
+    consumer::{ConsumerError, ConsumerState},
+    prelude::*,
+    transport::StartFrom,
+};
 use outbox_test_support::{
     TestDb,
     bus::{bus, move_all, until_read},
@@ -46,7 +51,7 @@ async fn late_consumer_waits_until_it_is_given_a_start(db: TestDb) {
     assert_waits_for(&db, "start_from").await;
     order(&db, 3..=3).await;
     move_all(&db).await;
-    assert!(until(&mut instance.status(), |status| status.waiting).await.health().ready);
+    assert!(until(&mut instance.status(), |status| status.state() == ConsumerState::Waiting).await.health().ready);
     assert_eq!((db.count(BILLS).await, admin::subscriptions(&db.conn).await.unwrap()[0].backlog), (0, 1));
     admin::start_consumer(&db.conn, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
     assert_billed(&db, 3).await;
@@ -137,7 +142,12 @@ async fn returning_consumer_keeps_its_start_while_it_waits(db: TestDb) {
         .await;
     for _ in 0..2 {
         let instance = start(&db, mailer()).await;
-        assert!(until(&mut instance.status(), |status| status.waiting || status.caught_up).await.waiting);
+        assert_eq!(
+            until(&mut instance.status(), |status| status.state() == ConsumerState::Waiting || status.caught_up)
+                .await
+                .state(),
+            ConsumerState::Waiting
+        );
         instance.stop().await.unwrap();
     }
     catch_up(&db, mailer().join_mid_stream(true)).await;
@@ -150,7 +160,7 @@ async fn older_release_stands_by_at_an_unknown_kind_and_keeps_unknown_fields(db:
     db.run("UPDATE consumer_registry SET record = json_set(record, '$.kind', 'novel', '$.added', 1)").await;
     order(&db, 1..=2).await;
     let instance = start(&db, worker(&db, "billing")).await;
-    assert!(until(&mut instance.status(), |status| status.waiting).await.health().ready);
+    assert!(until(&mut instance.status(), |status| status.state() == ConsumerState::Waiting).await.health().ready);
     assert_waits_for(&db, "novel").await;
     assert_eq!(db.count(BILLS).await, 0);
 

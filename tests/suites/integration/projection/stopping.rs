@@ -8,7 +8,7 @@ use outbox_runtime::{
         repair::{Change, Reason},
         verify::{Verdict, Verify},
     },
-    consumer::{ConsumerError, permanent, unavailable},
+    consumer::{ConsumerError, ConsumerState, permanent, unavailable},
     prelude::*,
 };
 use outbox_test_support::{
@@ -140,7 +140,7 @@ async fn fixed_release_waits_for_neither_the_lease_nor_the_next_retry(db: TestDb
     let old = start(&db, failing(&db).lease(HOUR).retries(slow())).await;
     caught_up(&old).await;
     let new = start(&db, journal(&db).retries(slow())).await;
-    until(&mut new.status(), |status| status.standby).await;
+    until(&mut new.status(), |status| status.state() == ConsumerState::Standby).await;
     join(&db, 1..=3).await;
     until_current(&db).await;
     assert_eq!(applied(&db).await, "1 2 3");

@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     admin::unstable::{InboxPolicy, remove_consumer},
-    consumer::{ConsumerError, RebuildError, RebuildReport},
+    consumer::{ConsumerError, ConsumerState, RebuildError, RebuildReport},
     prelude::*,
 };
 use outbox_test_support::{
@@ -48,7 +48,7 @@ async fn first_start_waits_until_its_table_is_empty(db: TestDb) {
     db.run("INSERT INTO totals VALUES (1, 7)").await;
     let instance = start(&db, totals(&db.conn)).await;
     assert_waits_for(&db, "totals`").await;
-    until(&mut instance.status(), |status| status.waiting && status.health().ready).await;
+    until(&mut instance.status(), |status| status.state() == ConsumerState::Waiting && status.health().ready).await;
     order(&db, 1..=1).await;
     assert_eq!(model(&db).await, (1, 7));
 

@@ -6,6 +6,7 @@ use std::{io::read_to_string, time::Duration};
 
 use outbox_runtime::{
     admin::Sampler,
+    consumer::Obstacle,
     notify::{Notifications, Notifier},
     prelude::*,
     retention::{CleanupConfig, Retention},
@@ -37,7 +38,7 @@ async fn assert_quiet(db: DatabaseConnection) {
     let consumer = Consumer::builder(db.clone(), "billing").inbox_retention(day);
     let mut consumed = consumer.status();
     tokio::spawn(consumer.cleanup_config(cleanup).on(handle).run(bus.source("billing").unwrap()));
-    until(&mut consumed, |status| status.running).await;
+    until(&mut consumed, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
     let _notifier = (backend == DbBackend::Postgres).then(|| Notifier::start(&db));
     let relay = Relay::builder(db.clone(), bus)
         .lease(Duration::from_secs(2))

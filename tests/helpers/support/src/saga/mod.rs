@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use outbox_runtime::{
     Consumer, DomainEvent, Envelope, Payload as _,
     admin::sagas::{self, SagaInstance},
-    consumer::{ConsumerError, ConsumerStatus},
+    consumer::{ConsumerError, ConsumerStatus, Obstacle},
     event::CAUSATION_HEADER,
     saga::{Saga, SagaBuilder},
 };
@@ -70,7 +70,7 @@ impl Orchestrator {
             let mut status = consumer.status();
             let (broker, source) = Broker::new();
             let task = tokio::spawn(consumer.run(source));
-            until(&mut status, |status| status.running).await;
+            until(&mut status, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
             Self { broker, status, db: db.clone(), task }
         })
     }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use outbox_runtime::{
     Delivery, Service, Tx,
     aggregate::{Append as _, SaveError, TxPolicy},
-    consumer::ConsumerBuilder,
+    consumer::{ConsumerBuilder, ConsumerState},
     transact,
 };
 use peer_driver::{Change, Contender, Handler, Settings};
@@ -52,7 +52,7 @@ impl Contender for Ours {
         let service = builder.start().await?;
         for handler in Handler::all(settings) {
             let mut status = service.status().consumer(&handler.name()).context("unknown consumer")?;
-            status.wait_for(|status| status.source_connected && !status.catching_up).await?;
+            status.wait_for(|status| status.state() == ConsumerState::Running).await?;
         }
         Ok(Self { service: Some(service), ..ours })
     }
