@@ -34,7 +34,7 @@ use crate::{
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
     retention::{CleanupConfig, LogRetention, Retention},
     store::{
-        migrations::{check_outbox, pin_schemas},
+        migrations::{check_outbox, has_outbox, pin_schemas},
         outbox::{firing, mover, producer, subscriptions::feed_state},
         stats::database,
     },
@@ -193,6 +193,7 @@ pub struct ServiceBuilder {
     /// The options from `relay`. The transport may still change, so the relay gets its publisher at the start.
     relay: Option<Box<RelayBuilder>>,
     omits_relay: bool,
+    omits_timers: bool,
     /// Unused if there is a relay, which has its own copy.
     retention: LogRetention,
     /// A consumer without a source gets one from the transport at the start.
@@ -226,7 +227,8 @@ impl ServiceBuilder {
     }
 
     /// Also publishes the events to `broker`, while the service's consumers and projections continue to read its
-    /// [`DatabaseBus`]. [`start`](Self::start) fails if the service already has a broker.
+    /// [`DatabaseBus`]. [`start`](Self::start) fails if the service already has a broker, or is built
+    /// [`without_relay`](Self::without_relay).
     ///
     /// This adds a relay [beside the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. The relay
     /// publishes the events since its first start. If the call is removed again, they wait for a relay until that is
@@ -281,10 +283,23 @@ impl ServiceBuilder {
 
     /// Omits the service's relay, for a process that only consumes or whose outbox is published by another process.
     ///
-    /// With any transport, the service then fires no timers except its [recurring events](Self::recurring).
-    /// It still applies its [retention](Self::retention).
+    /// The service still applies its [retention](Self::retention). If its database has an outbox at the start, it also
+    /// fires the timers, unless you call [`without_timers`](Self::without_timers).
+    ///
+    /// [`start`](Self::start) fails if the database role cannot read those timers, or if the service also calls
+    /// [`publish_to`](Self::publish_to), which needs the relay.
     pub fn without_relay(mut self) -> Self {
         self.omits_relay = true;
+        self
+    }
+
+    /// Leaves the timers of the service's outbox to other processes, for example because its database role cannot
+    /// append events. This does not affect [`recurring`](Self::recurring) or [`add_timers`](Self::add_timers).
+    ///
+    /// A relay always fires timers. With a broker, [`start`](Self::start) therefore fails unless you also call
+    /// [`without_relay`](Self::without_relay).
+    pub fn without_timers(mut self) -> Self {
+        self.omits_timers = true;
         self
     }
 
@@ -399,12 +414,12 @@ impl ServiceBuilder {
         self
     }
 
-    /// Fires the timers of the outbox in `db`. Relays and services with the database transport do that, so this is only
+    /// Fires the timers of the outbox in `db`. Relays and services do that for their own database, so this is only
     /// needed with [Debezium](crate::admin::debezium). Any number of processes can fire the timers of one outbox.
     pub fn add_timers(mut self, db: DatabaseConnection) -> Self {
         #[cfg(feature = "testing")]
-        self.components.duties.push(Ok((db.clone(), Duty::Timers)));
-        self.components.helpers.push(Box::pin(start_timers(db)));
+        self.components.duties.push(Ok((db.clone(), Duty::Debezium)));
+        self.components.add_timers(db);
         self
     }
 
@@ -452,7 +467,7 @@ impl ServiceBuilder {
 
     fn start_boxed(self) -> BoxFuture<'static, Result<Service, ServiceError>> {
         Box::pin(async move {
-            let components = self.into_components()?;
+            let components = self.into_components().await?;
             components.start().await
         })
     }
@@ -466,20 +481,32 @@ impl ServiceBuilder {
     /// Returns a future that checks the configuration like [`start`](Self::start), but starts nothing.
     #[cfg(feature = "testing")]
     pub(crate) fn into_blueprint(self) -> BoxFuture<'static, Result<Blueprint, ServiceError>> {
-        let components = self.into_components();
-        Box::pin(async move { components?.into_blueprint().await })
+        Box::pin(async move {
+            let components = self.into_components().await?;
+            components.into_blueprint().await
+        })
     }
 
     /// Creates the publisher and the sources. Drops the transport, because a `LocalBus` must close with its relay.
-    fn into_components(mut self) -> Result<Components, ServiceError> {
+    async fn into_components(mut self) -> Result<Components, ServiceError> {
         if let Some(error) = self.components.error.take() {
             return Err(error);
+        }
+        if self.omits_relay && self.beside_feed.is_some() {
+            let problem = "`publish_to` needs the relay that `without_relay` omits; remove one of these calls";
+            return Err(ServiceError::InvalidConfig(problem.into()));
         }
         let db = self.components.outbox.clone();
         let transport =
             self.transport.take().unwrap_or_else(|| Box::new(DatabaseBus::new(db.clone().unwrap_or_default())));
         match db {
-            Some(db) if self.omits_relay => self.components.add_retention(db, self.retention.clone())?,
+            Some(db) if self.omits_relay => {
+                self.components.add_retention(db.clone(), self.retention.clone())?;
+                if !self.omits_timers && Box::pin(has_outbox(&db)).await? {
+                    Box::pin(check_timer_access(&db)).await?;
+                    self.components.add_timers(db);
+                }
+            }
             Some(db) => self.add_publishing(db, transport.publisher().map_err(ServiceError::Transport)?)?,
             None => {}
         }
@@ -508,9 +535,16 @@ impl ServiceBuilder {
                 #[cfg(feature = "testing")]
                 self.components.duties.push(Ok((db.clone(), Duty::Feed)));
                 self.components.helpers.push(Box::pin(start_feed(db.clone())));
+                if !self.omits_timers {
+                    self.components.add_timers(db.clone());
+                }
                 return self.components.add_retention(db, self.retention.clone());
             }
         };
+        if self.omits_timers {
+            let problem = "a relay always fires timers; remove `without_timers`, or also call `without_relay`";
+            return Err(ServiceError::InvalidConfig(problem.into()));
+        }
         self.components.add_relay(relay);
         // `ServiceStatus::relay` returns the first one.
         self.components.relays.rotate_right(1);
@@ -521,16 +555,25 @@ impl ServiceBuilder {
 /// Completes when a running component has stopped.
 type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 
-/// Runs the startup checks of the database transport, and fires timers.
+/// Runs the startup checks of the database transport. Its sources move the events, so there is no task to stop.
 async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
     check_feed(&db).await?;
-    start_timers(db).await
+    Ok(Box::pin(std::future::ready(Ok(()))))
 }
 
 async fn check_feed(db: &DatabaseConnection) -> Result<(), ServiceError> {
     check_emitted_events()?;
     check_outbox(db).await?;
     Ok(mover::check_settings(db).await?)
+}
+
+/// Refuses a role that may only consume, whose timer task would fail at every poll.
+async fn check_timer_access(db: &DatabaseConnection) -> Result<(), ServiceError> {
+    if StoreError::unless_denied(firing::next_due(db).await)?.is_none() {
+        let problem = "the database role cannot fire timers; grant it a relay's privileges, or call `without_timers`";
+        return Err(ServiceError::InvalidConfig(problem.into()));
+    }
+    Ok(())
 }
 
 async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
@@ -601,15 +644,18 @@ async fn prepare_verification(
     Ok(())
 }
 
-/// The work of a service on an outbox. Each kind includes firing its timers.
+/// The work of a service on an outbox.
 #[cfg(feature = "testing")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Duty {
+    /// Includes firing the timers.
     Relay,
     /// Stores the setting that allows a relay beside the feed.
     Fanout,
     Feed,
     Timers,
+    /// Expects Debezium to publish the events, unless the outbox uses the feed.
+    Debezium,
 }
 
 /// The components of a service without their transports, for a test that runs them itself.
@@ -665,6 +711,12 @@ impl Components {
             self.relayed.push(relay.database().clone());
         }
         self.relays.push(relay.start_after(Some(self.connected.clone())));
+    }
+
+    fn add_timers(&mut self, db: DatabaseConnection) {
+        #[cfg(feature = "testing")]
+        self.duties.push(Ok((db.clone(), Duty::Timers)));
+        self.helpers.push(Box::pin(start_timers(db)));
     }
 
     /// Refuses a relay and a subscription that exclude each other. The relay starts last, so neither would notice.

@@ -5,7 +5,8 @@
 //!
 //! - Events have the state `delegated`, because the library cannot know whether they have reached Kafka.
 //! - [`Cleanup`](super::Cleanup) deletes only events that the connector has confirmed.
-//! - Timers fire only while a process runs [`add_timers`](crate::ServiceBuilder::add_timers) or `outbox timers run`.
+//! - Timers fire only while a process runs a service on this database,
+//!   [`add_timers`](crate::ServiceBuilder::add_timers) or `outbox timers run`.
 //! - Events are never retried, quarantined or repaired on the producer's side.
 
 use std::collections::BTreeMap;

@@ -6,11 +6,12 @@ use chrono::{DateTime, Utc};
 use futures_util::future::join_all;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
+    MigrateOptions, ServiceError,
     admin::{self, AdminError, debezium, unstable::Severity},
     aggregate::{NotCancelSafe, SaveError, Timer, with_tenant},
     event::EventOf,
     prelude::*,
-    testing::{LocalBus, MockOutbox},
+    testing::{LocalBus, MockOutbox, TestService},
 };
 use outbox_test_support::{
     Failed, Kind, RETRY, TestDb,
@@ -112,7 +113,7 @@ async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
 /// Starts a service that only fires timers.
 async fn start_timers(db: &TestDb) -> Service {
     let service = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap()).without_relay();
-    service.add_timers(db.conn.clone()).start().await.unwrap()
+    service.without_timers().add_timers(db.conn.clone()).start().await.unwrap()
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -143,6 +144,65 @@ async fn service_with_the_database_transport_fires_timers(db: TestDb) {
     assert!(service.status().relay().is_none());
     assert_eq!((logged(&db, "number").await, db.rows("outbox_relays").await), (vec![(1, 7)], 0));
     service.stop().await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn service_without_a_relay_fires_timers_unless_they_are_turned_off(db: TestDb) {
+    let new = || Service::builder(db.conn.clone());
+    schedule::<Alarm>(&db, 1, "wake", earlier(), rang(7)).await;
+    for builder in [new(), new().without_relay()] {
+        let service = builder.without_timers().start().await.unwrap();
+        // A timer task polls as soon as it starts.
+        sleep(Duration::from_millis(300)).await;
+        service.stop().await.unwrap();
+        assert_eq!(db.count(WAITING).await, 1);
+    }
+    let service = new().without_relay().start().await.unwrap();
+    db.until(WAITING, 0).await;
+    service.stop().await.unwrap();
+    assert_eq!(logged(&db, "number").await, [(1, 7)]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn test_service_without_a_relay_fires_timers_but_publishes_nothing(db: TestDb) {
+    let new = || Service::builder(db.conn.clone());
+    let consuming = || new().transport(LocalBus::new(["billing"]).unwrap()).without_relay();
+    schedule::<Alarm>(&db, 1, "wake", earlier(), rang(7)).await;
+    for (builder, fired) in [(new().without_timers(), 0), (consuming().without_timers(), 0), (consuming(), 1)] {
+        let app = Box::pin(TestService::new(builder)).await.unwrap();
+        app.settle().await.unwrap();
+        assert_eq!((db.count(WAITING).await, db.rows("outbox_pending").await), (1 - fired, fired));
+    }
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn service_without_a_relay_starts_with_only_an_inbox(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    MigrateOptions::default().inbox_only().run(&db.conn).await.unwrap();
+    let new = || Service::builder(db.conn.clone()).without_relay();
+    new().start().await.unwrap().stop().await.unwrap();
+    Box::pin(TestService::new(new())).await.unwrap().settle().await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn options_that_contradict_a_relay_are_refused(db: TestDb) {
+    let new = || Service::builder(db.conn.clone());
+    let broker = || LocalBus::new(["billing"]).unwrap();
+    let cases = || {
+        [
+            (new().without_relay().publish_to(broker()), "`publish_to`"),
+            (new().publish_to(broker()).without_relay(), "`publish_to`"),
+            (new().without_timers().transport(broker()), "`without_timers`"),
+        ]
+    };
+    for (builder, option) in cases() {
+        let result = builder.start().await;
+        assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains(option)), "{result:?}");
+    }
+    for (builder, option) in cases() {
+        let error = anyhow::Error::new(Box::pin(TestService::new(builder)).await.unwrap_err());
+        assert!(format!("{error:#}").contains(option), "{error:#}");
+    }
 }
 
 #[databases(sqlite, postgres, mariadb)]

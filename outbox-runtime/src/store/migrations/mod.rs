@@ -211,6 +211,12 @@ impl Schema {
     }
 }
 
+/// Returns whether the database has an outbox. MySQL hides it from a role without any privilege on `outbox_meta`.
+pub(crate) async fn has_outbox(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    let statement = Dialect::of(db)?.table_exists(Schema::Outbox.meta_table());
+    Ok(autocommit::query_one(db, &statement).await?.is_some())
+}
+
 /// Checks that a component may start on the outbox, and returns the number of lanes.
 pub(crate) async fn check_outbox(db: &DatabaseConnection) -> Result<u16, StoreError> {
     let lanes: i32 = Schema::Outbox.read_meta_at_startup(db).await?.get("lanes")?;

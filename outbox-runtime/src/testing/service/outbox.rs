@@ -46,13 +46,13 @@ impl Outbox {
     }
 
     pub(super) fn fires_timers(&self) -> bool {
-        !self.duties.is_empty()
+        self.duties.contains(&Duty::Relay) || self.duties.contains(&Duty::Timers)
     }
 
-    /// Returns whether the events go to the broker. If a service only fires the timers, Debezium publishes them.
+    /// Returns whether the events go to the broker.
     fn is_relayed(&self) -> bool {
         self.duties.contains(&Duty::Relay)
-            || (self.fires_timers() && !self.duties.contains(&Duty::Feed) && self.last.is_none())
+            || (self.duties.contains(&Duty::Debezium) && !self.duties.contains(&Duty::Feed) && self.last.is_none())
     }
 
     /// Takes over the relay's backlog. Beside the feed, a relay moves events even if no consumer reads them.

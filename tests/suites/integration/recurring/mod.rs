@@ -54,7 +54,7 @@ async fn appended(db: &TestDb) -> Vec<Time> {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn aborted_replicas_append_each_occurrence_once(db: TestDb) {
-    let replicas = || join_all([(); 3].map(|()| release(&db, interval(1)).without_relay().start()));
+    let replicas = || join_all([(); 3].map(|()| release(&db, interval(1)).without_relay().without_timers().start()));
     for replica in replicas().await {
         replica.unwrap().stop().await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! The privileges of recurring events and external indexes.
+//! The privileges of timers, recurring events and external indexes.
 
 use anyhow::Result;
 use outbox_runtime::{
@@ -73,6 +73,22 @@ async fn writer_and_relay_privileges_are_sufficient_for_recurring_events() {
             service.stop().await.unwrap();
             advance_clock(&fixture.db.conn, HOUR).await.unwrap();
         }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn service_with_only_consumer_privileges_must_turn_timers_off() {
+    on_both_databases(false, async |fixture| {
+        for statement in grants::statements("\n## Reading a log\n", false) {
+            fixture.db.run(&fixture.prefix_roles(&statement)).await;
+        }
+        let client = fixture.login_as(&["outbox_consumer"]).await.db;
+        let new = || Service::builder(client.clone()).without_relay();
+        let error = new().start().await.unwrap_err();
+        assert!(error.to_string().contains("`without_timers`"), "{error:?}");
+        new().without_timers().start().await.unwrap().stop().await.unwrap();
     })
     .await;
 }
