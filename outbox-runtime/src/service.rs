@@ -25,8 +25,8 @@ use crate::{
     admin::periodic::{self, Target},
     aggregate::Append,
     consumer::{
-        Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask, Projection,
-        ProjectionBuilder,
+        Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask, ExternalIndex, Index,
+        Projection, ProjectionBuilder, kind::HasTables,
     },
     db::StoreError,
     event::{BoxError, DuplicateEventError, EventOf, check_emitted_events},
@@ -341,9 +341,32 @@ impl ServiceBuilder {
 
     /// Adds a [`Projection`], like [`consumer`](Self::consumer). With a broker, give it a [log](ConsumerBuilder::log)
     /// and call [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate).
-    pub fn projection(mut self, name: &str, configure: impl FnOnce(ProjectionBuilder) -> ProjectionBuilder) -> Self {
+    pub fn projection<K: HasTables>(
+        mut self,
+        name: &str,
+        configure: impl FnOnce(ProjectionBuilder) -> ConsumerBuilder<K>,
+    ) -> Self {
         let projection = configure(Projection::builder(self.database("projection"), name));
         self.consumers.push((projection.into(), None));
+        self
+    }
+
+    /// Adds an [`Index`] that keeps a search index or cache up to date. See [`consumer`](Self::consumer) for the
+    /// requirements on `name`.
+    pub fn index(self, name: &str, index: impl ExternalIndex) -> Self {
+        self.index_with(name, index, |index| index)
+    }
+
+    /// Like [`index`](Self::index), with the options that `configure` sets. With a broker, give the index a
+    /// [log](ConsumerBuilder::log) and call `order_by_aggregate`.
+    pub fn index_with(
+        mut self,
+        name: &str,
+        index: impl ExternalIndex,
+        configure: impl FnOnce(ConsumerBuilder<Index>) -> ConsumerBuilder<Index>,
+    ) -> Self {
+        let index = configure(Index::builder(self.database("index"), name, index));
+        self.consumers.push((index.into(), None));
         self
     }
 
@@ -405,7 +428,7 @@ impl ServiceBuilder {
         self
     }
 
-    /// Adds a consumer or projection with its own database and source.
+    /// Adds a consumer, projection or index with its own database and source.
     ///
     /// [`start`](Self::start) fails if its name is repeated, because consumers with one name and one database would
     /// discard each other's events as duplicates. Use separate services to run one consumer on several databases.

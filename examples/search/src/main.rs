@@ -59,7 +59,7 @@ async fn serve(directory: &Path) -> Result<()> {
     let service = Service::builder(db.clone())
         .transport(DatabaseBus::new(db).lease(LEASE))
         // The backfill covers every row, so the index does not need events that have expired.
-        .projection(index::NAME, |projection| projection.index(search).accept_partial_history(true).lease(LEASE));
+        .index_with(index::NAME, search, |index| index.accept_partial_history(true).lease(LEASE));
     let service = Box::pin(service.start()).await?;
     Ok(Box::pin(service.run_until(pending::<()>())).await?)
 }

@@ -5,7 +5,7 @@
 //! cases the delivery is acknowledged only after the commit.
 //!
 //! A [`Projection`] derives tables from events, and can do so again. A [`Consumer`] acts on each event once, and can
-//! emit events or call other systems through [`effects`].
+//! emit events or call other systems through [`effects`]. An [`Index`] copies current rows to another system.
 
 pub(crate) mod api;
 pub(crate) mod base;
@@ -22,7 +22,8 @@ pub(crate) mod stepping;
 
 pub(crate) use api::control::{ConsumerControl, ConsumerTask};
 pub use api::{
-    builder::{Consumer, ConsumerBuilder, Projection, ProjectionBuilder},
+    builder::{Consumer, ConsumerBuilder, Index, Projection, ProjectionBuilder},
+    kind,
     settings::ConsumerSettings,
 };
 pub use base::{

@@ -13,6 +13,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     control::{ConsumerControl, ConsumerTask},
+    kind::{ByAggregate, HasConcurrency, HasHandlers, HasTables},
     settings::ConsumerSettings,
 };
 use crate::{
@@ -179,7 +180,7 @@ impl Consumer {
 /// [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate) for the alternative, which brokers require.
 ///
 /// It must declare its tables with [`entity`](ConsumerBuilder::entity), [`table`](ConsumerBuilder::table) or
-/// [`unmanaged_tables`](ConsumerBuilder::unmanaged_tables), unless it maintains an [`index`](ConsumerBuilder::index).
+/// [`unmanaged_tables`](ConsumerBuilder::unmanaged_tables). For a read model outside the database, use an [`Index`].
 ///
 /// ```
 /// use outbox_runtime::{Envelope, prelude::*};
@@ -241,6 +242,44 @@ impl Projection {
     }
 }
 
+/// A reader that keeps an [`ExternalIndex`] up to date. Add one with
+/// [`ServiceBuilder::index`](crate::ServiceBuilder::index).
+///
+/// It makes one call at a time. A backlog uses full batches of [`batch_size`](ConsumerBuilder::batch_size) events, 256
+/// by default, however long a call takes. The [`handler_timeout`](ConsumerBuilder::handler_timeout) applies to each call
+/// of a method. A timeout or a failed call is an outage, which is retried without a limit. Neither outages nor crashes
+/// quarantine an event. Nothing is sent from a [copy](crate::admin::set_copy) of the database.
+///
+/// It catches up, stops and reports its progress like a [`Projection`], but has no handlers or tables. To rebuild an
+/// index, fill a new one under a new name.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Index;
+
+impl Index {
+    /// Returns a builder for a reader that maintains `index`. See [`Consumer::builder`] for the requirements on `name`.
+    pub fn builder(
+        db: DatabaseConnection,
+        name: impl Into<String>,
+        index: impl ExternalIndex,
+    ) -> ConsumerBuilder<Self> {
+        let mut builder = Projection::builder(db, name).batch_size(MAX_BATCH_SIZE);
+        builder.handlers.add_index(index);
+        builder.config.is_index = true;
+        builder.into_kind()
+    }
+}
+
+impl HasHandlers for Consumer {}
+impl HasHandlers for Projection {}
+impl HasHandlers for ByAggregate {}
+
+impl HasTables for Projection {}
+impl HasTables for ByAggregate {}
+
+impl HasConcurrency for Consumer {}
+impl HasConcurrency for ByAggregate {}
+
 /// Configures and starts a [`Projection`].
 ///
 /// It has no `effects` or `saga`, because a rebuild would repeat them:
@@ -253,7 +292,8 @@ impl Projection {
 /// ```
 pub type ProjectionBuilder = ConsumerBuilder<Projection>;
 
-/// Configures and starts a [`Consumer`] or a [`Projection`], as selected by `K`.
+/// Configures and starts a [`Consumer`], a [`Projection`] or an [`Index`]. The [kind](crate::consumer::kind) `K`
+/// determines which options are available.
 #[must_use = "a consumer runs after `start(source).await`"]
 #[derive(derive_more::Debug)]
 #[debug("ConsumerBuilder {{ name: {name:?}, config: {config:?}, .. }}")]
@@ -267,14 +307,28 @@ pub struct ConsumerBuilder<K = Consumer> {
     kind: PhantomData<fn() -> K>,
 }
 
-/// Lets both kinds share a list. The result is still a projection, and fails to start with the options of a consumer.
-impl From<ProjectionBuilder> for ConsumerBuilder {
-    fn from(projection: ProjectionBuilder) -> Self {
-        projection.into_consumer()
+/// Lets all kinds share a list. The result is still a projection, and fails to start with the options of a consumer.
+impl<K: HasTables> From<ConsumerBuilder<K>> for ConsumerBuilder {
+    fn from(projection: ConsumerBuilder<K>) -> Self {
+        projection.into_kind()
     }
 }
 
-impl ConsumerBuilder<Projection> {
+/// Lets all kinds share a list. The result is still an index, and fails to start with the options of a consumer.
+impl From<ConsumerBuilder<Index>> for ConsumerBuilder {
+    fn from(index: ConsumerBuilder<Index>) -> Self {
+        index.into_kind()
+    }
+}
+
+/// Lets a function return a projection with either order. The result keeps its order and concurrency.
+impl From<ConsumerBuilder<ByAggregate>> for ProjectionBuilder {
+    fn from(projection: ConsumerBuilder<ByAggregate>) -> Self {
+        projection.into_kind()
+    }
+}
+
+impl<K: HasTables> ConsumerBuilder<K> {
     /// Declares a table that only this projection writes, as `name` or `schema.name` without quotes. Call this for each
     /// one.
     ///
@@ -306,30 +360,24 @@ impl ConsumerBuilder<Projection> {
         self
     }
 
-    /// Makes the projection maintain a read model outside the database, in place of tables and handlers.
-    ///
-    /// It makes one call at a time. A backlog uses full batches of [`batch_size`](Self::batch_size) events, 256 by
-    /// default, however long a call takes. The [`handler_timeout`](Self::handler_timeout) applies to each call of a
-    /// method. A timeout or a failed call is an outage, which is retried without a limit. Neither outages nor
-    /// crashes quarantine an event. Nothing is sent from a [copy](crate::admin::set_copy) of the database.
-    ///
-    /// Startup fails if the projection also has a handler, middleware, a table or a `concurrency` above 1. To rebuild
-    /// the index, fill a new one from a projection with a new name.
-    pub fn index(mut self, index: impl ExternalIndex) -> Self {
-        self.config.batch_size.get_or_insert(MAX_BATCH_SIZE);
-        self.handlers.add_index(index);
-        self.config.is_index = true;
-        self
-    }
-
     /// Keeps only the order within each aggregate, so that a failure delays one aggregate instead of stopping the
     /// projection. **The handlers must give the same result for any order between aggregates.**
     ///
-    /// Without this, startup refuses a broker, a [`concurrency`](Self::concurrency) above 1, a second [log](Self::log),
-    /// and an inbox outside the database of the transport. After you remove the call, the projection needs a rebuild.
-    pub fn order_by_aggregate(mut self) -> Self {
+    /// Without this, startup refuses a broker, a second [log](Self::log), and an inbox outside the database of the
+    /// transport. After you remove the call, the projection needs a rebuild.
+    ///
+    /// The returned builder also offers [`concurrency`](Self::concurrency). A service accepts it as it is, and `into`
+    /// converts it to a [`ProjectionBuilder`]:
+    ///
+    /// ```
+    /// # use outbox_runtime::prelude::*;
+    /// fn totals(projection: ProjectionBuilder) -> ProjectionBuilder {
+    ///     projection.table("totals").order_by_aggregate().concurrency(4).into()
+    /// }
+    /// ```
+    pub fn order_by_aggregate(mut self) -> ConsumerBuilder<ByAggregate> {
         self.config.orders_by_aggregate = true;
-        self
+        self.into_kind()
     }
 
     /// Makes a [rebuild](Self::rebuild) apply the original events, even if an operator has skipped or replaced them
@@ -413,10 +461,23 @@ impl ConsumerBuilder<Projection> {
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
     {
-        if self.handlers.index.is_some() {
-            return Err(RebuildError::ExternalIndex);
-        }
-        Box::pin(rebuild::run(self.into_consumer().into_processor()?, reset)).await
+        Box::pin(rebuild::run(self.into_kind::<Consumer>().into_processor()?, reset)).await
+    }
+}
+
+impl ConsumerBuilder<Index> {
+    /// Lets a failure delay one aggregate instead of stopping the index. The documents are equally correct.
+    ///
+    /// Without this, startup refuses a broker, a second [log](Self::log), and an inbox outside the database of the
+    /// transport.
+    pub fn order_by_aggregate(self) -> Self {
+        self.into_kind::<Projection>().order_by_aggregate().into_kind()
+    }
+
+    /// Sets whether to catch up although the logs lack events, for example after retention. Defaults to `false`. A row
+    /// without an event in the logs then has no document until its next event.
+    pub fn accept_partial_history(self, accept: bool) -> Self {
+        self.into_kind::<Projection>().accept_partial_history(accept).into_kind()
     }
 }
 
@@ -630,7 +691,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     /// Sets the options that are present in `settings`, as if by calling their methods here. Other options keep their
-    /// values. Limits are checked at startup, as usual.
+    /// values. Startup checks the limits, and refuses a value that this kind of reader does not support.
     pub fn settings(mut self, settings: ConsumerSettings) -> Self {
         apply_settings!(
             self,
@@ -639,7 +700,6 @@ impl<K: 'static> ConsumerBuilder<K> {
                 park_unknown_types,
                 skip_older_versions,
                 upgrade_retry_interval,
-                concurrency,
                 rate_limit,
                 handler_timeout,
                 shutdown_timeout,
@@ -652,6 +712,7 @@ impl<K: 'static> ConsumerBuilder<K> {
             ]
         );
         let config = &mut self.config;
+        config.concurrency = settings.concurrency.map(|deliveries| deliveries.max(1)).or(config.concurrency);
         config.order = settings.order.unwrap_or(config.order);
         config.start_from = settings.start_from.or(config.start_from);
         config.join_mid_stream = settings.join_mid_stream.or(config.join_mid_stream);
@@ -710,13 +771,16 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Sets the maximum number of deliveries or batches processed concurrently. Events of one aggregate run
     /// sequentially. Defaults to 16 and must not exceed 65,536; 0 is treated as 1.
     ///
-    /// A [`Projection`] defaults to 1. More requires [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate), and
-    /// makes all of its instances active.
+    /// A [`Projection`] has this option only after [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate), and
+    /// defaults to 1. More makes all of its instances active.
     ///
     /// Each transaction uses one pooled connection. The consumers that share a pool leave one connection free, and each
     /// has one for itself if the pool is large enough. They also leave up to three for consumers that start later. A
     /// small pool therefore lowers the effective limit: a single consumer uses at most 7 of 10 connections.
-    pub fn concurrency(mut self, deliveries: usize) -> Self {
+    pub fn concurrency(mut self, deliveries: usize) -> Self
+    where
+        K: HasConcurrency,
+    {
         self.config.concurrency = Some(deliveries.max(1));
         self
     }
@@ -901,7 +965,10 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// }
     /// ```
     #[doc(alias("subscribe", "event handler", "event listener"))]
-    pub fn on<E: EventSet + Send + 'static>(mut self, handler: impl Handler<E>) -> Self {
+    pub fn on<E: EventSet + Send + 'static>(mut self, handler: impl Handler<E>) -> Self
+    where
+        K: HasHandlers,
+    {
         self.handlers.add(handler);
         self
     }
@@ -944,7 +1011,10 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// # fn main() {}
     /// ```
     #[doc(alias = "bulk")]
-    pub fn on_batch<E: EventSet + Send + 'static>(mut self, handler: impl BatchHandler<E>) -> Self {
+    pub fn on_batch<E: EventSet + Send + 'static>(mut self, handler: impl BatchHandler<E>) -> Self
+    where
+        K: HasHandlers,
+    {
         self.config.batch_size.get_or_insert(MAX_BATCH_SIZE);
         self.handlers.add_batch(handler);
         self
@@ -970,7 +1040,10 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// }
     /// ```
     #[doc(alias("layer", "interceptor"))]
-    pub fn middleware(mut self, middleware: impl Handler<Next, Handled>) -> Self {
+    pub fn middleware(mut self, middleware: impl Handler<Next, Handled>) -> Self
+    where
+        K: HasHandlers,
+    {
         self.handlers.add_middleware(middleware);
         self
     }
@@ -995,7 +1068,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// Returns an error if the configuration is invalid, or the tables are unusable or hidden.
     pub async fn start<S: Source + 'static>(self, source: S) -> Result<Consumer, ConsumerError> {
-        self.into_consumer().spawn(Box::new(source)).await
+        self.into_kind::<Consumer>().spawn(Box::new(source)).await
     }
 
     /// Processes a finite source, such as an import. Handlers run in spawned tasks. Completes when the source is closed
@@ -1007,16 +1080,16 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// Returns the errors of [`start`](Self::start) and [`Consumer::stop`].
     pub fn run<S: Source>(self, source: S) -> impl Future<Output = Result<(), ConsumerError>> + Unpin {
-        Box::pin(async move { self.into_consumer().process(Box::new(source), CancellationToken::new()).await })
+        Box::pin(async move { self.into_kind::<Consumer>().process(Box::new(source), CancellationToken::new()).await })
     }
 
-    fn into_consumer(self) -> ConsumerBuilder {
+    fn into_kind<T>(self) -> ConsumerBuilder<T> {
         let Self { db, name, config, status, handlers, .. } = self;
         ConsumerBuilder { db, name, config, status, handlers, kind: PhantomData }
     }
 }
 
-// These methods run both kinds. Without the type parameter, applications do not compile them again.
+// These methods run all kinds. Without the type parameter, applications do not compile them again.
 impl ConsumerBuilder {
     fn spawn(self, source: BoxSource<'static>) -> BoxFuture<'static, Result<Consumer, ConsumerError>> {
         Box::pin(async move {
@@ -1073,8 +1146,8 @@ impl ConsumerBuilder {
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
         }
         let has_tables = !config.tables.is_empty() || config.has_unmanaged_tables;
-        if handlers.index.is_some() && (has_tables || !config.is_serial()) {
-            let problem = "`index` cannot be combined with tables or a `concurrency` above 1; remove those options";
+        if handlers.index.is_some() && !config.is_serial() {
+            let problem = "`index` cannot be combined with a `concurrency` above 1; remove that option";
             return Err(ConsumerError::InvalidConfig(problem.into()));
         }
         if config.is_projection && !has_tables && handlers.index.is_none() {

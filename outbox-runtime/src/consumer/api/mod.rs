@@ -2,4 +2,5 @@
 
 pub(crate) mod builder;
 pub(crate) mod control;
+pub mod kind;
 pub(crate) mod settings;

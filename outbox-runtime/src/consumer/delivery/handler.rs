@@ -440,8 +440,8 @@ impl Handlers {
         }
         // An index accepts two sets: its events and erasures.
         if self.index.is_some() && (self.on_event.len() > 2 || !self.middleware.is_empty()) {
-            let problem = "`index` cannot be combined with a handler, `middleware` or another index";
-            return Err(ConsumerError::InvalidConfig(format!("{problem}; use separate projections")));
+            let problem = "`index` cannot be combined with a handler or `middleware`";
+            return Err(ConsumerError::InvalidConfig(format!("{problem}; add a consumer or projection")));
         }
         check_distinct(&self.handler_types, "handlers")?;
         check_distinct(&self.effect_types, "`effects` closures")

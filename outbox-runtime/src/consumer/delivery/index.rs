@@ -25,7 +25,7 @@ const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(100), Duration::from_
 const MAX_LISTED_IDS: usize = 20;
 
 /// A read model outside the database, such as a search index or a cache. Pass it to
-/// [`ProjectionBuilder::index`](crate::consumer::ConsumerBuilder::index).
+/// [`ServiceBuilder::index`](crate::ServiceBuilder::index).
 ///
 /// Events only identify the documents that are out of date. For each batch of events, the projection takes a new
 /// version, [loads](Self::load) those documents from the current rows, and [sends](Self::send) them. The result

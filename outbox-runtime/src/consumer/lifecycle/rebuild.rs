@@ -83,9 +83,6 @@ pub enum RebuildError {
     /// The projection has [unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables). Nothing was changed.
     #[error("cannot reset unmanaged tables; pass a function that resets them to `rebuild_with`")]
     NoReset,
-    /// The projection maintains an [index](crate::consumer::ConsumerBuilder::index). Nothing was changed.
-    #[error("cannot rebuild an external index in place; fill a new index from a projection with a new name")]
-    ExternalIndex,
     /// The projection was reset, but an event remains parked. Running instances retry it unless it is quarantined, and
     /// finish the catch-up once it has succeeded or been repaired.
     #[error(

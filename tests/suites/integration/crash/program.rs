@@ -6,7 +6,7 @@ use outbox_runtime::{
     __private::test_hooks::{Mutation, enable_mutation},
     Consumer, Delivery, Envelope, HandlerError, Projection, Relay, RetryPolicy, Tx,
     aggregate::TxPolicy,
-    consumer::{ConsumerBuilder, OrderPolicy, ProjectionBuilder},
+    consumer::{ConsumerBuilder, OrderPolicy, ProjectionBuilder, kind::HasHandlers},
     replay::{Replay, Selection},
     retention::{CleanupConfig, Retention},
     testing::{
@@ -256,7 +256,7 @@ async fn replay(db: DatabaseConnection, publisher: BoxPublisher) {
     notify_parent("done");
 }
 
-fn configure<K: 'static>(builder: ConsumerBuilder<K>) -> ConsumerBuilder<K> {
+fn configure<K: HasHandlers>(builder: ConsumerBuilder<K>) -> ConsumerBuilder<K> {
     let retries =
         RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(5), Duration::from_millis(50));
     builder.lease(Duration::from_secs(3)).retries(retries).on(record_effect).on(record_booking)
@@ -264,7 +264,7 @@ fn configure<K: 'static>(builder: ConsumerBuilder<K>) -> ConsumerBuilder<K> {
 
 /// The inbox is outside the producer's database, so the projection cannot keep the feed's order on any transport.
 fn projection(db: DatabaseConnection, log: DatabaseConnection) -> ProjectionBuilder {
-    configure(Projection::builder(db, "orders").table("effects").order_by_aggregate().log(log))
+    configure(Projection::builder(db, "orders").table("effects").order_by_aggregate().log(log)).into()
 }
 
 fn consumer(db: DatabaseConnection) -> ConsumerBuilder {

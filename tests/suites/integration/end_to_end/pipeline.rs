@@ -18,7 +18,9 @@ use outbox_runtime::{
         repair::{self, Audit, Change, Reason, Target},
     },
     aggregate::{Append as _, TxPolicy},
-    consumer::{ConsumerBuilder, ConsumerState, ProjectionBuilder, effects::Effects, permanent, unavailable},
+    consumer::{
+        ConsumerBuilder, ConsumerState, ProjectionBuilder, effects::Effects, kind::HasHandlers, permanent, unavailable,
+    },
     event::{Erased, SKIPPED_EVENT},
     replay::{Replay, Selection},
     transact,
@@ -209,7 +211,7 @@ impl Application {
         consumer.effects(move |_: E, delivery: Delivery, effects: Effects| application.call(delivery, effects))
     }
 
-    fn add_handlers<K: 'static>(
+    fn add_handlers<K: HasHandlers>(
         &self,
         role: Role,
         has_batch_handlers: bool,
@@ -585,7 +587,7 @@ impl Pipeline {
             Role::Ledger => builder.retries(retries().max_attempts(100_000)),
             _ => builder.retries(retries()).concurrency(4),
         };
-        self.application.add_handlers(role, reference.has_batch_handlers, builder)
+        self.application.add_handlers(role, reference.has_batch_handlers, builder).into()
     }
 
     fn consumer(&self, reference: &Reference, role: Role) -> ConsumerBuilder {

@@ -8,7 +8,7 @@ use outbox_runtime::{
         ConsumerProgress,
         repair::{Change, Reason},
     },
-    consumer::{ConsumerError, ExternalIndex, IndexWrite, RebuildError, permanent},
+    consumer::{ConsumerError, ExternalIndex, Index, IndexWrite, permanent},
     prelude::*,
     testing::TestService,
 };
@@ -27,7 +27,7 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
 use tokio::sync::watch;
 
-use super::journal::{repair_event, until_current, until_stopped};
+use super::journal::{concurrency, repair_event, until_current, until_stopped};
 
 type Writes = Vec<IndexWrite<i64, String>>;
 
@@ -90,8 +90,8 @@ impl Search {
         drop(within(self.0.subscribe().wait_for(|state| state.calls.len() >= count)).await.unwrap());
     }
 
-    fn projection(&self, db: &DatabaseConnection) -> ProjectionBuilder {
-        Projection::builder(db.clone(), "journal").retries(fast_retries()).index(self.clone())
+    fn projection(&self, db: &DatabaseConnection) -> ConsumerBuilder<Index> {
+        Index::builder(db.clone(), "journal", self.clone()).retries(fast_retries())
     }
 
     async fn assert_equals_table(&self, db: &TestDb) {
@@ -322,9 +322,6 @@ async fn new_index_is_filled_in_batches_after_events_have_expired(db: TestDb) {
     let _instance = start(&db, search.projection(&db.conn).accept_partial_history(true)).await;
     search.assert_equals_table(&db).await;
     assert!(search.call_sizes().len() < 10, "{:?}", search.call_sizes());
-
-    let result = Box::pin(search.projection(&db.conn).rebuild()).await;
-    assert!(matches!(result, Err(RebuildError::ExternalIndex)), "{result:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -349,10 +346,8 @@ async fn unsupported_combinations_fail_at_startup(db: TestDb) {
     let search = Search::new(Mode::Up);
     let new = || search.projection(&db.conn);
     for projection in [
-        new().on(record::<Visited>),
-        new().index(search.clone()),
-        new().table("people"),
-        new().order_by_aggregate().concurrency(2),
+        ConsumerBuilder::<Consumer>::from(new()).on(record::<Visited>),
+        new().order_by_aggregate().settings(concurrency(2)).into(),
     ] {
         let error = Box::pin(projection.start(bus(&db).source())).await.unwrap_err();
         assert!(matches!(&error, ConsumerError::InvalidConfig(text) if text.contains("`index` cannot")), "{error}");
@@ -363,7 +358,7 @@ async fn unsupported_combinations_fail_at_startup(db: TestDb) {
 async fn test_service_drives_an_index(db: TestDb) {
     create_people(&db, 1..=3).await;
     let search = Search::new(Mode::Up);
-    let service = Service::builder(db.conn.clone()).projection("search", |projection| projection.index(search.clone()));
+    let service = Service::builder(db.conn.clone()).index("search", search.clone());
     let app = Box::pin(TestService::new(service)).await.unwrap();
     join(&db, 1..=3).await;
     app.settle().await.unwrap();

@@ -7,6 +7,7 @@ use outbox_runtime::{
         ConsumerProgress,
         repair::{self, Change, Reason, Target},
     },
+    consumer::ConsumerSettings,
     prelude::*,
     transport::{ConsumerInfo, Incoming, LagFuture, SourceError},
 };
@@ -66,6 +67,11 @@ pub async fn until_current(db: &TestDb) {
 /// Checks that the progress does not reach the present, for a time in which it is assessed repeatedly.
 pub async fn assert_stays_behind(db: &TestDb) {
     assert!(!Box::pin(Projection::wait_until_caught_up(&db.conn, "journal", Duration::from_secs(4))).await.unwrap());
+}
+
+/// Returns settings, which can give a concurrency to a builder that has no such method.
+pub fn concurrency(deliveries: usize) -> ConsumerSettings {
+    serde_json::from_value(serde_json::json!({ "concurrency": deliveries })).unwrap()
 }
 
 /// A broker without events, which accepts connections while its flag is set.

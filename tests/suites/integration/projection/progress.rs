@@ -105,7 +105,7 @@ async fn progress_passes_the_backlog_of_a_relay(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn progress_does_not_pass_a_parked_event_that_others_have_overtaken(db: TestDb) {
-    let instance = start_live(&db, failing(&db).order_by_aggregate()).await;
+    let instance = start_live(&db, failing(&db).order_by_aggregate().into()).await;
     join(&db, 1..=3).await;
     until(&mut instance.status(), |status| status.applied == 2 && status.quarantined == 1).await;
     until_read(&db).await;

@@ -26,7 +26,7 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 
 /// Returns the error of a rebuild, which must change nothing.
-async fn refusal<R>(db: &TestDb, projection: ProjectionBuilder, reset: R) -> RebuildError
+async fn refusal<R>(db: &TestDb, projection: impl Into<ProjectionBuilder>, reset: R) -> RebuildError
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
 {
@@ -35,7 +35,7 @@ where
         (model(db).await, inbox, db.texts("SELECT record FROM consumer_registry ORDER BY consumer_name").await)
     };
     let before = state().await;
-    let error = within(projection.rebuild_with(reset)).await.unwrap_err();
+    let error = within(projection.into().rebuild_with(reset)).await.unwrap_err();
     assert_eq!(state().await, before, "{error:?}");
     error
 }
@@ -71,7 +71,8 @@ async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
 async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: TestDb) {
     seed(&db, 1).await;
     let pool = db.connect_with(1).await;
-    let (replica, broker) = start_on_broker(totals(&pool).concurrency(4).log(db.conn.clone())).await;
+    let (replica, broker) =
+        start_on_broker(totals(&pool).order_by_aggregate().concurrency(4).log(db.conn.clone())).await;
     caught_up(&replica).await;
     let frozen = pool.begin().await.unwrap();
     let gate = Gate::new(|_| true);

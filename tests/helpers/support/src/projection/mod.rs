@@ -142,9 +142,9 @@ pub async fn start<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) -> Cons
     within(Box::pin(builder.start(bus(db).source()))).await.unwrap()
 }
 
-pub async fn start_on_broker(builder: ProjectionBuilder) -> (Consumer, Broker) {
+pub async fn start_on_broker(builder: impl Into<ProjectionBuilder>) -> (Consumer, Broker) {
     let (broker, source) = Broker::new();
-    (within(Box::pin(builder.order_by_aggregate().start(source))).await.unwrap(), broker)
+    (within(Box::pin(builder.into().order_by_aggregate().start(source))).await.unwrap(), broker)
 }
 
 pub async fn caught_up(instance: &Consumer) -> ConsumerStatus {

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
-    consumer::{ExternalIndex, IndexWrite},
+    consumer::{ExternalIndex, Index, IndexWrite},
     prelude::*,
 };
 use outbox_test_support::{
@@ -53,7 +53,7 @@ async fn consumer_privileges_are_sufficient_for_an_index() {
         }
         Order::place(1).save(&db.conn).await.unwrap();
         let client = fixture.login_as(&["outbox_consumer"]).await.db;
-        let projection = Projection::builder(client.clone(), "search").index(EmptyIndex);
+        let projection = Index::builder(client.clone(), "search", EmptyIndex);
         let instance = Box::pin(projection.start(DatabaseBus::new(client).source())).await.unwrap();
         db.until("SELECT count(*) FROM consumer_processed", 1).await;
         instance.stop().await.unwrap();

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use outbox_runtime::{
     Delivery, Service, Tx,
     aggregate::{Append as _, SaveError, TxPolicy},
-    consumer::{ConsumerBuilder, ConsumerState},
+    consumer::{ConsumerBuilder, ConsumerState, kind::HasHandlers},
     transact,
 };
 use peer_driver::{Change, Contender, Handler, Settings};
@@ -92,7 +92,11 @@ impl Contender for Ours {
     }
 }
 
-fn configure<K: 'static>(consumer: ConsumerBuilder<K>, handler: Handler, settings: &Settings) -> ConsumerBuilder<K> {
+fn configure<K: HasHandlers>(
+    consumer: ConsumerBuilder<K>,
+    handler: Handler,
+    settings: &Settings,
+) -> ConsumerBuilder<K> {
     let consumer = consumer.batch_size(settings.batch_size as usize);
     if settings.multi_row {
         consumer.on_batch(async move |events: Vec<(Changed, Delivery)>, tx: &Tx| insert_rows(handler, events, tx).await)
