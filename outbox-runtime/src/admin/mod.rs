@@ -30,6 +30,7 @@ pub mod timers;
 #[doc(hidden)]
 pub mod unstable;
 pub mod verify;
+mod wait;
 
 #[doc(hidden)]
 pub use cleanup::Cleanup;
@@ -45,6 +46,7 @@ pub use producer::{copy_sequence, producer_id, set_producer_id};
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
 pub use subscriptions::{retire_feed, retire_relay, subscriptions, unsubscribe};
+pub use wait::{WaitError, wait_until_caught_up, wait_until_caught_up_with};
 
 #[doc(hidden)]
 pub use crate::retention::{error::CleanupError, status::CleanupReport};

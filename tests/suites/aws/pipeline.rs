@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_brokers::{AwsTransport, SqsSource};
-use outbox_runtime::{Projection, Service, consumer::ConsumerState};
+use outbox_runtime::{Projection, Service, admin, consumer::ConsumerState};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use crate::{
@@ -90,7 +90,7 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
     let (rebuilt, ()) = tokio::join!(rebuilding, traffic);
     rebuilt.unwrap();
     append_and_expect(100).await;
-    assert!(Projection::wait_until_caught_up(&db.conn, GROUP, Duration::from_mins(1)).await.unwrap());
+    admin::wait_until_caught_up(&db.conn, GROUP, Duration::from_mins(1)).await.unwrap();
     second.stop().await.unwrap();
     relay.stop().await.unwrap();
 }

@@ -7,8 +7,8 @@ mod writers;
 
 use std::{ops::Range, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{Projection, admin};
+use anyhow::{Context as _, Result, bail, ensure};
+use outbox_runtime::admin::{self, WaitError};
 use sea_orm::{
     ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, Schema,
     sqlx::sqlite::{SqliteJournalMode, SqliteSynchronous},
@@ -75,9 +75,7 @@ impl<'a> Deployment<'a> {
     /// Starts the faulty release, and waits until the leaderboard would receive every purchase live.
     async fn start(url: &'a str, db: &'a DatabaseConnection) -> Result<Self> {
         let replicas = [Replica::start(url, Release::Faulty)?, Replica::start(url, Release::Faulty)?];
-        while !Projection::is_caught_up(db, leaderboard::NAME, TIMEOUT).await? {
-            sleep(POLL_INTERVAL).await;
-        }
+        catch_up(db, leaderboard::NAME).await?;
         Ok(Self { db, writer_db: connect(url).await?, replicas })
     }
 
@@ -104,8 +102,11 @@ impl<'a> Deployment<'a> {
         writers::save(&self.writer_db, rejected).await?;
         writers::save(&self.writer_db, others).await?;
         catch_up(self.db, OLD).await?;
-        let waiting = Projection::wait_until_caught_up(self.db, leaderboard::NAME, Duration::from_secs(1));
-        ensure!(!Box::pin(waiting).await?, "the leaderboard counts as caught up without purchase {REJECTED_PURCHASE}");
+        match admin::wait_until_caught_up(self.db, leaderboard::NAME, Duration::from_secs(1)).await {
+            Err(WaitError::Parked { .. } | WaitError::Behind { .. }) => {}
+            Err(error) => return Err(error.into()),
+            Ok(()) => bail!("the leaderboard counts as caught up without purchase {REJECTED_PURCHASE}"),
+        }
         let after = check::read_leaderboard(self.db).await?;
         ensure!(after == before, "the leaderboard continued past purchase {REJECTED_PURCHASE}");
         println!("the leaderboard has stopped at purchase {REJECTED_PURCHASE}, while {OLD} has continued");
@@ -148,9 +149,7 @@ impl<'a> Deployment<'a> {
 
 /// Waits until the projection has applied every purchase that is committed by now.
 async fn catch_up(db: &DatabaseConnection, name: &str) -> Result<()> {
-    let is_caught_up = Box::pin(Projection::wait_until_caught_up(db, name, TIMEOUT / 2)).await?;
-    ensure!(is_caught_up, "projection `{name}` did not catch up");
-    Ok(())
+    Ok(admin::wait_until_caught_up(db, name, TIMEOUT / 2).await?)
 }
 
 async fn sleep_randomly(millis: Range<u64>) {

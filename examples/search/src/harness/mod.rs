@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use chrono::Datelike as _;
 use outbox_runtime::{
-    Projection,
+    admin,
     consumer::{ExternalIndex as _, IndexWrite},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Schema};
@@ -54,9 +54,9 @@ async fn run_steps(directory: &Path) -> Result<()> {
         Box::pin(erase_once_indexed(&db, &engine)),
     )?;
     // Only after the backfill does catching up mean that the index is complete.
-    let is_caught_up = Box::pin(Projection::wait_until_caught_up(&db, index::NAME, TIMEOUT / 2)).await?;
+    let waited = admin::wait_until_caught_up(&db, index::NAME, TIMEOUT / 2).await;
     service.kill()?;
-    ensure!(is_caught_up, "the index did not catch up");
+    waited?;
 
     println!("\n3. Repeat a write of customer {ERASED_CUSTOMER} from before the erasure");
     search.send(vec![late_write]).await?;

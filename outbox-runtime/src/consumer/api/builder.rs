@@ -37,7 +37,6 @@ use crate::{
             rebuild::{self, RebuildError, RebuildReport},
             turns,
         },
-        projection::progress,
         saga::SagaRunner,
     },
     db::{PoolShare, StoreError, Tx},
@@ -206,7 +205,7 @@ impl Projection {
 
     /// Returns whether the projection has applied every event that was committed more than `max_lag` ago, by the clock
     /// of its database. Returns `false` for an unknown name, and while it waits, catches up, needs a rebuild or lacks a
-    /// log.
+    /// log. To wait for the present, use [`wait_until_caught_up`](crate::admin::wait_until_caught_up).
     ///
     /// A running instance records its progress about once per second, even while it is idle. Allow at least 5 seconds
     /// on the database transport, and 15 with a broker. A broker that reports no
@@ -221,24 +220,6 @@ impl Projection {
     pub async fn is_caught_up(db: &impl ConnectionTrait, name: &str, max_lag: Duration) -> Result<bool, StoreError> {
         let progress = registry::find_in(db, name).await?.map(|entry| entry.progress());
         Ok(matches!(progress, Some(ConsumerProgress::Live { lag: Some(lag) }) if lag <= max_lag))
-    }
-
-    /// Waits until the projection has applied every event that was committed before this call. Returns `false` if that
-    /// has not happened within `timeout`. Cancel safe.
-    ///
-    /// This polls the same record as [`is_caught_up`](Self::is_caught_up), so it takes up to a few seconds even without
-    /// a backlog. To wait for a single event, [`wait_for_consumer`](crate::admin::wait_for_consumer) is faster.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a query fails.
-    pub async fn wait_until_caught_up(
-        db: &DatabaseConnection,
-        name: &str,
-        timeout: Duration,
-    ) -> Result<bool, StoreError> {
-        let waited = tokio::time::timeout(timeout, Box::pin(progress::wait_until_now(db, name))).await;
-        waited.map_or(Ok(false), |result| result.map(|()| true))
     }
 }
 

@@ -6,34 +6,24 @@
 //!
 //! Each step compares with what an earlier one saw, so a projection that is never idle makes progress too.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeSet, VecDeque};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use sea_orm::DatabaseConnection;
-use tokio::time::sleep;
 
 use crate::{
     consumer::{base::config::Config, history::logs::Logs, instance::shared::Instance},
-    db::{ConnectionRef, StoreError},
+    db::StoreError,
     store::{
-        inbox::{
-            record::Record,
-            registry::{self, Entry},
-        },
+        inbox::{record::Record, registry::Entry},
         outbox::subscriptions,
         stats::{
             progress::{self, Queue},
             verify::now,
         },
     },
-    telemetry::quiet,
 };
 
 const MAX_MARKS: usize = 64;
-const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 /// A rebuild that has protected the log for this long without resetting the projection has been abandoned.
 const MAX_RESET_TIME: TimeDelta = TimeDelta::hours(1);
 
@@ -198,16 +188,6 @@ pub(crate) async fn find_missed(instance: &Instance, logs: &Logs, before: &Recor
         }
     };
     instance.store.registry.update(&instance.db, &change).await.map(drop)
-}
-
-/// Waits until the projection has applied every event that was committed before the call.
-pub(crate) async fn wait_until_now(db: &DatabaseConnection, name: &str) -> Result<(), StoreError> {
-    let time = now(db).await?;
-    let pool = ConnectionRef::pool(db);
-    while !quiet(registry::find_in(&pool, name)).await?.is_some_and(|entry| entry.has_applied_until(time)) {
-        sleep(WAIT_INTERVAL).await;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -51,6 +52,22 @@ pub(crate) async fn find_all(
         found.insert(row.get::<Uuid>("event_id")?, Recorded::from_row(&row)?);
     }
     Ok(found)
+}
+
+/// Returns whether the consumer has a parked event that was first parked by `until`.
+pub(crate) async fn has_parked(
+    db: &DatabaseConnection,
+    consumer: &str,
+    until: DateTime<Utc>,
+) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = "SELECT 1 FROM consumer_parked WHERE consumer_name = $1 AND since <= $2 LIMIT 1";
+    Ok(autocommit::query_one(db, &dialect.statement(sql, [consumer.into(), dialect.timestamp(until)])).await?.is_some())
+}
+
+pub(crate) async fn count_parked(db: &DatabaseConnection, consumer: &str) -> Result<u64, StoreError> {
+    let sql = "SELECT count(*) FROM consumer_parked WHERE consumer_name = $1";
+    autocommit::fetch_one(db, &Dialect::of(db)?.statement(sql, [consumer.into()])).await
 }
 
 pub(crate) async fn has_log(db: &DatabaseConnection) -> Result<bool, StoreError> {

@@ -62,6 +62,28 @@ pub(crate) async fn next_due(db: &DatabaseConnection) -> Result<Option<Duration>
     autocommit::fetch_optional(db, &dialect.statement(sql, [])).await
 }
 
+/// An event type that has due timers.
+#[derive(Debug, FromRow)]
+pub(crate) struct DueType {
+    pub(crate) event_type: String,
+    /// The number of those timers that do not belong to a recurring event.
+    pub(crate) not_recurring: i64,
+}
+
+/// Returns the types of the unfired timers that were due at the past time `at`, including those that have failed.
+pub(crate) async fn due_types(db: &DatabaseConnection, at: DateTime<Utc>) -> Result<Vec<DueType>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    // Only `fire_at` has an index. A failure sets it to `RETRY_DELAY` from now, so that bounds the scan. It precedes
+    // `due_at` if an operator has requested an occurrence of a recurring event.
+    let sql = format!(
+        "SELECT event_type, count(*) - count(recurs_after) AS not_recurring FROM outbox_timers
+         WHERE fire_at <= (SELECT {}) AND (due_at <= $2 OR fire_at <= $2) GROUP BY event_type",
+        dialect.after("$1")
+    );
+    let values = [millis(2 * RETRY_DELAY).into(), dialect.timestamp(at)];
+    autocommit::fetch_all(Plan::Custom(db), &dialect.statement(sql, values)).await
+}
+
 /// Returns the page of due timers that follows `after`, and whether it is the last. Takes no locks.
 pub(crate) async fn due(
     db: &DatabaseConnection,

@@ -10,3 +10,4 @@ mod outages;
 mod read_your_writes;
 mod schemas;
 mod subscribing;
+mod waiting;

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Projection, Tx,
+    Consumer, Delivery, HandlerError, Tx,
     admin::{
         self, ConsumerProgress, ConsumerState,
         unstable::{Finding, Severity},
@@ -43,7 +43,7 @@ pub async fn stop_totals(db: &TestDb) -> (Consumer, String) {
 /// Waits until `totals` has applied all events.
 pub async fn until_live(db: &TestDb) {
     until_health(db, |health| matches!(health.progress, ConsumerProgress::Live { .. })).await;
-    assert!(Box::pin(Projection::wait_until_caught_up(&db.conn, "totals", Duration::from_mins(1))).await.unwrap());
+    admin::wait_until_caught_up(&db.conn, "totals", Duration::from_mins(1)).await.unwrap();
 }
 
 async fn verify(db: &TestDb, flags: &str) -> CliOutput {

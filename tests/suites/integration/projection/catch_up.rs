@@ -9,7 +9,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    admin::{self, ConsumerProgress},
+    admin::{self, ConsumerProgress, WaitError},
     consumer::ConsumerState,
     prelude::*,
 };
@@ -235,8 +235,9 @@ async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: Tes
     let instance = start(&db, projection.retries(fast_retries().max_attempts(10_000))).await;
     until(&mut instance.status(), |status| status.failures > 0 && status.state() == ConsumerState::Running).await;
     // The progress is assessed several times during this wait.
-    let waiting = Projection::wait_until_caught_up(&db.conn, "totals", Duration::from_secs(3));
-    assert!(!within(waiting).await.unwrap());
+    let waiting = admin::wait_until_caught_up(&db.conn, "totals", Duration::from_secs(3));
+    let result = within(waiting).await;
+    assert!(matches!(result, Err(WaitError::Parked { count: 1, .. })), "{result:?}");
     assert!(!is_caught_up(&db).await);
     join(&db, 2..=2).await;
     caught_up(&instance).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     admin::{
-        ConsumerProgress,
+        self, ConsumerProgress, WaitError,
         repair::{self, Change, Reason, Target},
     },
     consumer::ConsumerSettings,
@@ -61,12 +61,14 @@ pub async fn repair_event(db: &TestDb, event_id: Uuid, change: Change) {
 
 /// Waits until the projection has applied everything that is committed.
 pub async fn until_current(db: &TestDb) {
-    assert!(Box::pin(Projection::wait_until_caught_up(&db.conn, "journal", TIMEOUT)).await.unwrap());
+    admin::wait_until_caught_up(&db.conn, "journal", TIMEOUT).await.unwrap();
 }
 
 /// Checks that the progress does not reach the present, for a time in which it is assessed repeatedly.
-pub async fn assert_stays_behind(db: &TestDb) {
-    assert!(!Box::pin(Projection::wait_until_caught_up(&db.conn, "journal", Duration::from_secs(4))).await.unwrap());
+pub async fn assert_stays_behind(db: &TestDb) -> WaitError {
+    let error = admin::wait_until_caught_up(&db.conn, "journal", Duration::from_secs(4)).await.unwrap_err();
+    assert!(!matches!(error, WaitError::Store(_)), "{error:?}");
+    error
 }
 
 /// Returns settings, which can give a concurrency to a builder that has no such method.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     admin::{
-        ConsumerProgress,
+        ConsumerProgress, WaitError,
         repair::Change,
         verify::{Verdict, Verify},
     },
@@ -132,7 +132,7 @@ async fn projection_without_a_log_is_never_caught_up(db: TestDb) {
     make_ledger(&db.conn).await;
     let (instance, _broker) = start_on_broker(journal(&db)).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::Unknown { .. })).await;
-    assert_stays_behind(&db).await;
+    assert!(matches!(assert_stays_behind(&db).await, WaitError::Incomplete { .. }));
     assert!(!is_within(&db, Duration::MAX).await);
     assert!(!instance.status().borrow().caught_up);
 }

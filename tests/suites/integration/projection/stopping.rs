@@ -111,7 +111,7 @@ async fn stop_is_reported_and_affects_neither_readiness_nor_other_readers(db: Te
     until(&mut status, |status| status.stopped_at == Some(event)).await;
 
     join(&db, 4..=4).await;
-    assert!(Box::pin(Projection::wait_until_caught_up(&db.conn, "totals", TIMEOUT)).await.unwrap());
+    admin::wait_until_caught_up(&db.conn, "totals", TIMEOUT).await.unwrap();
     assert_eq!(model(&db).await, (4, 0));
     assert!(service.status().health().ready);
     assert!(!status.borrow().caught_up);

@@ -55,6 +55,7 @@ async fn database_transport_privileges_are_sufficient() {
         let event_id = Order::place(1).save(&db.conn).await.unwrap().events[0].event_id;
         let consumption = admin::wait_for_consumer(&operator, "billing", event_id, TIMEOUT).await.unwrap();
         assert_eq!(consumption, Consumption::Applied);
+        admin::wait_until_caught_up(&operator, "billing", TIMEOUT).await.unwrap();
         let unread = "SELECT count(*) FROM outbox_subscriptions
                       WHERE next_position < (SELECT max(next_position) FROM outbox_feed)";
         db.until(unread, 1).await;
