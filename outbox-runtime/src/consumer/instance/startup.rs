@@ -164,7 +164,7 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
 /// this one, during a rollout or a rollback.
 pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry, StoreError> {
     let change = |entry: &mut Entry| {
-        if entry.record.is_supported() {
+        if entry.record.is_supported() && entry.record.is_projection() {
             declare(&instance.config, &BTreeSet::new(), &mut entry.record);
         }
     };

@@ -40,11 +40,13 @@ impl Beginning {
         }
         let is_first = record.stage == Stage::New;
         let is_complete = self.is_complete && self.logs.len() == 1;
+        // A source that connected while the consumer needed a start has not looked for a backlog on its broker.
+        let may_have_backlog = record.input.is_broker() && matches!(record.waiting, Some(WaitReason::Unknown(_)));
         match self.feed.clone() {
             Some((producer_id, subscription)) => record.input = Input::Feed { producer_id, subscription },
             None => record.input.switch_to_broker(None),
         }
-        if record.start.is_none() && self.has_older_events {
+        if record.start.is_none() && (self.has_older_events || may_have_backlog) {
             record.waiting = Some(WaitReason::NeedsStart);
             return;
         }

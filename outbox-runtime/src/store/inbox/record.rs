@@ -623,6 +623,11 @@ impl Record {
 
 /// Copies the fields that `stored` has and `known` lacks, unless `new` no longer has the object that contained them.
 fn copy_unknown_fields(stored: Value, known: &Value, new: &mut Value) {
+    // The items of a list have no names, so they can only be matched while the list is unchanged.
+    if known.is_array() && known == new {
+        *new = stored;
+        return;
+    }
     let (Value::Object(stored), Value::Object(new)) = (stored, new) else { return };
     for (name, value) in stored {
         match (known.get(&name), new.get_mut(&name)) {
