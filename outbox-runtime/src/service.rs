@@ -24,11 +24,12 @@ use crate::notify::Notifier;
 use crate::{
     admin::periodic::{self, Target},
     aggregate::Append,
+    backoff::Backoff,
     consumer::{
         Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask, ExternalIndex, Index,
         Projection, ProjectionBuilder, kind::HasTables,
     },
-    db::StoreError,
+    db::{StoreError, is_outage},
     event::{BoxError, DuplicateEventError, EventOf, check_emitted_events},
     recurring::{Declaration, Missed, Runner, Schedule, StartError},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
@@ -525,7 +526,7 @@ impl ServiceBuilder {
         match db {
             Some(db) if self.omits_relay => {
                 self.components.add_retention(db.clone(), self.retention.clone())?;
-                if !self.omits_timers && Box::pin(has_outbox(&db)).await? {
+                if !self.omits_timers && Box::pin(find_outbox(&db)).await? {
                     Box::pin(check_timer_access(&db)).await?;
                     self.components.add_timers(db);
                 }
@@ -588,6 +589,21 @@ async fn check_feed(db: &DatabaseConnection) -> Result<(), ServiceError> {
     check_emitted_events()?;
     check_outbox(db).await?;
     Ok(mover::check_settings(db).await?)
+}
+
+/// Returns whether `db` has an outbox. Waits during an outage, like the consumers of a service that has only an inbox.
+async fn find_outbox(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    let mut delays = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+    loop {
+        match has_outbox(db).await {
+            Err(error) if !error.is_closed() && error.database_error().is_some_and(is_outage) => {
+                let error = chain(&error);
+                tracing::warn!(error, "cannot check whether the database has an outbox; retrying");
+                tokio::time::sleep(delays.next()).await;
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Refuses a role that may only consume, whose timer task would fail at every poll.

@@ -20,7 +20,7 @@ use crate::{
     store::{
         inbox::{
             lookup,
-            record::ConsumerProgress,
+            record::{ConsumerProgress, Record},
             registry::{self, Entry},
             stops,
         },
@@ -208,6 +208,8 @@ struct Wait<'a> {
     /// By the clock of `outbox`.
     called_at: DateTime<Utc>,
     goal: Goal,
+    /// The record of the previous poll.
+    seen: Option<Record>,
 }
 
 impl<'a> Wait<'a> {
@@ -217,13 +219,17 @@ impl<'a> Wait<'a> {
         name: &'a str,
     ) -> Result<Self, StoreError> {
         let called_at = now(outbox).await?;
-        Ok(Self { db, outbox, name, has_outbox: has_outbox(outbox).await?, called_at, goal: Goal::Fired })
+        Ok(Self { db, outbox, name, has_outbox: has_outbox(outbox).await?, called_at, goal: Goal::Fired, seen: None })
     }
 
     /// Passes the goals that have been reached. Returns whether that includes the last one.
     async fn advance(&mut self) -> Result<bool, StoreError> {
         // A new subscription begins at the end of the feed, so its position proves nothing before the catch-up has ended.
         let Some(entry) = self.entry().await?.filter(is_live) else { return Ok(false) };
+        // A failover or a new subscription can undo progress that an earlier poll has seen.
+        if self.seen.replace(entry.record.clone()).is_some_and(|seen| !seen.is_same_turn(&entry.record)) {
+            self.goal = Goal::Fired;
+        }
         loop {
             let next = match self.goal {
                 Goal::Fired => self.after_firing(&entry).await?,
@@ -248,10 +254,10 @@ impl<'a> Wait<'a> {
     }
 
     async fn after_move(&self, entry: &Entry, queue: Queue) -> Result<Option<Goal>, StoreError> {
-        if !self.feed(entry).await?.is_some_and(|feed| feed.queue.has_passed(queue)) {
-            return Ok(None);
-        }
-        Ok(feed::last(self.outbox).await?.map(|last| Goal::Acknowledged { batch: last.id, end: last.end }))
+        let Some(moved) = self.feed(entry).await?.filter(|feed| feed.queue.has_passed(queue)) else { return Ok(None) };
+        // A crash of the database can undo the move between these two queries.
+        let last = feed::last(self.outbox).await?.filter(|last| last.end >= moved.end_position);
+        Ok(last.map(|last| Goal::Acknowledged { batch: last.id, end: last.end }))
     }
 
     async fn after_acknowledgement(&self, entry: &Entry, batch: BatchId, end: i64) -> Result<Option<Goal>, StoreError> {
