@@ -314,7 +314,7 @@ impl Cart {
     }
     /// Loads the root like `load`, but returns `None` if it does not exist.
     ///
-    /// If two transactions then create it, one fails with a unique violation. `find_or_create` handles that race.
+    /// If two transactions then create it, one fails with a unique violation. `load_or_create` handles that race.
     ///
     /// # Errors
     /// See `LoadError`.
@@ -331,7 +331,7 @@ impl Cart {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_one<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+    pub async fn load_one<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<
             <Self as ::outbox_runtime::aggregate::Aggregate>::Entity,
@@ -340,13 +340,13 @@ impl Cart {
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
     > {
-        ::outbox_runtime::__private::find_one(db, query).await
+        ::outbox_runtime::__private::load_one(db, query).await
     }
-    /// Loads every root that `query` selects, like `find_one`. Reads their children in batches.
+    /// Loads every root that `query` selects, like `load_one`. Reads their children in batches.
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_all<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+    pub async fn load_all<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<
             <Self as ::outbox_runtime::aggregate::Aggregate>::Entity,
@@ -355,7 +355,7 @@ impl Cart {
         ::std::vec::Vec<Self>,
         ::outbox_runtime::aggregate::LoadError,
     > {
-        ::outbox_runtime::__private::find_all(db, query).await
+        ::outbox_runtime::__private::load_all(db, query).await
     }
     /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
     ///
@@ -409,14 +409,14 @@ impl Cart {
     ///
     /// # Errors
     /// See `SaveError`. Returns `SaveError::Key` if `query` does not select the created row.
-    pub async fn find_or_create(
+    pub async fn load_or_create(
         tx: &::outbox_runtime::Tx,
         query: ::outbox_runtime::__private::Select<
             <Self as ::outbox_runtime::aggregate::Aggregate>::Entity,
         >,
         create: impl ::core::ops::FnOnce() -> Self + ::core::marker::Send,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::SaveError> {
-        ::outbox_runtime::__private::find_or_create(tx, query, create).await
+        ::outbox_runtime::__private::load_or_create(tx, query, create).await
     }
     /// Locks and loads the root, calls `method` and saves the root, in one transaction.
     ///

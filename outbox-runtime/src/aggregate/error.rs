@@ -360,7 +360,7 @@ fn hint(error: &DbErr) -> &'static str {
     }
 }
 
-/// An error returned by a root's `load`, `find` and `read` methods, or by `history`.
+/// An error returned by a root's `load` and `read` methods, or by `history`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {

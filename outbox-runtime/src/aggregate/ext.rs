@@ -39,18 +39,18 @@ pub trait AggregateExt: Aggregate {
     }
 
     /// Like [`load`](Self::load), but returns `None` if the row does not exist.
-    async fn find<C: OutboxTransaction>(db: &C, id: KeyOf<Self>) -> Result<Option<Self>, LoadError> {
-        load::find(db, id).await
+    async fn load_optional<C: OutboxTransaction>(db: &C, id: KeyOf<Self>) -> Result<Option<Self>, LoadError> {
+        load::load_optional(db, id).await
     }
 
     /// Locks and loads the first root that `query` selects.
-    async fn find_one<C: OutboxTransaction>(db: &C, query: Select<Self::Entity>) -> Result<Option<Self>, LoadError> {
-        load::find_one(db, query).await
+    async fn load_one<C: OutboxTransaction>(db: &C, query: Select<Self::Entity>) -> Result<Option<Self>, LoadError> {
+        load::load_one(db, query).await
     }
 
     /// Locks and loads every root that `query` selects.
-    async fn find_all<C: OutboxTransaction>(db: &C, query: Select<Self::Entity>) -> Result<Vec<Self>, LoadError> {
-        load::find_all(db, query).await
+    async fn load_all<C: OutboxTransaction>(db: &C, query: Select<Self::Entity>) -> Result<Vec<Self>, LoadError> {
+        load::load_all(db, query).await
     }
 
     /// Reads the row and its children without a lock.

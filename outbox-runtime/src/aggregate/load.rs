@@ -38,21 +38,21 @@ pub async fn load_exclusive<A: Aggregate, C: OutboxTransaction>(tx: &C, id: KeyO
     required(Lookup::key(A::__table(), id.into_value_tuple()).lock_exclusive(tx.connection_kind()).await?)
 }
 
-/// Implements the generated `find` method.
-pub async fn find<A: Aggregate, C: OutboxTransaction>(tx: &C, id: KeyOf<A>) -> Result<Option<A>, LoadError> {
+/// Implements the generated `load_optional` method.
+pub async fn load_optional<A: Aggregate, C: OutboxTransaction>(tx: &C, id: KeyOf<A>) -> Result<Option<A>, LoadError> {
     optional(Lookup::key(A::__table(), id.into_value_tuple()).lock(tx.connection_kind()).await?)
 }
 
-/// Implements the generated `find_one` method.
-pub async fn find_one<A: Aggregate, C: OutboxTransaction>(
+/// Implements the generated `load_one` method.
+pub async fn load_one<A: Aggregate, C: OutboxTransaction>(
     tx: &C,
     query: Select<A::Entity>,
 ) -> Result<Option<A>, LoadError> {
     optional(Lookup::matching::<A>(query.limit(1)).lock(tx.connection_kind()).await?)
 }
 
-/// Implements the generated `find_all` method.
-pub async fn find_all<A: Aggregate, C: OutboxTransaction>(
+/// Implements the generated `load_all` method.
+pub async fn load_all<A: Aggregate, C: OutboxTransaction>(
     tx: &C,
     query: Select<A::Entity>,
 ) -> Result<Vec<A>, LoadError> {

@@ -166,8 +166,8 @@ async fn modify_in(
     Ok(result.inspect_err(|_| call.reset())?)
 }
 
-/// Implements the generated `find_or_create` method.
-pub async fn find_or_create<A, F>(tx: &Tx, query: Select<A::Entity>, create: F) -> Result<A, SaveError>
+/// Implements the generated `load_or_create` method.
+pub async fn load_or_create<A, F>(tx: &Tx, query: Select<A::Entity>, create: F) -> Result<A, SaveError>
 where
     A: Aggregate,
     F: FnOnce() -> A + Send,
@@ -191,12 +191,12 @@ fn insert_and_load(root: Box<dyn AnyRoot>, lookup: Lookup, tx: &Tx) -> SaveFutur
         if let Some(source) = violation {
             // The other row may be newer than this transaction's snapshot. The text is constant, so `transact`
             // retries an unrelated violation only once.
-            tx.record_version_conflict(format!("{aggregate} find_or_create"));
+            tx.record_version_conflict(format!("{aggregate} load_or_create"));
             return Err(SaveError::Db { aggregate, source });
         }
         // If the row could commit, every call would add another one.
         tx.mark_lost();
-        let problem = "the row that `find_or_create` created does not match its query".into();
+        let problem = "the row that `load_or_create` created does not match its query".into();
         Err(SaveError::Key { aggregate, problem })
     })
 }

@@ -40,7 +40,7 @@ pub(crate) async fn run(arguments: &ModifyEachArguments) -> Result<()> {
     let ModifyEachArguments { large, small, options } = arguments;
     let rate_case = |rows: u32| {
         let name = format!("snapshots of {rows} rows");
-        Case::pair("modify-each", name, "rows/s", "modify_each", "find_all and save_all", Goal::AtLeast(0.7))
+        Case::pair("modify-each", name, "rows/s", "modify_each", "load_all and save_all", Goal::AtLeast(0.7))
     };
     let mut rate = rate_case(*small);
     rate.measure(options, async |side| Ok(measure(side, *small).await?.rows_per_second)).await?;
@@ -103,7 +103,7 @@ async fn save_by_hand(db: &DatabaseConnection) -> Result<u64> {
     loop {
         let page = transact(db, TxPolicy::default(), async move |tx| {
             let query = Entity::find().filter(Column::Id.gt(after)).limit(u64::from(PAGE_SIZE));
-            let mut orders = Order::find_all(tx, query).await?;
+            let mut orders = Order::load_all(tx, query).await?;
             orders.iter_mut().for_each(emit_snapshot);
             anyhow::Ok(Box::pin(save_all(&mut orders, tx)).await?)
         });

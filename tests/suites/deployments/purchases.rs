@@ -29,7 +29,7 @@ pub async fn save(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<()>
     transact(db, TxPolicy::default(), async |tx| {
         for purchase in purchases {
             let id = purchase.customer;
-            let mut customer = Customer::find(tx, id).await?.unwrap_or_else(|| Customer::register(id));
+            let mut customer = Customer::load_optional(tx, id).await?.unwrap_or_else(|| Customer::register(id));
             customer.buy(purchase);
             customer.save(tx).await?;
         }

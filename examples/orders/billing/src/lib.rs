@@ -53,7 +53,7 @@ async fn bill(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
 
 /// Voids the bill. It exists already, because the events of an order are handled in sequence.
 async fn void(event: OrderCancelled, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
-    let bill = Bill::find_one(tx, Entity::find().filter(Column::OrderId.eq(event.order))).await?;
+    let bill = Bill::load_one(tx, Entity::find().filter(Column::OrderId.eq(event.order))).await?;
     let mut bill = bill.with_context(|| format!("order {} has no bill", event.order))?;
     bill.void();
     bill.save(tx).await?;

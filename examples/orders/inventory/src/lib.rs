@@ -50,7 +50,7 @@ async fn release(event: OrderCancelled, _: Delivery, tx: &Tx) -> anyhow::Result<
 async fn update_stock(tx: &Tx, lines: &[Line], change: impl Fn(&mut Stock, i32)) -> anyhow::Result<()> {
     let query = Entity::find().filter(Column::Item.is_in(lines.iter().map(|line| line.item.as_str())));
     // One query locks the rows in key order, so concurrent orders cannot deadlock.
-    let mut stocks = Stock::find_all(tx, query).await?;
+    let mut stocks = Stock::load_all(tx, query).await?;
     for line in lines {
         let stock = stocks.iter_mut().find(|stock| stock.item == line.item);
         change(stock.with_context(|| format!("unknown item `{}`", line.item))?, line.pieces);

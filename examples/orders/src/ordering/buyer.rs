@@ -33,6 +33,6 @@ impl Buyer {
     /// Returns the buyer with this name. The unique index ensures that concurrent first orders register one buyer.
     pub async fn find_or_register(tx: &Tx, username: String) -> Result<Self, SaveError> {
         let query = Entity::find().filter(Column::Username.eq(username.as_str()));
-        Self::find_or_create(tx, query, || Self::register(username)).await
+        Self::load_or_create(tx, query, || Self::register(username)).await
     }
 }

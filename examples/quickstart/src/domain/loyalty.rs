@@ -71,7 +71,8 @@ impl LoyaltyAccount {
 /// Credits a purchase to the customer's account. `save` joins the inbox transaction.
 pub async fn handle(event: CustomerEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let CustomerEvent::PurchaseMade(PurchaseMade { customer, cents, .. }) = event;
-    let mut account = LoyaltyAccount::find(tx, customer).await?.unwrap_or_else(|| LoyaltyAccount::open(customer));
+    let mut account =
+        LoyaltyAccount::load_optional(tx, customer).await?.unwrap_or_else(|| LoyaltyAccount::open(customer));
     account.credit(cents);
     account.save(tx).await?;
     Ok(())

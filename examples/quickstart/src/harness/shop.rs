@@ -62,7 +62,7 @@ async fn save_batch(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<(
         let mut customers = Vec::new();
         // Lock rows in key order to avoid deadlocks.
         for (id, purchases) in by_customer {
-            let mut customer = Customer::find(tx, *id).await?.unwrap_or_else(|| Customer::register(*id));
+            let mut customer = Customer::load_optional(tx, *id).await?.unwrap_or_else(|| Customer::register(*id));
             for purchase in purchases {
                 customer.buy(purchase);
             }

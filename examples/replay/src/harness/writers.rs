@@ -35,7 +35,7 @@ async fn save_batch(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<(
     transact(db, TxPolicy::default(), async |tx| {
         let mut customers = Vec::new();
         for (id, purchases) in by_customer {
-            let mut customer = Customer::find(tx, *id).await?.unwrap_or_else(|| Customer::register(*id));
+            let mut customer = Customer::load_optional(tx, *id).await?.unwrap_or_else(|| Customer::register(*id));
             for purchase in purchases {
                 customer.buy(purchase);
             }

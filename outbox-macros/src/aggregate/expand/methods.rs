@@ -217,37 +217,37 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
 
         /// Loads the root like `load`, but returns `None` if it does not exist.
         ///
-        /// If two transactions then create it, one fails with a unique violation. `find_or_create` handles that race.
+        /// If two transactions then create it, one fails with a unique violation. `load_or_create` handles that race.
         ///
         /// # Errors
         /// See `LoadError`.
-        #vis async fn find<__C: #connection>(
+        #vis async fn load_optional<__C: #connection>(
             db: &__C,
             id: #key,
         ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
-            #krate::__private::find(db, id).await
+            #krate::__private::load_optional(db, id).await
         }
 
         /// Loads the first root that `query` selects, like `load`. The primary key breaks ties in the query's order.
         ///
         /// # Errors
         /// See `LoadError`.
-        #vis async fn find_one<__C: #connection>(
+        #vis async fn load_one<__C: #connection>(
             db: &__C,
             query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
         ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
-            #krate::__private::find_one(db, query).await
+            #krate::__private::load_one(db, query).await
         }
 
-        /// Loads every root that `query` selects, like `find_one`. Reads their children in batches.
+        /// Loads every root that `query` selects, like `load_one`. Reads their children in batches.
         ///
         /// # Errors
         /// See `LoadError`.
-        #vis async fn find_all<__C: #connection>(
+        #vis async fn load_all<__C: #connection>(
             db: &__C,
             query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
         ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::aggregate::LoadError> {
-            #krate::__private::find_all(db, query).await
+            #krate::__private::load_all(db, query).await
         }
     }
 }
@@ -307,12 +307,12 @@ fn modify_methods(aggregate: &Aggregate) -> TokenStream {
         ///
         /// # Errors
         /// See `SaveError`. Returns `SaveError::Key` if `query` does not select the created row.
-        #vis async fn find_or_create(
+        #vis async fn load_or_create(
             tx: &#krate::Tx,
             query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
             create: impl ::core::ops::FnOnce() -> Self + ::core::marker::Send,
         ) -> ::core::result::Result<Self, #krate::aggregate::SaveError> {
-            #krate::__private::find_or_create(tx, query, create).await
+            #krate::__private::load_or_create(tx, query, create).await
         }
 
         /// Locks and loads the root, calls `method` and saves the root, in one transaction.

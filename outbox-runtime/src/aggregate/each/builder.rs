@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     aggregate::{
-        load::{KeyOf, find_all},
+        load::{KeyOf, load_all},
         modify::MethodResult,
         root::Aggregate,
         save::save_all,
@@ -152,7 +152,7 @@ impl<'a, A: Aggregate> ModifyEach<'a, A> {
     fn check(&self) -> Result<(), &'static str> {
         if check_not_nested(self.db).is_err() {
             return Err("its pages would commit separately from the enclosing handler or `transact`; store a request \
-                        there and run it in a background task, or use `find_all` and `save_all`");
+                        there and run it in a background task, or use `load_all` and `save_all`");
         }
         if !propagation::is_scope_valid() {
             return Err("the tenant or a header of the enclosing scope is invalid; check its length and characters");
@@ -244,7 +244,7 @@ impl<'a, A: Aggregate> ModifyEach<'a, A> {
         Box::pin(async move {
             if !keys.is_empty() {
                 let query = self.keyset.rows(self.after.as_ref(), keys);
-                let mut roots = find_all::<A, Tx>(tx, query).await.map_err(Failure::of_load::<A>)?;
+                let mut roots = load_all::<A, Tx>(tx, query).await.map_err(Failure::of_load::<A>)?;
                 page.rejections.extend(self.call_method(&mut roots));
                 page.accepted = roots.len() as u64;
                 save_all::<A, Tx>(&mut roots, tx).await.map_err(Failure::of_save)?;

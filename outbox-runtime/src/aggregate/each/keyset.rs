@@ -30,7 +30,7 @@ impl<E: EntityTrait> Keyset<E> {
         }
         let is_enum = |column: &E::Column| matches!(column.def().get_column_type(), ColumnType::Enum { .. });
         if self.backend == DbBackend::MySql && key_columns::<E>().iter().any(is_enum) {
-            return Err("MySQL sorts and compares an `ENUM` key in different orders; use `find_all` and `save_all`");
+            return Err("MySQL sorts and compares an `ENUM` key in different orders; use `load_all` and `save_all`");
         }
         Ok(())
     }

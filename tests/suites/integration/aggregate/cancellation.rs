@@ -99,7 +99,7 @@ async fn has_tally(db: &TestDb, id: i64) -> bool {
 
 async fn open_in_savepoint(tx: &Tx, id: i64) -> Result<(), Failed> {
     let savepoint = tx.begin().await?;
-    assert!(Tally::find(&savepoint, id).await?.is_none());
+    assert!(Tally::load_optional(&savepoint, id).await?.is_none());
     Tally::open(id, 0).save(&savepoint).await?;
     Ok(savepoint.commit().await?)
 }
@@ -245,7 +245,7 @@ async fn tx_commits_after_cancelled_statement(db: TestDb) {
             drop_after(polls, false, Account::read(tx, id)).await;
             drop(savepoint);
             Tally::open(id, 0).save(tx).await?;
-            drop_after(polls, false, Tally::find(tx, id)).await;
+            drop_after(polls, false, Tally::load_optional(tx, id)).await;
             Ok(())
         });
         timeout(HANG, Box::pin(work)).await.expect("the transaction hangs").unwrap();

@@ -1,4 +1,4 @@
-//! Loading roots by query, and `find_or_create`.
+//! Loading roots by query, and `load_or_create`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -58,15 +58,15 @@ fn named(name: &str) -> Select<customer::Entity> {
 async fn queries_return_each_root_once_with_all_its_children(db: TestDb) {
     create_carts(&db).await;
     let work = async |tx: &Tx| -> Result<(), Failed> {
-        assert_eq!(describe(Cart::find_all(tx, owned_by("ada")).await?), ["a:tea milk", "c:"]);
-        assert_eq!(describe(Cart::find_one(tx, owned_by("ada")).await?), ["a:tea milk"]);
-        assert!(Cart::find_one(tx, owned_by("eve")).await?.is_none());
+        assert_eq!(describe(Cart::load_all(tx, owned_by("ada")).await?), ["a:tea milk", "c:"]);
+        assert_eq!(describe(Cart::load_one(tx, owned_by("ada")).await?), ["a:tea milk"]);
+        assert!(Cart::load_one(tx, owned_by("eve")).await?.is_none());
         let relation = <cart::line::Entity as Related<cart::Entity>>::to();
         let joined = cart::Entity::find().join_rev(JoinType::LeftJoin, relation);
         let by_owner = joined.clone().order_by_desc(cart::Column::Owner);
-        assert_eq!(describe(Cart::find_all(tx, by_owner).await?), ["b:jam", "a:tea milk", "c:"]);
+        assert_eq!(describe(Cart::load_all(tx, by_owner).await?), ["b:jam", "a:tea milk", "c:"]);
         let with_milk = joined.filter(cart::line::Column::Sku.eq("milk"));
-        assert_eq!(describe(Cart::find_all(tx, with_milk).await?), ["a:tea milk"]);
+        assert_eq!(describe(Cart::load_all(tx, with_milk).await?), ["a:tea milk"]);
         Ok(())
     };
     Box::pin(transact(&db.conn, TxPolicy::default(), work)).await.unwrap();
@@ -93,7 +93,7 @@ async fn find_all_locks_every_root(db: TestDb) {
     let work = async |tx: &Tx| -> Result<(), Failed> {
         let lock = "SELECT id FROM carts WHERE id = 'c' FOR UPDATE NOWAIT";
         db.run(lock).await;
-        let mut carts = Cart::find_all(tx, owned_by("ada")).await?;
+        let mut carts = Cart::load_all(tx, owned_by("ada")).await?;
         db.conn.execute_unprepared(lock).await.unwrap_err();
         let nested = async |inner: &Tx| -> Result<Cart, Failed> { Ok(Cart::load(inner, carts[1].id.clone()).await?) };
         let error = outside_transaction(Box::pin(transact(&db.conn, TxPolicy::default(), nested))).await.unwrap_err();
@@ -111,10 +111,10 @@ async fn query_without_matches_locks_the_shared_sequence_unless_a_savepoint_is_o
     db.create_table(ledger::Entity).await;
     let work = async |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
-        let error = Wallet::find_all(tx, ledger::Entity::find()).await.unwrap_err();
+        let error = Wallet::load_all(tx, ledger::Entity::find()).await.unwrap_err();
         assert!(matches!(error, LoadError::SavepointOpen { .. }), "{error:?}");
         savepoint.rollback().await?;
-        assert!(Wallet::find_all(tx, ledger::Entity::find()).await?.is_empty());
+        assert!(Wallet::load_all(tx, ledger::Entity::find()).await?.is_empty());
         let error = outside_transaction(Wallet::open(1).save(&db.conn)).await.unwrap_err();
         match db.kind {
             Kind::Sqlite => assert!(matches!(error, SaveError::Tx(TxError::SingleWriter)), "{error:?}"),
@@ -133,7 +133,7 @@ async fn concurrent_find_or_create_calls_share_one_row(db: TestDb) {
             tokio::spawn(async move {
                 let work = async move |tx: &Tx| -> Result<(), SaveError> {
                     let query = account::Entity::find_by_id(id);
-                    let mut account = Account::find_or_create(tx, query, || Account::open(id)).await?;
+                    let mut account = Account::load_or_create(tx, query, || Account::open(id)).await?;
                     account.credit(1);
                     account.save(tx).await.map(drop)
                 };
@@ -164,7 +164,7 @@ async fn find_or_create_returns_the_row_that_won_the_race(db: TestDb) {
                 block_in_place(|| Handle::current().block_on(pool.execute_unprepared(&rival))).unwrap();
                 Customer::register(name)
             };
-            let mut customer = Customer::find_or_create(tx, named(name), create).await?;
+            let mut customer = Customer::load_or_create(tx, named(name), create).await?;
             customer.promote();
             customer.save(tx).await.map(drop)
         };
@@ -183,7 +183,7 @@ async fn find_or_create_returns_an_unrelated_violation_after_one_retry(db: TestD
     let attempts = AtomicUsize::new(0);
     let work = async |tx: &Tx| {
         attempts.fetch_add(1, Ordering::Relaxed);
-        Customer::find_or_create(tx, named("bob"), || Customer::register("ada")).await
+        Customer::load_or_create(tx, named("bob"), || Customer::register("ada")).await
     };
     let error = DbErr::from(Box::pin(transact(&db.conn, TxPolicy::default(), work)).await.unwrap_err());
     assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error:?}");
@@ -195,7 +195,7 @@ async fn find_or_create_returns_an_unrelated_violation_after_one_retry(db: TestD
 async fn created_row_that_does_not_match_the_query_cannot_commit(db: TestDb) {
     create_unique_customers(&db).await;
     let work = async |tx: &Tx| -> Result<(), SaveError> {
-        let error = Customer::find_or_create(tx, named("bob"), || Customer::register("ada")).await.unwrap_err();
+        let error = Customer::load_or_create(tx, named("bob"), || Customer::register("ada")).await.unwrap_err();
         assert!(matches!(error, SaveError::Key { .. }), "{error:?}");
         Ok(())
     };

@@ -29,13 +29,13 @@ async fn open_account(db: &TestDb) {
 #[databases(postgres, mariadb)]
 async fn versioned_root_is_locked_by_everything_except_a_read(db: TestDb) {
     open_account(&db).await;
-    for call in ["load", "find", "find_one", "find_all", "unchanged save", "read"] {
+    for call in ["load", "load_optional", "load_one", "load_all", "unchanged save", "read"] {
         let work = in_tx(&db, async |tx: &Tx| {
             match call {
                 "load" => drop(Account::load(tx, 1).await?),
-                "find" => drop(Account::find(tx, 1).await?),
-                "find_one" => drop(Account::find_one(tx, account::Entity::find()).await?),
-                "find_all" => drop(Account::find_all(tx, account::Entity::find()).await?),
+                "load_optional" => drop(Account::load_optional(tx, 1).await?),
+                "load_one" => drop(Account::load_one(tx, account::Entity::find()).await?),
+                "load_all" => drop(Account::load_all(tx, account::Entity::find()).await?),
                 "unchanged save" => drop(Account::read(tx, 1).await?.save(tx).await?),
                 _ => drop(Account::read(tx, 1).await?),
             }
@@ -72,7 +72,7 @@ async fn cascading_delete_blocks_a_concurrent_insert(db: TestDb) {
     let listed = Notify::new();
     let delete = in_tx(&db, async |tx: &Tx| {
         let mut account = Account::load_exclusive(tx, 1).await?;
-        let tallies = Tally::find_all(tx, tally::Entity::find()).await?;
+        let tallies = Tally::load_all(tx, tally::Entity::find()).await?;
         listed.notify_one();
         let waiting = db.by_kind(
             "SELECT 1",

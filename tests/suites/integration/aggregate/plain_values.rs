@@ -124,7 +124,7 @@ async fn root_found_by_condition_has_its_children_and_deletes_a_removed_one(db: 
     cart.add("ink");
     cart.save(&db.conn).await.unwrap();
     transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), SaveError> {
-        let mut cart = Cart::find_one(tx, cart::Entity::find().filter(cart::Column::Owner.eq("ana"))).await?.unwrap();
+        let mut cart = Cart::load_one(tx, cart::Entity::find().filter(cart::Column::Owner.eq("ana"))).await?.unwrap();
         assert_eq!(cart.lines.len(), 2);
         cart.lines.retain(|line| line.sku != "pen");
         cart.save(tx).await?;

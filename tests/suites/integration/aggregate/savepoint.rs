@@ -76,7 +76,7 @@ async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
         let savepoint = tx.begin().await?;
         let result = Tally::load(tx, 1).await;
         assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally", .. })), "{result:?}");
-        assert!(matches!(Tally::find(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
+        assert!(matches!(Tally::load_optional(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
         let _ = Tally::load(&savepoint, 1).await?;
         assert!(matches!(Account::load(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
         // A read takes no lock that the rollback could release.

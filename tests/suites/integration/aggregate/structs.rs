@@ -95,13 +95,13 @@ async fn count_all<A: Aggregate>(db: DatabaseConnection) -> usize {
 async fn find_and_delete<A: Aggregate>(tx: &Tx, key: fn() -> KeyOf<A>) -> anyhow::Result<()> {
     let all = <A::Entity as EntityTrait>::find;
     assert!(A::read_one(tx, all()).await?.is_some());
-    assert!(A::find_one(tx, all()).await?.is_some());
-    assert_eq!(A::find_all(tx, all()).await?.len(), 1);
+    assert!(A::load_one(tx, all()).await?.is_some());
+    assert_eq!(A::load_all(tx, all()).await?.len(), 1);
     A::read(tx, key()).await?;
     A::modify(tx, key(), |_: &mut A| {}).await?;
     A::load(tx, key()).await?.save(tx).await?;
     A::load_exclusive(tx, key()).await?.delete(tx).await?;
-    assert!(A::find(tx, key()).await?.is_none());
+    assert!(A::load_optional(tx, key()).await?.is_none());
     Ok(())
 }
 

@@ -49,19 +49,19 @@ async fn transfer_with_a_forgotten_save_commits_nothing(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn every_root_from_the_transaction_is_tracked(db: TestDb) {
     open_tallies(&db).await;
-    for case in ["load_exclusive", "find_all", "read", "modify", "find_or_create", "save"] {
+    for case in ["load_exclusive", "load_all", "read", "modify", "load_or_create", "save"] {
         let work = in_tx(&db, async |tx: &Tx| {
             let mut saved = Tally::open(3, 0);
-            if case != "find_or_create" {
+            if case != "load_or_create" {
                 saved.save(tx).await?;
             }
             let query = tally::Entity::find_by_id(3);
             let mut tally = match case {
                 "load_exclusive" => Tally::load_exclusive(tx, 3).await?,
-                "find_all" => Tally::find_all(tx, query).await?.remove(0),
+                "load_all" => Tally::load_all(tx, query).await?.remove(0),
                 "read" => Tally::read(tx, 3).await?,
                 "modify" => Tally::modify(tx, 3, Tally::pay).await?.into_inner(),
-                "find_or_create" => Tally::find_or_create(tx, query, || saved).await?,
+                "load_or_create" => Tally::load_or_create(tx, query, || saved).await?,
                 _ => saved,
             };
             tally.close();

@@ -171,7 +171,7 @@ async fn write(db: &DatabaseConnection) {
                 let change = Uuid::new_v4();
                 tx.execute_unprepared(&format!("INSERT INTO changes (id, aggregate_id) VALUES ('{change}', '{id}')"))
                     .await?;
-                if let Some(mut order) = Order::find(tx, id).await? {
+                if let Some(mut order) = Order::load_optional(tx, id).await? {
                     order.raise(1);
                     order.save(tx).await?;
                 } else {

@@ -18,7 +18,7 @@ async fn event_emitted_by_handler_reaches_next_consumer(db: TestDb) {
     let bus = LocalBus::new(["ledger", "audit"]).unwrap();
     let ledger = Consumer::builder(db.conn.clone(), "ledger").on(async |event: OrderEvent, _: Delivery, tx: &Tx| {
         if let OrderEvent::OrderPlaced(placed) = event {
-            let mut account = match Account::find(tx, 1_i64).await? {
+            let mut account = match Account::load_optional(tx, 1_i64).await? {
                 Some(account) => account,
                 None => Account::open(1),
             };

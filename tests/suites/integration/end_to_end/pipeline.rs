@@ -469,7 +469,7 @@ impl Pipeline {
     async fn change(&self, id: Uuid, events: usize, outcome: TxOutcome) {
         let saved = Notify::new();
         let change = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
-            let (mut order, rest) = match Order::find(tx, id).await? {
+            let (mut order, rest) = match Order::load_optional(tx, id).await? {
                 Some(order) => (order, events),
                 None => (Order::place_as(id, 1), events - 1),
             };

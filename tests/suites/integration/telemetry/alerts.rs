@@ -40,14 +40,14 @@ fn queries() -> Vec<(String, String)> {
 
 /// Asserts that the metrics and labels in `expression` and `template` exist, and returns the metric names.
 fn check_expression(expression: &str, template: &str) -> BTreeSet<&'static str> {
-    let find_all = |pattern: &str, text: &str| -> Vec<String> {
+    let load_all = |pattern: &str, text: &str| -> Vec<String> {
         let pattern = Regex::new(pattern).unwrap();
         pattern.captures_iter(text).map(|found| found[1].to_owned()).collect()
     };
     let mut found = BTreeSet::new();
     let mut known = BTreeSet::from(TARGET_LABELS);
     // Strip string literals first, because a quoted table name would match as a metric.
-    for name in find_all(r"\b(outbox_\w+)", &Regex::new(r#""[^"]*""#).unwrap().replace_all(expression, "\"\"")) {
+    for name in load_all(r"\b(outbox_\w+)", &Regex::new(r#""[^"]*""#).unwrap().replace_all(expression, "\"\"")) {
         let metric = metrics::ALL.iter().find(|metric| {
             let suffixes: &[&str] = if metric.kind == Kind::Histogram { &["_bucket", "_sum", "_count"] } else { &[""] };
             suffixes.iter().any(|suffix| name.strip_suffix(suffix) == Some(metric.name))
@@ -58,11 +58,11 @@ fn check_expression(expression: &str, template: &str) -> BTreeSet<&'static str> 
         found.insert(metric.name);
     }
     assert!(!found.is_empty(), "no metric in {expression}");
-    let mut referenced = find_all(r#"(\w+)\s*(?:=~|!~|!=|=)\s*""#, expression);
-    let lists = find_all(r"\b(?:by|without|on|ignoring)\s*\(([^)]*)\)", expression).join(",");
+    let mut referenced = load_all(r#"(\w+)\s*(?:=~|!~|!=|=)\s*""#, expression);
+    let lists = load_all(r"\b(?:by|without|on|ignoring)\s*\(([^)]*)\)", expression).join(",");
     referenced.extend(lists.split(',').map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()));
-    referenced.extend(find_all(r"\$labels\.(\w+)", template));
-    referenced.extend(find_all(r"\{\{\s*(\w+)\s*\}\}", template).into_iter().filter(|word| word != "end"));
+    referenced.extend(load_all(r"\$labels\.(\w+)", template));
+    referenced.extend(load_all(r"\{\{\s*(\w+)\s*\}\}", template).into_iter().filter(|word| word != "end"));
     for label in referenced {
         assert!(known.contains(&*label), "no metric has the label `{label}`: {expression} {template}");
     }

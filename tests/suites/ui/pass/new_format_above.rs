@@ -55,16 +55,16 @@ pub async fn use_all(db: &DatabaseConnection, tx: &outbox_runtime::Tx) -> Result
     assert!(spawnable(order.clone().save(db)).await.is_ok());
     assert!(spawnable(order.delete(tx)).await.is_ok());
     assert!(spawnable(Order::load(tx, Uuid::nil())).await.is_err());
-    assert!(spawnable(Order::find_one(tx, Entity::find())).await.is_ok());
-    assert!(spawnable(Order::find_all(tx, Entity::find())).await.is_ok());
+    assert!(spawnable(Order::load_one(tx, Entity::find())).await.is_ok());
+    assert!(spawnable(Order::load_all(tx, Entity::find())).await.is_ok());
     assert!(spawnable(Order::load_exclusive(tx, Uuid::nil())).await.is_err());
     assert!(spawnable(Order::read(db, Uuid::nil())).await.is_err());
     assert!(spawnable(Order::read_one(tx, Entity::find())).await.is_ok());
     assert!(spawnable(Order::read_all(db, Entity::find())).await.is_ok());
-    assert!(spawnable(Order::find_or_create(tx, Entity::find(), || Order::place(1))).await.is_ok());
+    assert!(spawnable(Order::load_or_create(tx, Entity::find(), || Order::place(1))).await.is_ok());
     assert!(spawnable(Order::modify(db, Uuid::nil(), |order| order.pay(Uuid::nil()))).await.is_ok());
     assert!(spawnable(Order::history(db, Uuid::nil(), None, 10)).await.is_ok());
-    if let Ok(Some(order)) = spawnable(Order::find(tx, Uuid::nil())).await {
+    if let Ok(Some(order)) = spawnable(Order::load_optional(tx, Uuid::nil())).await {
         order.discard();
     }
     Ok(())

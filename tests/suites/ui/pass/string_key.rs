@@ -24,5 +24,5 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 pub async fn germany(tx: &sea_orm::DatabaseTransaction) -> Option<Country> {
-    Country::find(tx, "DE".to_owned()).await.ok().flatten()
+    Country::load_optional(tx, "DE".to_owned()).await.ok().flatten()
 }
