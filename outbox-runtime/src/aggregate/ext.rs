@@ -58,6 +58,11 @@ pub trait AggregateExt: Aggregate {
         load::read(db, id).await
     }
 
+    /// Like [`read`](Self::read), but returns `None` if the row does not exist.
+    async fn read_optional<C: OutboxConnection>(db: &C, id: KeyOf<Self>) -> Result<Option<Self>, LoadError> {
+        load::read_optional(db, id).await
+    }
+
     /// Reads the first root that `query` selects, without a lock.
     async fn read_one<C: OutboxConnection>(db: &C, query: Select<Self::Entity>) -> Result<Option<Self>, LoadError> {
         load::read_one(db, query).await

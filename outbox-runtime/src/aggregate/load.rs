@@ -64,6 +64,11 @@ pub async fn read<A: Aggregate, C: OutboxConnection>(db: &C, id: KeyOf<A>) -> Re
     required(Lookup::key(A::__table(), id.into_value_tuple()).read(db.connection_kind()).await?)
 }
 
+/// Implements the generated `read_optional` method.
+pub async fn read_optional<A: Aggregate, C: OutboxConnection>(db: &C, id: KeyOf<A>) -> Result<Option<A>, LoadError> {
+    optional(Lookup::key(A::__table(), id.into_value_tuple()).read(db.connection_kind()).await?)
+}
+
 /// Implements the generated `read_one` method.
 pub async fn read_one<A: Aggregate, C: OutboxConnection>(
     db: &C,

@@ -75,7 +75,7 @@ pub(crate) mod generated {
         },
         each::builder::modify_each,
         history::history,
-        load::{load, load_all, load_exclusive, load_one, load_optional, read, read_all, read_one},
+        load::{load, load_all, load_exclusive, load_one, load_optional, read, read_all, read_one, read_optional},
         modify::{load_or_create, modify},
         pending::{Emit, refused_event},
         record::Node,

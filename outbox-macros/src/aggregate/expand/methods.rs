@@ -272,6 +272,17 @@ fn read_methods(aggregate: &Aggregate) -> TokenStream {
             #krate::__private::read(db, id).await
         }
 
+        /// Reads the root like `read`, but returns `None` if it does not exist.
+        ///
+        /// # Errors
+        /// See `LoadError`.
+        #vis async fn read_optional<__C: #krate::aggregate::OutboxConnection>(
+            db: &__C,
+            id: #key,
+        ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
+            #krate::__private::read_optional(db, id).await
+        }
+
         /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
         ///
         /// # Errors

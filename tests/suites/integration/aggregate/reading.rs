@@ -159,3 +159,15 @@ async fn conflicts_are_retried_while_each_attempt_reads_a_newer_copy(db: TestDb)
     assert_eq!(work.await.unwrap(), 5);
     assert_eq!((attempts.into_inner(), db.rows("outbox_events").await), (4, 1));
 }
+
+#[databases(sqlite, postgres, mariadb)]
+async fn optional_read_returns_none_for_a_missing_row_and_takes_no_lock(db: TestDb) {
+    open_cart(&db).await;
+    let work = in_tx(&db, async |tx: &Tx| {
+        Cart::modify(tx, id(), |cart| cart.add("ink")).await?;
+        assert_eq!(Cart::read_optional(&db.conn, id()).await?.unwrap().lines.len(), 1);
+        assert!(Cart::read_optional(&db.conn, CartId("other".into())).await?.is_none());
+        Ok(())
+    });
+    within(work).await.unwrap();
+}
