@@ -10,7 +10,6 @@ use axum::{
 };
 use outbox_runtime::{
     aggregate::{IdempotencyError, IdempotencyKey, SaveError},
-    prelude::*,
     transact_once,
 };
 use sea_orm::{DatabaseConnection, DbErr};
@@ -30,7 +29,7 @@ pub(crate) async fn post_order(
 ) -> Result<Response, ApiError> {
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default();
     let key = IdempotencyKey::new(key, &dish);
-    let id = transact_once(&db, key, TxPolicy::default(), async move |tx| {
+    let id = transact_once(&db, key, async move |tx| {
         let mut order = Order::new(orders::Model { dish: dish.clone(), ..Default::default() });
         order.emit(OrderPlaced { dish });
         Ok::<_, ApiError>(order.save(tx).await?.id)

@@ -60,7 +60,7 @@ pub fn checkout(timeout: Duration) -> SagaBuilder<Checkout, i32> {
 
 /// Records a purchase, which starts a saga.
 pub async fn place(db: &DatabaseConnection, order: i32, discs: i32, cents: i64) -> Result<(), DbErr> {
-    transact(db, TxPolicy::default(), async move |tx: &Tx| {
+    transact(db, async move |tx: &Tx| {
         Purchase::append(tx, order, PurchasePlaced { order, discs, cents }).await?;
         Ok(())
     })

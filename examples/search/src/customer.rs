@@ -58,7 +58,7 @@ impl Customer {
 
 /// Deletes a customer's rows, and clears the personal data in its events.
 pub async fn forget(db: &DatabaseConnection, id: i32) -> anyhow::Result<()> {
-    transact(db, TxPolicy::default(), async |tx| {
+    transact(db, async |tx| {
         let mut customer = Customer::load(tx, id).await?;
         customer.emit(Deleted {});
         customer.delete(tx).await?;

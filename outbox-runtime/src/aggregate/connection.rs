@@ -79,7 +79,7 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
     message = "`{Self}` is not a transaction",
     label = "expected `Tx` or `DatabaseTransaction`",
     note = "row locks and `append` require a transaction: use \
-            `transact(&db, TxPolicy::default(), async |tx| …)`",
+            `transact(&db, async |tx| …)`",
     note = "to change one root, use `modify`; to read one without a lock, use `read`, `read_one` or `read_all`"
 )]
 pub trait OutboxTransaction: OutboxConnection {}

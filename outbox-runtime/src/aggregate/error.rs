@@ -317,7 +317,7 @@ pub enum SaveError {
     },
     /// [`erase`](crate::aggregate::Append::erase) ran above `READ COMMITTED` on PostgreSQL, where it would miss rows
     /// that are newer than the transaction's snapshot. Nothing was erased.
-    #[error("cannot erase aggregate `{aggregate}` above READ COMMITTED; set `TxPolicy::isolation`")]
+    #[error("cannot erase aggregate `{aggregate}` above READ COMMITTED; set `TxPolicy::isolation` in `transact_with`")]
     #[non_exhaustive]
     ErasureIsolation {
         /// The aggregate's name.

@@ -6,7 +6,7 @@ use sea_orm::{DatabaseConnection, DbErr};
 use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
-use super::transact::{FromTxError, TxPolicy, transact};
+use super::transact::{FromTxError, TxPolicy, transact_with};
 use crate::{
     db::{StoreError, Tx, may_be_missing_table, wrap_in_db_err},
     store::outbox::idempotency,
@@ -60,7 +60,7 @@ impl IdempotencyKey {
     }
 }
 
-/// Runs `work` like [`transact`], but commits it at most once per idempotency key.
+/// Runs `work` like [`transact`](crate::transact), but commits it at most once per idempotency key.
 ///
 /// The response is stored in the same transaction. A retried request receives the stored response without running
 /// `work`. Use this to implement the `Idempotency-Key` HTTP header.
@@ -88,7 +88,7 @@ impl IdempotencyKey {
 ///
 /// # Errors
 ///
-/// Fails like [`transact`], or with an [`IdempotencyError`]. `E` must convert from that error, as
+/// Fails like [`transact`](crate::transact), or with an [`IdempotencyError`]. `E` must convert from that error, as
 /// [`anyhow::Error`] does. Give an error enum of your own a variant for it.
 ///
 /// # Examples
@@ -96,13 +96,13 @@ impl IdempotencyKey {
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use outbox_runtime::{
-///     aggregate::{IdempotencyKey, TxPolicy},
+///     aggregate::IdempotencyKey,
 ///     transact_once,
 /// };
 ///
 /// async fn place(db: &sea_orm::DatabaseConnection, key: &str, body: &str) -> anyhow::Result<i64> {
 ///     let cents: i64 = body.parse()?;
-///     transact_once(db, IdempotencyKey::new(key, body), TxPolicy::default(), async move |tx| {
+///     transact_once(db, IdempotencyKey::new(key, body), async move |tx| {
 ///         Ok(Order::place(cents).save(tx).await?.id)
 ///     })
 ///     .await
@@ -119,7 +119,25 @@ impl IdempotencyKey {
 /// # Ok(()) }
 /// ```
 #[doc(alias = "idempotent request")]
-pub async fn transact_once<T, E, F>(
+pub fn transact_once<T, E, F>(
+    db: &DatabaseConnection,
+    request: IdempotencyKey,
+    work: F,
+) -> impl Future<Output = Result<T, E>>
+where
+    T: Serialize + DeserializeOwned,
+    E: FromTxError + From<IdempotencyError>,
+    F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
+{
+    transact_once_with(db, request, TxPolicy::default(), work)
+}
+
+/// Runs `work` like [`transact_once`], with the isolation level and retries of `policy`.
+///
+/// # Errors
+///
+/// Fails like [`transact_once`], and has the same behaviour on cancellation.
+pub async fn transact_once_with<T, E, F>(
     db: &DatabaseConnection,
     request: IdempotencyKey,
     policy: TxPolicy,
@@ -155,7 +173,7 @@ where
         failed.disarm();
         Ok(serde_json::from_str(&response).map_err(IdempotencyError::Response)?)
     };
-    transact(db, policy, attempt).await
+    transact_with(db, policy, attempt).await
 }
 
 /// Serializes `response`. Refuses `Some(())`, which is written as `null` and would reach the caller as `None`.

@@ -52,7 +52,9 @@ pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, ModifyError, SaveError, find_cause};
 pub use ext::AggregateExt;
 pub use history::{History, HistoryEntry};
-pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
+pub use idempotency::{
+    IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once, transact_once_with,
+};
 pub use load::KeyOf;
 pub use modify::MethodResult;
 pub use outbox_macros::Child;
@@ -62,7 +64,7 @@ pub use root::Aggregate;
 pub(crate) use save::check_timer_name;
 pub use save::{Saved, StoredEvent, save_all};
 pub use stored::Stored;
-pub use transact::{FromTxError, TxPolicy, transact};
+pub use transact::{FromTxError, TxPolicy, transact, transact_with};
 
 pub use crate::{store::outbox::timers::Timer, telemetry::propagation::with_tenant};
 

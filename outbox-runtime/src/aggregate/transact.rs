@@ -20,7 +20,7 @@ use crate::{
     fault::{FaultPoint, reach},
 };
 
-/// Transaction and retry options for [`transact`].
+/// Transaction and retry options for [`transact_with`].
 ///
 /// ```
 /// use outbox_runtime::aggregate::TxPolicy;
@@ -133,6 +133,8 @@ impl FromTxError for SaveError {
 /// database or a [`SaveError::Conflict`]. Create or load roots inside the closure, and make sure that any side effect
 /// outside the transaction is safe to repeat. To change a single root, use its `modify` method instead.
 ///
+/// It makes up to 8 attempts. To change that or the isolation level, use [`transact_with`].
+///
 /// A conflict after `expect_version` is never retried. Any other is returned as soon as two consecutive attempts expect
 /// the same rows, because the root then comes from outside the transaction and no retry can succeed.
 ///
@@ -163,7 +165,7 @@ impl FromTxError for SaveError {
 /// use outbox_runtime::prelude::*;
 ///
 /// async fn raise_both(db: &sea_orm::DatabaseConnection, first: i64, second: i64) -> anyhow::Result<()> {
-///     transact(db, TxPolicy::default(), async |tx| {
+///     transact(db, async |tx| {
 ///         Order::modify(tx, first, |order| order.raise(100)).await?;
 ///         Order::modify(tx, second, |order| order.raise(100)).await?;
 ///         anyhow::Ok(())
@@ -174,7 +176,20 @@ impl FromTxError for SaveError {
 /// # fn main() {}
 /// ```
 #[doc(alias("unit of work", "UnitOfWork", "transactional"))]
-pub async fn transact<T, E, F>(db: &DatabaseConnection, policy: TxPolicy, work: F) -> Result<T, E>
+pub fn transact<T, E, F>(db: &DatabaseConnection, work: F) -> impl Future<Output = Result<T, E>>
+where
+    F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
+    E: FromTxError,
+{
+    transact_with(db, TxPolicy::default(), work)
+}
+
+/// Runs `work` like [`transact`], with the isolation level, access mode and retries of `policy`.
+///
+/// # Errors
+///
+/// Fails like [`transact`], and has the same behaviour on cancellation.
+pub async fn transact_with<T, E, F>(db: &DatabaseConnection, policy: TxPolicy, work: F) -> Result<T, E>
 where
     // With `AsyncFn`, the compiler cannot prove that the future of a borrowing closure is `Send`, so callers could not
     // spawn it.

@@ -121,7 +121,7 @@ async fn fill(db: &DatabaseConnection, events: u32, per_aggregate: usize) -> Res
     let mut appended = 0_u64;
     for chunk in ids.chunks(EVENTS_PER_TRANSACTION) {
         let events: Vec<_> = chunk.iter().map(|id| (*id, event.clone())).collect();
-        transact(db, TxPolicy::default(), async |tx| Order::append_all(tx, events.clone()).await).await?;
+        transact(db, async |tx| Order::append_all(tx, events.clone()).await).await?;
         appended += u64::try_from(chunk.len())?;
         for name in CONSUMERS {
             wait_for(&service, name, |status| status.applied >= appended).await?;

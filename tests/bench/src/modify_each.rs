@@ -101,7 +101,7 @@ async fn save_by_hand(db: &DatabaseConnection) -> Result<u64> {
     let mut after = Uuid::nil();
     let mut count = 0;
     loop {
-        let page = transact(db, TxPolicy::default(), async move |tx| {
+        let page = transact(db, async move |tx| {
             let query = Entity::find().filter(Column::Id.gt(after)).limit(u64::from(PAGE_SIZE));
             let mut orders = Order::load_all(tx, query).await?;
             orders.iter_mut().for_each(emit_snapshot);

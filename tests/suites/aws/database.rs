@@ -86,9 +86,8 @@ impl Db {
 
     /// Stores the events, and returns their IDs.
     pub async fn append(&self, events: &[(i32, PurchaseMade)]) -> Vec<Uuid> {
-        let stored = transact(&self.conn, TxPolicy::default(), async |tx: &Tx| {
-            Ok::<_, DbErr>(Customer::append_all(tx, events.to_vec()).await?)
-        });
+        let stored =
+            transact(&self.conn, async |tx: &Tx| Ok::<_, DbErr>(Customer::append_all(tx, events.to_vec()).await?));
         stored.await.unwrap().iter().map(|event| event.event_id).collect()
     }
 

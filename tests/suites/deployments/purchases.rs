@@ -26,7 +26,7 @@ pub async fn count(db: &DatabaseConnection, sql: &str) -> Result<i64> {
 
 /// Ignores purchases that are already saved.
 pub async fn save(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<()> {
-    transact(db, TxPolicy::default(), async |tx| {
+    transact(db, async |tx| {
         for purchase in purchases {
             let id = purchase.customer;
             let mut customer = Customer::load_optional(tx, id).await?.unwrap_or_else(|| Customer::register(id));

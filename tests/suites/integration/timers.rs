@@ -316,7 +316,7 @@ async fn erasure_clears_the_payload_of_a_timer(db: TestDb) {
         schedule::<Alarm>(&db, id, "wake", later(), rang(id)).await;
         schedule::<Bell>(&db, id, "wake", later(), rang(id)).await;
     }
-    let erased = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let erased = transact(&db.conn, async |tx: &Tx| {
         let _alarm = Alarm::erase(tx, 1).await?;
         let _bell = Bell::erase(tx, 1).await?;
         Ok::<_, Failed>(())
@@ -425,7 +425,7 @@ async fn rollback_undoes_changes_to_timers(db: TestDb) {
         schedule::<Tally>(&db, 1, name, later(), Closed { total: 1 }).await;
     }
     let before = timers_of::<Tally>(&db, 1).await;
-    let rolled_back = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let rolled_back = transact(&db.conn, async |tx: &Tx| {
         Tally::open(1, 0).schedule_timer("added", later(), Closed { total: 2 }).save(tx).await?;
         Tally::schedule_timer_for(tx, 1, "replaced", earlier(), Closed { total: 3 }).await?;
         assert!(Tally::cancel_timer_for(tx, 1, "cancelled").await?);
@@ -596,7 +596,7 @@ async fn mock_accepts_timers_without_numbering_them() {
         let queued = tally.pending_timers().iter().map(|timer| (timer.name(), timer.event().is_some()));
         assert_eq!(queued.collect::<Vec<_>>(), [("close", true), ("remind", false)]);
         tally.save(&db).await.unwrap();
-        let appended = transact(&db, TxPolicy::default(), async |tx: &Tx| {
+        let appended = transact(&db, async |tx: &Tx| {
             assert!(Tally::timers_for(tx, 1).await?.is_empty());
             Ok::<_, Failed>(Tally::append(tx, 1, Closed { total: 0 }).await?)
         });

@@ -58,7 +58,7 @@ async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: B
         serde_json::from_slice(&body).map_err(|error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error))?;
     let seconds = request.payment_seconds.unwrap_or(MAX_PAYMENT_SECONDS).min(MAX_PAYMENT_SECONDS);
     let pay_by = outbox_runtime::now() + TimeDelta::seconds(seconds.into());
-    let placing = transact_once(&db, IdempotencyKey::new(key, &body), TxPolicy::default(), async move |tx| {
+    let placing = transact_once(&db, IdempotencyKey::new(key, &body), async move |tx| {
         let buyer = Buyer::find_or_register(tx, request.buyer).await?;
         let mut order = Order::place(buyer.id, request.items, request.shipping, pay_by)?;
         Ok::<_, ApiError>(order.save(tx).await?.id)

@@ -52,7 +52,7 @@ impl Shop {
     }
 
     async fn order_tea(&self, pieces: i32) -> Result<Uuid> {
-        let placing = transact(&self.ordering, TxPolicy::default(), async move |tx: &Tx| {
+        let placing = transact(&self.ordering, async move |tx: &Tx| {
             let buyer = Buyer::find_or_register(tx, "ada".into()).await?;
             let items = vec![("tea".to_owned(), pieces)];
             let mut order = Order::place(buyer.id, items, Shipping::default(), now() + PAYMENT_PERIOD)?;

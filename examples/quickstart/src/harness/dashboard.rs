@@ -33,7 +33,7 @@ async fn check_refund(refund: RefundRequested, _: Delivery, _: &Tx) -> Result<()
 
 /// Requests three refunds, of which the first is invalid and blocks the others.
 async fn request_refunds(db: &DatabaseConnection) -> Result<()> {
-    transact(db, TxPolicy::default(), async |tx| {
+    transact(db, async |tx| {
         for (day, cents) in [(5, -2_933), (20, 2_973), (30, 1_496)] {
             let date = NaiveDate::from_ymd_opt(1997, 1, day).unwrap_or_default();
             let refund = RefundRequested { date, cents, bank_account: "DE02 1203 0000 0000 2020 51".into() };

@@ -32,7 +32,7 @@ async fn save_batch(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<(
         by_customer.entry(purchase.customer).or_default().push(*purchase);
     }
     let by_customer = &by_customer;
-    transact(db, TxPolicy::default(), async |tx| {
+    transact(db, async |tx| {
         let mut customers = Vec::new();
         for (id, purchases) in by_customer {
             let mut customer = Customer::load_optional(tx, *id).await?.unwrap_or_else(|| Customer::register(*id));

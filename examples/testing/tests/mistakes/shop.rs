@@ -154,7 +154,7 @@ impl Shop {
     }
 
     pub async fn register(&self, customer: i64) -> Result<()> {
-        transact(&self.db, TxPolicy::default(), async move |tx: &Tx| {
+        transact(&self.db, async move |tx: &Tx| {
             Customer::append(tx, customer, Registered {}).await?;
             Ok(())
         })

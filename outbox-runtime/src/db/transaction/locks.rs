@@ -60,7 +60,7 @@ pub(crate) struct Enclosing {
 ///
 /// /// Keeps the event although the caller's transaction is about to roll back.
 /// async fn record_failure(db: &sea_orm::DatabaseConnection, user: i64) -> anyhow::Result<()> {
-///     let record = transact(db, TxPolicy::default(), async move |tx| Login::append(tx, user, LoginFailed {}).await);
+///     let record = transact(db, async move |tx| Login::append(tx, user, LoginFailed {}).await);
 ///     outside_transaction(record).await?;
 ///     Ok(())
 /// }

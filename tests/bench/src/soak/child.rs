@@ -56,7 +56,7 @@ async fn run_writers(db: &DatabaseConnection, rate: u32) -> Result<()> {
         loop {
             ticks.tick().await;
             let Some(id) = ids.get(rand::rng().random_range(0..ids.len())).copied() else { continue };
-            let raised: Result<(), BoxError> = transact(db, TxPolicy::default(), async |tx| {
+            let raised: Result<(), BoxError> = transact(db, async |tx| {
                 let mut order = Order::load(tx, id).await?;
                 order.raise(1);
                 order.save(tx).await?;

@@ -230,7 +230,7 @@ pub struct Midwife;
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn version_before_a_nested_rename_loses_only_redacted_values(db: TestDb) {
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let saved = transact(&db.conn, async |tx: &Tx| {
         Midwife::append(tx, 1_i64, Assigned { home: admitted(1).address, clinic: admitted(1).address }).await?;
         Ok::<(), Failed>(())
     });
@@ -239,7 +239,7 @@ async fn version_before_a_nested_rename_loses_only_redacted_values(db: TestDb) {
     let old = json!({ "home": { "road": SECRET, "floor": 7 }, "clinic": clinic });
     db.run(&format!("UPDATE outbox_events SET schema_version = 1, payload = '{old}'")).await;
 
-    let erased = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let erased = transact(&db.conn, async |tx: &Tx| {
         Midwife::erase(tx, 1_i64).await?;
         Ok::<(), Failed>(())
     });
@@ -281,14 +281,14 @@ pub struct Claimant;
 
 /// Stores version 1 of an event, and erases it.
 async fn erase_claimant(db: &TestDb, event_type: &str, payload: Value) -> Result<(), String> {
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let saved = transact(&db.conn, async |tx: &Tx| {
         Claimant::append(tx, 1_i64, Covered::default()).await?;
         Ok::<(), Failed>(())
     });
     Box::pin(saved).await.unwrap();
     db.run(&format!("UPDATE outbox_events SET event_type = '{event_type}', schema_version = 1, payload = '{payload}'"))
         .await;
-    let erased = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let erased = transact(&db.conn, async |tx: &Tx| {
         Claimant::erase(tx, 1_i64).await?;
         Ok::<(), Failed>(())
     });
@@ -318,7 +318,7 @@ async fn version_before_a_json_step_is_refused_with_a_remedy(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn keys_of_a_flattened_map_are_removed(db: TestDb) {
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let saved = transact(&db.conn, async |tx: &Tx| {
         let findings = BTreeMap::from([(SECRET.to_owned(), SECRET.to_owned())]);
         Patient::append(tx, 1_i64, Examined { findings, ward: 4 }).await?;
         Patient::erase(tx, 1_i64).await?;
@@ -356,7 +356,7 @@ async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
             assert!(message.contains(part), "{message}");
         }
 
-        let ignored = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let ignored = transact(&db.conn, async |tx: &Tx| {
             Patient::erase(tx, 1_i64).await.unwrap_err();
             Ok::<(), Failed>(())
         });
@@ -559,7 +559,7 @@ async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(k
     within(gate.wait_for_arrivals(1)).await;
     let eraser = db.connect().await;
     let recorded = "SELECT count(*) FROM outbox_holds";
-    let erasing = transact(&eraser, TxPolicy::default(), async |tx: &Tx| {
+    let erasing = transact(&eraser, async |tx: &Tx| {
         Patient::erase(tx, 1_i64).await?;
         gate.let_through(100);
         db.until(recorded, 1).await;
@@ -602,7 +602,7 @@ async fn rejection_that_is_newer_than_the_snapshot_of_an_erasure_is_not_missed(k
 async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
     admit(&db, 1, &[1]).await;
     let due_at = "2100-01-01T00:00:00Z".parse().unwrap();
-    let scheduled = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let scheduled = transact(&db.conn, async |tx: &Tx| {
         Patient::schedule_timer_for(tx, 1_i64, "transfer", due_at, admitted(2)).await
     });
     Box::pin(outbox_runtime::with_headers([("user", SECRET)], scheduled)).await.unwrap();
@@ -652,7 +652,7 @@ async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
 async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Box::pin(Clinic::new(kind)).await;
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let saved = transact(&db.conn, async |tx: &Tx| {
         Outpatient::append_all(tx, [(2_i64, admitted(1)), (1, admitted(2)), (2, admitted(3))]).await?;
         Ok::<(), Failed>(())
     });
@@ -786,7 +786,7 @@ async fn older_program_does_not_erase_a_field_of_a_compatible_version(db: TestDb
 async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Box::pin(Clinic::new(kind)).await;
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let saved = transact(&db.conn, async |tx: &Tx| {
         let events: Vec<(i64, Admitted)> = (1..=4).map(|ward| (1, admitted(ward))).collect();
         Inmate::append_all(tx, events).await?;
         Ok::<(), Failed>(())
@@ -1121,7 +1121,7 @@ async fn erasure_affects_only_its_tenant_and_can_be_exported(db: TestDb) {
 async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants(db: TestDb) {
     outbox_runtime::migrate(&db.conn).await.unwrap();
     for tenant in ["none", "acme", "zeta"] {
-        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let saved = transact(&db.conn, async |tx: &Tx| {
             Resident::append(tx, 1_i64, admitted(1)).await?;
             Companion::append(tx, 1_i64, admitted(1)).await?;
             Ok::<(), Failed>(())
@@ -1134,7 +1134,7 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
             }
         }
     }
-    let refused = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| Resident::erase(tx, 1_i64).await);
+    let refused = transact(&db.conn, async |tx: &Tx| Resident::erase(tx, 1_i64).await);
     Box::pin(with_tenant("acme", refused)).await.unwrap_err();
 
     // The flags, the remedy if the erasure is refused, and the number of events that are intact afterwards.
@@ -1177,7 +1177,7 @@ async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Box::pin(Clinic::new(kind)).await;
     for (tenant, ward) in [("acme", 1), ("acme", 2), ("zeta", 3), ("zeta", 4)] {
-        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let saved = transact(&db.conn, async |tx: &Tx| {
             Outpatient::append(tx, 1_i64, admitted(ward)).await?;
             Ok::<(), Failed>(())
         });
@@ -1322,7 +1322,7 @@ async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
 /// Without a tenant, the ID `acme/1` names the sequence of that tenant's ID `1`.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let saved = transact(&db.conn, async |tx: &Tx| {
         Guest::append(tx, "1".to_owned(), admitted(1)).await?;
         Ok::<(), Failed>(())
     });

@@ -74,7 +74,7 @@ fn export(targets: &[[&str; 2]]) -> tempfile::NamedTempFile {
 
 /// Appends three events with a custom header. Only the first has a value to clear.
 async fn enrol(db: &TestDb) {
-    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let saved = transact(&db.conn, async |tx: &Tx| {
         Donor::append(tx, 1_i64, enrolled("s3cr3t")).await?;
         Donor::append(tx, 1_i64, enrolled("")).await?;
         Donor::append(tx, 1_i64, Thanked { id: 1, note: "thanks".into() }).await?;
@@ -113,7 +113,7 @@ async fn unknown_id_is_reported_and_fails_only_an_unforced_command(db: TestDb) {
     let report = outbox_unfinished(&db, &["erasures", "patient", "042", "--no-tenant"]).await.stdout;
     assert!(report.contains("Nothing was erased"), "{report}");
 
-    let erased = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let erased = transact(&db.conn, async |tx: &Tx| {
         assert!(!Donor::erase(tx, 1_i64).await?.is_known);
         Benefactor::append(tx, 1_i64, enrolled("s3cr3t")).await?;
         assert!(!Outpatient::erase(tx, 1_i64).await?.is_known);

@@ -78,7 +78,7 @@ async fn append_all_accompanies_update_many(db: TestDb) {
     save_all(&mut [Tally::open(1, 0), Tally::open(2, 0)], &db.conn).await.unwrap();
     let pool = db.conn.clone();
     let task = tokio::spawn(async move {
-        transact(&pool, TxPolicy::default(), async |tx: &Tx| {
+        transact(&pool, async |tx: &Tx| {
             tally::Entity::update_many().col_expr(tally::Column::Paid, Expr::value(true)).exec(tx).await?;
             let ids = [2_i64, 1, 2];
             Ok::<_, DbErr>(Tally::append_all(tx, ids.iter().map(|id| (*id, Paid { total: 0 }))).await?)
@@ -117,7 +117,7 @@ async fn rootless_name_cannot_fork_renamed_aggregate() {
 async fn ignored_append_error_prevents_commit(db: TestDb) {
     fixtures::create_tables(&db).await;
     for (user, reason, in_savepoint) in [("\0", "", false), ("ada", "\0", false), ("ada", "", true)] {
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             tx.execute_unprepared("INSERT INTO tallies VALUES (1, 0, false)").await?;
             let savepoint = if in_savepoint { Some(tx.begin().await?) } else { None };
             assert!(Login::append_all(tx, [("bo", failed("")), (user, failed(reason))]).await.is_err());
@@ -137,7 +137,7 @@ async fn cancelled_append_prevents_commit(db: TestDb) {
     fixtures::create_tables(&db).await;
     let pool = db.connect_with(1).await;
     for polls in 1..200 {
-        let outcome = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&pool, async |tx: &Tx| -> Result<(), Failed> {
             tx.execute_unprepared("INSERT INTO tallies VALUES (1, 0, false)").await?;
             drop_after(polls, false, Tally::append(tx, 1, Paid { total: 0 })).await.transpose()?;
             Ok(())

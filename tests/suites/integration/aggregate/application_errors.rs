@@ -6,7 +6,7 @@ use outbox_runtime::{
     TxError,
     aggregate::{IdempotencyError, IdempotencyKey, LoadError, SaveError, find_cause},
     prelude::*,
-    transact_once,
+    transact_once, transact_once_with,
 };
 use outbox_test_support::{
     Kind, TestDb,
@@ -33,7 +33,7 @@ async fn stale_root_is_a_conflict_after_one_retry(db: TestDb) {
     account.save(&db.conn).await.unwrap();
     for operation in ["save", "delete", "save in a savepoint"] {
         let runs = AtomicU32::new(0);
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), FrameworkError> {
+        let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), FrameworkError> {
             runs.fetch_add(1, Ordering::SeqCst);
             let mut account = stale.clone();
             if operation == "save" {
@@ -58,20 +58,19 @@ async fn stale_root_is_a_conflict_after_one_retry(db: TestDb) {
 async fn closure_and_transaction_errors_use_the_framework_type() {
     let db = TestDb::new(Kind::Sqlite).await;
     let refuse = async |_: &Tx| -> Result<(), FrameworkError> { Err(FrameworkError::Unauthorized) };
-    assert!(matches!(transact(&db.conn, TxPolicy::default(), refuse).await, Err(FrameworkError::Unauthorized)));
+    assert!(matches!(transact(&db.conn, refuse).await, Err(FrameworkError::Unauthorized)));
 
     let ignore_failure = async |tx: &Tx| -> Result<(), FrameworkError> {
         assert!(tx.execute_unprepared("SELECT nothing FROM nowhere").await.is_err());
         Ok(())
     };
-    let error = transact(&db.conn, TxPolicy::default(), ignore_failure).await.unwrap_err();
+    let error = transact(&db.conn, ignore_failure).await.unwrap_err();
     assert!(matches!(find_cause::<TxError>(&error), Some(TxError::Aborted)), "{error:?}");
 
     let respond = async |_: &Tx| -> Result<i32, DbErr> { Ok(7) };
     let key = |request: &str| IdempotencyKey::new("key", request);
-    assert_eq!(transact_once(&db.conn, key("a"), TxPolicy::default(), respond).await.unwrap(), 7);
-    let error =
-        FrameworkError::from(transact_once(&db.conn, key("b"), TxPolicy::default(), respond).await.unwrap_err());
+    assert_eq!(transact_once(&db.conn, key("a"), respond).await.unwrap(), 7);
+    let error = FrameworkError::from(transact_once(&db.conn, key("b"), respond).await.unwrap_err());
     assert!(matches!(find_cause::<IdempotencyError>(&error), Some(IdempotencyError::Reused { .. })), "{error:?}");
 }
 
@@ -95,10 +94,10 @@ fn unknown_commit_outcome_is_recognizable_after_any_conversion() {
 async fn load_error_can_be_the_error_of_transact(db: TestDb) {
     fixtures::create_tables(&db).await;
     let load = async |tx: &Tx| Account::load(tx, 1).await;
-    let result = transact(&db.conn, TxPolicy::default(), load).await;
+    let result = transact(&db.conn, load).await;
     assert!(matches!(result, Err(LoadError::NotFound { .. })), "{result:?}");
     db.conn.close_by_ref().await.unwrap();
-    let error = transact(&db.conn, TxPolicy::default(), load).await.unwrap_err();
+    let error = transact(&db.conn, load).await.unwrap_err();
     assert!(matches!(error, LoadError::Tx(TxError::Begin(_))), "{error:?}");
     assert!(find_cause::<TxError>(&error).is_some());
 }
@@ -111,14 +110,14 @@ async fn dynamic_errors_are_not_wrapped_in_a_db_err(db: TestDb) {
     }
     let policy = TxPolicy::default();
     let key = |request: &str| IdempotencyKey::new("key", request);
-    let error = transact(&db.conn, policy, ignore_failure::<BoxError>).await.unwrap_err();
+    let error = transact_with(&db.conn, policy, ignore_failure::<BoxError>).await.unwrap_err();
     assert!(matches!(error.downcast_ref::<TxError>(), Some(TxError::Aborted)), "{error:?}");
-    let error = transact_once(&db.conn, key("a"), policy, ignore_failure::<anyhow::Error>).await.unwrap_err();
+    let error = transact_once_with(&db.conn, key("a"), policy, ignore_failure::<anyhow::Error>).await.unwrap_err();
     assert_eq!(format!("{error:#}"), TxError::Aborted.to_string());
 
     let respond = async |_: &Tx| anyhow::Ok(7);
-    transact_once(&db.conn, key("a"), policy, respond).await.unwrap();
-    let error = transact_once(&db.conn, key("b"), policy, respond).await.unwrap_err();
+    transact_once_with(&db.conn, key("a"), policy, respond).await.unwrap();
+    let error = transact_once_with(&db.conn, key("b"), policy, respond).await.unwrap_err();
     assert_eq!(format!("{error:#}"), error.downcast_ref::<IdempotencyError>().unwrap().to_string());
 }
 

@@ -9,7 +9,7 @@ use outbox_runtime::{
     Tx, TxError, admin,
     aggregate::{IdempotencyKey, NotCancelSafe},
     prelude::*,
-    transact_once,
+    transact_once_with,
 };
 use outbox_test_support::{
     Failed, Kind, TestDb, begin_writing, drop_after,
@@ -117,12 +117,12 @@ async fn run_on_pool(operation: &str, pool: &DatabaseConnection, id: i64) {
                 Tally::open(id, 0).save(tx).await?;
                 Ok(())
             };
-            transact(pool, policy, work).await.unwrap();
+            transact_with(pool, policy, work).await.unwrap();
         }
         _ => {
             let key = IdempotencyKey::new(id.to_string(), "");
             let work = async move |tx: &Tx| Box::pin(open_in_savepoint(tx, id)).await;
-            transact_once(pool, key, policy, work).await.unwrap();
+            transact_once_with(pool, key, policy, work).await.unwrap();
         }
     }
 }
@@ -238,7 +238,7 @@ async fn tx_commits_after_cancelled_statement(db: TestDb) {
     fixtures::create_tables(&db).await;
     for (id, polls) in (1..).zip(1..5) {
         let pool = cold_pool(&db).await;
-        let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let work = transact(&pool, async |tx: &Tx| -> Result<(), Failed> {
             let savepoint = tx.begin().await?;
             Tally::open(-id, 0).save(&savepoint).await?;
             // The savepoint is dropped while a statement of the outer transaction is in flight.
@@ -260,7 +260,7 @@ async fn cancelled_savepoint_never_discards_earlier_writes_silently(db: TestDb) 
     for (id, polls) in (1..).zip(1..200) {
         let pool = cold_pool(&db).await;
         let finished = AtomicBool::new(false);
-        let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let work = transact(&pool, async |tx: &Tx| -> Result<(), Failed> {
             // Leaves a savepoint with the same name as the next one, to which a stray rollback would return.
             tx.begin().await?.rollback().await?;
             Tally::open(-id, 0).save(tx).await?;
@@ -310,7 +310,7 @@ async fn failed_nested_savepoint_keeps_outer_writes() {
     for ending in ["rollback", "drop", "commit"] {
         let db = TestDb::new(Kind::Postgres).await;
         fixtures::create_tables(&db).await;
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
             let savepoint = tx.begin().await?;
             assert!(savepoint.execute_unprepared("SELECT nothing FROM nowhere").await.is_err());

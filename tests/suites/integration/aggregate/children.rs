@@ -198,7 +198,7 @@ async fn root_can_be_saved_again_after_a_child_fails(db: TestDb) {
 async fn rollback_restores_children_and_spends_the_root(db: TestDb) {
     let id = prepare(&db).await;
     let escaped = std::sync::Mutex::new(None);
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let mut quote = Quote::load(tx, id).await?;
         quote.remove("pen");
         quote.add("paper");
@@ -218,7 +218,7 @@ async fn rollback_restores_children_and_spends_the_root(db: TestDb) {
 async fn transact_retries_a_conflict_without_duplicating_children(db: TestDb) {
     let id = prepare(&db).await;
     let attempts = AtomicU32::new(0);
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let mut quote = Quote::read(tx, id).await?;
         if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
             // SQLite has no concurrent writers, so the competing save runs in this transaction.
@@ -248,7 +248,7 @@ async fn locking_loads_see_each_others_children(db: TestDb) {
         cart.save(tx).await?;
         Ok(())
     };
-    let writers = (0..4).map(|_| transact(&db.conn, TxPolicy::default(), add_line));
+    let writers = (0..4).map(|_| transact(&db.conn, add_line));
     futures_util::future::try_join_all(writers).await.unwrap();
     assert_eq!(db.texts("SELECT sku FROM cart_lines ORDER BY id").await, ["0", "1", "2", "3"]);
 }
@@ -259,7 +259,7 @@ async fn locking_load_sees_children_committed_after_the_first_read(db: TestDb) {
     fixtures::create_tables(&db).await;
     Cart::open("c", "ana").save(&db.conn).await.unwrap();
     let attempts = AtomicU32::new(0);
-    let lines = transact(&db.conn, db.server_isolation(), async |tx: &Tx| -> Result<usize, Failed> {
+    let lines = transact_with(&db.conn, db.server_isolation(), async |tx: &Tx| -> Result<usize, Failed> {
         cart::line::Entity::find().all(tx).await?;
         if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
             db.run("INSERT INTO cart_lines (cart_id, sku) VALUES ('c', 'pen')").await;
@@ -397,7 +397,7 @@ async fn clear_removes_children_committed_after_the_first_read(db: TestDb) {
     fixtures::create_tables(&db).await;
     Cart::open("c", "ana").save(&db.conn).await.unwrap();
     let attempts = AtomicU32::new(0);
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         cart::line::Entity::find().all(tx).await?;
         if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
             db.run("INSERT INTO cart_lines (cart_id, sku) VALUES ('c', 'pen')").await;

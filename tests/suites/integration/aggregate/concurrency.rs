@@ -30,7 +30,7 @@ async fn row_lock_prevents_double_payment(db: TestDb) {
     let payments = (0..WRITERS).map(|_| {
         let conn = db.conn.clone();
         tokio::spawn(async move {
-            transact(&conn, TxPolicy::default(), async move |tx| -> Result<bool, Failed> {
+            transact(&conn, async move |tx| -> Result<bool, Failed> {
                 let mut order = Order::load(tx, id).await?;
                 let paid = order.pay(Uuid::now_v7()).is_ok();
                 order.save(tx).await?;
@@ -53,7 +53,7 @@ async fn optimistic_retries_lose_no_updates(db: TestDb) {
     let credits = (0..WRITERS).map(|_| {
         let conn = db.conn.clone();
         tokio::spawn(async move {
-            transact(&conn, many_retries(), async move |tx| -> Result<(), Failed> {
+            transact_with(&conn, many_retries(), async move |tx| -> Result<(), Failed> {
                 let mut account = Account::read(tx, 7).await?;
                 account.credit(3);
                 account.save(tx).await?;
@@ -132,7 +132,7 @@ async fn save_without_changes_returns_current_row(db: TestDb) {
         Tally::open(id, 100).save(&db.conn).await.unwrap();
     }
     let other = db.connect().await;
-    transact(&db.conn, db.server_isolation(), async |tx: &Tx| -> Result<(), Failed> {
+    transact_with(&db.conn, db.server_isolation(), async |tx: &Tx| -> Result<(), Failed> {
         let mut first = Tally::load(tx, 1).await?;
         first.raise(1);
         first.save(tx).await?;

@@ -173,8 +173,7 @@ async fn event_cannot_contain_a_missing_time_or_the_key_of_a_child_that_is_never
     }
     let error = emptied.save(&db.conn).await.unwrap_err();
     assert!(error.to_string().contains("a new child that was removed again"), "{error}");
-    let result =
-        transact(&db.conn, TxPolicy::default(), async |tx| Board::append(tx, i64::generated(), number(1)).await).await;
+    let result = transact(&db.conn, async |tx| Board::append(tx, i64::generated(), number(1)).await).await;
     assert!(matches!(result, Err(SaveError::Placeholder { .. })), "{result:?}");
     assert_eq!(db.stored("boards").await, [0; 4]);
 }

@@ -77,7 +77,7 @@ async fn assert_hook_errors_roll_back<A: Guarded>(db: TestDb) {
             assert_hook_error(run_failing(op, directive, &stored, &db.conn).await);
             assert_untouched::<A>(&db, case).await;
 
-            let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(1, 0).save(tx).await?;
                 assert_hook_error(run_failing(op, directive, &stored, tx).await);
                 Ok(())
@@ -109,17 +109,18 @@ async fn assert_missing_row_rolls_back_hook_writes<A: Guarded>(db: TestDb) {
     drop(prepare::<A>(&db).await);
     for (op, directive) in [(Op::Update, "before_save note"), (Op::Delete, "before_delete note")] {
         let missing = A::missing(9, directive);
-        let outcome = transact(&db.conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
-            Tally::open(1, 0).save(tx).await?;
-            // A root that holds its lock is not read again, so its hook runs first.
-            let mut locked = A::open(9, "");
-            save(&mut locked, tx).await?;
-            tx.execute_unprepared(&format!("DELETE FROM {} WHERE id = 9", A::TABLE)).await?;
-            let error = run_failing(op, directive, &locked, tx).await;
-            assert!(matches!(error, SaveError::NotFound { .. } | SaveError::Conflict { .. }), "{op:?}: {error:?}");
-            Ok(())
-        })
-        .await;
+        let outcome =
+            transact_with(&db.conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
+                Tally::open(1, 0).save(tx).await?;
+                // A root that holds its lock is not read again, so its hook runs first.
+                let mut locked = A::open(9, "");
+                save(&mut locked, tx).await?;
+                tx.execute_unprepared(&format!("DELETE FROM {} WHERE id = 9", A::TABLE)).await?;
+                let error = run_failing(op, directive, &locked, tx).await;
+                assert!(matches!(error, SaveError::NotFound { .. } | SaveError::Conflict { .. }), "{op:?}: {error:?}");
+                Ok(())
+            })
+            .await;
         assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?}: {outcome:?}");
         assert_untouched::<A>(&db, directive).await;
         let tx = db.begin().await;
@@ -145,7 +146,7 @@ async fn after_delete_is_skipped_for_missing_row(db: TestDb) {
     let mut missing = Plain::missing(9, "after_delete Custom");
     assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { .. })));
     missing.discard();
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<_, Failed> {
         let locked = Plain::load(tx, 1).await?;
         tx.execute_unprepared("DELETE FROM guarded_plain").await?;
         Ok(run_failing(Op::Delete, "after_delete Custom", &locked, tx).await)
@@ -175,7 +176,7 @@ async fn not_found_is_returned_only_for_missing_row(db: TestDb) {
     let error = run_failing(Op::Update, directive, &stored, &db.conn).await;
     assert!(matches!(error, SaveError::Db { source: DbErr::RecordNotUpdated, .. }), "{error:?}");
     let missing = Plain::missing(9, "");
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let error = run_failing(Op::Update, "", &missing, tx).await;
         assert!(matches!(error, SaveError::NotFound { .. }), "{error:?}");
@@ -203,7 +204,7 @@ async fn assert_ignored_error_is_detected<A: Guarded>(db: TestDb) {
             }
             // Remove the events, because a failed append would itself reveal the aborted transaction.
             root.__parts_mut().1.clear();
-            let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(1, 0).save(tx).await?;
                 let _ = save(&mut root.clone(), tx).await;
                 if tx_survives { Err(Failed::OnPurpose) } else { Ok(()) }
@@ -235,7 +236,7 @@ async fn assert_ignored_rollback_is_detected<A: Guarded>() {
         let directive = format!("{hook} hidden note");
         run_failing(op, &directive, &stored, &db.conn).await;
         assert_untouched::<A>(&db, &directive).await;
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
             run_failing(op, &directive, &stored, tx).await;
             Ok(())

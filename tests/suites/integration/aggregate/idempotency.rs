@@ -14,7 +14,7 @@ use outbox_runtime::{
     admin::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys},
     aggregate::{IdempotencyError, IdempotencyKey, MAX_STORED_RESPONSE},
     prelude::*,
-    transact_once,
+    transact_once, transact_once_with,
 };
 use outbox_test_support::{
     Failed, Kind, TestDb, drop_after,
@@ -32,7 +32,7 @@ fn many_retries() -> TxPolicy {
 /// Places an order with a new ID, so the response identifies the execution that produced it.
 async fn place(db: &DatabaseConnection, key: &str, cents: i64) -> Result<Uuid, Failed> {
     let request = IdempotencyKey::new(key, cents.to_string());
-    transact_once(db, request, many_retries(), async |tx: &Tx| Ok(Order::place(cents).save(tx).await?.id)).await
+    transact_once_with(db, request, many_retries(), async |tx: &Tx| Ok(Order::place(cents).save(tx).await?.id)).await
 }
 
 fn cause<T>(result: &Result<T, Failed>) -> Option<&IdempotencyError> {
@@ -54,9 +54,10 @@ async fn repeated_key_returns_stored_response_only_for_same_request(db: TestDb) 
     }
     assert_eq!(db.stored("orders").await, [4; 4]);
     // The stored response does not deserialize into the requested type.
-    let changed =
-        transact_once(&db.conn, IdempotencyKey::new("a", "5"), many_retries(), async |_: &Tx| Ok::<i32, Failed>(1))
-            .await;
+    let changed = transact_once_with(&db.conn, IdempotencyKey::new("a", "5"), many_retries(), async |_: &Tx| {
+        Ok::<i32, Failed>(1)
+    })
+    .await;
     assert!(matches!(cause(&changed), Some(IdempotencyError::Changed { .. })), "{changed:?}");
 }
 
@@ -75,7 +76,7 @@ async fn concurrent_duplicates_commit_once(db: TestDb) {
                 let request = IdempotencyKey::new(format!("concurrent {nth}"), "5");
                 start.wait().await;
                 let place = async |tx: &Tx| Ok::<_, Failed>(Order::place(5).save(tx).await?.id);
-                transact_once(&pool, request, policy, place).await.unwrap()
+                transact_once_with(&pool, request, policy, place).await.unwrap()
             })
         });
         let responses: Vec<Uuid> = join_all(requests).await.into_iter().map(Result::unwrap).collect();
@@ -101,7 +102,7 @@ async fn waiting_duplicate_runs_when_first_request_fails(db: TestDb) {
         let runs = Arc::clone(&runs);
         let db = Arc::clone(&db);
         tokio::spawn(async move {
-            transact_once(&pool, IdempotencyKey::new("key", "5"), many_retries(), async move |tx: &Tx| {
+            transact_once_with(&pool, IdempotencyKey::new("key", "5"), many_retries(), async move |tx: &Tx| {
                 let id = Order::place(5).save(tx).await?.id;
                 if runs.fetch_add(1, Ordering::SeqCst) == 0 {
                     db.until(waiting, 3).await;
@@ -169,7 +170,7 @@ async fn invalid_key_or_response_stores_nothing(db: TestDb) {
     // A JSON string needs two extra bytes for its quotes.
     let respond_with = async |text: String| {
         let request = IdempotencyKey::new(format!("{} bytes", text.len()), "");
-        transact_once(&db.conn, request, many_retries(), async |tx: &Tx| {
+        transact_once_with(&db.conn, request, many_retries(), async |tx: &Tx| {
             Order::place(5).save(tx).await?;
             Ok::<_, Failed>(text.clone())
         })
@@ -183,7 +184,7 @@ async fn invalid_key_or_response_stores_nothing(db: TestDb) {
     let bytes = MAX_STORED_RESPONSE + 1;
     assert!(matches!(cause(&result), Some(IdempotencyError::TooLarge { bytes: found, .. }) if *found == bytes));
     // NaN serializes as `null`, which cannot be read back. The first request must fail, not its retry.
-    let unreadable = transact_once(&db.conn, IdempotencyKey::new("NaN", ""), many_retries(), async |tx: &Tx| {
+    let unreadable = transact_once_with(&db.conn, IdempotencyKey::new("NaN", ""), many_retries(), async |tx: &Tx| {
         Order::place(5).save(tx).await?;
         Ok::<_, Failed>(f64::NAN)
     });
@@ -194,7 +195,7 @@ async fn invalid_key_or_response_stores_nothing(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn ignored_error_aborts_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let outcome = transact_once(&db.conn, IdempotencyKey::new("key", ""), many_retries(), async |tx: &Tx| {
+    let outcome = transact_once_with(&db.conn, IdempotencyKey::new("key", ""), many_retries(), async |tx: &Tx| {
         Order::place(5).save(tx).await?;
         let _ = tx.execute_unprepared("SELECT nothing FROM nowhere").await;
         Ok::<_, Failed>(())
@@ -236,7 +237,7 @@ async fn borrowing_closure_works_in_spawned_task(db: TestDb) {
         let name = String::from("place");
         let borrowed = &prices;
         let word = name.as_str();
-        transact_once(&conn, IdempotencyKey::new("key", word), TxPolicy::default(), async |tx: &Tx| {
+        transact_once(&conn, IdempotencyKey::new("key", word), async |tx: &Tx| {
             for cents in borrowed {
                 Order::place(*cents).save(tx).await?;
             }
@@ -260,10 +261,10 @@ async fn request_that_selects_another_outbox_fails_instead_of_repeating() {
         Ok(1)
     };
     for _ in 0..3 {
-        let error = transact_once(&db.conn, key(), TxPolicy::default(), work).await.unwrap_err();
+        let error = transact_once(&db.conn, key(), work).await.unwrap_err();
         assert!(format!("{:#}", anyhow::Error::from(error)).contains("search_path"));
         // From now on, the other table has a row with the same key.
-        let other = transact_once(&tenant.conn, key(), TxPolicy::default(), async |_: &Tx| Ok::<_, Failed>(2));
+        let other = transact_once(&tenant.conn, key(), async |_: &Tx| Ok::<_, Failed>(2));
         assert_eq!(other.await.unwrap(), 2);
     }
     assert_eq!((tenant.rows("runs").await, db.rows("outbox_idempotency_keys").await), (0, 0));
@@ -273,7 +274,7 @@ async fn request_that_selects_another_outbox_fails_instead_of_repeating() {
 async fn response_that_would_become_none_is_refused(db: TestDb) {
     let respond = async |response: Option<()>| {
         let work = async move |_: &Tx| Ok::<_, Failed>(response);
-        transact_once(&db.conn, IdempotencyKey::new("a", ""), TxPolicy::default(), work).await
+        transact_once(&db.conn, IdempotencyKey::new("a", ""), work).await
     };
     let result = respond(Some(())).await;
     assert!(matches!(cause(&result), Some(IdempotencyError::Response(_))), "{result:?}");

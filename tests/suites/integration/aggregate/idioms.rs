@@ -28,7 +28,7 @@ async fn count(db: &impl ConnectionTrait) -> Result<usize, DbErr> {
 async fn conversion_to_db_err_keeps_database_error(db: TestDb) {
     db.create_table(tally::Entity).await;
     open(&db.conn, 1).await.unwrap();
-    let joined = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<i64, DbErr> {
+    let joined = transact(&db.conn, async |tx: &Tx| -> Result<i64, DbErr> {
         assert_eq!(count(tx).await?, 1);
         assert!(matches!(Tally::load(tx, 2).await.map_err(DbErr::from), Err(DbErr::RecordNotFound(_))));
         open(tx, 1).await
@@ -75,7 +75,7 @@ async fn mock_outbox_records_committed_events() {
         assert_eq!(outbox.events().len(), 1);
         tx.commit().await.unwrap();
         for fail in [true, false] {
-            let outcome = transact(&db, TxPolicy::default(), async |tx: &Tx| -> Result<(), DbErr> {
+            let outcome = transact(&db, async |tx: &Tx| -> Result<(), DbErr> {
                 let stored = Tally::append_all(tx, [2_i64, 1, 2].map(|id| (id, Paid { total: 7 }))).await?;
                 assert_eq!(stored[2].aggregate_sequence, 3);
                 if fail {

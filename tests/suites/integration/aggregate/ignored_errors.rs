@@ -14,7 +14,7 @@ const INVALID_SQL: &str = "SELECT nothing FROM nowhere";
 async fn ignored_statement_error_aborts_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     let kept = std::sync::Mutex::new(None);
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let mut tally = Tally::open(1, 0);
         tally.save(tx).await?;
         assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
@@ -31,7 +31,7 @@ async fn ignored_statement_error_aborts_transaction(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn savepoint_rollback_recovers_from_statement_error(db: TestDb) {
     fixtures::create_tables(&db).await;
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let savepoint = tx.begin().await?;
         Tally::open(2, 0).save(&savepoint).await?;
@@ -63,7 +63,7 @@ async fn savepoint_rollback_recovers_from_statement_error(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn committing_failed_savepoint_stores_nothing(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let savepoint = tx.begin().await?;
         Tally::open(2, 0).save(&savepoint).await?;
@@ -86,7 +86,7 @@ async fn committing_failed_savepoint_stores_nothing(db: TestDb) {
 async fn open_savepoint_makes_transact_return_unfinished(db: TestDb) {
     fixtures::create_tables(&db).await;
     let leaked = std::sync::Mutex::new(None);
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let savepoint = tx.begin().await?;
         Tally::open(2, 0).save(&savepoint).await?;
@@ -105,7 +105,7 @@ async fn open_savepoint_makes_transact_return_unfinished(db: TestDb) {
 async fn raw_sql_savepoint_recovers_on_postgres() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         tx.execute_unprepared("SAVEPOINT mine").await?;
         assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
@@ -125,7 +125,7 @@ async fn raw_sql_savepoint_recovers_on_postgres() {
 async fn writes_fail_after_savepoint_begin_fails() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
         assert!(tx.begin().await.is_err());
@@ -145,7 +145,7 @@ async fn writes_fail_after_savepoint_begin_fails() {
 async fn writes_fail_after_savepoint_begin_is_cancelled() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         // Repeat until `begin` is cancelled, because it can complete within one poll.
         while let Some(opened) = drop_after(1, false, tx.begin()).await {
@@ -170,7 +170,7 @@ async fn writes_fail_after_auto_rollback_in_save() {
          BEGIN SELECT RAISE(ROLLBACK, 'full'); END",
     )
     .await;
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         assert!(Tally::open(2, 0).save(tx).await.is_err());
         assert!(tx.execute_unprepared("INSERT INTO tallies VALUES (3, 0, false)").await.is_err());
@@ -202,7 +202,7 @@ async fn writes_fail_after_auto_rollback_in_statement() {
     fixtures::create_tables(&db).await;
     db.run("CREATE TRIGGER full BEFORE INSERT ON tallies WHEN NEW.id = 2 BEGIN SELECT RAISE(ROLLBACK, 'full'); END")
         .await;
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let insert = |id: i32| format!("INSERT INTO tallies VALUES ({id}, 0, false)");
         assert!(tx.execute_unprepared(&insert(2)).await.is_err());
@@ -241,7 +241,7 @@ async fn failure_of_cancelled_statement_aborts_transaction() {
                 continue;
             }
             let before = db.rows("tallies").await;
-            let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(1, 0).save(tx).await?;
                 let savepoint = if in_savepoint { Some(tx.begin().await?) } else { None };
                 let statement =

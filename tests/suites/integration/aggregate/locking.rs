@@ -51,7 +51,7 @@ async fn loading_a_row_after_referencing_it_does_not_deadlock(db: TestDb) {
     open_account(&db).await;
     let inserted = &Barrier::new(4);
     let clients = (1..=4).map(|id| {
-        transact(&db.conn, TxPolicy::default().max_attempts(1), async move |tx: &Tx| {
+        transact_with(&db.conn, TxPolicy::default().max_attempts(1), async move |tx: &Tx| {
             Tally::open(id, 0).save(tx).await?;
             inserted.wait().await;
             let mut account = Account::load(tx, 1).await?;

@@ -119,7 +119,7 @@ impl Plan {
                 account.save(db).await.map(drop)?;
             }
             3 => {
-                transact(db, policy, async move |tx| {
+                transact_with(db, policy, async move |tx| {
                     attempt.restart();
                     let mut account = Account::load(tx, self.first).await?;
                     account.credit(self.by);
@@ -130,7 +130,7 @@ impl Plan {
                 .await?;
             }
             4 | 5 => {
-                transact(db, policy, async move |tx| {
+                transact_with(db, policy, async move |tx| {
                     attempt.restart();
                     let mut tally = Tally::load(tx, self.first).await?;
                     tally.raise(self.by);
@@ -144,7 +144,7 @@ impl Plan {
                 .await?;
             }
             6 => {
-                transact(db, policy, async move |tx| {
+                transact_with(db, policy, async move |tx| {
                     attempt.restart();
                     let mut tally = Tally::load(tx, self.first).await?;
                     tally.close();
@@ -161,7 +161,7 @@ impl Plan {
             }
             // Locks two rows in random order, which causes deadlocks and retries.
             7 => {
-                transact(db, policy, async move |tx| {
+                transact_with(db, policy, async move |tx| {
                     attempt.restart();
                     let mut both = vec![Tally::load(tx, self.first).await?];
                     if self.second != self.first {
@@ -179,7 +179,7 @@ impl Plan {
             }
             // Rolls back one save with a savepoint, then saves again outside it.
             8 => {
-                transact(db, policy, async move |tx| {
+                transact_with(db, policy, async move |tx| {
                     attempt.restart();
                     let savepoint = tx.begin().await?;
                     let mut tally = Tally::load(&savepoint, self.first).await?;

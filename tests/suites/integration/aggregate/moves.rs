@@ -126,7 +126,7 @@ async fn saving_the_destination_first_is_a_unique_violation(db: TestDb) {
     move_card(&mut boards);
     // The database would reject the computed value first.
     boards[1].lists[0].cards[0].title_length = None;
-    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| boards[1].clone().save(tx).await);
+    let work = transact(&db.conn, async |tx: &Tx| boards[1].clone().save(tx).await);
     let error = DbErr::from(Box::pin(work).await.unwrap_err());
     assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error:?}");
     assert_stored(&db, ["A:x", "B:"], 1).await;

@@ -36,8 +36,8 @@ async fn write_on_pool(db: &TestDb, write: &str) -> anyhow::Result<()> {
         "save_all" => drop(save_all(&mut [Tally::open(3, 0)], pool).await?),
         "modify" => drop(Tally::modify(pool, 1, Tally::pay).await?),
         "delete" => drop(Tally::read(pool, 1).await?.delete(pool).await?),
-        "transact" => transact(pool, TxPolicy::default(), open).await?,
-        _ => transact_once(pool, IdempotencyKey::new("key", ""), TxPolicy::default(), open).await?,
+        "transact" => transact(pool, open).await?,
+        _ => transact_once(pool, IdempotencyKey::new("key", ""), open).await?,
     }
     Ok(())
 }
@@ -107,7 +107,7 @@ async fn saving_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
     fixtures::create_tables(&db).await;
     let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
     for mistake in ["save", "delete", "save a copy", "save after append", "nested load", "nested append"] {
-        let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let work = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             let mut tally = loaded(Tally::new(model.clone())).unwrap();
             match mistake {
                 "save after append" => drop(Tally::append(tx, 1, Raised { by: 0, total: 0 }).await?),
@@ -123,9 +123,7 @@ async fn saving_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
             };
             match mistake {
                 "delete" => Ok(outside_transaction(tally.delete(&db.conn)).await.map(drop)?),
-                "nested load" | "nested append" => {
-                    outside_transaction(Box::pin(transact(&db.conn, TxPolicy::default(), nested))).await
-                }
+                "nested load" | "nested append" => outside_transaction(Box::pin(transact(&db.conn, nested))).await,
                 _ => Ok(outside_transaction(tally.save(&db.conn)).await.map(drop)?),
             }
         });
@@ -146,7 +144,7 @@ async fn other_aggregates_and_databases_can_be_saved_outside(db: TestDb) {
     fixtures::create_tables(&db).await;
     fixtures::create_tables(&other).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
-    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let work = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         drop(Tally::load(tx, 1).await?);
         Tally::open(1, 0).save(&other.conn).await?;
         if db.kind != Kind::Sqlite {
@@ -187,7 +185,7 @@ async fn aggregate_that_is_not_locked_can_be_saved_outside() {
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     let mut refused = Vec::new();
     for case in ["savepoint", "failed statement", "not found"] {
-        let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let work = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             let mut tally = match case {
                 "savepoint" => {
                     let savepoint = tx.begin().await?;
@@ -228,7 +226,7 @@ async fn save_that_waits_for_an_unrecorded_lock_fails_and_stores_nothing() {
     tally.save(&db.conn).await.unwrap();
     tally.raise(1);
     let before = db.rows("outbox_events").await;
-    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+    let work = transact(&db.conn, async |tx: &Tx| -> Result<_, Failed> {
         tx.execute_unprepared("SELECT FROM tallies FOR UPDATE").await?;
         Ok(outside_transaction(tally.clone().save(&db.conn)).await.map(drop))
     });
@@ -246,9 +244,9 @@ async fn nested_transaction_that_waits_for_an_unrecorded_lock_fails() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
-    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+    let work = transact(&db.conn, async |tx: &Tx| -> Result<_, Failed> {
         tx.execute_unprepared("SELECT FROM tallies FOR UPDATE").await?;
-        let nested = transact(&db.conn, TxPolicy::default().max_attempts(1), async |inner: &Tx| {
+        let nested = transact_with(&db.conn, TxPolicy::default().max_attempts(1), async |inner: &Tx| {
             Tally::load(inner, 1).await.map(drop).map_err(sea_orm::DbErr::from)
         });
         Ok(outside_transaction(Box::pin(nested)).await)

@@ -78,7 +78,7 @@ async fn ignored_partial_save_aborts_transact(db: TestDb) {
     fixtures::create_tables(&db).await;
     let stored = root_with_stored_event(&db).await;
     for mode in FAILURE_MODES {
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
             fail_after_row_write(mode, tx, &stored).await;
             Ok(())
@@ -97,7 +97,7 @@ async fn savepoint_rollback_recovers_from_partial_save(db: TestDb) {
     fixtures::create_tables(&db).await;
     let stored = root_with_stored_event(&db).await;
     for (id, mode) in (1..).zip(FAILURE_MODES) {
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(id, 0).save(tx).await?;
             let savepoint = tx.begin().await?;
             fail_after_row_write(mode, &savepoint, &stored).await;
@@ -135,7 +135,7 @@ async fn cancelled_save_makes_transact_return_unfinished(db: TestDb) {
     // The number of polls per save varies between machines. Cancellation must be safe after any of them.
     for polls in (1..24).cycle().take(2_000) {
         let finished = std::sync::atomic::AtomicBool::new(false);
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             let mut tally = Tally::load(tx, 1).await?;
             tally.raise(1);
             let saved = drop_after(polls, polls % 2 == 0, tally.save(tx)).await;

@@ -148,7 +148,7 @@ async fn dropping_unsaved_events_logs_warning() {
     let mut invalid = Customer::register("");
     assert!(invalid.save(&db.conn).await.is_err());
     drop(invalid);
-    let failed = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+    let failed = transact(&db.conn, async |tx| -> Result<(), Failed> {
         let mut order = Order::place(1);
         order.save(tx).await?;
         // The transaction tracks this root, and would refuse to commit.

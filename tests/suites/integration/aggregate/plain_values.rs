@@ -123,7 +123,7 @@ async fn root_found_by_condition_has_its_children_and_deletes_a_removed_one(db: 
     cart.add("pen");
     cart.add("ink");
     cart.save(&db.conn).await.unwrap();
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), SaveError> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), SaveError> {
         let mut cart = Cart::load_one(tx, cart::Entity::find().filter(cart::Column::Owner.eq("ana"))).await?.unwrap();
         assert_eq!(cart.lines.len(), 2);
         cart.lines.retain(|line| line.sku != "pen");
@@ -240,7 +240,7 @@ async fn root_that_outlives_its_lock_conflicts_even_without_changes(db: TestDb) 
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     let load = async |tx: &Tx| -> Result<Tally, Failed> { Ok(Tally::load(tx, 1).await?) };
-    let mut stale = transact(&db.conn, TxPolicy::default(), load).await.unwrap();
+    let mut stale = transact(&db.conn, load).await.unwrap();
     db.run("UPDATE tallies SET total = 5").await;
     stale.close();
     assert_conflict(stale.save(&db.conn).await);
@@ -248,7 +248,7 @@ async fn root_that_outlives_its_lock_conflicts_even_without_changes(db: TestDb) 
     let tx = db.begin().await;
     assert_conflict(stale.save(&NotCancelSafe(&tx)).await);
     tx.commit().await.unwrap();
-    let joined = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let joined = transact(&db.conn, async |tx: &Tx| {
         // Another root's lock does not make this one current.
         Tally::load(tx, 1).await?.discard();
         stale.clone().save(tx).await
@@ -262,25 +262,26 @@ async fn save_makes_other_copies_in_its_transaction_stale(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     for case in ["clone", "second load", "released savepoint", "rolled-back savepoint"] {
-        let work = transact(&db.conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
-            let mut stale = Tally::load(tx, 1).await?;
-            let savepoint = if case.ends_with("savepoint") { Some(tx.begin().await?) } else { None };
-            let inner = savepoint.as_ref().unwrap_or(tx);
-            let mut other = if case == "clone" { stale.clone() } else { Tally::load(inner, 1).await? };
-            other.raise(1);
-            other.save(inner).await?;
-            match savepoint {
-                Some(savepoint) if case == "released savepoint" => savepoint.commit().await?,
-                Some(savepoint) => {
-                    stale = Tally::load(&savepoint, 1).await?;
-                    savepoint.rollback().await?;
+        let work =
+            transact_with(&db.conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
+                let mut stale = Tally::load(tx, 1).await?;
+                let savepoint = if case.ends_with("savepoint") { Some(tx.begin().await?) } else { None };
+                let inner = savepoint.as_ref().unwrap_or(tx);
+                let mut other = if case == "clone" { stale.clone() } else { Tally::load(inner, 1).await? };
+                other.raise(1);
+                other.save(inner).await?;
+                match savepoint {
+                    Some(savepoint) if case == "released savepoint" => savepoint.commit().await?,
+                    Some(savepoint) => {
+                        stale = Tally::load(&savepoint, 1).await?;
+                        savepoint.rollback().await?;
+                    }
+                    None => {}
                 }
-                None => {}
-            }
-            stale.close();
-            stale.save(tx).await?;
-            Ok(())
-        });
+                stale.close();
+                stale.save(tx).await?;
+                Ok(())
+            });
         let outcome = Box::pin(work).await;
         if case == "rolled-back savepoint" {
             assert!(matches!(outcome, Err(Failed::Save(SaveError::Conflict { .. }))), "{case}: {outcome:?}");
@@ -343,7 +344,7 @@ async fn expected_version_applies_to_one_save_and_is_not_retried(db: TestDb) {
     // Only the database can detect the mismatch of `stale`.
     for (root, is_delete) in [(&account, false), (&account, true), (&stale, false), (&stale, true)] {
         let runs = AtomicU32::new(0);
-        let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let work = transact(&db.conn, async |tx: &Tx| {
             runs.fetch_add(1, Ordering::SeqCst);
             let mut root = root.clone();
             root.expect_version(1).credit(1);

@@ -57,7 +57,7 @@ async fn read_on_the_pool_is_allowed_inside_a_transaction_that_holds_the_lock(db
 async fn read_needs_no_write_access(db: TestDb) {
     open_cart(&db).await;
     let policy = TxPolicy::default().access(AccessMode::ReadOnly);
-    let work = transact(&db.conn, policy, async |tx: &Tx| anyhow::Ok(count_lines(tx).await));
+    let work = transact_with(&db.conn, policy, async |tx: &Tx| anyhow::Ok(count_lines(tx).await));
     assert_eq!(Box::pin(work).await.unwrap(), [1; 3]);
 
     let replica = db.connect_with(1).await;
@@ -75,7 +75,7 @@ async fn read_needs_no_write_access(db: TestDb) {
 async fn load_in_a_read_only_transaction_suggests_read(db: TestDb) {
     open_cart(&db).await;
     let policy = TxPolicy::default().access(AccessMode::ReadOnly);
-    let error = transact(&db.conn, policy, async |tx: &Tx| Cart::load(tx, id()).await).await.unwrap_err();
+    let error = transact_with(&db.conn, policy, async |tx: &Tx| Cart::load(tx, id()).await).await.unwrap_err();
     assert!(error.to_string().contains("use `read`"), "{error:?}");
 }
 
@@ -99,7 +99,7 @@ async fn row_and_children_come_from_one_snapshot(db: TestDb) {
 async fn read_in_a_transaction_has_its_isolation(db: TestDb) {
     open_cart(&db).await;
     for (level, added) in [(IsolationLevel::ReadCommitted, 1), (IsolationLevel::RepeatableRead, 0)] {
-        let work = transact(&db.conn, TxPolicy::default().isolation(level), async |tx: &Tx| {
+        let work = transact_with(&db.conn, TxPolicy::default().isolation(level), async |tx: &Tx| {
             let before = count_lines(tx).await;
             db.run("SELECT id FROM carts FOR UPDATE NOWAIT").await;
             db.run(ADD_LINE).await;

@@ -84,7 +84,7 @@ async fn sequence_collision_is_not_reported_as_committed(db: TestDb) {
     order.raise(1);
     let result = order.save(&db.conn).await;
     assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}");
-    let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+    let result = transact(&db.conn, async |tx| -> Result<(), Failed> {
         let mut retry = order.clone();
         retry.save(tx).await?;
         Ok(())
@@ -147,7 +147,7 @@ async fn missing_row_returns_not_found_and_writes_nothing(db: TestDb) {
     // Nothing was written, so the transaction is still usable.
     Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
     tx.commit().await.unwrap();
-    transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx| -> Result<(), Failed> {
         let mut missing = missing.clone();
         assert!(matches!(missing.save(tx).await, Err(SaveError::NotFound { .. })));
         missing.discard();
@@ -192,7 +192,7 @@ async fn load_sees_external_update(db: TestDb) {
     let id = Order::place(1).save(&db.conn).await.unwrap().id;
     let row = order::ActiveModel { id: Set(id), total_cents: Set(50), ..Default::default() };
     order::Entity::update(row).exec(&db.conn).await.unwrap();
-    transact(&db.conn, TxPolicy::default(), async move |tx| -> Result<(), Failed> {
+    transact(&db.conn, async move |tx| -> Result<(), Failed> {
         let mut order = Order::load(tx, id).await?;
         order.raise(1);
         order.save(tx).await?;

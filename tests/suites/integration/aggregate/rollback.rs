@@ -33,7 +33,7 @@ async fn rollback_discards_row_and_events(db: TestDb) {
         Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
         if by_drop { drop(tx) } else { tx.rollback().await.unwrap() }
     }
-    let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+    let result = transact(&db.conn, async |tx| -> Result<(), Failed> {
         Order::place(1).save(tx).await?;
         Err(Failed::OnPurpose)
     })
@@ -57,7 +57,7 @@ async fn rollback_discards_row_and_events(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn savepoint_rollback_discards_events_and_sequence_numbers(db: TestDb) {
     fixtures::create_tables(&db).await;
-    transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx| -> Result<(), Failed> {
         let mut tally = Tally::open(1, 10);
         tally.save(tx).await?;
         let savepoint = tx.begin().await?;
@@ -117,7 +117,7 @@ async fn save_can_be_retried_after_failed_commit(db: TestDb) {
 async fn failed_transact_commit_leaves_roots_spent(db: TestDb) {
     create_orders_with_deferred_constraint(&db).await;
     let kept = std::sync::Mutex::new(None);
-    let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), SaveError> {
+    let result = transact(&db.conn, async |tx| -> Result<(), SaveError> {
         let mut order = Order::place(98);
         order.save(tx).await?;
         *kept.lock().unwrap() = Some(order);
@@ -157,7 +157,7 @@ async fn deferred_constraint_is_reported_as_a_rollback(db: TestDb) {
     create_orders_with_deferred_constraint(&db).await;
     let error = Order::place(98).save(&db.conn).await.unwrap_err();
     assert!(matches!(&error, SaveError::Db { source, .. } if source.sql_err().is_some()), "{error:?}");
-    let error = transact(&db.conn, TxPolicy::default(), async |tx| Order::place(98).save(tx).await).await.unwrap_err();
+    let error = transact(&db.conn, async |tx| Order::place(98).save(tx).await).await.unwrap_err();
     assert!(error.to_string().contains("rolled back"), "{error}");
     assert!(sea_orm::DbErr::from(error).sql_err().is_some());
 }

@@ -37,7 +37,7 @@ async fn root_is_spent_after_save_in_caller_transaction(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn root_is_reusable_only_in_same_savepoint(db: TestDb) {
     fixtures::create_tables(&db).await;
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let mut outer = Tally::open(1, 0);
         outer.save(tx).await?;
         outer.raise(1);
@@ -69,7 +69,7 @@ async fn root_is_reusable_only_in_same_savepoint(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn root_is_spent_after_savepoint_rollback(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut kept = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+    let mut kept = transact(&db.conn, async |tx: &Tx| -> Result<_, Failed> {
         let savepoint = tx.begin().await?;
         let mut tally = Tally::open(1, 0);
         tally.save(&savepoint).await?;
@@ -86,7 +86,7 @@ async fn root_is_spent_after_savepoint_rollback(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn root_is_reusable_after_transact_commits(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut tally = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+    let mut tally = transact(&db.conn, async |tx: &Tx| -> Result<_, Failed> {
         let mut tally = Tally::open(1, 0);
         tally.save(tx).await?;
         Ok(tally)
@@ -96,7 +96,7 @@ async fn root_is_reusable_after_transact_commits(db: TestDb) {
     tally.raise(4);
     assert_eq!(tally.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
     tally.raise(5);
-    let returned = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+    let returned = transact(&db.conn, async |tx: &Tx| -> Result<_, Failed> {
         let mut tally = tally.clone();
         tally.save(tx).await?;
         Ok(tally)
@@ -113,7 +113,7 @@ async fn root_is_reusable_after_transact_commits(db: TestDb) {
 async fn root_is_spent_after_transact_rolls_back(db: TestDb) {
     fixtures::create_tables(&db).await;
     let kept = std::sync::Mutex::new(None);
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let mut tally = Tally::open(1, 0);
         tally.save(tx).await?;
         *kept.lock().unwrap() = Some(tally);

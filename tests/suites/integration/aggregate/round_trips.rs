@@ -60,7 +60,7 @@ async fn versioned_and_locked_roots_are_not_read_again() {
     account.credit(1);
     account.save(&pool).await.unwrap();
     assert_eq!(kinds(&tap.take()), ["BEGIN", "update accounts", "append", "COMMIT"]);
-    transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&pool, async |tx: &Tx| -> Result<(), Failed> {
         let mut order = Order::place(1);
         order.save(tx).await?;
         order.raise(1);
@@ -100,7 +100,7 @@ async fn save_in_transaction_needs_no_savepoint() {
     assert_eq!(kinds(&tap.take()), ["DECLARE", "insert orders", "append", "CLOSE"]);
     tx.commit().await.unwrap();
     tap.take();
-    transact(&pool, TxPolicy::default(), async move |tx: &Tx| -> Result<(), Failed> {
+    transact(&pool, async move |tx: &Tx| -> Result<(), Failed> {
         let mut order = Order::load(tx, saved.id).await?;
         order.raise(1);
         order.save(tx).await?;

@@ -22,7 +22,7 @@ fn is_savepoint_open_error<T>(outcome: Result<T, SaveError>) -> bool {
 async fn open_savepoint_rejects_save_on_outer_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let mut new = Tally::open(2, 0);
         let mut stored = Tally::load(tx, 1).await?;
         stored.close();
@@ -44,7 +44,7 @@ async fn open_savepoint_rejects_save_on_outer_transaction(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn rejected_root_can_be_saved_on_innermost_savepoint(db: TestDb) {
     fixtures::create_tables(&db).await;
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let [mut first, mut second, mut third] = [1, 2, 3].map(|id| Tally::open(id, 0));
         let savepoint = tx.begin().await?;
         let inner = savepoint.begin().await?;
@@ -72,7 +72,7 @@ async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     Account::open(1).save(&db.conn).await.unwrap();
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
         let result = Tally::load(tx, 1).await;
         assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally", .. })), "{result:?}");
@@ -92,7 +92,7 @@ async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn savepoint_rollback_undoes_statement_on_outer_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
         tx.execute_unprepared("INSERT INTO tallies VALUES (1, 0, false)").await?;
         savepoint.rollback().await?;
@@ -107,7 +107,7 @@ async fn savepoint_rollback_undoes_statement_on_outer_transaction(db: TestDb) {
 /// sqlx tracks only the nesting depth, so ending the outer savepoint rolls back the inner one instead.
 async fn assert_out_of_order_end_aborts(db: &TestDb, by_drop: bool) {
     let leaked = std::sync::Mutex::new(None);
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let savepoint = tx.begin().await?;
         Tally::open(2, 0).save(&savepoint).await?;
@@ -148,7 +148,7 @@ async fn rejected_save_sends_no_statement() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
-    transact(&pool, TxPolicy::default(), async move |tx: &Tx| -> Result<(), Failed> {
+    transact(&pool, async move |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
         let mut tally = Tally::open(1, 0);
         let mut stored = loaded(Tally::open(2, 0)).unwrap();
@@ -169,7 +169,7 @@ async fn rejected_save_sends_no_statement() {
 #[databases(sqlite, postgres, mariadb)]
 async fn open_savepoint_rejects_sibling(db: TestDb) {
     fixtures::create_tables(&db).await;
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let one = tx.begin().await?;
         assert!(tx.begin().await.is_err());
         Tally::open(1, 0).save(&one).await?;
@@ -191,7 +191,7 @@ async fn cancelled_savepoint_commit_does_not_hide_cancelled_save(db: TestDb) {
     for save_polls in 1..8 {
         for commit_polls in 1..4 {
             let id = save_polls * 10 + commit_polls;
-            let _ = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let _ = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
                 let nested = tx.begin().await?;
                 let polls = |polls: i64| usize::try_from(polls).unwrap();
                 drop_after(polls(save_polls), false, Tally::open(id, 0).save(&nested)).await;
@@ -214,7 +214,7 @@ async fn repeated_failures_of_root_with_children_keep_transaction_atomic() {
     fixtures::create_tables(&db).await;
     let duplicate = || Cart::open("taken", "ana");
     duplicate().save(&db.conn).await.unwrap();
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let savepoint = tx.begin().await?;
         for _ in 0..3 {
@@ -229,7 +229,7 @@ async fn repeated_failures_of_root_with_children_keep_transaction_atomic() {
     .unwrap();
     assert_eq!(db.stored("tallies").await, [2; 4]);
 
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         for _ in 0..3 {
             assert!(duplicate().save(tx).await.is_err());
         }

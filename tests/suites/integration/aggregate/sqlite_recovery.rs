@@ -41,7 +41,7 @@ async fn assert_recovered(db: &TestDb, pool: &DatabaseConnection, first_id: i64)
 async fn connection_recovers_from_cancelled_savepoint() {
     let (db, pool) = setup("INSERT ON tallies WHEN NEW.id < 0").await;
     for round in 0..3 {
-        let outcome = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&pool, async |tx: &Tx| -> Result<(), Failed> {
             while let Some(opened) = drop_after(1, false, tx.begin()).await {
                 opened?.commit().await?;
             }

@@ -26,7 +26,7 @@ async fn read_rows(tx: &Tx, limit: usize) -> Result<Vec<tally::Model>, DbErr> {
 #[databases(sqlite, postgres, mariadb)]
 async fn finished_stream_releases_connection(db: TestDb) {
     insert_tallies(&db).await;
-    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), DbErr> {
+    let work = transact(&db.conn, async |tx: &Tx| -> Result<(), DbErr> {
         Tally::open(0, 0).save(tx).await?;
         let mut rows = tally::Entity::find().stream(tx).await?;
         assert_eq!(rows.by_ref().try_collect::<Vec<_>>().await?.len(), 2_001);
@@ -44,7 +44,7 @@ async fn dropped_stream_leaves_transaction_and_connection_usable(db: TestDb) {
         for commit in [false, true] {
             // A new connection must prepare the statement, which is when MariaDB's driver is most fragile.
             let pool = db.connect_with(1).await;
-            let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let work = transact(&pool, async |tx: &Tx| -> Result<(), Failed> {
                 drop_after(polls, false, read_rows(tx, 10)).await.transpose()?;
                 if !commit {
                     return Err(Failed::OnPurpose);
@@ -66,7 +66,7 @@ async fn dropped_stream_leaves_transaction_and_connection_usable(db: TestDb) {
 async fn ignored_stream_errors_prevent_commit(db: TestDb) {
     insert_tallies(&db).await;
     for mistake in ["invalid query", "statement during stream", "open savepoint"] {
-        let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let work = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(0, 0).save(tx).await?;
             match mistake {
                 "invalid query" => {

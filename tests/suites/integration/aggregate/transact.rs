@@ -30,14 +30,14 @@ async fn create_two_tallies(db: &TestDb) {
 async fn closure_error_is_returned_without_retry(db: TestDb) {
     fixtures::create_tables(&db).await;
     let runs = AtomicU32::new(0);
-    let outcome = transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact_with(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
         runs.fetch_add(1, Ordering::SeqCst);
         Tally::open(1, 0).save(tx).await?;
         Err(Failed::OnPurpose)
     })
     .await;
     assert!(matches!(outcome, Err(Failed::OnPurpose)));
-    let outcome = transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
+    let outcome = transact_with(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
         runs.fetch_add(1, Ordering::SeqCst);
         tx.execute_unprepared("SELECT nothing FROM nowhere").await?;
         Ok(())
@@ -60,7 +60,7 @@ async fn conflict_is_retried_up_to_max_attempts(db: TestDb) {
     for attempts in [1, 3] {
         let runs = AtomicU32::new(0);
         let outcome =
-            transact(&db.conn, fast_retries().max_attempts(attempts), async |tx: &Tx| -> Result<(), Failed> {
+            transact_with(&db.conn, fast_retries().max_attempts(attempts), async |tx: &Tx| -> Result<(), Failed> {
                 // Each attempt expects another version, as it does if it reloads a contended row.
                 let revision = 100 + i32::try_from(runs.fetch_add(1, Ordering::SeqCst)).unwrap();
                 let mut account =
@@ -75,7 +75,7 @@ async fn conflict_is_retried_up_to_max_attempts(db: TestDb) {
     }
     // The conflict is retried even if the closure maps it to another error.
     let runs = AtomicU32::new(0);
-    transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
+    transact_with(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
         let mut account =
             if runs.fetch_add(1, Ordering::SeqCst) == 0 { stale.clone() } else { Account::load(tx, 1).await? };
         if account.pending().is_empty() {
@@ -100,7 +100,7 @@ async fn borrowing_closure_works_in_spawned_task(db: TestDb) {
         let name = String::from("raise");
         let borrowed = &ids;
         let word = name.as_str();
-        transact(&conn, fast_retries(), async |tx: &Tx| -> Result<usize, Failed> {
+        transact_with(&conn, fast_retries(), async |tx: &Tx| -> Result<usize, Failed> {
             for id in borrowed {
                 Tally::open(*id, 0).save(tx).await?;
             }
@@ -127,7 +127,7 @@ async fn retry_depends_on_sqlstate_not_message() {
         ("23505", "deadlock detected", 1),
     ] {
         let runs = AtomicU32::new(0);
-        let outcome = transact(&db.conn, fast_retries().max_attempts(4), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact_with(&db.conn, fast_retries().max_attempts(4), async |tx: &Tx| -> Result<(), Failed> {
             runs.fetch_add(1, Ordering::SeqCst);
             tx.execute_unprepared(&raise(text, code)).await?;
             Ok(())
@@ -138,7 +138,7 @@ async fn retry_depends_on_sqlstate_not_message() {
 
         // An ignored error aborts the transaction, which is retried only if the error is transient.
         let runs = AtomicU32::new(0);
-        let outcome = transact(&db.conn, fast_retries().max_attempts(4), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact_with(&db.conn, fast_retries().max_attempts(4), async |tx: &Tx| -> Result<(), Failed> {
             runs.fetch_add(1, Ordering::SeqCst);
             let _ = tx.execute_unprepared(&raise(text, code)).await;
             Ok(())
@@ -149,7 +149,7 @@ async fn retry_depends_on_sqlstate_not_message() {
 
         // The error occurs in a savepoint, which `?` then drops.
         let runs = AtomicU32::new(0);
-        let outcome = transact(&db.conn, fast_retries().max_attempts(4), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact_with(&db.conn, fast_retries().max_attempts(4), async |tx: &Tx| -> Result<(), Failed> {
             runs.fetch_add(1, Ordering::SeqCst);
             let savepoint = tx.begin().await?;
             savepoint.execute_unprepared(&raise(text, code)).await?;
@@ -177,7 +177,7 @@ async fn serialization_failure_at_commit_is_retried() {
         let other_committed = Arc::clone(&committed);
         tokio::spawn(async move {
             let policy = fast_retries().isolation(IsolationLevel::Serializable);
-            let withdrawn = transact(&conn, policy, async move |tx: &Tx| -> Result<bool, Failed> {
+            let withdrawn = transact_with(&conn, policy, async move |tx: &Tx| -> Result<bool, Failed> {
                 let is_first_attempt = runs.fetch_add(1, Ordering::SeqCst) < 2;
                 if !is_first_attempt {
                     // Wait for the other task to commit, or this retry could fail too.
@@ -225,7 +225,7 @@ async fn assert_deadlock_is_retried(in_savepoint: bool) {
         let barrier = Arc::clone(&barrier);
         let runs = Arc::clone(&runs);
         tokio::spawn(async move {
-            transact(&conn, fast_retries(), async move |tx: &Tx| -> Result<(), Failed> {
+            transact_with(&conn, fast_retries(), async move |tx: &Tx| -> Result<(), Failed> {
                 let is_first_attempt = runs.fetch_add(1, Ordering::SeqCst) < 2;
                 let mut tally = Tally::load(tx, order[0]).await?;
                 tally.raise(1);
@@ -285,9 +285,10 @@ async fn busy_database_is_retried() {
         Tally::open(1, 0).save(tx).await?;
         Ok(())
     };
-    let single_attempt = transact(&pool, fast_retries().max_attempts(1), place).await;
+    let single_attempt = transact_with(&pool, fast_retries().max_attempts(1), place).await;
     assert!(matches!(single_attempt, Err(SaveError::Tx(TxError::Begin(_)))), "{single_attempt:?}");
-    let mut retrying = tokio::spawn(async move { transact(&pool, fast_retries().max_attempts(10_000), place).await });
+    let mut retrying =
+        tokio::spawn(async move { transact_with(&pool, fast_retries().max_attempts(10_000), place).await });
     assert!(tokio::time::timeout(Duration::from_millis(200), &mut retrying).await.is_err(), "did not keep retrying");
     holder.commit().await.unwrap();
     retrying.await.unwrap().unwrap();
@@ -303,7 +304,7 @@ async fn concurrent_read_then_write_avoids_busy_errors(db: TestDb) {
             let conn = db.conn.clone();
             tokio::spawn(async move {
                 for _ in 0..10 {
-                    transact(&conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
+                    transact_with(&conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
                         let mut tally = Tally::load(tx, 1).await?;
                         tally.raise(1);
                         tally.save(tx).await?;

@@ -10,7 +10,7 @@ use outbox_brokers::rdkafka::{
 use outbox_runtime::{
     Delivery, Envelope, Tx,
     admin::{self, Cleanup, CleanupError, unstable::Severity},
-    aggregate::{Append as _, TxPolicy},
+    aggregate::Append as _,
     testing::conformance::Broker as _,
     transact,
     transport::StartFrom,
@@ -86,7 +86,7 @@ async fn produce(db: &TestDb, first_id: i64) {
             Ok::<_, DbErr>(())
         };
         let headers = outbox_runtime::event::Headers::from([("tenant".to_owned(), "Ünï \"1\"".to_owned())]);
-        with_headers(headers, transact(&db.conn, TxPolicy::default(), save)).await.unwrap();
+        with_headers(headers, transact(&db.conn, save)).await.unwrap();
     }
 }
 

@@ -32,7 +32,7 @@ async fn produce(db: &DatabaseConnection, stop: &CancellationToken) {
             Ok::<_, Failed>(())
         };
         // Saves fail during the failover.
-        let _ = Box::pin(transact(db, TxPolicy::default(), append)).await;
+        let _ = Box::pin(transact(db, append)).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

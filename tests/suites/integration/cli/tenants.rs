@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
-    aggregate::{Append as _, TxPolicy, with_tenant},
+    aggregate::{Append as _, with_tenant},
     consumer::permanent,
     transact,
     transport::PublishError,
@@ -77,9 +77,7 @@ async fn events_are_listed_and_replayed_by_tenant(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn id_without_a_tenant_is_refused_if_its_type_requires_one(db: TestDb) {
     outbox_runtime::migrate(&db.conn).await.unwrap();
-    let append = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-        anyhow::Ok(Resident::append(tx, 1_i64, admitted(1)).await?)
-    });
+    let append = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Resident::append(tx, 1_i64, admitted(1)).await?));
     Box::pin(with_tenant("none", append)).await.unwrap();
     db.run("UPDATE outbox_events SET headers = '{}', sequence_id = '1'").await;
     let one = "--aggregate-type resident --aggregate-id 1";
@@ -98,7 +96,7 @@ async fn id_without_a_tenant_is_refused_if_its_type_requires_one(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn list_of_a_tenants_aggregate_warns_of_events_without_a_tenant(db: TestDb) {
     let append = || {
-        Box::pin(transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Box::pin(transact(&db.conn, async |tx: &Tx| {
             Outpatient::append(tx, 1_i64, admitted(1)).await?;
             anyhow::Ok(Patient::append(tx, 1_i64, admitted(1)).await?)
         }))
@@ -120,9 +118,7 @@ async fn list_of_a_tenants_aggregate_warns_of_events_without_a_tenant(db: TestDb
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn events_of_a_shared_sequence_are_listed_by_tenant(db: TestDb) {
     for tenant in TENANTS {
-        let append = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-            anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?)
-        });
+        let append = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?));
         Box::pin(with_tenant(tenant, append)).await.unwrap();
     }
     for (tenant, sequence) in TENANTS.into_iter().zip(1..) {
@@ -134,7 +130,7 @@ async fn events_of_a_shared_sequence_are_listed_by_tenant(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn timers_are_listed_by_tenant(db: TestDb) {
     for tenant in TENANTS {
-        let schedule = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let schedule = transact(&db.conn, async |tx: &Tx| {
             anyhow::Ok(
                 Patient::schedule_timer_for(tx, 1_i64, "visit", Utc::now() + TimeDelta::days(1), admitted(1)).await?,
             )

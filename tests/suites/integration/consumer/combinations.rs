@@ -141,9 +141,9 @@ async fn request_with_swallowed_deadlock(once: bool) -> (i64, i64) {
         for _ in 0..3 {
             let result: Result<i32, Failed> = if once {
                 let key = IdempotencyKey::new("key", "body");
-                Box::pin(transact_once(&db.conn, key, TxPolicy::default(), work.clone())).await
+                Box::pin(transact_once(&db.conn, key, work.clone())).await
             } else {
-                Box::pin(transact(&db.conn, TxPolicy::default(), work.clone())).await
+                Box::pin(transact(&db.conn, work.clone())).await
             };
             if result.is_ok() {
                 break;

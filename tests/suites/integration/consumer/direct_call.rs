@@ -20,7 +20,7 @@ async fn handler_runs_in_transact_with_a_built_delivery() {
     let delivery = DeliveryBuilder::new::<Credited>("account", 7).build().unwrap();
     let call =
         async move |tx: &Tx| open_tally(Credited { cents: 100 }, delivery, EffectOutcome::Completed(5), tx).await;
-    transact(&db.conn, TxPolicy::default(), call).await.unwrap();
+    transact(&db.conn, call).await.unwrap();
     assert_eq!(db.count("SELECT total FROM tallies WHERE id = 7").await, 95);
 }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
     Consumer, Delivery, Tx, TxError,
-    aggregate::{SaveError, TxPolicy, transact},
+    aggregate::{SaveError, TxPolicy, transact_with},
     consumer::Obstacle,
     transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
@@ -61,7 +61,7 @@ async fn patient_sqlite_pool(db: &TestDb, acquire_timeout: Duration) -> sea_orm:
 }
 
 async fn take_write_lock(pool: sea_orm::DatabaseConnection) -> Result<(), SaveError> {
-    transact(&pool, TxPolicy::default().max_attempts(1), async |_: &Tx| Ok(())).await
+    transact_with(&pool, TxPolicy::default().max_attempts(1), async |_: &Tx| Ok(())).await
 }
 
 /// Either the heartbeats or the application's transactions would be enough to fill the pool.

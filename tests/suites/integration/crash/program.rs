@@ -5,7 +5,6 @@ use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time
 use outbox_runtime::{
     __private::test_hooks::{Mutation, enable_mutation},
     Consumer, Delivery, Envelope, HandlerError, Projection, Relay, RetryPolicy, Tx,
-    aggregate::TxPolicy,
     consumer::{ConsumerBuilder, OrderPolicy, ProjectionBuilder, kind::HasHandlers},
     replay::{Replay, Selection},
     retention::{CleanupConfig, Retention},
@@ -167,7 +166,7 @@ async fn write(db: &DatabaseConnection) {
                 (Uuid::from_u128(rng.random_range(1..=AGGREGATES)), rng.random_ratio(1, 10))
             };
             // Errors are expected: concurrent inserts of one order, lock conflicts and database outages.
-            let result: Result<Uuid, outbox_runtime::BoxError> = transact(db, TxPolicy::default(), async |tx| {
+            let result: Result<Uuid, outbox_runtime::BoxError> = transact(db, async |tx| {
                 let change = Uuid::new_v4();
                 tx.execute_unprepared(&format!("INSERT INTO changes (id, aggregate_id) VALUES ('{change}', '{id}')"))
                     .await?;

@@ -17,7 +17,7 @@ async fn append(db: &TestDb, card: &str, sequence: i64) -> String {
         Card::append(tx, card.to_owned(), CardCharged { cents: 1, number: String::new(), note: String::new() }).await?;
         anyhow::Ok(())
     };
-    transact(&db.conn, TxPolicy::default(), append).await.unwrap();
+    transact(&db.conn, append).await.unwrap();
     let event = format!("aggregate_id = '{card}' AND aggregate_sequence = {sequence}");
     db.texts(&format!("SELECT CAST(event_id AS text) FROM outbox_events WHERE {event}")).await.remove(0)
 }

@@ -213,7 +213,7 @@ async fn timeline_shows_the_event_that_blocks_a_consumer() {
         }
         anyhow::Ok(())
     };
-    transact(&db.conn, TxPolicy::default(), append).await.unwrap();
+    transact(&db.conn, append).await.unwrap();
     let recorder = Recorder::new();
     let mut billing = Billing::start(&db);
     let _relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();

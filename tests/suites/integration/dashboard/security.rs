@@ -57,7 +57,7 @@ async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db:
     mistyped.payload["number"] = 411_155_559_999_i64.into();
     mistyped.payload["cardNumber"] = 411_155_559_999_i64.into();
     billing.broker.settle(&mistyped).await;
-    transact(&db.conn, TxPolicy::default(), async |tx| {
+    transact(&db.conn, async |tx| {
         let event = CardCharged { cents: 1, number: SECRET.into(), note: "<script>payload</script>".into() };
         Card::append(tx, CARD.to_owned(), event).await.map(drop).map_err(anyhow::Error::from)
     })

@@ -2,10 +2,7 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use outbox_runtime::{
-    aggregate::{NotCancelSafe, TxPolicy},
-    transact,
-};
+use outbox_runtime::{aggregate::NotCancelSafe, transact};
 use outbox_test_support::{
     Failed, Kind, TestDb,
     fixtures::{self, order::Order},
@@ -44,7 +41,7 @@ async fn late_commits_are_published_once(db: TestDb) {
                 let wait = Duration::from_millis(rand::rng().random_range(0..=max_delay_ms));
                 // Every fifth event belongs to a shared aggregate. The others each create a new one.
                 let shared_id = (event % 5 == 0).then(|| shared[writer % shared.len()]);
-                let saved = transact(&pool, TxPolicy::default(), async |tx| {
+                let saved = transact(&pool, async |tx| {
                     let mut order = match shared_id {
                         Some(id) => Order::load(tx, id).await?,
                         None => Order::place(0),

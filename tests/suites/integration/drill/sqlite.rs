@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use outbox_runtime::{aggregate::TxPolicy, transact};
+use outbox_runtime::{aggregate::TxPolicy, transact_with};
 use outbox_test_support::{
     Failed, Kind, TestDb,
     fixtures::{self, order::Order},
@@ -34,7 +34,7 @@ async fn concurrent_writers_and_relay_get_no_busy_error() {
         writers.push(tokio::spawn(async move {
             for round in 0..rounds {
                 let id = ids[(index + round) % WRITERS];
-                transact(&pool, TxPolicy::default().max_attempts(1), async |tx| {
+                transact_with(&pool, TxPolicy::default().max_attempts(1), async |tx| {
                     // Reading before writing would require a lock upgrade in a deferred transaction.
                     let mut order = Order::load(tx, id).await?;
                     order.raise(1);

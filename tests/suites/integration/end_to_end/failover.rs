@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, Relay, Tx,
-    aggregate::{NotCancelSafe, TxPolicy},
-    testing::LocalBus,
-    transact,
+    Consumer, Delivery, Envelope, Relay, Tx, aggregate::NotCancelSafe, testing::LocalBus, transact,
     transport::Publisher as _,
 };
 use outbox_test_support::{
@@ -92,7 +89,7 @@ async fn resumes_on_new_primary(kind: Kind) {
             while save_in_plain_transaction(&shared).await.is_err() {
                 sleep(Duration::from_millis(50)).await;
             }
-            while transact(&transacting, TxPolicy::default(), save).await.is_err() {
+            while transact(&transacting, save).await.is_err() {
                 sleep(Duration::from_millis(50)).await;
             }
         }

@@ -18,7 +18,7 @@ use outbox_runtime::{
     relay::DEFAULT_LANES,
     replay::{Replay, Selection},
     testing::LocalBus,
-    transact,
+    transact_with,
     transport::{DatabaseBus, Destination, PublishError, Publisher, StartFrom, Transport},
 };
 use outbox_test_support::{
@@ -153,7 +153,7 @@ impl WritePlan {
     async fn run(self, db: &DatabaseConnection, ids: &[Uuid], ledger: &Mutex<Ledger>) {
         // The event of the current attempt. Earlier attempts were rolled back.
         let current = Mutex::new(None);
-        let work = transact(db, TxPolicy::default().max_attempts(30), async |tx| {
+        let work = transact_with(db, TxPolicy::default().max_attempts(30), async |tx| {
             let mut order = Order::load(tx, ids[self.aggregate]).await?;
             order.raise(self.by);
             let before = current.lock().unwrap().replace(order.pending()[0].event_id());

@@ -17,7 +17,7 @@ use outbox_runtime::{
         self, Cleanup,
         repair::{self, Audit, Change, Reason, Target},
     },
-    aggregate::{Append as _, TxPolicy},
+    aggregate::Append as _,
     consumer::{
         ConsumerBuilder, ConsumerState, ProjectionBuilder, effects::Effects, kind::HasHandlers, permanent, unavailable,
     },
@@ -468,7 +468,7 @@ impl Pipeline {
 
     async fn change(&self, id: Uuid, events: usize, outcome: TxOutcome) {
         let saved = Notify::new();
-        let change = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let change = transact(&self.db.conn, async |tx: &Tx| {
             let (mut order, rest) = match Order::load_optional(tx, id).await? {
                 Some(order) => (order, events),
                 None => (Order::place_as(id, 1), events - 1),
@@ -494,7 +494,7 @@ impl Pipeline {
 
     async fn schedule(&self, id: Uuid) {
         let due = Utc::now() + TimeDelta::days(365);
-        let saved = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let saved = transact(&self.db.conn, async |tx: &Tx| {
             let mut order = Order::load(tx, id).await?;
             order.schedule_timer(TIMER, due, OrderRaised { by_cents: 1 });
             order.save(tx).await?;
@@ -504,7 +504,7 @@ impl Pipeline {
     }
 
     async fn erase(&self, id: Uuid) {
-        let erased = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let erased = transact(&self.db.conn, async |tx: &Tx| {
             Order::erase(tx, id).await?;
             Ok::<(), Failed>(())
         });
@@ -523,7 +523,7 @@ impl Pipeline {
             TimerChange::Cancel | TimerChange::CancelAndRollBack => None,
         };
         let commits = change != TimerChange::CancelAndRollBack;
-        let changed = transact(db, TxPolicy::default(), async |tx: &Tx| {
+        let changed = transact(db, async |tx: &Tx| {
             match due {
                 Some(due) => Order::schedule_timer_for(tx, id, TIMER, due, OrderRaised { by_cents: 1 }).await?,
                 None => assert!(Order::cancel_timer_for(tx, id, TIMER).await?),

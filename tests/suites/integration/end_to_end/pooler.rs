@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Consumer, Delivery, Relay, Tx,
-    aggregate::TxPolicy,
     notify::{Notifications, Notifier},
     testing::LocalBus,
     transact,
@@ -135,7 +134,7 @@ async fn pipeline_works_through_pooler() {
         let pool = pool.clone();
         async move {
             let id = Order::place(100).save(&pool).await.unwrap().id;
-            transact(&pool, TxPolicy::default(), async |tx: &Tx| {
+            transact(&pool, async |tx: &Tx| {
                 let mut order = Order::load(tx, id).await?;
                 order.raise(i64::try_from(nth).unwrap());
                 order.save(tx).await?;

@@ -7,9 +7,7 @@ use outbox_runtime::{
         repair::Audit,
         verify::{Action, EventState, Report, Verdict, Verify},
     },
-    aggregate::{
-        Append as _, IdempotencyKey, ModifyEachError, NotCancelSafe, SaveError, TxPolicy, save_all, with_tenant,
-    },
+    aggregate::{Append as _, IdempotencyKey, ModifyEachError, NotCancelSafe, SaveError, save_all, with_tenant},
     consumer::{ConsumerBuilder, ProjectionBuilder, RebuildError},
     event::TENANT_HEADER,
     relay::{RelayError, lane_of},
@@ -219,7 +217,7 @@ async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
     let b = shard(kind, "b").await;
     let _ = open(&a, 1, 2).await;
     move_tally(&a, &b, 1).await;
-    let erase = transact(&a.conn, TxPolicy::default(), async |tx: &Tx| Tally::erase(tx, 1_i64).await);
+    let erase = transact(&a.conn, async |tx: &Tx| Tally::erase(tx, 1_i64).await);
     let erasure = Box::pin(erase).await.unwrap();
     assert_eq!((erasure.events, a.rows("outbox_events").await), (2, 2));
     assert_eq!(a.texts("SELECT aggregate_id FROM outbox_audit WHERE kind = 'erase'").await, ["1"]);
@@ -240,7 +238,7 @@ async fn aggregate_cannot_move_while_it_has_a_timer(kind: Kind) {
     from.rollback().await.unwrap();
 
     let cancel = async |tx: &Tx| Tally::cancel_timer_for(tx, 1_i64, "raise").await;
-    assert!(Box::pin(transact(&a.conn, TxPolicy::default(), cancel)).await.unwrap());
+    assert!(Box::pin(transact(&a.conn, cancel)).await.unwrap());
     let from = a.begin().await;
     assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(1));
 }
@@ -328,7 +326,7 @@ async fn split_shards_continue_their_halves(kind: Kind) {
 
 /// Appends an event of the tenant's tally 1, and returns its sequence number.
 async fn append_as(db: &TestDb, tenant: &str) -> Result<i64, SaveError> {
-    let append = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let append = transact(&db.conn, async |tx: &Tx| {
         let stored = Tally::append(tx, 1_i64, Raised { by: 1, total: 1 }).await?;
         Ok::<_, SaveError>(stored.aggregate_sequence)
     });
@@ -363,8 +361,7 @@ async fn tenants_do_not_share_idempotency_keys(db: TestDb) {
     let requests = [("a", "b/c", 1_i64, 1), ("z", "b/c", 2, 2), ("a/b", "c", 3, 3), ("a", "b/c", 4, 1)];
     for (tenant, key, response, expected) in requests {
         let key = IdempotencyKey::new(key, "body");
-        let request =
-            transact_once(&db.conn, key, TxPolicy::default(), async move |_: &Tx| Ok::<_, sea_orm::DbErr>(response));
+        let request = transact_once(&db.conn, key, async move |_: &Tx| Ok::<_, sea_orm::DbErr>(response));
         assert_eq!(with_tenant(tenant, Box::pin(request)).await.unwrap(), expected);
     }
 }
@@ -391,7 +388,7 @@ async fn tenant_changes_only_its_own_timers(db: TestDb) {
     tally.schedule_timer("raise", tomorrow, Raised { by: 1, total: 1 });
     with_tenant("acmé", Box::pin(tally.save(&db.conn))).await.unwrap();
     for (tenant, is_owner) in [("acm", false), ("acmé", true)] {
-        let change = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let change = transact(&db.conn, async |tx: &Tx| {
             let is_listed = !Tally::timers_for(tx, 1_i64).await?.is_empty();
             let is_cancelled = Tally::cancel_timer_for(tx, 1_i64, "raise").await?;
             Tally::schedule_timer_for(tx, 1_i64, "raise", tomorrow, Raised { by: 2, total: 2 }).await?;
@@ -471,14 +468,14 @@ async fn timers_are_unavailable_without_a_required_tenant(kind: Kind) {
     with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
-    let listed = Box::pin(transact(&db.conn, TxPolicy::default(), list)).await;
+    let listed = Box::pin(transact(&db.conn, list)).await;
     assert!(matches!(listed, Err(SaveError::TenantRequired { .. })), "{listed:?}");
     let cancel = async |tx: &Tx| TenantTally::cancel_timer_for(tx, 1_i64, "raise").await;
-    let cancelled = Box::pin(transact(&db.conn, TxPolicy::default(), cancel)).await;
+    let cancelled = Box::pin(transact(&db.conn, cancel)).await;
     assert!(matches!(cancelled, Err(SaveError::TenantRequired { .. })), "{cancelled:?}");
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
-    let listed = with_tenant("acme", Box::pin(transact(&db.conn, TxPolicy::default(), list))).await.unwrap();
+    let listed = with_tenant("acme", Box::pin(transact(&db.conn, list))).await.unwrap();
     assert_eq!((listed.len(), listed[0].name.as_str(), listed[0].tenant.as_deref()), (1, "raise", Some("acme")));
 }
 

@@ -169,7 +169,7 @@ async fn mock_numbers_a_stream() {
             MockOutbox::connect(mock.append_exec_results([MockExecResult { last_insert_id: 1, rows_affected: 1 }]));
         Wallet::open(1).book(5).save(&db).await.unwrap();
         let append = async |tx: &Tx| Fee::append(tx, 2, Booked { cents: 1 }).await.map_err(DbErr::from);
-        assert_eq!(transact(&db, TxPolicy::default(), append).await.unwrap().aggregate_sequence, 2);
+        assert_eq!(transact(&db, append).await.unwrap().aggregate_sequence, 2);
         assert_eq!(outbox.events()[1].context.aggregate_sequence, 2);
     }
 }

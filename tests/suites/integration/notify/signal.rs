@@ -2,11 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outbox_runtime::{
-    BoxError,
-    aggregate::{NotCancelSafe, TxPolicy},
-    transact,
-};
+use outbox_runtime::{BoxError, aggregate::NotCancelSafe, transact};
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{self, order::Order},
@@ -27,7 +23,7 @@ async fn commit_in_same_process_wakes_relay(db: TestDb) {
     for round in 1..=10 {
         Order::place(1).save(&db.conn).await.unwrap();
         recorder.wait_for(2 * round - 1).await;
-        transact(&db.conn, TxPolicy::default(), async |tx| {
+        transact(&db.conn, async |tx| {
             Order::place(1).save(tx).await?;
             Ok::<_, BoxError>(())
         })

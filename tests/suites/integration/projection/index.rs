@@ -156,7 +156,7 @@ async fn erase(db: &TestDb, id: i64) {
         User::erase(tx, id).await?;
         Ok::<_, Failed>(())
     };
-    Box::pin(transact(&db.conn, TxPolicy::default(), erase)).await.unwrap();
+    Box::pin(transact(&db.conn, erase)).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -423,7 +423,7 @@ async fn erasure_reaches_the_index_from_an_aggregate_outside_its_set(db: TestDb)
     db.run("UPDATE people SET name = '' WHERE id < 3").await;
     for id in [1_i64, 2] {
         let erase = async |tx: &Tx| Tally::erase(tx, id).await;
-        Box::pin(transact(&db.conn, TxPolicy::default(), erase)).await.unwrap();
+        Box::pin(transact(&db.conn, erase)).await.unwrap();
     }
     search.assert_equals_table(&db).await;
 }

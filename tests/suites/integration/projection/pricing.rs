@@ -202,7 +202,7 @@ async fn advised_dismissal_of_a_rejected_erased_event_outlasts_rebuilds(db: Test
         Sale::erase(tx, 1).await?;
         Ok::<_, Failed>(())
     };
-    Box::pin(transact(&db.conn, TxPolicy::default(), erase)).await.unwrap();
+    Box::pin(transact(&db.conn, erase)).await.unwrap();
     until_current(&db).await;
     let rebuild = async || {
         let report = within(Box::pin(journal.projection(&db, Release::Old).rebuild())).await.unwrap();

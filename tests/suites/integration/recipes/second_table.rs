@@ -27,7 +27,7 @@ mod fee {
 
 // ANCHOR: add_fee
 async fn add_fee(db: &DatabaseConnection, order_id: i64, fee_id: i64, cents: i64) -> anyhow::Result<()> {
-    transact(db, TxPolicy::default(), async move |tx| {
+    transact(db, async move |tx| {
         Order::modify(tx, order_id, |order| order.raise(cents)).await?;
         fee::ActiveModel { id: Set(fee_id), order_id: Set(order_id), cents: Set(cents) }.insert(tx).await?;
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, Projection, Tx, aggregate::TxPolicy, testing::LocalBus, transact};
+use outbox_runtime::{Consumer, Delivery, Projection, Tx, aggregate::TxPolicy, testing::LocalBus, transact_with};
 use outbox_test_support::{
     ConsumerBuilderExt as _, Failed, Kind, TestDb,
     bus::register_projection,
@@ -51,7 +51,7 @@ async fn serializable_default_isolation_causes_no_errors() {
     let policy = TxPolicy::default().max_attempts(100).backoff(Duration::from_millis(1), Duration::from_millis(50));
     let write = |pool: sea_orm::DatabaseConnection| async move {
         for cents in 0..ROUNDS {
-            let placed = transact(&pool, policy, async |tx: &Tx| {
+            let placed = transact_with(&pool, policy, async |tx: &Tx| {
                 let mut order = Order::place(cents);
                 order.raise(1);
                 Ok::<_, Failed>(order.save(tx).await?)

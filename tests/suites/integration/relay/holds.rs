@@ -69,7 +69,7 @@ async fn failing_event_is_quarantined_and_blocks_later_events(db: TestDb) {
     assert_eq!((status.borrow().quarantined, status.borrow().rejected), (1, 3));
     assert_eq!(event_states(&db, &bad).await, ["quarantined", "parked", "parked", "parked"]);
     // A new event of the held aggregate is blocked too, while that of another aggregate is published.
-    outbox_runtime::transact(&db.conn, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
+    outbox_runtime::transact(&db.conn, async |tx| {
         for id in [ids[0], ids[1]] {
             let mut order = Order::load(tx, id).await?;
             order.raise(9);
@@ -141,7 +141,7 @@ async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
     let emitting = tokio::spawn(async move {
         let mut emitted = 0;
         while !*stopped.borrow() {
-            outbox_runtime::transact(&conn, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
+            outbox_runtime::transact(&conn, async |tx| {
                 let mut order = Order::load(tx, id).await?;
                 order.raise(1);
                 order.save(tx).await?;

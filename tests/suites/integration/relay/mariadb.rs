@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use outbox_runtime::{BoxError, aggregate::TxPolicy, transact};
+use outbox_runtime::{BoxError, aggregate::TxPolicy, transact_with};
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{self, order::Order},
@@ -66,7 +66,7 @@ async fn contending_writers_and_relays_publish_all_events_in_order() {
         tokio::spawn(async move {
             for _ in 0..ROUNDS {
                 // Each transaction locks two aggregates, so that writers contend and can deadlock in a cycle.
-                let work = transact(&pool, TxPolicy::default().max_attempts(100), async |tx| {
+                let work = transact_with(&pool, TxPolicy::default().max_attempts(100), async |tx| {
                     for id in [mine, next] {
                         let mut order = Order::load(tx, id).await?;
                         order.raise(1);

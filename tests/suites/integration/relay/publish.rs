@@ -159,7 +159,7 @@ async fn concurrent_writers_and_relays_preserve_aggregate_order(db: TestDb) {
             let id = ids[writer % ids.len()];
             tokio::spawn(async move {
                 for _ in 0..rounds {
-                    outbox_runtime::transact(&db, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
+                    outbox_runtime::transact(&db, async |tx| {
                         let mut order = Order::load(tx, id).await?;
                         order.raise(1);
                         order.save(tx).await?;

@@ -14,7 +14,7 @@ use outbox_runtime::{
         Cleanup,
         repair::{self, Audit, Change, Target},
     },
-    aggregate::{NotCancelSafe, TxPolicy},
+    aggregate::NotCancelSafe,
     event::REDELIVERY_HEADER,
     replay::{Replay, ReplayError, ReplayReport, Selection},
     transact,
@@ -63,7 +63,7 @@ async fn publish_all(db: &TestDb) -> Recorder {
 
 async fn raise(db: &TestDb, id: Uuid, by: &[i64]) {
     let by = by.to_vec();
-    let raised = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let raised = transact(&db.conn, async |tx: &Tx| {
         let mut order = Order::load(tx, id).await?;
         by.iter().for_each(|by| order.raise(*by));
         order.save(tx).await?;

@@ -432,7 +432,7 @@ async fn participant_replies_through_a_chain_of_events_or_from_another_transacti
     app.settle().await.unwrap();
     assert_eq!(find(&db.conn, 1).await.progress.step(), "charge");
 
-    let webhook = transact(&db.conn, TxPolicy::default(), async move |tx: &Tx| {
+    let webhook = transact(&db.conn, async move |tx: &Tx| {
         Payment::append(tx, 1, charged(1)).await?;
         Ok::<_, sea_orm::DbErr>(())
     });

@@ -59,7 +59,7 @@ async fn save_without_lane_count_fails_and_can_be_retried(db: TestDb) {
     db.run("DELETE FROM outbox_meta").await;
     let mut tally = Tally::open(1, 0);
     assert!(matches!(tally.save(&db.conn).await, Err(SaveError::Db { .. })));
-    let outcome = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+    let outcome = transact(&db.conn, async |tx| -> Result<(), Failed> {
         let _ = tally.clone().save(tx).await;
         Ok(())
     })

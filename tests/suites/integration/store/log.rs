@@ -73,7 +73,7 @@ async fn rollback_leaves_no_sequence_gap(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     for round in 0..20 {
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let outcome = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
             let mut tally = Tally::load(tx, 1).await?;
             tally.raise(1);
             tally.save(tx).await?;

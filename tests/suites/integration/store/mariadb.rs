@@ -145,7 +145,7 @@ async fn statements_fail_after_ignored_deadlock() {
     let (locked, locked_rx) = oneshot::channel();
     let (proceed, proceed_rx) = oneshot::channel();
     let channels = std::sync::Mutex::new(Some((locked_rx, proceed)));
-    let victim = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let victim = transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         attempts.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
         let first = channels.lock().unwrap().take();
         if let Some((locked_rx, proceed)) = first {

@@ -72,7 +72,7 @@ async fn renamed_legacy_table_does_not_break_duplicate_detection(kind: Kind) {
     tally.save(&db.conn).await.unwrap();
     // On PostgreSQL, the renamed table keeps the default name of the primary key constraint, so duplicate detection
     // cannot rely on that name.
-    let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+    let result = transact(&db.conn, async |tx| -> Result<(), Failed> {
         duplicate.clone().save(tx).await?;
         Ok(())
     })

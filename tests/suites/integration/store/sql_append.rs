@@ -26,11 +26,7 @@ pub struct Meter {
 }
 
 async fn append_from_rust(db: &TestDb, id: i64) {
-    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-        Ok::<_, DbErr>(Meter::append(tx, id, Paid { total: 0 }).await?)
-    })
-    .await
-    .unwrap();
+    transact(&db.conn, async |tx: &Tx| Ok::<_, DbErr>(Meter::append(tx, id, Paid { total: 0 }).await?)).await.unwrap();
 }
 
 async fn append_from_sql(db: &TestDb, id: i64) {

@@ -158,14 +158,14 @@ async fn note_email(event: Enrolled, _: Delivery, tx: &Tx) -> anyhow::Result<()>
 }
 
 async fn enrol_and_erase(db: &TestDb, app: &TestService) {
-    let enrol = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let enrol = transact(&db.conn, async |tx: &Tx| {
         Patron::append(tx, 1, Enrolled { email: "ana@example.com".into() }).await?;
         Ok::<_, DbErr>(())
     });
     Box::pin(enrol).await.unwrap();
     app.settle().await.unwrap();
     assert_eq!(notes(db).await, ["ana@example.com"]);
-    let erase = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+    let erase = transact(&db.conn, async |tx: &Tx| {
         Patron::erase(tx, 1).await?;
         Ok::<_, DbErr>(())
     });

@@ -1,7 +1,7 @@
 use outbox_runtime::prelude::*;
 
 async fn refuse(db: &sea_orm::DatabaseConnection) {
-    let _ = transact(db, TxPolicy::default(), async |_: &Tx| Err::<(), String>("refused".to_owned())).await;
+    let _ = transact(db, async |_: &Tx| Err::<(), String>("refused".to_owned())).await;
 }
 
 fn main() {

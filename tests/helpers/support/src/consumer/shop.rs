@@ -6,9 +6,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use outbox_runtime::{
-    Consumer, Delivery, Envelope, EventSet, HandlerError, Tx, aggregate::TxPolicy, retention::CleanupConfig, transact,
-};
+use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, HandlerError, Tx, retention::CleanupConfig, transact};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
@@ -80,7 +78,7 @@ pub fn publish(db: &TestDb) -> BoxFuture<'_, Vec<Envelope>> {
 /// Saves an `OrderRaised` event for the order.
 pub fn raise(db: &DatabaseConnection, id: Uuid, by: i64) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let raised = transact(db, TxPolicy::default(), async |tx: &Tx| {
+        let raised = transact(db, async |tx: &Tx| {
             let mut order = Order::load(tx, id).await?;
             order.raise(by);
             order.save(tx).await?;

@@ -61,7 +61,7 @@ macro_rules! producer {
                 $aggregate::append_all(tx, users.clone().map(|user| (user, $event { user }))).await?;
                 Ok::<_, Failed>(())
             };
-            Box::pin(transact(&db.conn, TxPolicy::default(), append)).await.unwrap();
+            Box::pin(transact(&db.conn, append)).await.unwrap();
         }
     };
 }

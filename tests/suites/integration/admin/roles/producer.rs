@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     MigrateOptions, Tx, admin,
-    aggregate::{Append as _, IdempotencyKey, LoadError, SaveError, TxPolicy, save_all},
+    aggregate::{Append as _, IdempotencyKey, LoadError, SaveError, save_all},
     notify::Notifier,
     transact, transact_once,
 };
@@ -31,7 +31,7 @@ async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let id = order.save(db).await.unwrap().id;
     let result = duplicate.save(db).await;
     assert!(matches!(result, Err(SaveError::AlreadyCommitted { .. })), "{result:?}");
-    transact(db, TxPolicy::default(), async |tx: &Tx| {
+    transact(db, async |tx: &Tx| {
         let mut order = Order::load(tx, id).await?;
         order.raise(1);
         order.save(tx).await?;
@@ -40,7 +40,7 @@ async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     .await
     .unwrap();
     save_all(&mut [Order::place(1), Order::place(2)], db).await.unwrap();
-    let cancelled = transact(db, TxPolicy::default(), async |tx: &Tx| {
+    let cancelled = transact(db, async |tx: &Tx| {
         for by_cents in [1, 2] {
             Order::schedule_timer_for(tx, id, "raise", chrono::Utc::now(), OrderRaised { by_cents }).await?;
         }
@@ -71,7 +71,7 @@ async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
 
 async fn list_timers(Client { db, .. }: &Client) {
     let id = uuid::Uuid::now_v7();
-    let timers = transact(db, TxPolicy::default(), async |tx: &Tx| {
+    let timers = transact(db, async |tx: &Tx| {
         Order::schedule_timer_for(tx, id, "raise", chrono::Utc::now(), OrderRaised { by_cents: 1 }).await?;
         Ok::<_, Failed>(Order::timers_for(tx, id).await?)
     });
@@ -81,7 +81,7 @@ async fn list_timers(Client { db, .. }: &Client) {
 async fn use_idempotency_key(_: &RoleFixture, Client { db, .. }: &Client) {
     let place = async || {
         let key = IdempotencyKey::new("key", "5");
-        let placed = transact_once(db, key, TxPolicy::default(), async |tx: &Tx| {
+        let placed = transact_once(db, key, async |tx: &Tx| {
             let saved = Order::place(5).save(tx).await?;
             Ok::<_, Failed>(saved.events[0].event_id)
         });

@@ -6,7 +6,7 @@ mod order;
 use anyhow::{Context as _, Result};
 use outbox_runtime::{
     Delivery, Service, Tx,
-    aggregate::{Append as _, SaveError, TxPolicy},
+    aggregate::{Append as _, SaveError},
     consumer::{ConsumerBuilder, ConsumerState, kind::HasHandlers},
     transact,
 };
@@ -75,7 +75,7 @@ impl Contender for Ours {
     async fn append(&self, changes: &[Change]) -> Result<()> {
         let events: Vec<_> = changes.iter().map(|change| (change.id, Changed::from(change.event.clone()))).collect();
         let append = async move |tx: &Tx| Order::append_all(tx, events).await.map(drop);
-        let result: Result<(), SaveError> = transact(&self.db, TxPolicy::default(), append).await;
+        let result: Result<(), SaveError> = transact(&self.db, append).await;
         Ok(result?)
     }
 

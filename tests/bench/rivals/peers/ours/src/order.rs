@@ -64,7 +64,7 @@ pub async fn update(db: &DatabaseConnection, change: peer_driver::Change) -> Res
     let row = ActiveModel { id: sea_orm::Unchanged(change.id), cents: sea_orm::Set(change.cents()) };
     let id = change.id;
     let event = Changed::from(change.event);
-    transact(db, TxPolicy::default(), async move |tx: &Tx| {
+    transact(db, async move |tx: &Tx| {
         row.update(tx).await?;
         Order::append(tx, id, event).await?;
         Ok::<_, DbErr>(())
