@@ -187,7 +187,7 @@ pub use outbox_macros::aggregate_without_database as aggregate;
 #[doc(inline)]
 pub use outbox_macros::upcaster;
 #[cfg(feature = "_database")]
-pub use recurring::Missed;
+pub use recurring::{Missed, Recurring};
 #[cfg(feature = "_database")]
 #[doc(inline)]
 pub use relay::Relay;

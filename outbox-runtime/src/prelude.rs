@@ -10,7 +10,7 @@ pub use serde::{Deserialize, Serialize};
 pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, upcaster};
 #[cfg(feature = "_database")]
 pub use crate::{
-    Consumer, Delivery, HandlerError, Missed, Projection, Relay, Service, Tx,
+    Consumer, Delivery, HandlerError, Missed, Projection, Recurring, Relay, Service, Tx,
     aggregate::{Aggregate, AggregateExt, Append, Child, GeneratedKey, ModifyError, TxPolicy, save_all},
     consumer::{
         ConsumerBuilder, ProjectionBuilder,

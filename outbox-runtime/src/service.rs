@@ -31,7 +31,7 @@ use crate::{
     },
     db::{StoreError, is_outage},
     event::{BoxError, DuplicateEventError, EventOf, check_emitted_events},
-    recurring::{Declaration, Missed, Runner, Schedule, StartError},
+    recurring::{Declaration, Recurring, Runner, Schedule, StartError},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
     retention::{CleanupConfig, LogRetention, Retention},
     store::{
@@ -373,14 +373,13 @@ impl ServiceBuilder {
 
     /// Appends `event(due_at)` at each due time of `schedule`: once, with any number of replicas and restarts.
     ///
-    /// The first argument is an aggregate that is declared with `key = String`, and `name` becomes its ID. `schedule`
-    /// returns the first due time after its argument, or `None` to end. Times follow the database clock, and are
-    /// truncated to microseconds. Both functions are called repeatedly, and should depend only on their argument.
+    /// Times follow the database clock, and are truncated to microseconds. Both functions of [`Recurring`] are called
+    /// repeatedly, and should depend only on their argument.
     ///
     /// The next occurrence is a [timer](crate::admin::timers) that only services with this declaration fire. A changed
     /// schedule counts from the start of the service, and replaces the stored occurrence only with an earlier one. The
     /// timer of a removed schedule stays until it is cancelled, so that a rollback resumes it. After downtime,
-    /// [`Missed::All`] continues from the overdue occurrence even if the schedule has changed.
+    /// [`Missed::All`](crate::Missed::All) continues from the overdue occurrence even if the schedule has changed.
     ///
     /// [`start`](Self::start) fails if `name` is repeated or is not a valid name for a timer, if the aggregate requires
     /// a tenant, or if the first occurrence cannot be built or is not in the future. Later errors and panics are stored
@@ -401,19 +400,25 @@ impl ServiceBuilder {
     ///
     /// fn add_cleanup(service: ServiceBuilder) -> ServiceBuilder {
     ///     let hourly = |after: DateTime<Utc>| Some(after + TimeDelta::hours(1));
-    ///     service.recurring(Job, "cleanup", Missed::Last, hourly, |due_at| CleanupDue { due_at })
+    ///     service.recurring(Recurring {
+    ///         aggregate: Job,
+    ///         name: "cleanup",
+    ///         schedule: hourly,
+    ///         missed: Missed::Last,
+    ///         event: |due_at| CleanupDue { due_at },
+    ///     })
     /// }
     /// # fn main() {}
     /// ```
     #[doc(alias("cron", "periodic", "scheduled job"))]
-    pub fn recurring<A: Append<Key = String>, E: EventOf<A>>(
-        mut self,
-        _aggregate: A,
-        name: &str,
-        missed: Missed,
-        schedule: impl Fn(DateTime<Utc>) -> Option<DateTime<Utc>> + Send + Sync + 'static,
-        event: impl Fn(DateTime<Utc>) -> E + Send + Sync + 'static,
-    ) -> Self {
+    pub fn recurring<A, E, S, F>(mut self, recurring: Recurring<'_, A, E, S, F>) -> Self
+    where
+        A: Append<Key = String>,
+        E: EventOf<A>,
+        S: Fn(DateTime<Utc>) -> Option<DateTime<Utc>> + Send + Sync + 'static,
+        F: Fn(DateTime<Utc>) -> E + Send + Sync + 'static,
+    {
+        let Recurring { name, schedule, missed, event, .. } = recurring;
         if self.components.recurring.iter().any(|other| other.name() == name) {
             self.refuse(format!("recurring event `{name}` is declared twice; give each its own name"));
         }

@@ -6,5 +6,5 @@ mod runner;
 mod schedule;
 
 pub(crate) use runner::{Declaration, Runner, StartError};
-pub use schedule::Missed;
 pub(crate) use schedule::Schedule;
+pub use schedule::{Missed, Recurring};

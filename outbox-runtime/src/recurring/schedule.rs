@@ -12,6 +12,26 @@ use crate::store::outbox::recurring::{Occurrence, StoredOccurrence};
 /// Bounds the time for which skipping missed occurrences locks the sequence.
 const MAX_SKIPPED: usize = 1_000;
 
+/// Declares a [recurring event](crate::ServiceBuilder::recurring). No field has a default that suits every job.
+#[derive(Clone, derive_more::Debug)]
+#[debug("Recurring {{ name: {name:?}, missed: {missed:?}, .. }}")]
+pub struct Recurring<'a, A, E, S, F>
+where
+    S: Fn(DateTime<Utc>) -> Option<DateTime<Utc>>,
+    F: Fn(DateTime<Utc>) -> E,
+{
+    /// The aggregate of the events, which must be declared with `key = String`.
+    pub aggregate: A,
+    /// The aggregate's ID, with 1 to 128 characters. It must be unique within the service.
+    pub name: &'a str,
+    /// Returns the first due time after its argument, or `None` to end.
+    pub schedule: S,
+    /// The occurrences to append after downtime.
+    pub missed: Missed,
+    /// Builds the event for a due time.
+    pub event: F,
+}
+
 /// Which occurrences of a [recurring event](crate::ServiceBuilder::recurring) are appended if several are due, as after
 /// downtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

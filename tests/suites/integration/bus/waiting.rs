@@ -198,7 +198,13 @@ async fn wait_needs_only_due_timers_including_failed_ones(db: TestDb) {
 async fn overdue_recurring_events_delay_only_their_readers(db: TestDb) {
     let chores = || {
         Service::builder(db.conn.clone())
-            .recurring(Chore, "sweep", Missed::All, interval(1), due)
+            .recurring(Recurring {
+                aggregate: Chore,
+                name: "sweep",
+                schedule: interval(1),
+                missed: Missed::All,
+                event: due,
+            })
             .consumer("chores", |consumer| consumer.on(async |_: ChoreDue, _: Delivery, _: &Tx| Ok(())))
     };
     run_job(&db, chores(), "chores").await;

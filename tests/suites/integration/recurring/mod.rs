@@ -80,7 +80,20 @@ async fn restarts_neither_postpone_nor_overwrite_an_occurrence(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn downtime_can_yield_only_the_last_occurrence(db: TestDb) {
     for (start, end) in [(0, 4), (5_001, 5_002)] {
-        drop(run(vec![service(&db).recurring(Chore, "sweep", Missed::Last, interval(2), due)], start, end).await);
+        drop(
+            run(
+                vec![service(&db).recurring(Recurring {
+                    aggregate: Chore,
+                    name: "sweep",
+                    schedule: interval(2),
+                    missed: Missed::Last,
+                    event: due,
+                })],
+                start,
+                end,
+            )
+            .await,
+        );
     }
     assert_eq!(appended(&db).await, [2, 4, 5_000, 5_002].map(at));
 }
@@ -146,9 +159,15 @@ async fn ended_schedule_leaves_no_timer_and_does_not_restart(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn failed_occurrence_is_visible_and_a_corrected_release_appends_it(db: TestDb) {
-    let broken = service(&db).recurring(Chore, "sweep", Missed::All, interval(1), |due_at| {
-        assert!(due_at != at(2), "no broom");
-        due(due_at)
+    let broken = service(&db).recurring(Recurring {
+        aggregate: Chore,
+        name: "sweep",
+        schedule: interval(1),
+        missed: Missed::All,
+        event: |due_at| {
+            assert!(due_at != at(2), "no broom");
+            due(due_at)
+        },
     });
     let app = run(vec![broken], 0, 1).await;
     assert_problem(app.advance(HOUR).await, "sweep", ProblemKind::Failing, "no broom");
@@ -187,9 +206,36 @@ async fn invalid_declarations_prevent_the_start(db: TestDb) {
         (release(&db, Some), "must return a later time"),
         (release(&db, |after| Some(after + TimeDelta::nanoseconds(1))), "must return a later time"),
         (release(&db, |_| panic!("no calendar")), "the schedule panicked: no calendar"),
-        (release(&db, interval(1)).recurring(Chore, "sweep", Missed::Last, interval(2), due), "declared twice"),
-        (service(&db).recurring(Chore, "", Missed::All, interval(1), due), "name"),
-        (service(&db).recurring(TenantChore, "sweep", Missed::All, interval(1), due), "requires a tenant"),
+        (
+            release(&db, interval(1)).recurring(Recurring {
+                aggregate: Chore,
+                name: "sweep",
+                schedule: interval(2),
+                missed: Missed::Last,
+                event: due,
+            }),
+            "declared twice",
+        ),
+        (
+            service(&db).recurring(Recurring {
+                aggregate: Chore,
+                name: "",
+                schedule: interval(1),
+                missed: Missed::All,
+                event: due,
+            }),
+            "name",
+        ),
+        (
+            service(&db).recurring(Recurring {
+                aggregate: TenantChore,
+                name: "sweep",
+                schedule: interval(1),
+                missed: Missed::All,
+                event: due,
+            }),
+            "requires a tenant",
+        ),
     ];
     for (release, part) in cases {
         assert_refused(Box::pin(release.start()), part).await;
@@ -209,7 +255,13 @@ async fn cron_recipe_follows_both_changes_of_daylight_saving_time(db: TestDb) {
         // A start in the repeated hour does not repeat the day's occurrence.
         ("30 2 * * *", "2033-10-30T01", ["31 02:30 CET", "01 02:30 CET", "02 02:30 CET"]),
     ] {
-        let release = service(&db).recurring(Chore, start, Missed::All, cron(expression, Berlin).unwrap(), due);
+        let release = service(&db).recurring(Recurring {
+            aggregate: Chore,
+            name: start,
+            schedule: cron(expression, Berlin).unwrap(),
+            missed: Missed::All,
+            event: due,
+        });
         let builder = TestService::builder().service(release).start_at(format!("{start}:00:00.5Z").parse().unwrap());
         let app = Box::pin(builder.start()).await.unwrap();
         for local in expected {

@@ -67,7 +67,13 @@ async fn writer_and_relay_privileges_are_sufficient_for_recurring_events() {
     on_both_databases(false, async |fixture| {
         let client = fixture.login_as(&["outbox_writer", "outbox_relay"]).await.db;
         for appended in [0, 1] {
-            let service = Service::builder(client.clone()).recurring(Chore, "sweep", Missed::All, interval(1), due);
+            let service = Service::builder(client.clone()).recurring(Recurring {
+                aggregate: Chore,
+                name: "sweep",
+                schedule: interval(1),
+                missed: Missed::All,
+                event: due,
+            });
             let service = Box::pin(service.start()).await.unwrap();
             fixture.db.until("SELECT count(*) FROM outbox_events", appended).await;
             service.stop().await.unwrap();
