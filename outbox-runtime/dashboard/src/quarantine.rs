@@ -11,7 +11,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{self, Change, QuarantinedEvent, Reason, Replacement},
+        repair::{self, Change, QuarantinedEvent, Reason, Repair, Replacement},
         unstable::{catalogue, events::unparsed},
     },
     event::EventDescriptor,
@@ -178,9 +178,11 @@ async fn apply(context: &Context, form: &RepairForm) -> PageResult {
         Ok((change, audit))
     });
     let result = match request {
-        Ok((change, audit)) => {
-            repair::apply(db, target, form.id, Some(form.revision), change, audit).await.map_err(PageError::from)
-        }
+        Ok((change, audit)) => Repair::new(target, form.id, change)
+            .expect_revision(form.revision)
+            .apply(db, audit)
+            .await
+            .map_err(PageError::from),
         Err(problem) => Err(PageError::Invalid(problem)),
     };
     let outcome = match form.action {

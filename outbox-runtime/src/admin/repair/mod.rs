@@ -139,45 +139,59 @@ pub async fn envelope(
     }))
 }
 
-/// Repairs one event and records `audit`.
-///
-/// Pass the [`revision`](QuarantinedEvent::revision) that you have read, so that a repeated request or an outdated page
-/// cannot overwrite another repair. `None` repairs any revision.
-///
-/// # Errors
-/// In addition to the errors listed for each [`Change`], returns:
-///
-/// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the change needs a quarantined event,
-/// - [`AdminError::Changed`] if the revision differs,
-/// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
-/// - [`AdminError::Store`] if a database operation fails.
+/// A repair of one event.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # fn main() {}
 /// use order::OrderPlaced;
-/// use outbox_runtime::admin::{AdminError, repair::{self, Audit, Change, Replacement, QuarantinedEvent, Target}};
+/// use outbox_runtime::admin::{AdminError, repair::{Audit, Change, Repair, Replacement, QuarantinedEvent, Target}};
 ///
 /// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &QuarantinedEvent) -> Result<(), AdminError> {
 ///     let change = Change::Replace(Replacement::from_event(&OrderPlaced { total_cents: 0 })?);
 ///     let audit = Audit::new("ada", "the total was negative");
-///     repair::apply(db, Target::Outbox, event.event_id, Some(event.revision), change, audit).await
+///     let repair = Repair::new(Target::Outbox, event.event_id, change);
+///     repair.expect_revision(event.revision).apply(db, audit).await
 /// }
 /// ```
 #[doc(alias("retry", "redrive", "requeue", "replace", "skip", "discard", "cancel", "release"))]
-pub async fn apply(
-    db: &DatabaseConnection,
-    target: Target<'_>,
+#[derive(Clone, Debug)]
+#[must_use = "a repair takes effect after `apply(db, audit).await`"]
+pub struct Repair<'a> {
+    target: Target<'a>,
     event_id: Uuid,
-    revision: Option<i64>,
     change: Change,
-    audit: Audit<'_>,
-) -> Result<(), AdminError> {
-    audit.validate_for(db)?;
-    let request = Request { event_id, audit, revision };
-    match target {
-        Target::Outbox => outbox::apply(db, request, &change).await,
-        Target::Consumer(consumer) => inbox::apply(db, consumer, request, &change).await,
+    revision: Option<i64>,
+}
+
+impl<'a> Repair<'a> {
+    /// Describes a change to the event with this ID in `target`.
+    pub fn new(target: Target<'a>, event_id: Uuid, change: Change) -> Self {
+        Self { target, event_id, change, revision: None }
+    }
+
+    /// Requires the [`revision`](QuarantinedEvent::revision) that you have read, so that a repeated request or an
+    /// outdated page cannot overwrite another repair. By default, any revision is repaired.
+    pub fn expect_revision(self, revision: i64) -> Self {
+        Self { revision: Some(revision), ..self }
+    }
+
+    /// Repairs the event and records `audit`, in one transaction.
+    ///
+    /// # Errors
+    /// In addition to the errors listed for each [`Change`], returns:
+    ///
+    /// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the change needs a quarantined event,
+    /// - [`AdminError::Changed`] if the revision differs,
+    /// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
+    /// - [`AdminError::Store`] if a database operation fails.
+    pub async fn apply(self, db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
+        audit.validate_for(db)?;
+        let request = Request { event_id: self.event_id, audit, revision: self.revision };
+        match self.target {
+            Target::Outbox => outbox::apply(db, request, &self.change).await,
+            Target::Consumer(consumer) => inbox::apply(db, consumer, request, &self.change).await,
+        }
     }
 }
 
@@ -186,7 +200,7 @@ pub async fn apply(
 /// For a dry run, combine this with [`Audit::validate`]. The check briefly takes the same locks as the repair.
 ///
 /// # Errors
-/// Returns the error with which [`apply`] would reject the repair.
+/// Returns the error with which [`Repair::apply`] would reject the repair.
 #[doc(hidden)]
 pub async fn check(
     db: &DatabaseConnection,
@@ -266,7 +280,7 @@ pub async fn skip_all(
     let mut skipped = 0;
     let mut errors = Vec::new();
     for (event_id, revision) in events {
-        match Box::pin(apply(db, target, event_id, Some(revision), Change::Skip, audit)).await {
+        match Box::pin(Repair::new(target, event_id, Change::Skip).expect_revision(revision).apply(db, audit)).await {
             Ok(()) => skipped += 1,
             Err(error @ AdminError::Store(_)) => {
                 errors.push((event_id, error));

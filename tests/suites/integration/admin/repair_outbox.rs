@@ -4,7 +4,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{self, Audit, RepairFilter, Replacement, Target},
+        repair::{self, Audit, Repair, RepairFilter, Replacement, Target},
     },
     transport::PublishError,
 };
@@ -54,32 +54,27 @@ async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
     let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
     assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
     let raised = outbox_test_support::replace(&OrderRaised { by_cents: 1 });
-    let stale = repair::apply(&db.conn, Target::Outbox, event_id, Some(event.revision + 1), raised, AUDIT).await;
+    let stale =
+        Repair::new(Target::Outbox, event_id, raised).expect_revision(event.revision + 1).apply(&db.conn, AUDIT).await;
     assert!(matches!(stale, Err(AdminError::Changed(_))), "{stale:?}");
-    let other = repair::apply(&db.conn, Target::Outbox, event_id, None, placed, AUDIT).await;
+    let other = Repair::new(Target::Outbox, event_id, placed).apply(&db.conn, AUDIT).await;
     assert!(matches!(other, Err(AdminError::TypeMismatch { .. })), "{other:?}");
     let invalid = json!({ "by_cents": "x" });
     let undecodable = Replacement::from_json("order.raised", 1, &invalid);
     assert!(matches!(undecodable, Err(AdminError::Undecodable(_))), "{undecodable:?}");
     let no_actor =
-        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit::new("", "x")).await;
+        Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, Audit::new("", "x")).await;
     assert!(matches!(no_actor, Err(AdminError::InvalidAudit)), "{no_actor:?}");
-    let unknown = repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, RETRY).await;
+    let unknown = Repair::new(Target::Outbox, Uuid::now_v7(), repair::Change::Retry).apply(&db.conn, RETRY).await;
     assert!(matches!(unknown, Err(AdminError::NotHeld(_))), "{unknown:?}");
     let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!(still_held, held, "a failed repair must change nothing");
     assert_eq!(db.rows("outbox_repairs").await, 0);
 
-    repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+        .apply(&db.conn, AUDIT)
+        .await
+        .unwrap();
     publisher.recorder.wait_for(20).await;
     let log = publisher.recorder.log();
     assert_eq!(publisher.recorder.sequences(&id), (1..=20).collect::<Vec<i64>>());
@@ -99,19 +94,13 @@ async fn audit_rows_outlive_the_event(db: TestDb) {
     let relay = relay_with_retention(&db, publisher.clone(), SHORTEST).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        outbox_test_support::replace(&OrderRaised { by_cents: 13 }),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 13 }))
+        .apply(&db.conn, AUDIT)
+        .await
+        .unwrap();
     relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
     let second_audit = Audit::new("bob", "twice unlucky");
-    repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, second_audit).await.unwrap();
+    Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, second_audit).await.unwrap();
     publisher.recorder.wait_for(16).await;
     db.until("SELECT count(*) FROM outbox_events", 0).await;
     relay.stop().await.unwrap();
@@ -137,17 +126,11 @@ async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
     let unlinked = Replacement::from_json("order.forgotten", 1, &json!({}));
     assert!(matches!(unlinked, Err(AdminError::UnknownType(_))), "{unlinked:?}");
-    let typed = repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
-        AUDIT,
-    )
-    .await;
+    let typed = Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+        .apply(&db.conn, AUDIT)
+        .await;
     assert!(matches!(typed, Err(AdminError::TypeMismatch { .. })), "{typed:?}");
-    repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
+    Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     publisher.recorder.wait_for(16).await;
     let log = publisher.recorder.log();
     assert_eq!(
@@ -170,17 +153,11 @@ async fn event_missing_from_log_can_be_skipped(db: TestDb) {
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    let replaced = repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
-        AUDIT,
-    )
-    .await;
+    let replaced = Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+        .apply(&db.conn, AUDIT)
+        .await;
     assert!(matches!(replaced, Err(AdminError::NotInLog(_))), "{replaced:?}");
-    repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
+    Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     publisher.recorder.wait_for(16).await;
     assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
     let marker = publisher.recorder.log().remove(13);
@@ -201,12 +178,16 @@ async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
     let intact = saved.events[2].event_id;
     db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_sequence = 2").await;
 
-    let refused = repair::apply(&db.conn, Target::Outbox, intact, None, repair::Change::Skip, AUDIT).await;
+    let refused = Repair::new(Target::Outbox, intact, repair::Change::Skip).apply(&db.conn, AUDIT).await;
     assert!(matches!(refused, Err(AdminError::NotHeld(_))), "{refused:?}");
     let found = repair::find(&db.conn, Target::Outbox, corrupt).await.unwrap().unwrap();
     repair::check(&db.conn, Target::Outbox, corrupt, &repair::Change::Skip).await.unwrap();
     let revision = Some(found.revision);
-    repair::apply(&db.conn, Target::Outbox, corrupt, revision, repair::Change::Skip, AUDIT).await.unwrap();
+    Repair::new(Target::Outbox, corrupt, repair::Change::Skip)
+        .expect_revision(revision)
+        .apply(&db.conn, AUDIT)
+        .await
+        .unwrap();
 
     let recorder = Recorder::new();
     let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
@@ -270,26 +251,14 @@ async fn repair_does_not_affect_another_database(db_a: TestDb) {
     }
     let before = repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap();
     let event_id = repair::list(&db_a.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    let result = repair::apply(
-        &db_b.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
-        AUDIT,
-    )
-    .await;
+    let result = Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+        .apply(&db_b.conn, AUDIT)
+        .await;
     assert!(matches!(result, Err(AdminError::NotHeld(_))), "{result:?}");
-    repair::apply(
-        &db_a.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        outbox_test_support::replace(&OrderRaised { by_cents: 1 }),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+        .apply(&db_a.conn, AUDIT)
+        .await
+        .unwrap();
     publisher.recorder.wait_for(16).await;
     assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);
     assert_eq!(repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap(), before);

@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    admin::repair::{self, Audit, Change, Target},
+    admin::repair::{self, Audit, Change, Repair, Target},
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
@@ -143,7 +143,8 @@ async fn skipping_conflict_releases_blocked_events(db: TestDb) {
     }
     assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
     let audit = Audit::new("ada", "restored");
-    repair::apply(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, None, Change::Skip, audit)
+    Repair::new(Target::Consumer("billing"), conflicting.context.event_id, Change::Skip)
+        .apply(&db.conn, audit)
         .await
         .unwrap();
     until(&mut status, |status| status.applied == 4).await;
@@ -164,7 +165,8 @@ async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
     until(&mut status, |status| status.applied == 3).await;
     db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
     let audit = Audit::new("ada", "lost");
-    repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, audit)
+    Repair::new(Target::Consumer("billing"), late.context.event_id, Change::AcceptGap)
+        .apply(&db.conn, audit)
         .await
         .unwrap();
     until(&mut status, |status| status.applied == 4).await;

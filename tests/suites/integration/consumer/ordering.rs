@@ -4,7 +4,7 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     admin::{
         AdminError,
-        repair::{self, Audit, Change, Target},
+        repair::{Audit, Change, Repair, Target},
     },
     consumer::OrderPolicy,
 };
@@ -34,10 +34,11 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     assert_eq!(last_errors(&db.conn, "a").await[0], "received sequence 3, but sequence 2 is missing");
     let audit = Audit::new("ada", "lost");
     let result =
-        repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Skip, audit).await;
+        Repair::new(Target::Consumer("billing"), three.context.event_id, Change::Skip).apply(&db.conn, audit).await;
     assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 2, .. })), "{result:?}");
     // A retry is rejected again while the gap remains.
-    repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Retry, RETRY)
+    Repair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
+        .apply(&db.conn, RETRY)
         .await
         .unwrap();
     until(&mut status, |status| status.quarantined == 2).await;
@@ -51,13 +52,15 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 2)).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Retry, RETRY)
+    Repair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
+        .apply(&db.conn, RETRY)
         .await
         .unwrap();
     // Events 3 and 4 are applied. Event 6 follows another gap.
     until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
     assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);
-    repair::apply(&db.conn, Target::Consumer("billing"), six.context.event_id, None, Change::AcceptGap, audit)
+    Repair::new(Target::Consumer("billing"), six.context.event_id, Change::AcceptGap)
+        .apply(&db.conn, audit)
         .await
         .unwrap();
     until(&mut status, |status| status.applied == 4).await;

@@ -6,7 +6,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{self, Audit, Change, Target},
+        repair::{Audit, Change, Repair, Target},
     },
     testing::fault::{Fault, FaultPoint, arm},
     transport::{Destination, PublishError, Publisher},
@@ -90,18 +90,12 @@ async fn replacement_is_published_after_original_is_acknowledged(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
+    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
-    repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+        .apply(&db.conn, AUDIT)
+        .await
+        .unwrap();
     responder.send(Ok(())).unwrap();
     publisher.recorder.wait_for(4).await;
     let raised = |by: i64| json!({ "by_cents": by });
@@ -117,18 +111,12 @@ async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
+    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
-    repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+        .apply(&db.conn, AUDIT)
+        .await
+        .unwrap();
     responder.send(rejected()).unwrap();
     publisher.recorder.wait_for(3).await;
     assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
@@ -144,20 +132,14 @@ async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
+    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
     responder.send(Err(PublishError::unavailable("down"))).unwrap();
     relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
-    repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
-        AUDIT,
-    )
-    .await
-    .unwrap();
+    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+        .apply(&db.conn, AUDIT)
+        .await
+        .unwrap();
     // The relay may retry the original payload any number of times. Fail all of those attempts.
     drop(responder);
     publisher.recorder.wait_for(3).await;
@@ -203,21 +185,15 @@ async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     relay.stop().await.unwrap();
     db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
-    let replaced = repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
-        AUDIT,
-    )
-    .await;
+    let replaced = Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+        .apply(&db.conn, AUDIT)
+        .await;
     assert!(matches!(replaced, Err(AdminError::NotHeld(_))), "{replaced:?}");
-    let skipped = repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, AUDIT).await;
+    let skipped = Repair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, AUDIT).await;
     assert!(matches!(skipped, Err(AdminError::NotHeld(_))), "{skipped:?}");
     assert_eq!(db.rows("outbox_repairs").await, 0);
     // A retry still releases the blocked event.
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
+    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     publisher.recorder.wait_for(2).await;
     relay.stop().await.unwrap();
@@ -235,7 +211,7 @@ async fn repeated_hold_write_does_not_undo_repair(db: TestDb) {
     let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(Err(PublishError::rejected("no"))).unwrap();
     delay.reached().await;
-    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, RETRY).await.unwrap();
+    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
         .await
         .expect("the event was not retried");
