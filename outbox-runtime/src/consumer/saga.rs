@@ -154,7 +154,7 @@ impl SagaRunner {
                 let quoted = shell_word(owner);
                 return Err(ConsumerError::InvalidConfig(format!(
                     "saga `{}` receives its outside events through consumer `{owner}`, and a second consumer would \
-                     repeat them; use `renamed_from`, or stop the saga there and run `outbox consumers drop-type \
+                     repeat them; use `stored_as`, or stop the saga there and run `outbox consumers drop-type \
                      {quoted} TYPE --reason TEXT` for `{}`, or `outbox consumers remove {quoted} --delete-inbox \
                      --reason TEXT`",
                     self.saga.name(),

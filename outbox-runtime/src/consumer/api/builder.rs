@@ -117,7 +117,7 @@ impl Consumer {
     /// Returns a builder for a consumer without handlers.
     ///
     /// The name identifies the consumer's inbox in `db` and its group in the broker. It must be unique among the
-    /// consumers of a broker. To change it, use [`ConsumerBuilder::renamed_from`].
+    /// consumers of a broker. To change it, use [`ConsumerBuilder::stored_as`].
     pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::new(db, name.into().into(), Config::default())
     }
@@ -334,7 +334,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// Declares that the projection writes to a target that is seeded, shared with other writers, or not a table.
     ///
     /// Nothing then detects that the target already contains the result of the events, as after a rename without
-    /// [`renamed_from`](Self::renamed_from). A rebuild needs [`rebuild_with`](Self::rebuild_with). Any
+    /// [`stored_as`](Self::stored_as). A rebuild needs [`rebuild_with`](Self::rebuild_with). Any
     /// [declared tables](Self::table) are still checked.
     pub fn unmanaged_tables(mut self) -> Self {
         self.config.has_unmanaged_tables = true;
@@ -635,7 +635,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// The inbox, subscription, idempotency keys, logs and metrics keep the first name, so releases with either name can
     /// run together. The CLI and the dashboard show both.
     #[doc(alias = "rename")]
-    pub fn renamed_from(mut self, name: &str) -> Self {
+    pub fn stored_as(mut self, name: &str) -> Self {
         self.config.alias = Some(self.name().to_owned());
         self.name = name.into();
         self.status = StatusReporter::new(Arc::clone(&self.name));

@@ -126,7 +126,7 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
         let refuse = |problem| Halt::Fatal(ConsumerError::InvalidConfig(problem));
         match with_retry(instance, || registry::find(db, name)).await? {
             Some(Entry { name: first, .. }) if first != **name => {
-                return Err(refuse(format!("`{name}` was first named `{first}`; set `renamed_from(\"{first}\")`")));
+                return Err(refuse(format!("`{name}` was first named `{first}`; set `stored_as(\"{first}\")`")));
             }
             Some(_) => {}
             None => with_retry(instance, || store.registry.create(db)).await?,

@@ -134,7 +134,7 @@ pub(crate) async fn find(db: &DatabaseConnection, name: &str) -> Result<Option<E
 
 /// Returns the consumer that the application knows by this name.
 ///
-/// The alias takes precedence. A release that lacked `renamed_from` may have left a waiting consumer with that name.
+/// The alias takes precedence. A release that lacked `stored_as` may have left a waiting consumer with that name.
 pub(crate) async fn find_in(db: &impl ConnectionTrait, name: &str) -> Result<Option<Entry>, StoreError> {
     let dialect = Dialect::of(db)?;
     db.query_one_raw(select_named(dialect, WITHOUT_LEASE, name, "consumer_name = $1"))

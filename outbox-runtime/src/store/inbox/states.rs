@@ -141,7 +141,7 @@ impl fmt::Display for WaitReason {
         match self {
             Self::NeedsStart => f.write_str(
                 "older events exist and it has no start; set `start_from` or run \
-                 `outbox consumers start NAME --from START --reason TEXT`, or set `renamed_from` if it had another \
+                 `outbox consumers start NAME --from START --reason TEXT`, or set `stored_as` if it had another \
                  name",
             ),
             Self::MissingLog { producer_id } => {
@@ -217,7 +217,7 @@ impl fmt::Display for TableConflict {
             Self::PossibleRename { table, owner, name } => write!(
                 f,
                 "table `{table}` belongs to projection `{owner}`; if this is a rename, deploy \
-                 `renamed_from(\"{owner}\")` and then run `outbox consumers remove {} --reason TEXT` to remove this \
+                 `stored_as(\"{owner}\")` and then run `outbox consumers remove {} --reason TEXT` to remove this \
                  waiting entry. Otherwise use another table, or release this one by removing `{owner}` or rebuilding \
                  it without the table",
                 shell_word(name)

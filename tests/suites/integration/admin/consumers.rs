@@ -200,7 +200,7 @@ async fn removal_ends_reports_and_subscription_and_can_delete_the_inbox(db: Test
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn new_name_of_a_renamed_consumer_is_accepted(db: TestDb) {
     let (_, events) = shop(&db, 1, 1).await;
-    run_and_stop(Consumer::builder(db.conn.clone(), "invoicing").renamed_from("billing").on(book), &events).await;
+    run_and_stop(Consumer::builder(db.conn.clone(), "invoicing").stored_as("billing").on(book), &events).await;
     let waited = admin::wait_for_consumer(&db.conn, "invoicing", events[0].context.event_id, Duration::ZERO).await;
     assert_eq!(waited.unwrap(), Consumption::Applied);
     let report = Verify::new(db.conn.clone(), "invoicing").outbox(db.conn.clone()).run().await.unwrap();

@@ -40,7 +40,7 @@ async fn list(db: &TestDb) -> Value {
 /// Stores the projection `totals`, renamed to `revenue`, with the progress [`CATCHING_UP`]. Requires SQLite.
 pub async fn store_catch_up(db: &TestDb) {
     let (_broker, source) = Broker::new();
-    let builder = Projection::builder(db.conn.clone(), "revenue").renamed_from("totals").unmanaged_tables().on(ignore);
+    let builder = Projection::builder(db.conn.clone(), "revenue").stored_as("totals").unmanaged_tables().on(ignore);
     let projection = within(builder.order_by_aggregate().start(source)).await.unwrap();
     until_health(db, |_| true).await;
     projection.stop().await.unwrap();
@@ -103,7 +103,7 @@ async fn waiting_consumer_is_given_its_start(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn renamed_consumer_is_controlled_by_its_alias(db: TestDb) {
     let (mut broker, source) = Broker::new();
-    let builder = Consumer::builder(db.conn.clone(), "invoicing").renamed_from("billing").on(ignore);
+    let builder = Consumer::builder(db.conn.clone(), "invoicing").stored_as("billing").on(ignore);
     let consumer = within(builder.start(source)).await.unwrap();
     let mut early = event("a", 2);
     (early.event_type, early.payload) = ("order.raised".into(), json!({ "by_cents": 1 }));

@@ -112,7 +112,7 @@ async fn renamed_consumer_bills_each_order_once_through_a_rollout_and_a_rollback
     order(&db, 1..=100).await;
     assert_billed(&db, 100).await;
 
-    let new = start(&db, worker(&db, "invoicing").renamed_from("billing").start_from(StartFrom::Beginning)).await;
+    let new = start(&db, worker(&db, "invoicing").stored_as("billing").start_from(StartFrom::Beginning)).await;
     caught_up(&new).await;
     order(&db, 101..=105).await;
     assert_billed(&db, 105).await;
@@ -128,7 +128,7 @@ async fn renamed_consumer_bills_each_order_once_through_a_rollout_and_a_rollback
     assert_billed(&db, 112).await;
     let refused = within(worker(&db, "invoicing").start(bus(&db).source())).await;
     let Err(ConsumerError::InvalidConfig(problem)) = &refused else { panic!("{refused:?}") };
-    assert!(problem.contains("renamed_from"), "{problem}");
+    assert!(problem.contains("stored_as"), "{problem}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

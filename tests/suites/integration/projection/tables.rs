@@ -194,7 +194,7 @@ async fn late_rename_replaces_the_waiting_entry(db: TestDb) {
     let mistake = start(&db, totals(&db.conn)).await;
     assert_waits_for(&db, "`first`").await;
     within(mistake.stop()).await.unwrap();
-    catch_up(&db, totals(&db.conn).renamed_from("first")).await;
+    catch_up(&db, totals(&db.conn).stored_as("first")).await;
     assert!(is_caught_up(&db).await);
     Box::pin(remove_consumer(&db.conn, "totals", InboxPolicy::Keep, AUDIT)).await.unwrap();
     assert_eq!(db.texts("SELECT consumer_name FROM consumer_registry").await, ["first"]);

@@ -289,7 +289,7 @@ async fn second_consumer_cannot_run_a_saga_that_waits() {
     let error = within(other("second").run(closed)).await.unwrap_err();
     assert!(error.to_string().contains("through consumer `shop`"), "{error}");
     let (_, closed) = Broker::new();
-    within(other("renamed").renamed_from("shop").run(closed)).await.unwrap();
+    within(other("renamed").stored_as("shop").run(closed)).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -129,7 +129,7 @@ async fn events_before_the_start_create_no_instance_even_in_a_replay(db: TestDb)
     until(&mut status, |status| (status.applied, status.ignored, status.omitted) == (1, 1, 1)).await;
     service.stop().await.unwrap();
     let bus = LocalBus::new(["shop"]).unwrap();
-    let renamed = define("renamed", StartFrom::Beginning).renamed_from("shop");
+    let renamed = define("renamed", StartFrom::Beginning).stored_as("shop");
     let renamed = renamed.start(bus.source("shop").unwrap()).await.unwrap();
     let outcome = within(Replay::publish(db.conn.clone(), Selection::of("purchase"), bus.clone()).run()).await;
     assert_eq!(outcome.unwrap().sent, 2);
