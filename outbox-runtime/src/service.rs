@@ -340,7 +340,7 @@ impl ServiceBuilder {
         self
     }
 
-    /// Adds a [`Projection`], like [`consumer`](Self::consumer). With a broker, give it a [log](ConsumerBuilder::log)
+    /// Adds a [`Projection`], like [`consumer`](Self::consumer). With a broker, give it a [log](ConsumerBuilder::outbox)
     /// and call [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate).
     pub fn projection<K: HasTables>(
         mut self,
@@ -359,7 +359,7 @@ impl ServiceBuilder {
     }
 
     /// Like [`index`](Self::index), with the options that `configure` sets. With a broker, give the index a
-    /// [log](ConsumerBuilder::log) and call `order_by_aggregate`.
+    /// [log](ConsumerBuilder::outbox) and call `order_by_aggregate`.
     pub fn index_with(
         mut self,
         name: &str,
@@ -454,7 +454,7 @@ impl ServiceBuilder {
 
     /// [Verifies](crate::admin::verify) each consumer and projection once per `interval`. Off by default.
     ///
-    /// A consumer is compared with its [logs](ConsumerBuilder::log), including that of the database transport, or else
+    /// A consumer is compared with its [logs](ConsumerBuilder::outbox), including that of the database transport, or else
     /// with the outbox in the service's database. [`start`](Self::start) fails if it has none, or `interval` is zero.
     ///
     /// One replica runs each verification, within about a minute of its due time. The result is stored for
@@ -681,7 +681,7 @@ async fn prepare_verification(
             }
         }
         if logs.is_empty() {
-            let problem = format!("`verify_every` has no outbox for consumer `{consumer}`; add one with `.log(db)`");
+            let problem = format!("`verify_every` has no outbox for consumer `{consumer}`; add one with `.outbox(db)`");
             return Err(ServiceError::InvalidConfig(problem));
         }
     }

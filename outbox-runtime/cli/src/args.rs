@@ -1116,7 +1116,7 @@ pub(super) struct ReplayArgs {
     pub(super) until: Option<DateTime<Utc>>,
     /// Maximum number of events per second
     #[arg(long, value_name = "EVENTS")]
-    pub(super) rate: Option<u32>,
+    pub(super) rate_limit: Option<u32>,
     /// Replay aggregates even if some of their events are missing from the log
     #[arg(long)]
     pub(super) accept_gaps: bool,

@@ -123,7 +123,7 @@ async fn supervise(
 
 async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublisher) -> Result<Service, CliError> {
     let mut relay = Relay::builder(db.clone(), publisher)
-        .poll(MIN_POLL_INTERVAL.min(*args.poll_interval), *args.poll_interval)
+        .poll_interval(MIN_POLL_INTERVAL.min(*args.poll_interval), *args.poll_interval)
         .lease(*args.lease)
         .publish_timeout(*args.publish_timeout)
         .shutdown_timeout(*args.shutdown_timeout)

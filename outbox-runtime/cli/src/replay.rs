@@ -93,8 +93,8 @@ pub(super) async fn run(
     if args.skip_rejected {
         replay = replay.skip_rejected();
     }
-    if let Some(rate) = args.rate {
-        replay = replay.rate(rate);
+    if let Some(rate) = args.rate_limit {
+        replay = replay.rate_limit(rate);
     }
     let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
     let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel::<ReplayReport>();

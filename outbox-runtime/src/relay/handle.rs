@@ -218,9 +218,9 @@ impl RelayBuilder {
         }
         #[cfg(feature = "postgres")]
         apply_settings!(self, settings, [listen]);
-        let (poll_min, poll_max) = settings.poll.or(self.config.poll_min, self.config.poll_max);
+        let (poll_min, poll_max) = settings.poll_interval.or(self.config.poll_min, self.config.poll_max);
         let (backoff_min, backoff_max) = settings.backoff.or(self.config.backoff_min, self.config.backoff_max);
-        self.poll(poll_min, poll_max).backoff(backoff_min, backoff_max)
+        self.poll_interval(poll_min, poll_max).backoff(backoff_min, backoff_max)
     }
 
     /// Sets the ID under which the relay owns lanes. It must be unique among running relays. Defaults to a new UUID.
@@ -326,7 +326,7 @@ impl RelayBuilder {
     ///
     /// Commits in the same process wake the relay immediately, as do notifications if it [listens](Self::listen). With
     /// the defaults, an idle relay sends about 1.8 statements per second to PostgreSQL.
-    pub fn poll(mut self, min: Duration, max: Duration) -> Self {
+    pub fn poll_interval(mut self, min: Duration, max: Duration) -> Self {
         self.config.poll_min = min;
         self.config.poll_max = max.max(min);
         self

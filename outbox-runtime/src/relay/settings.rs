@@ -13,13 +13,13 @@ use crate::{
 /// A relay's options from a configuration file, for [`RelayBuilder::settings`](crate::relay::RelayBuilder::settings).
 ///
 /// Each key is the name of a builder method that takes plain values. Durations are strings such as `"30s"` or
-/// `"1h 30m"`, and `poll` and `backoff` have the keys `min` and `max`. All keys are optional, and an unknown key is an
+/// `"1h 30m"`, and `poll_interval` and `backoff` have the keys `min` and `max`. All keys are optional, and an unknown key is an
 /// error.
 ///
 /// ```
 /// let settings: outbox_runtime::relay::RelaySettings = serde_json::from_value(serde_json::json!({
 ///     "lease": "30s",
-///     "poll": { "max": "500ms" },
+///     "poll_interval": { "max": "500ms" },
 ///     "retries": { "max_attempts": 5 },
 ///     "retention": "30d",
 /// }))?;
@@ -44,7 +44,7 @@ pub struct RelaySettings {
     pub(super) retries: Option<RetrySettings>,
     pub(super) retention: Option<Retention>,
     pub(super) cleanup_config: Option<CleanupSettings>,
-    pub(super) poll: Bounds,
+    pub(super) poll_interval: Bounds,
     pub(super) backoff: Bounds,
     #[cfg(feature = "postgres")]
     pub(super) listen: Option<bool>,

@@ -101,7 +101,7 @@ impl Replay {
     }
 
     /// Limits the number of events per second, spacing them evenly. Unlimited by default; 0 is treated as 1.
-    pub fn rate(mut self, events_per_second: u32) -> Self {
+    pub fn rate_limit(mut self, events_per_second: u32) -> Self {
         self.config.events_per_second = Some(events_per_second);
         self
     }

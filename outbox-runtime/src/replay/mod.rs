@@ -8,7 +8,7 @@
 //! };
 //!
 //! async fn backfill(db: sea_orm::DatabaseConnection, topic: impl Publisher) -> Result<u64, ReplayError> {
-//!     let replay = Replay::publish(db, Selection::of("order"), topic).rate(500);
+//!     let replay = Replay::publish(db, Selection::of("order"), topic).rate_limit(500);
 //!     println!("starting replay {}", replay.id());
 //!     Ok(replay.run().await?.sent)
 //! }

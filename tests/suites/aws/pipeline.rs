@@ -62,7 +62,7 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
         Projection::builder(db.conn.clone(), GROUP)
             .table("applied")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(record)
     };
     let round = backlog(10, 1);

@@ -62,7 +62,9 @@ async fn create_tables(db: &DatabaseConnection) -> anyhow::Result<()> {
 fn builder(db: DatabaseConnection) -> ServiceBuilder {
     Service::builder(db.clone())
         .consumer("ordering", |consumer| consumer.start_from(StartFrom::Beginning).on(update_order))
-        .projection("sales", |projection| projection.entity(sales::Entity).order_by_aggregate().log(db).on(sales::add))
+        .projection("sales", |projection| {
+            projection.entity(sales::Entity).order_by_aggregate().outbox(db).on(sales::add)
+        })
 }
 
 pub async fn run() -> anyhow::Result<()> {

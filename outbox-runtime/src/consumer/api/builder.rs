@@ -344,7 +344,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// Keeps only the order within each aggregate, so that a failure delays one aggregate instead of stopping the
     /// projection. **The handlers must give the same result for any order between aggregates.**
     ///
-    /// Without this, startup refuses a broker, a second [log](Self::log), and an inbox outside the database of the
+    /// Without this, startup refuses a broker, a second [log](Self::outbox), and an inbox outside the database of the
     /// transport. After you remove the call, the projection needs a rebuild.
     ///
     /// The returned builder also offers [`concurrency`](Self::concurrency). A service accepts it as it is, and `into`
@@ -449,7 +449,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
 impl ConsumerBuilder<Index> {
     /// Lets a failure delay one aggregate instead of stopping the index. The documents are equally correct.
     ///
-    /// Without this, startup refuses a broker, a second [log](Self::log), and an inbox outside the database of the
+    /// Without this, startup refuses a broker, a second [log](Self::outbox), and an inbox outside the database of the
     /// transport.
     pub fn order_by_aggregate(self) -> Self {
         self.into_kind::<Projection>().order_by_aggregate().into_kind()
@@ -471,7 +471,7 @@ impl ConsumerBuilder {
     /// start. Otherwise it processes every event. Older events are any backlog in its broker, and the events of its
     /// [aggregates](Self::aggregates) that were published, have expired or have been pending for over a day.
     ///
-    /// Earlier events come from the consumer's [logs](Self::log), or else from what its broker retains. Any start other
+    /// Earlier events come from the consumer's [logs](Self::outbox), or else from what its broker retains. Any start other
     /// than the beginning enables [`join_mid_stream`](Self::join_mid_stream), and needs synchronized clocks.
     pub fn start_from(mut self, start: StartFrom) -> Self {
         self.config.start_from = Some(start);
@@ -648,7 +648,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// These logs are only read, and are merged by time. `db` must be the primary, because a replica may lack published
     /// events. A projection without a log reads what its broker retains, never counts as caught up and cannot be rebuilt.
     #[doc(alias("backfill", "catch up"))]
-    pub fn log(mut self, db: DatabaseConnection) -> Self {
+    pub fn outbox(mut self, db: DatabaseConnection) -> Self {
         self.config.logs.push(db);
         self
     }

@@ -11,7 +11,8 @@ use crate::{
     },
 };
 
-const HAS_NO_LOG: &str = "it has read only what its broker retained; pass each outbox to `log` and rebuild it";
+const HAS_NO_LOG: &str =
+    "it has read only what its broker retained; pass each producer's database to `outbox` and rebuild it";
 
 /// The facts about a source that has connected.
 #[derive(Default)]

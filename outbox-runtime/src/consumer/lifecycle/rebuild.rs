@@ -72,7 +72,7 @@ pub enum RebuildError {
     #[error("cannot rebuild a paused projection; resume it first")]
     Paused,
     /// The projection has no log to read. Nothing was changed.
-    #[error("cannot rebuild without a log; pass the database of each outbox to `log`")]
+    #[error("cannot rebuild without a log; pass the database of each producer to `outbox`")]
     NoLog,
     /// The projection has handled this event type, but now has no handler for it. Nothing was changed.
     #[error("cannot rebuild without a handler for `{0}`; add one, or call `drop_event_type`")]

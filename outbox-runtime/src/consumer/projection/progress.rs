@@ -151,7 +151,7 @@ impl<'a> Progress<'a> {
         }
         for id in &status.producers() - &self.producers {
             if !record.catch_up.logs.contains_key(&id) && !self.logs.has_producer(&id, entry.now).await? {
-                let reason = format!("it has no log of producer `{id}`; pass that to `log` and rebuild it");
+                let reason = format!("it has no log of producer `{id}`; pass that to `outbox` and rebuild it");
                 let change = |stored: &mut Entry| {
                     if stored.record.is_same_turn(record) {
                         stored.record.unknown = Some(reason.clone());

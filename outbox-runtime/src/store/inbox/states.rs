@@ -145,13 +145,13 @@ impl fmt::Display for WaitReason {
                  name",
             ),
             Self::MissingLog { producer_id } => {
-                write!(f, "the log of producer `{producer_id}` is missing; pass it to `log`")
+                write!(f, "the log of producer `{producer_id}` is missing; pass it to `outbox`")
             }
             Self::Expired { event_type, producer_id, remedy } => {
                 write!(f, "`{event_type}` events have expired from the log of `{producer_id}`; {remedy}")
             }
             Self::SwitchNeedsLog { producer_id } => {
-                write!(f, "it needs the log of producer `{producer_id}` to move to a broker; pass it to `log`")
+                write!(f, "it needs the log of producer `{producer_id}` to move to a broker; pass it to `outbox`")
             }
             Self::SwitchNeedsRelay => f.write_str(
                 "it cannot move to a broker, because no relay publishes its outbox; add `publish_to` to that service. \

@@ -133,7 +133,7 @@ async fn run_pipeline<H: BrokerHarness>(harness: &H, arguments: &BrokersArgument
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let relay = Relay::builder(database.conn.clone(), publisher)
-            .poll(Duration::from_millis(5), Duration::from_millis(20))
+            .poll_interval(Duration::from_millis(5), Duration::from_millis(20))
             .start()
             .await?;
         let mut sent = relay.status();

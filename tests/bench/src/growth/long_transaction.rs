@@ -66,7 +66,7 @@ async fn measure(arguments: &GrowthArguments, pin: bool) -> Result<RunStats> {
 
     let publisher = LatencyPublisher::default();
     let relay = Relay::builder(database.conn.clone(), publisher.clone())
-        .poll(Duration::from_millis(5), Duration::from_millis(20))
+        .poll_interval(Duration::from_millis(5), Duration::from_millis(20))
         .start()
         .await?;
     emit(&database, arguments).await?;

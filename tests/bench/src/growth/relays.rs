@@ -38,7 +38,7 @@ async fn drain_shared<P: Publisher + Clone>(
             .fetch_size(batch)
             .lease(Duration::from_secs(3))
             .publish_timeout(Duration::from_secs(2))
-            .poll(Duration::from_millis(5), Duration::from_millis(50))
+            .poll_interval(Duration::from_millis(5), Duration::from_millis(50))
             .start()
             .await?;
         running.push(relay);

@@ -16,7 +16,7 @@ pub fn fast_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayB
         .publish_timeout(Duration::from_secs(1))
         .backoff(Duration::from_millis(10), Duration::from_millis(100))
         .retries(RetryPolicy::default().backoff(Duration::from_millis(10), Duration::from_millis(100)))
-        .poll(Duration::from_millis(5), Duration::from_millis(100))
+        .poll_interval(Duration::from_millis(5), Duration::from_millis(100))
 }
 
 /// Configures a relay like [`fast_relay`], but with a lease and publish timeout that do not expire on a busy machine.

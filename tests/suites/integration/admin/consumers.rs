@@ -132,7 +132,7 @@ async fn severity_of(db: &TestDb, text: &str) -> Option<Severity> {
 async fn waiting_consumer_is_reported_until_it_gets_its_start(db: TestDb) {
     let (ids, _) = shop(&db, 1, 2).await;
     let (_broker, source) = Broker::new();
-    let builder = Consumer::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(book);
+    let builder = Consumer::builder(db.conn.clone(), "billing").outbox(db.conn.clone()).on(book);
     let consumer = within(builder.start(source)).await.unwrap();
     until(&mut consumer.status(), |status| status.state() == ConsumerState::Waiting).await;
     assert_eq!(severity_of(&db, "has no start").await, Some(Severity::Problem));

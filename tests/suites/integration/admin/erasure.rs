@@ -466,7 +466,7 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 
     let projection = Projection::builder(clinic.db.conn.clone(), "contacts").unmanaged_tables().order_by_aggregate();
-    let projection = projection.log(db.conn.clone()).on(async |event: Admitted, _: Delivery, tx: &Tx| {
+    let projection = projection.outbox(db.conn.clone()).on(async |event: Admitted, _: Delivery, tx: &Tx| {
         tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
         Ok(())
     });
@@ -1376,7 +1376,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
         Projection::builder(clinic.db.conn.clone(), "contacts")
             .table("contacts")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
     };
     admit(&db, 1, &[1]).await;
     let events = publish(&db, 1).await;

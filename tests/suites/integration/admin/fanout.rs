@@ -71,7 +71,7 @@ fn on_broker(db: &TestDb, name: &str) -> ConsumerBuilder {
 pub async fn move_to_broker(db: &TestDb) {
     run_relay(db).await;
     let (_broker, source) = Broker::new();
-    let billing = within(consumer(&db.conn, "billing").log(db.conn.clone()).start(source)).await.unwrap();
+    let billing = within(consumer(&db.conn, "billing").outbox(db.conn.clone()).start(source)).await.unwrap();
     let has_moved = r#"record LIKE '%"input":{"broker"%' AND record LIKE '%"stage":"live"%'"#;
     db.until(&format!("SELECT count(*) FROM consumer_registry WHERE {has_moved}"), 1).await;
     billing.stop().await.unwrap();

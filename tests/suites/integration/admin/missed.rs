@@ -174,8 +174,10 @@ async fn projection_must_rebuild_instead(db: TestDb) {
 async fn rebuild_clears_a_stored_loss(db: TestDb) {
     let (_, live) = shop(&db, 1, 2).await;
     let projection = || {
-        let builder =
-            Projection::builder(db.conn.clone(), "billing").table("ledger").order_by_aggregate().log(db.conn.clone());
+        let builder = Projection::builder(db.conn.clone(), "billing")
+            .table("ledger")
+            .order_by_aggregate()
+            .outbox(db.conn.clone());
         builder.on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()))
     };
     run_and_stop(projection().into(), &live).await;

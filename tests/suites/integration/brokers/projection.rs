@@ -22,7 +22,7 @@ async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
         Projection::builder(db.conn.clone(), "totals")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(book)
     };
     let start = async || within(totals().start(broker.source("totals").await.unwrap())).await.unwrap();

@@ -83,7 +83,7 @@ async fn waiting_consumer_is_given_its_start(db: TestDb) {
     let cases = [("a", "beginning", 3), ("b", "now", 0), ("c", "2020-01-31T12:00:00Z", 3)];
     for (row, (name, start, applied)) in cases.into_iter().enumerate() {
         let (_broker, source) = Broker::new();
-        let builder = Consumer::builder(db.conn.clone(), name).log(db.conn.clone()).on(ignore);
+        let builder = Consumer::builder(db.conn.clone(), name).outbox(db.conn.clone()).on(ignore);
         let consumer = within(builder.start(source)).await.unwrap();
         until(&mut consumer.status(), |status| status.state() == ConsumerState::Waiting).await;
         let line = format!("start {name} --from {start}");

@@ -86,7 +86,7 @@ async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() 
             Projection::builder(db.conn.clone(), "billing")
                 .table("ledger")
                 .order_by_aggregate()
-                .log(db.conn.clone())
+                .outbox(db.conn.clone())
                 .on(book)
         };
         soon(billing().run(backlog(0).await)).await.unwrap();

@@ -95,7 +95,7 @@ async fn expired_events_need_a_start(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn first_owed_event_is_applied_although_a_later_one_overtakes_it(db: TestDb) {
     let (ids, _) = shop(&db, 1, 2).await;
-    let builder = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).log(db.conn.clone());
+    let builder = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).outbox(db.conn.clone());
     let (mut broker, source) = Broker::new();
     let consumer = within(builder.on(book).start(source)).await.unwrap();
     db.until(r#"SELECT count(*) FROM consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;

@@ -157,7 +157,7 @@ async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
         Projection::builder(db.conn.clone(), "billing")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(add::<1>)
             .on(book)
     };

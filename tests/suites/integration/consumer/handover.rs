@@ -101,7 +101,7 @@ async fn joining_replica_leaves_the_lease_to_a_rebuild(db: TestDb) {
         blocker.pass(&delivery).await;
         record(event, delivery, tx).await
     };
-    let rebuild = totals(db.connect().await).log(db.conn.clone()).on(blocked).rebuild();
+    let rebuild = totals(db.connect().await).outbox(db.conn.clone()).on(blocked).rebuild();
     let (report, _replica) = tokio::join!(within(rebuild), async {
         gate.wait_for_arrivals(1).await;
         let reader = db.texts(READER).await;

@@ -61,7 +61,7 @@ async fn disconnect_during_reset_fails_rebuild() {
         Projection::builder(db.conn.clone(), "billing")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(book)
     };
     let (mut broker, source) = Broker::new();

@@ -156,7 +156,7 @@ async fn rebuild_with_several_producers_is_refused(db: TestDb) {
         Projection::builder(db.conn.clone(), "billing")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(add::<1>)
             .on(book)
     };

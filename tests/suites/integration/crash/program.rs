@@ -223,7 +223,7 @@ async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
         let mut relay = Relay::builder(db.clone(), std::sync::Arc::clone(&publisher))
             .lease(Duration::from_secs(8))
             .publish_timeout(Duration::from_millis(6_200))
-            .poll(Duration::from_millis(5), Duration::from_millis(200))
+            .poll_interval(Duration::from_millis(5), Duration::from_millis(200))
             .backoff(Duration::from_millis(20), Duration::from_millis(200))
             .retries(RetryPolicy::default().max_attempts(1_000).backoff(max_retry_delay / 10, max_retry_delay));
         if setting("BESIDE_FEED").is_some() {
@@ -263,7 +263,7 @@ fn configure<K: HasHandlers>(builder: ConsumerBuilder<K>) -> ConsumerBuilder<K> 
 
 /// The inbox is outside the producer's database, so the projection cannot keep the feed's order on any transport.
 fn projection(db: DatabaseConnection, log: DatabaseConnection) -> ProjectionBuilder {
-    configure(Projection::builder(db, "orders").table("effects").order_by_aggregate().log(log)).into()
+    configure(Projection::builder(db, "orders").table("effects").order_by_aggregate().outbox(log)).into()
 }
 
 fn consumer(db: DatabaseConnection) -> ConsumerBuilder {

@@ -24,7 +24,7 @@ async fn assert_no_duplicates(kind: Kind, events: i64) {
         let relay = Relay::builder(db.connect_with(4).await, recorder.clone())
             .lease(lease)
             .publish_timeout(Duration::from_secs(2))
-            .poll(Duration::from_millis(1), Duration::from_millis(1))
+            .poll_interval(Duration::from_millis(1), Duration::from_millis(1))
             .fetch_size(500);
         relays.push(relay.start().await.unwrap());
     }

@@ -27,7 +27,7 @@ async fn late_commits_are_published_once(db: TestDb) {
     let pool = db.connect_with(scale(16, 40)).await;
     let recorder = Recorder::new();
     let relay = fast_relay(&db.conn, recorder.clone())
-        .poll(Duration::from_millis(1), Duration::from_millis(2))
+        .poll_interval(Duration::from_millis(1), Duration::from_millis(2))
         .start()
         .await
         .unwrap();

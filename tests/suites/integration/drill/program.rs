@@ -64,7 +64,7 @@ async fn run(url: String) {
         relay = relay
             .lease(lease)
             .publish_timeout(lease / 3 * 2)
-            .poll(Duration::from_millis(5), Duration::from_millis(100));
+            .poll_interval(Duration::from_millis(5), Duration::from_millis(100));
     }
     let relay = relay.start().await.unwrap();
     notify_parent(&format!("clock {}", chrono::Utc::now().timestamp()));

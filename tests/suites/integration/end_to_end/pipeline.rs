@@ -580,7 +580,7 @@ impl Pipeline {
         // All roles share one table.
         let mut builder = Projection::builder(self.db.conn.clone(), name(role)).unmanaged_tables().order_by_aggregate();
         if !reference.reads_feed(role) {
-            builder = builder.log(self.db.conn.clone());
+            builder = builder.outbox(self.db.conn.clone());
         }
         let builder = match role {
             // A bill may wait for its row during any number of steps.

@@ -53,7 +53,8 @@ async fn listener_reports_pooler_and_falls_back_to_polling() {
 
     // A direct connection for the listener restores notifications. The notifier works through the pooler.
     let never = Duration::from_hours(1);
-    let builder = fast_relay(&pool, recorder.clone()).lease(never).poll(never, never).listen_on(db.conn.clone());
+    let builder =
+        fast_relay(&pool, recorder.clone()).lease(never).poll_interval(never, never).listen_on(db.conn.clone());
     let relay = builder.start().await.unwrap();
     let mut status = relay.status();
     let reached = status.wait_for(|status| status.notifications == Notifications::Working && status.caught_up);

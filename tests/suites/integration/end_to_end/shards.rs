@@ -69,7 +69,7 @@ impl Inbox {
     fn projection(&self, logs: &[&TestDb]) -> ProjectionBuilder {
         let projection =
             Projection::builder(self.0.conn.clone(), "totals").table("seen").order_by_aggregate().on(record);
-        logs.iter().fold(projection, |projection, log| projection.log(log.conn.clone())).into()
+        logs.iter().fold(projection, |projection, log| projection.outbox(log.conn.clone())).into()
     }
 
     async fn consume(&self, events: &[Envelope], total: i64) -> Vec<String> {

@@ -117,7 +117,7 @@ async fn rebuild_without_an_upcaster_fails_before_the_reset(db: TestDb) {
         Projection::builder(db.conn.clone(), "billing")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(add_reading)
     };
     let (_, closed) = Broker::new();

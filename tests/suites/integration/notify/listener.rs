@@ -54,7 +54,7 @@ async fn commit_in_another_process_wakes_relay() {
     let db = postgres().await;
     let recorder = Recorder::new();
     let poll = (Duration::from_millis(5), NEVER);
-    let builder = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(poll.0, poll.1).listen(true);
+    let builder = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll_interval(poll.0, poll.1).listen(true);
     let relay = builder.start().await.unwrap();
     wait_until_listening(&relay).await;
     for round in 1..=2 {
@@ -118,8 +118,13 @@ async fn listener_and_notifier_hold_no_open_transaction() {
 async fn missed_commit_is_published_after_listener_reconnects() {
     let db = postgres().await;
     let recorder = Recorder::new();
-    let relay =
-        fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).listen(true).start().await.unwrap();
+    let relay = fast_relay(&db.conn, recorder.clone())
+        .lease(NEVER)
+        .poll_interval(NEVER, NEVER)
+        .listen(true)
+        .start()
+        .await
+        .unwrap();
     for round in 1..=3 {
         wait_until_listening(&relay).await;
         insert_without_notification(&db, round).await;
@@ -136,7 +141,8 @@ async fn unresponsive_listener_connection_is_replaced() {
     let db = postgres().await;
     let recorder = Recorder::new();
     let (tap, direct) = Wiretap::on(&db).await;
-    let relay = fast_relay(&db.conn, recorder.clone()).poll(NEVER, NEVER).listen_on(direct).start().await.unwrap();
+    let relay =
+        fast_relay(&db.conn, recorder.clone()).poll_interval(NEVER, NEVER).listen_on(direct).start().await.unwrap();
     wait_until_listening(&relay).await;
     tap.freeze();
     insert_without_notification(&db, 1).await;
@@ -167,7 +173,7 @@ async fn each_schema_has_its_own_channel() {
     let mut relays = Vec::new();
     for db in &all {
         let recorder = Recorder::new();
-        let builder = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER);
+        let builder = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll_interval(NEVER, NEVER);
         let relay = builder.listen(true).start().await.unwrap();
         wait_until_listening(&relay).await;
         insert_without_notification(db, 1).await;
@@ -198,7 +204,8 @@ async fn channel_follows_search_path_of_pool() {
     Order::place(1).save(&pool).await.unwrap();
     assert_eq!(next_payload(&mut notifications).await, "committed");
     notifier.stop().await;
-    let relay = fast_relay(&pool, Recorder::new()).lease(NEVER).poll(NEVER, NEVER).listen(true).start().await.unwrap();
+    let relay =
+        fast_relay(&pool, Recorder::new()).lease(NEVER).poll_interval(NEVER, NEVER).listen(true).start().await.unwrap();
     wait_until_listening(&relay).await;
     relay.stop().await.unwrap();
 }

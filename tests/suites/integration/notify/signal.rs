@@ -17,7 +17,7 @@ const NEVER: Duration = Duration::from_hours(1);
 async fn commit_in_same_process_wakes_relay(db: TestDb) {
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
-    let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
+    let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll_interval(NEVER, NEVER).start().await.unwrap();
     relay.status().wait_for(|status| status.caught_up).await.unwrap();
     let started = Instant::now();
     for round in 1..=10 {
@@ -41,7 +41,7 @@ async fn save_in_caller_transaction_triggers_fast_polling(db: TestDb) {
     let recorder = Recorder::new();
     let relay = fast_relay(&db.conn, recorder.clone())
         .lease(NEVER)
-        .poll(Duration::from_millis(5), NEVER)
+        .poll_interval(Duration::from_millis(5), NEVER)
         .start()
         .await
         .unwrap();

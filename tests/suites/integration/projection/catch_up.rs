@@ -94,10 +94,10 @@ async fn two_logs_are_merged_by_time(db: TestDb) {
     join(&other, 0..=0).await;
     order(&db, 6..=10).await;
     order(&other, 1..=5).await;
-    let projection = || totals(&db.conn).order_by_aggregate().log(other.conn.clone());
+    let projection = || totals(&db.conn).order_by_aggregate().outbox(other.conn.clone());
     catch_up(&db, projection()).await;
     assert_eq!(model(&db).await, (12, 10));
-    within(projection().log(db.conn.clone()).rebuild()).await.unwrap();
+    within(projection().outbox(db.conn.clone()).rebuild()).await.unwrap();
     assert_eq!(model(&db).await, (12, 10));
 }
 

@@ -70,7 +70,7 @@ async fn expire_during_catch_up(db: &TestDb) -> (Consumer, Broker) {
     join(db, 0..=0).await;
     age(db, "outbox_events", "recorded_at", 3, "aggregate_id = '0'").await;
     let gate = Gate::new(|delivery| delivery.aggregate_id() == "0");
-    let instance = start_on_broker(gated(db, &gate).log(db.conn.clone()).batch_size(64)).await;
+    let instance = start_on_broker(gated(db, &gate).outbox(db.conn.clone()).batch_size(64)).await;
     gate.wait_for_arrivals(1).await;
     assert_eq!(expire(db).await, 4_000);
     gate.open();
@@ -110,7 +110,7 @@ async fn projection_with_only_a_broker_has_unknown_completeness(db: TestDb) {
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((1, 0), false));
     within(instance.stop()).await.unwrap();
 
-    let with_log = || totals(&db.conn).order_by_aggregate().log(db.conn.clone());
+    let with_log = || totals(&db.conn).order_by_aggregate().outbox(db.conn.clone());
     within(with_log().rebuild()).await.unwrap();
     let (instance, _broker) = start_on_broker(with_log()).await;
     caught_up(&instance).await;
@@ -121,7 +121,7 @@ async fn projection_with_only_a_broker_has_unknown_completeness(db: TestDb) {
 async fn event_of_a_producer_without_a_log_makes_completeness_unknown(db: TestDb) {
     let other = TestDb::new(db.kind).await;
     seed(&db, 1).await;
-    let (instance, mut broker) = start_on_broker(totals(&db.conn).log(db.conn.clone())).await;
+    let (instance, mut broker) = start_on_broker(totals(&db.conn).outbox(db.conn.clone())).await;
     caught_up(&instance).await;
     join(&other, 2..=2).await;
     broker.settle(&shop::publish(&other).await[0]).await;

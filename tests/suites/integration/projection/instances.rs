@@ -43,7 +43,7 @@ async fn standby_is_ready_and_takes_over_after_a_stop(db: TestDb) {
 async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
     seed(&db, 1).await;
     let pool = db.connect_with(1).await;
-    let (stale, mut broker) = start_on_broker(totals(&pool).log(db.conn.clone()).lease(LEASE)).await;
+    let (stale, mut broker) = start_on_broker(totals(&pool).outbox(db.conn.clone()).lease(LEASE)).await;
     caught_up(&stale).await;
     order(&db, 1..=1).await;
     let live = shop::publish(&db).await;
@@ -51,7 +51,7 @@ async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
     // Without its only connection, the instance can neither send a heartbeat nor notice the takeover.
     let frozen = pool.begin().await.unwrap();
     broker.deliver(&live[0]).await;
-    let (successor, mut redelivery) = start_on_broker(totals(&db.conn).log(db.conn.clone())).await;
+    let (successor, mut redelivery) = start_on_broker(totals(&db.conn).outbox(db.conn.clone())).await;
     until(&mut successor.status(), |status| status.caught_up && status.state() == ConsumerState::Running).await;
     frozen.rollback().await.unwrap();
     until(&mut stale.status(), |status| status.state() == ConsumerState::Standby).await;
@@ -66,7 +66,7 @@ async fn concurrent_projection_runs_on_every_instance(db: TestDb) {
     seed(&db, 20).await;
     let retries = fast_retries().max_attempts(1_000);
     let projection =
-        || totals_then(&db, require_user).log(db.conn.clone()).order_by_aggregate().concurrency(4).retries(retries);
+        || totals_then(&db, require_user).outbox(db.conn.clone()).order_by_aggregate().concurrency(4).retries(retries);
     let mut instances = [start_on_broker(projection()).await, start_on_broker(projection()).await];
     for (instance, broker) in &mut instances {
         until(&mut instance.status(), |status| status.caught_up && status.state() == ConsumerState::Running).await;

@@ -135,10 +135,10 @@ async fn consumer_with_its_own_database_needs_the_log_and_returns_without_its_su
     join(&db, 2..=2).await;
     publish(&db).await;
     let (waiting, _broker) = start_on_queue(billing(&inbox)).await;
-    assert_waits_for(&inbox, "pass it to `log`").await;
+    assert_waits_for(&inbox, "pass it to `outbox`").await;
     waiting.stop().await.unwrap();
 
-    let (moved, mut broker) = start_on_queue(billing(&inbox).log(db.conn.clone())).await;
+    let (moved, mut broker) = start_on_queue(billing(&inbox).outbox(db.conn.clone())).await;
     join(&db, 3..=3).await;
     deliver(&mut broker, publish(&db).await).await;
     moved.stop().await.unwrap();

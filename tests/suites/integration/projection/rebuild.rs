@@ -72,7 +72,7 @@ async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: T
     seed(&db, 1).await;
     let pool = db.connect_with(1).await;
     let (replica, broker) =
-        start_on_broker(totals(&pool).order_by_aggregate().concurrency(4).log(db.conn.clone())).await;
+        start_on_broker(totals(&pool).order_by_aggregate().concurrency(4).outbox(db.conn.clone())).await;
     caught_up(&replica).await;
     let frozen = pool.begin().await.unwrap();
     let gate = Gate::new(|_| true);
@@ -87,7 +87,7 @@ async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: T
         assert_eq!((model(&db).await, is_caught_up(&db).await), ((0, 0), false));
         gate.open();
     });
-    let projection = gated(&db, &gate).order_by_aggregate().log(db.conn.clone());
+    let projection = gated(&db, &gate).order_by_aggregate().outbox(db.conn.clone());
     tokio::join!(within(projection.rebuild()), meanwhile).0.unwrap();
     until(&mut replica.status(), |status| status.applied == 3).await;
     assert_eq!(model(&db).await, (2, 1));
@@ -153,7 +153,7 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
 
     let projection = || totals(&db.conn).drop_event_type("user.visited");
     let empty = TestDb::empty(db.kind).await;
-    let error = refusal(&db, projection().order_by_aggregate().log(empty.conn.clone()), reset).await;
+    let error = refusal(&db, projection().order_by_aggregate().outbox(empty.conn.clone()), reset).await;
     assert!(matches!(error, RebuildError::Store(_)), "{error:?}");
     admin::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     let error = refusal(&db, projection(), reset).await;
@@ -203,11 +203,11 @@ async fn moved_aggregate_is_rebuilt_only_from_both_shards(db: TestDb) {
     to.commit().await.unwrap();
     from.commit().await.unwrap();
     order(&other, 1..=1).await;
-    let both = || totals(&db.conn).order_by_aggregate().log(other.conn.clone()).log(db.conn.clone());
+    let both = || totals(&db.conn).order_by_aggregate().outbox(other.conn.clone()).outbox(db.conn.clone());
     let (instance, _broker) = start_on_broker(both()).await;
     caught_up(&instance).await;
     for shard in [&db, &other] {
-        let error = refusal(&db, totals(&db.conn).order_by_aggregate().log(shard.conn.clone()), reset).await;
+        let error = refusal(&db, totals(&db.conn).order_by_aggregate().outbox(shard.conn.clone()), reset).await;
         assert!(matches!(error, RebuildError::IncompleteHistory(_)), "{error:?}");
     }
     within(both().rebuild()).await.unwrap();

@@ -207,14 +207,14 @@ async fn assert_needs_option<S: Source + 'static>(builder: impl Fn() -> Projecti
 async fn setups_without_one_order_must_order_by_aggregate(db: TestDb) {
     let other = TestDb::new(db.kind).await;
     let named = |name: &str| Projection::builder(db.conn.clone(), name).unmanaged_tables().on(apply);
-    assert_needs_option(|| named("broker").log(db.conn.clone()), || IdleSource::new(true).1).await;
+    assert_needs_option(|| named("broker").outbox(db.conn.clone()), || IdleSource::new(true).1).await;
     assert_needs_option(|| named("concurrent").settings(concurrency(2)), || bus(&db).source()).await;
-    assert_needs_option(|| named("merged").log(other.conn.clone()), || bus(&db).source()).await;
+    assert_needs_option(|| named("merged").outbox(other.conn.clone()), || bus(&db).source()).await;
     assert_needs_option(|| named("remote"), || bus(&other).source()).await;
 
     // Another pool is not another database.
     let pool = db.connect().await;
-    let local = named("local").settings(concurrency(1)).log(pool.clone()).start(DatabaseBus::new(pool).source());
+    let local = named("local").settings(concurrency(1)).outbox(pool.clone()).start(DatabaseBus::new(pool).source());
     caught_up(&within(Box::pin(local)).await.unwrap()).await;
 }
 

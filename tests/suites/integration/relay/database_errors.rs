@@ -23,7 +23,7 @@ async fn failed_completions_and_reads_are_retried(db: TestDb) {
     let bad = save_orders(&db, 3, 2).await[0].to_string();
     let gated = Gated::new();
     let relay = fast_relay(&db.conn, gated.clone())
-        .poll(Duration::from_millis(5), MAX_POLL_INTERVAL)
+        .poll_interval(Duration::from_millis(5), MAX_POLL_INTERVAL)
         .lease(Duration::from_secs(30))
         .publish_timeout(Duration::from_secs(20))
         .start()
@@ -49,7 +49,7 @@ async fn failed_completions_and_reads_are_retried(db: TestDb) {
     let publisher = Failing { recorder: Recorder::new(), decide };
     db.run("ALTER TABLE outbox_holds RENAME TO hidden_holds").await;
     let relay = long_lease_relay(&db.conn, publisher.clone())
-        .poll(Duration::from_millis(5), MAX_POLL_INTERVAL)
+        .poll_interval(Duration::from_millis(5), MAX_POLL_INTERVAL)
         .retries(RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(5)))
         .start()
         .await
@@ -121,7 +121,7 @@ async fn lane_is_rescanned_after_cancelled_handover(db: TestDb) {
     fixtures::create_tables(&db).await;
     let gated = Gated::new();
     let relay = fast_relay(&db.conn, gated.clone())
-        .poll(Duration::from_millis(5), MAX_POLL_INTERVAL)
+        .poll_interval(Duration::from_millis(5), MAX_POLL_INTERVAL)
         .lease(Duration::from_secs(9))
         .publish_timeout(Duration::from_secs(7))
         .start()

@@ -217,7 +217,7 @@ async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
         db.run("ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY").await;
         register_projection(db, "totals").await;
         let projection =
-            Projection::builder(pool.clone(), "totals").unmanaged_tables().order_by_aggregate().log(pool.clone());
+            Projection::builder(pool.clone(), "totals").unmanaged_tables().order_by_aggregate().outbox(pool.clone());
         let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
         assert_refused(Box::pin(projection.rebuild_with(async |_: &Tx| Ok(()))).await.map(drop).map_err(Into::into));
 
@@ -241,7 +241,7 @@ async fn rebuild_fails_if_row_level_security_filters_its_reset() {
         register_projection(db, "totals").await;
         let rebuild = async |sql: &'static str| {
             let projection =
-                Projection::builder(pool.clone(), "totals").table("bills").order_by_aggregate().log(pool.clone());
+                Projection::builder(pool.clone(), "totals").table("bills").order_by_aggregate().outbox(pool.clone());
             let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
             let reset = async move |tx: &Tx| Ok(tx.execute_unprepared(sql).await.map(drop)?);
             Box::pin(projection.rebuild_with(reset)).await

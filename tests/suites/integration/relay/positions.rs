@@ -43,7 +43,7 @@ async fn permuted_queue_drains_in_order_without_a_poll_per_event(db: TestDb) {
             let recorder = Recorder::new();
             let poll = Duration::from_secs(3);
             let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(batch).max_buffer_bytes(bytes);
-            let relay = relay.poll(poll, poll).start().await.unwrap();
+            let relay = relay.poll_interval(poll, poll).start().await.unwrap();
             let drained = tokio::time::timeout(poll * 10, recorder.wait_for(120)).await;
             assert!(drained.is_ok(), "order {order}, batch {batch}, {bytes} bytes");
             relay.stop().await.unwrap();

@@ -30,7 +30,7 @@ const NEVER: Duration = Duration::from_hours(1);
 async fn commit_during_read_triggers_another_read(db: TestDb) {
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
-    let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
+    let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll_interval(NEVER, NEVER).start().await.unwrap();
     for pair in 1..=150 {
         Order::place(1).save(&db.conn).await.unwrap();
         Order::place(2).save(&db.conn).await.unwrap();
@@ -43,7 +43,7 @@ async fn commit_during_read_triggers_another_read(db: TestDb) {
 async fn save_all_wakes_relay_when_one_root_has_no_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
-    let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
+    let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll_interval(NEVER, NEVER).start().await.unwrap();
     for nth in 1..=5 {
         save_all(&mut [Order::draft(Uuid::now_v7(), 0), Order::place(1)], &db.conn).await.unwrap();
         recorder.wait_for(nth).await;

@@ -33,7 +33,7 @@ fn every_key_has_the_effect_of_its_method() {
         .fetch_size(4)
         .max_buffer_bytes(5)
         .max_in_flight(6)
-        .poll(seconds(7), seconds(8))
+        .poll_interval(seconds(7), seconds(8))
         .backoff(seconds(9), seconds(10))
         .rejection_threshold(11)
         .retries(RetryPolicy::default().max_attempts(12).backoff(seconds(13), seconds(14)))
@@ -50,7 +50,7 @@ fn every_key_has_the_effect_of_its_method() {
         "fetch_size": 4,
         "max_buffer_bytes": 5,
         "max_in_flight": 6,
-        "poll": { "min": "7s", "max": "8s" },
+        "poll_interval": { "min": "7s", "max": "8s" },
         "backoff": { "min": "9s", "max": "10s" },
         "rejection_threshold": 11,
         "retries": { "max_attempts": 12, "backoff": { "min": "13s", "max": "14s" } },
@@ -63,14 +63,14 @@ fn every_key_has_the_effect_of_its_method() {
 
 #[test]
 fn omitted_keys_keep_their_values() {
-    let empty = json!({ "lease": null, "poll": {}, "retries": { "backoff": {} }, "cleanup_config": {} });
+    let empty = json!({ "lease": null, "poll_interval": {}, "retries": { "backoff": {} }, "cleanup_config": {} });
     assert_eq!(configured(empty), format!("{:?}", builder()));
 
     let second = Duration::from_secs(1);
     let minute = Duration::from_mins(1);
-    let settings = from_value(json!({ "poll": { "max": "1m" } })).unwrap();
-    let merged = builder().lease(minute).poll(second, second).settings(settings);
-    assert_eq!(format!("{merged:?}"), format!("{:?}", builder().lease(minute).poll(second, minute)));
+    let settings = from_value(json!({ "poll_interval": { "max": "1m" } })).unwrap();
+    let merged = builder().lease(minute).poll_interval(second, second).settings(settings);
+    assert_eq!(format!("{merged:?}"), format!("{:?}", builder().lease(minute).poll_interval(second, minute)));
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn values_are_clamped_like_arguments() {
 fn unknown_keys_and_ambiguous_values_are_errors() {
     for (settings, expected) in [
         (json!({ "leas": "1s" }), "unknown field `leas`"),
-        (json!({ "poll": { "maximum": "1s" } }), "unknown field `maximum`"),
+        (json!({ "poll_interval": { "maximum": "1s" } }), "unknown field `maximum`"),
         (json!({ "retries": { "attempts": 1 } }), "unknown field `attempts`"),
         (json!({ "cleanup_config": { "every": "1s" } }), "unknown field `every`"),
         (json!({ "lease": 30 }), "expected a duration such as `30s`"),

@@ -413,7 +413,7 @@ async fn replay_respects_rate_limit(db: TestDb) {
     save_orders(&db, 3, 7).await;
     publish_all(&db).await;
     let started = Instant::now();
-    Replay::publish(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
+    Replay::publish(db.conn.clone(), Selection::all(), Recorder::new()).rate_limit(20).run().await.unwrap();
     // 21 events are separated by 20 intervals of 50 ms.
     assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
 }

@@ -77,7 +77,7 @@ async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
         let projection = Projection::builder(db.conn.clone(), "billing")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(add::<1>);
         let rebuild = projection.rebuild();
         let error = within(rebuild).await.unwrap_err();
@@ -96,7 +96,7 @@ async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
         let projection = Projection::builder(db.conn.clone(), "billing")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.conn.clone())
+            .outbox(db.conn.clone())
             .on(add::<1>);
         let rebuild = projection.rebuild();
         let cleanup = admin::Cleanup::older_than(std::time::Duration::ZERO);

@@ -65,7 +65,7 @@ async fn new_consumer_reports_the_events_from_before_the_relay(kind: Kind) {
     assert!(notes(&bank).await.is_empty());
 
     let other = database(Kind::Sqlite).await;
-    with_audit(combined(&shop), &other, |audit| audit.log(shop.conn.clone())).await.settle().await.unwrap();
+    with_audit(combined(&shop), &other, |audit| audit.outbox(shop.conn.clone())).await.settle().await.unwrap();
     assert_eq!(notes(&other).await, ["1"]);
 }
 

@@ -131,7 +131,7 @@ async fn log_of_another_producer_is_needed_only_for_a_handled_type(kind: Kind) {
     let db = database(kind).await;
     let release = |configure: fn(ProjectionBuilder) -> ProjectionBuilder| {
         on_broker(&db, "report").projection("report", |report| {
-            configure(report.table("notes").order_by_aggregate().log(db.conn.clone()).on(note_id::<Opened>).into())
+            configure(report.table("notes").order_by_aggregate().outbox(db.conn.clone()).on(note_id::<Opened>).into())
         })
     };
     let bank = database(kind).await;

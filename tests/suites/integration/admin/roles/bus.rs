@@ -118,7 +118,11 @@ async fn log_privileges_are_sufficient_to_catch_up_and_rebuild() {
         Order::place(1).save(&fixture.db.conn).await.unwrap();
         let consumer = fixture.login_as(&["outbox_consumer"]).await.db;
         let totals = |db| {
-            Projection::builder(db, "totals").unmanaged_tables().order_by_aggregate().log(consumer.clone()).on(handle)
+            Projection::builder(db, "totals")
+                .unmanaged_tables()
+                .order_by_aggregate()
+                .outbox(consumer.clone())
+                .on(handle)
         };
         let (_broker, source) = Broker::new();
         let projection = within(totals(consumer.clone()).start(source)).await.unwrap();

@@ -174,7 +174,7 @@ async fn run_replays(fixture: &RoleFixture, operator: &Client) {
         Projection::builder(combined.db.clone(), "books")
             .table("ledger")
             .order_by_aggregate()
-            .log(db.clone())
+            .outbox(db.clone())
             .on(handle)
     };
     let (_broker, source) = Broker::new();

@@ -83,7 +83,8 @@ async fn wake_on_notification(fixture: &RoleFixture, Client { db, .. }: &Client)
     if fixture.db.kind != Kind::Postgres {
         return;
     }
-    let relay = fast_relay(db, Recorder::new()).lease(HOUR).poll(HOUR, HOUR).listen(true).start().await.unwrap();
+    let relay =
+        fast_relay(db, Recorder::new()).lease(HOUR).poll_interval(HOUR, HOUR).listen(true).start().await.unwrap();
     wait_for_relay(&relay, |status| status.notifications == Notifications::Working && status.caught_up).await;
     insert_without_notification(&fixture.db, 1).await;
     let channel = "SELECT 'outbox_' || oid::text FROM pg_namespace WHERE nspname = current_schema()";

@@ -122,7 +122,7 @@ async fn relay_that_is_added_in_a_rolling_deployment_publishes_from_its_stated_p
     let remote = TestDb::new(Kind::Sqlite).await;
     make_ledger(&remote.conn).await;
     let projection = Projection::builder(remote.conn.clone(), "remote").table("ledger").on(record::<Joined>);
-    let (instance, _source) = start_on_broker(projection.log(db.conn.clone())).await;
+    let (instance, _source) = start_on_broker(projection.outbox(db.conn.clone())).await;
     remote.until("SELECT count(*) FROM ledger", db.rows("outbox_events").await).await;
     instance.stop().await.unwrap();
     assert_applied_once(&db, &remote).await;
