@@ -495,6 +495,10 @@ impl<E: fmt::Display> fmt::Display for ModifyError<E> {
         match self {
             // Passing `f` on would make anyhow append its sources after `{:#}`, and a report would then repeat them.
             Self::Rejected(error) => write!(f, "{error}"),
+            Self::Load(LoadError::NotFound { aggregate }) => write!(f, "the `{aggregate}` to modify does not exist"),
+            Self::Save(SaveError::Conflict { aggregate }) => {
+                write!(f, "the `{aggregate}` to modify has been changed by another request")
+            }
             Self::Load(_) => f.write_str("cannot load the root to modify"),
             Self::Save(SaveError::Tx(TxError::Nested)) => f.write_str("`modify` was given the pool instead of `tx`"),
             Self::Save(_) => f.write_str("cannot store the modified root"),
