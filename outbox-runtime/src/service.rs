@@ -126,7 +126,7 @@ impl Service {
     ///
     /// To combine components that have no database in common, start with [`ServiceBuilder::default`].
     pub fn builder(db: DatabaseConnection) -> ServiceBuilder {
-        let components = Components { outbox: Some(db.clone()), ..Components::default() };
+        let components = Components { outbox: Some(db), ..Components::default() };
         ServiceBuilder { components, ..ServiceBuilder::default() }
     }
 

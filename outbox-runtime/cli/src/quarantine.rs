@@ -6,7 +6,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         self, AdminError,
-        repair::{self, Audit, Change, QuarantinedEvent, Reason, Repair, RepairFilter, Replacement, Target},
+        repair::{self, Audit, Change, EventRepair, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
         unstable::{ParkedCount, redacted_error, shell_word, tenant_of},
     },
     event::{Erased, EventDescriptor, Payload as _},
@@ -287,7 +287,7 @@ async fn retry(
     if dry_run {
         repair::check(db, target, event_id, &Change::Retry).await?;
     } else {
-        Repair::new(target, event_id, Change::Retry).expect_revision(event.revision).apply(db, audit).await?;
+        EventRepair::new(target, event_id, Change::Retry).expect_revision(event.revision).apply(db, audit).await?;
     }
     Ok(report(&event, "retry", "scheduled for retry", dry_run))
 }
@@ -373,7 +373,7 @@ async fn replace(
     repair::check(db, target, event_id, &change).await?;
     if !args.mode.dry_run {
         confirm(&format!("Replace {} with this version {version} payload?", describe(&event)), args.yes)?;
-        Repair::new(target, event_id, change).expect_revision(event.revision).apply(db, args.audit()).await?;
+        EventRepair::new(target, event_id, change).expect_revision(event.revision).apply(db, args.audit()).await?;
     }
     Ok(report(&event, "replace", "replaced", args.mode.dry_run))
 }
@@ -409,7 +409,10 @@ async fn skip(
     };
     if !args.mode.dry_run {
         confirm(&format!("Skip {}? Its payload will not be processed.{warning}", describe(&event)), args.yes)?;
-        Repair::new(target, event_id, Change::Skip).expect_revision(event.revision).apply(db, args.audit()).await?;
+        EventRepair::new(target, event_id, Change::Skip)
+            .expect_revision(event.revision)
+            .apply(db, args.audit())
+            .await?;
     }
     let mut output = report(&event, "skip", "skipped", args.mode.dry_run);
     output.text.push_str(warning);
@@ -428,7 +431,7 @@ async fn accept_gap(
     let missing = plural(event.missing_events(), "missing event", "missing events");
     if !args.mode.dry_run {
         confirm(&format!("Accept the gap before {} and give up {missing}?", describe(&event)), args.yes)?;
-        Repair::new(target, event_id, Change::AcceptGap)
+        EventRepair::new(target, event_id, Change::AcceptGap)
             .expect_revision(event.revision)
             .apply(db, args.audit())
             .await?;
@@ -447,7 +450,10 @@ async fn discard(
     repair::check(db, target, event_id, &Change::Discard).await?;
     if !args.mode.dry_run {
         confirm(&format!("Discard {}? Its payload will not be processed.", describe(&event)), args.yes)?;
-        Repair::new(target, event_id, Change::Discard).expect_revision(event.revision).apply(db, args.audit()).await?;
+        EventRepair::new(target, event_id, Change::Discard)
+            .expect_revision(event.revision)
+            .apply(db, args.audit())
+            .await?;
     }
     Ok(report(&event, "discard", "discarded", args.mode.dry_run))
 }

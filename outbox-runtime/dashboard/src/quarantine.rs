@@ -11,7 +11,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{self, Change, QuarantinedEvent, Reason, Repair, Replacement},
+        repair::{self, Change, EventRepair, QuarantinedEvent, Reason, Replacement},
         unstable::{catalogue, events::unparsed},
     },
     event::EventDescriptor,
@@ -178,7 +178,7 @@ async fn apply(context: &Context, form: &RepairForm) -> PageResult {
         Ok((change, audit))
     });
     let result = match request {
-        Ok((change, audit)) => Repair::new(target, form.id, change)
+        Ok((change, audit)) => EventRepair::new(target, form.id, change)
             .expect_revision(form.revision)
             .apply(db, audit)
             .await

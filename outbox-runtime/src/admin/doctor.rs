@@ -605,7 +605,7 @@ fn check_feed(status: &Status) -> Vec<Finding> {
             "if a consumer of the broker ran earlier, run `outbox verify --consumer NAME --repair --reason TEXT` on \
              its database, with `--outbox URL` for this one, and follow its advice; a replay cannot restore events \
              that precede a mid-stream join. If a new one needs them, start it from `Beginning`, and pass this \
-             database to its `outbox` or run \
+             database to its `outbox` method or run \
              `outbox replay --to URL --consumer NAME --until {since}`"
         );
         findings.push(finding("feed", Severity::Note, found, &remedy));

@@ -61,7 +61,7 @@ impl Columns {
                 self.decimals.push(DecimalColumn { index, name, scale: size.map(|(_, scale)| scale) });
             }
             ColumnType::Money(_) | ColumnType::Custom(_) => {
-                self.decimals.push(DecimalColumn { index, name, scale: None })
+                self.decimals.push(DecimalColumn { index, name, scale: None });
             }
             _ => {}
         }

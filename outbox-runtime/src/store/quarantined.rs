@@ -99,7 +99,7 @@ pub struct QuarantinedEvent {
     /// The last sequence of the aggregate that the consumer has applied, if any. Always `None` for the outbox.
     pub last_applied_sequence: Option<i64>,
     /// The number of earlier repairs of this event, excluding [`retry_all`](crate::admin::repair::retry_all). See
-    /// [`expect_revision`](crate::admin::repair::Repair::expect_revision).
+    /// [`expect_revision`](crate::admin::repair::EventRepair::expect_revision).
     pub revision: i64,
 }
 

@@ -145,26 +145,26 @@ pub async fn envelope(
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # fn main() {}
 /// use order::OrderPlaced;
-/// use outbox_runtime::admin::{AdminError, repair::{Audit, Change, Repair, Replacement, QuarantinedEvent, Target}};
+/// use outbox_runtime::admin::{AdminError, repair::{Audit, Change, EventRepair, Replacement, QuarantinedEvent, Target}};
 ///
 /// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &QuarantinedEvent) -> Result<(), AdminError> {
 ///     let change = Change::Replace(Replacement::from_event(&OrderPlaced { total_cents: 0 })?);
 ///     let audit = Audit::new("ada", "the total was negative");
-///     let repair = Repair::new(Target::Outbox, event.event_id, change);
+///     let repair = EventRepair::new(Target::Outbox, event.event_id, change);
 ///     repair.expect_revision(event.revision).apply(db, audit).await
 /// }
 /// ```
 #[doc(alias("retry", "redrive", "requeue", "replace", "skip", "discard", "cancel", "release"))]
 #[derive(Clone, Debug)]
 #[must_use = "a repair takes effect after `apply(db, audit).await`"]
-pub struct Repair<'a> {
+pub struct EventRepair<'a> {
     target: Target<'a>,
     event_id: Uuid,
     change: Change,
     revision: Option<i64>,
 }
 
-impl<'a> Repair<'a> {
+impl<'a> EventRepair<'a> {
     /// Describes a change to the event with this ID in `target`.
     pub fn new(target: Target<'a>, event_id: Uuid, change: Change) -> Self {
         Self { target, event_id, change, revision: None }
@@ -200,7 +200,7 @@ impl<'a> Repair<'a> {
 /// For a dry run, combine this with [`Audit::validate`]. The check briefly takes the same locks as the repair.
 ///
 /// # Errors
-/// Returns the error with which [`Repair::apply`] would reject the repair.
+/// Returns the error with which [`EventRepair::apply`] would reject the repair.
 #[doc(hidden)]
 pub async fn check(
     db: &DatabaseConnection,
@@ -280,7 +280,9 @@ pub async fn skip_all(
     let mut skipped = 0;
     let mut errors = Vec::new();
     for (event_id, revision) in events {
-        match Box::pin(Repair::new(target, event_id, Change::Skip).expect_revision(revision).apply(db, audit)).await {
+        match Box::pin(EventRepair::new(target, event_id, Change::Skip).expect_revision(revision).apply(db, audit))
+            .await
+        {
             Ok(()) => skipped += 1,
             Err(error @ AdminError::Store(_)) => {
                 errors.push((event_id, error));

@@ -1,6 +1,6 @@
 //! Arguments and results of repairs.
 //!
-//! An event's revision is its number of audit entries. `Repair::apply` compares it under the repair's lock, so an
+//! An event's revision is its number of audit entries. `EventRepair::apply` compares it under the repair's lock, so an
 //! outdated form changes nothing, and no table needs a version column. `retry_all` writes one entry for all events and
 //! does not change their revisions.
 
@@ -58,7 +58,7 @@ impl<'a> Audit<'a> {
     }
 }
 
-/// The change that a [`Repair`](super::Repair) makes.
+/// The change that a [`EventRepair`](super::EventRepair) makes.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Change {

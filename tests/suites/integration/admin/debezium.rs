@@ -8,7 +8,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         self, AdminError, Cleanup, CleanupError, Schema, debezium,
-        repair::{Change, Repair, Target},
+        repair::{Change, EventRepair, Target},
         unstable::{
             Severity, SlotState,
             events::{self, EventFilter, EventState},
@@ -93,7 +93,7 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     let event_id = db.log().await[0].event_id.parse().unwrap();
-    Repair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::RepairedEvents)));

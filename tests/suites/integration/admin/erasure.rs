@@ -11,7 +11,7 @@ use futures_util::FutureExt as _;
 use outbox_runtime::{
     admin::{
         self, AdminError, Cleanup, debezium, erasure,
-        repair::{Audit, Change, Repair, Target},
+        repair::{Audit, Change, EventRepair, Target},
         verify::Verify,
     },
     aggregate::{NotCancelSafe, SaveError, with_tenant},
@@ -183,7 +183,7 @@ impl Clinic {
     async fn repair(&self, event: &Envelope, change: Change) {
         let target = Target::Consumer("clinic");
         let id = event.context.event_id;
-        Box::pin(Repair::new(target, id, change).apply(&self.db.conn, QUOTING_AUDIT)).await.unwrap();
+        Box::pin(EventRepair::new(target, id, change).apply(&self.db.conn, QUOTING_AUDIT)).await.unwrap();
     }
 
     async fn parked_payloads(&self) -> Vec<Value> {
@@ -379,7 +379,7 @@ async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
     let relay = Box::pin(rejecting().start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
     let id = db.log().await[0].event_id.parse().unwrap();
-    Box::pin(Repair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
+    Box::pin(EventRepair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
     admit(&db, 2, &[1, 1]).await;
@@ -389,7 +389,7 @@ async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
     relay.stop().await.unwrap();
     let id = db.log().await[3].event_id.parse().unwrap();
     let change = replace(&admitted(2));
-    Box::pin(Repair::new(Target::Outbox, id, change).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
+    Box::pin(EventRepair::new(Target::Outbox, id, change).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
     let relay = Box::pin(long_lease_relay(&db.conn, Recorder::new()).start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 2).await;
     relay.stop().await.unwrap();
@@ -409,7 +409,7 @@ async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
     subscribe(&db, "clinic").await.unwrap();
     admit(&db, 1, &[1]).await;
     let id = super::fanout::quarantine(&db).await;
-    Box::pin(Repair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
+    Box::pin(EventRepair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
 
@@ -429,7 +429,7 @@ async fn replacement_does_not_hide_that_the_original_is_undecodable(db: TestDb) 
     admit(&db, 1, &[1]).await;
     db.run(&format!("UPDATE outbox_events SET payload = '{}'", json!({ "ward": SECRET }))).await;
     let id = super::fanout::quarantine(&db).await;
-    Box::pin(Repair::new(Target::Outbox, id, replace(&admitted(1))).apply(&db.conn, AUDIT)).await.unwrap();
+    Box::pin(EventRepair::new(Target::Outbox, id, replace(&admitted(1))).apply(&db.conn, AUDIT)).await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(db.log().await[1].payload["undecodable"], json!([id]));
 }
@@ -541,7 +541,7 @@ async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: 
 
     // The rejection of the erased event is kept, so that an operator can find its cause.
     let id = db.log().await[0].event_id.parse().unwrap();
-    Box::pin(Repair::new(Target::Outbox, id, Change::Retry).apply(&db.conn, AUDIT)).await.unwrap();
+    Box::pin(EventRepair::new(Target::Outbox, id, Change::Retry).apply(&db.conn, AUDIT)).await.unwrap();
     db.until(&format!("{quarantined} AND last_error LIKE '%invalid: %'"), 1).await;
     relay.stop().await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
@@ -1313,7 +1313,7 @@ async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
     clinic.consume(&events[1..], &["2 gap 0"]).await;
     let target = Target::Consumer("clinic");
     let marker = events[1].context.event_id;
-    let result = Repair::new(target, marker, Change::Discard).apply(&clinic.db.conn, AUDIT).await;
+    let result = EventRepair::new(target, marker, Change::Discard).apply(&clinic.db.conn, AUDIT).await;
     clinic.consume(&events[..1], &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
     assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 1, .. })), "{result:?}");
@@ -1351,7 +1351,7 @@ async fn skipped_marker_leaves_no_response(kind: Kind) {
     Box::pin(clinic.run(consumer(), &events, &["2 quarantined 1"])).await;
     let target = Target::Consumer("clinic");
     let marker = events[1].context.event_id;
-    Repair::new(target, marker, Change::Skip).apply(&clinic.db.conn, RETRY).await.unwrap();
+    EventRepair::new(target, marker, Change::Skip).apply(&clinic.db.conn, RETRY).await.unwrap();
     Box::pin(clinic.run(consumer(), &[], &[])).await;
     assert_eq!(clinic.steps().await, 1);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);

@@ -7,7 +7,7 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, RetryPolicy, Tx,
     admin::{
         self, Cleanup, Consumption,
-        repair::{Change, Repair, Target},
+        repair::{Change, EventRepair, Target},
         unstable::Severity,
         verify::{Action, Verdict, Verify},
     },
@@ -120,7 +120,7 @@ async fn each_consumer_is_verified_and_repaired_by_its_own_side(db: TestDb) {
     register(&db, "billing").await;
     let _ = open(&db, 1, 2).await;
     let skipped = quarantine(&db).await;
-    within(Repair::new(Target::Outbox, skipped, Change::Skip).apply(&db.conn, AUDIT)).await.unwrap();
+    within(EventRepair::new(Target::Outbox, skipped, Change::Skip).apply(&db.conn, AUDIT)).await.unwrap();
     db.run("UPDATE outbox_subscriptions SET next_position = (SELECT max(next_position) FROM outbox_feed)").await;
 
     let remote = Verify::new(db.conn.clone(), "remote").outbox(db.conn.clone()).wait(Duration::ZERO).assume_drained();
@@ -147,7 +147,7 @@ async fn redelivery_to_the_feed_ignores_holds_and_repairs(db: TestDb) {
     let to_feed = within(Replay::publish(db.conn.clone(), Selection::all(), bus(&db)).run()).await.unwrap();
     assert_eq!((to_feed.sent, to_feed.held.len()), (2, 0));
 
-    within(Repair::new(Target::Outbox, held, Change::Skip).apply(&db.conn, AUDIT)).await.unwrap();
+    within(EventRepair::new(Target::Outbox, held, Change::Skip).apply(&db.conn, AUDIT)).await.unwrap();
     let published = Selection::all().published_since(DateTime::UNIX_EPOCH);
     assert_eq!(published.count(&db.conn).await.unwrap(), 0);
     for flag in ["--dry-run", "--yes"] {

@@ -14,7 +14,7 @@ use outbox_runtime::{
     Consumer, Delivery, HandlerError, Projection, RetryPolicy, Tx,
     admin::{
         self, AdminError,
-        repair::{Change, Repair, Target},
+        repair::{Change, EventRepair, Target},
         verify::{Action, Verdict, Verify},
     },
     consumer::{ConsumerBuilder, effects::Effects},
@@ -146,7 +146,7 @@ async fn skipped_event_is_counted_and_can_run_out_of_order(db: TestDb) {
     let (ids, live) = shop(&db, 1, 3).await;
     run_and_stop(old_release(&db).on(reject).retries(RetryPolicy::default().max_attempts(1)), &live).await;
     let skipped = live[1].context.event_id;
-    Repair::new(Target::Consumer("billing"), skipped, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(Target::Consumer("billing"), skipped, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     run_parked(&db, new_release(&db)).await;
     assert_report(&verify(&db).await, Verdict::Lost, &["1 skipped"]);
 

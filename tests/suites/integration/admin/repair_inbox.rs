@@ -9,7 +9,7 @@ use outbox_runtime::{
     Consumer, Delivery, RetryPolicy, Tx,
     admin::{
         AdminError,
-        repair::{self, Audit, Change, Reason, Repair, RepairFilter, Replacement, Target},
+        repair::{self, Audit, Change, EventRepair, Reason, RepairFilter, Replacement, Target},
     },
 };
 use outbox_test_support::{
@@ -81,14 +81,14 @@ async fn quarantined_event_is_listed_and_retried(db: TestDb) {
     assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
     assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
     // An event that is only blocked by an earlier one cannot be repaired.
-    let result = Repair::new(BILLING, second, Change::Retry).apply(&db.conn, RETRY).await;
+    let result = EventRepair::new(BILLING, second, Change::Retry).apply(&db.conn, RETRY).await;
     assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
 
     is_fixed.store(true, Ordering::SeqCst);
-    Repair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     until(&mut status, |status| status.applied == 2).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    let result = Repair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await;
+    let result = EventRepair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await;
     assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
 }
 
@@ -117,14 +117,14 @@ async fn replace_keeps_event_id_and_records_original(db: TestDb) {
     let result = Replacement::from_json("ledger.added", 1, &json!({ "amount": "x" }));
     assert!(matches!(result, Err(AdminError::Undecodable(_))), "{result:?}");
     let blank = Audit::new(AUDIT.actor, " ");
-    let result = Repair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
+    let result = EventRepair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
         .apply(&db.conn, blank)
         .await;
     assert!(matches!(result, Err(AdminError::InvalidAudit)), "{result:?}");
     assert_eq!(db.rows("consumer_repairs").await, 0);
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
-    Repair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
+    EventRepair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -144,7 +144,7 @@ async fn replace_keeps_event_id_and_records_original(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
     let Fixture { first, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
-    Repair::new(BILLING, first, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(BILLING, first, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 1).await;
     assert_eq!(effects(&db.conn, "a").await, [2]);
     assert_eq!(last_sequence(&db.conn, "a").await, Some(2));
@@ -155,20 +155,20 @@ async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn accept_gap_unblocks_later_events(db: TestDb) {
     let Fixture { first, is_fixed, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
-    let result = Repair::new(Target::Consumer("billing"), first, Change::AcceptGap).apply(&db.conn, AUDIT).await;
+    let result = EventRepair::new(Target::Consumer("billing"), first, Change::AcceptGap).apply(&db.conn, AUDIT).await;
     assert!(matches!(result, Err(AdminError::NoGap(_))), "{result:?}");
     is_fixed.store(true, Ordering::SeqCst);
-    Repair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     until(&mut status, |status| status.applied == 2).await;
 
     let late = event("a", 5);
     broker.settle(&late).await;
     broker.settle(&event("a", 6)).await;
     // Skipping would not help: the skip marker would also wait for sequence 3.
-    let result = Repair::new(BILLING, late.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await;
+    let result = EventRepair::new(BILLING, late.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await;
     assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 3, .. })), "{result:?}");
     assert_eq!(parked(&db.conn, "a").await, ["5 gap 0", "6 behind_parked 0"]);
-    Repair::new(Target::Consumer("billing"), late.context.event_id, Change::AcceptGap)
+    EventRepair::new(Target::Consumer("billing"), late.context.event_id, Change::AcceptGap)
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -181,12 +181,13 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
     broker.settle(&missing).await;
     assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
     let id = missing.context.event_id;
-    let result =
-        Repair::new(BILLING, id, outbox_test_support::replace(&LedgerAdded { amount: 7 })).apply(&db.conn, AUDIT).await;
+    let result = EventRepair::new(BILLING, id, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
+        .apply(&db.conn, AUDIT)
+        .await;
     assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
-    let result = Repair::new(BILLING, id, Change::Retry).apply(&db.conn, RETRY).await;
+    let result = EventRepair::new(BILLING, id, Change::Retry).apply(&db.conn, RETRY).await;
     assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
-    Repair::new(BILLING, id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(BILLING, id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     assert!(parked(&db.conn, "a").await.is_empty());
     broker.settle(&missing).await;
     assert!(parked(&db.conn, "a").await.is_empty());
@@ -197,14 +198,14 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
 async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
     db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
-    let result = Repair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
+    let result = EventRepair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
         .apply(&db.conn, AUDIT)
         .await;
     assert!(matches!(result, Err(AdminError::Corrupt(_))), "{result:?}");
     let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
     assert_eq!(listed[0].event_id, first);
     assert!(repair::envelope(&db.conn, BILLING, first).await.unwrap().is_none());
-    Repair::new(BILLING, first, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(BILLING, first, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 1).await;
 
     broker.settle(&event_of("ledger.unknown_to_all", 1, "b", 1)).await;
@@ -217,7 +218,7 @@ async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let change = outbox_test_support::replace(&LedgerAdded { amount: 7 });
     let checked = repair::check(&db.conn, BILLING, event.event_id, &change).await;
     assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
-    let result = Repair::new(BILLING, event.event_id, change).apply(&db.conn, AUDIT).await;
+    let result = EventRepair::new(BILLING, event.event_id, change).apply(&db.conn, AUDIT).await;
     assert!(matches!(result, Err(AdminError::TypeMismatch { .. })), "{result:?}");
 }
 
@@ -234,11 +235,12 @@ async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
         broker.settle(delivery).await;
     }
     // Accepting a gap before sequence 10 would lose the parked sequence 9.
-    let result =
-        Repair::new(Target::Consumer("billing"), ten.context.event_id, Change::AcceptGap).apply(&db.conn, AUDIT).await;
+    let result = EventRepair::new(Target::Consumer("billing"), ten.context.event_id, Change::AcceptGap)
+        .apply(&db.conn, AUDIT)
+        .await;
     assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
     assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
-    Repair::new(Target::Consumer("billing"), nine.context.event_id, Change::AcceptGap)
+    EventRepair::new(Target::Consumer("billing"), nine.context.event_id, Change::AcceptGap)
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -263,16 +265,16 @@ async fn either_event_of_a_sequence_conflict_can_be_skipped(db: TestDb) {
         }
         assert_eq!(parked(&db.conn, &aggregate).await.len(), 3);
         let [skipped, kept] = if skips_first { [&first, &second] } else { [&second, &first] };
-        Repair::new(BILLING, skipped.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+        EventRepair::new(BILLING, skipped.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
         // A redelivery of the skipped event is not parked again.
         broker.settle(skipped).await;
         assert_eq!(parked(&db.conn, &aggregate).await.len(), 2);
         assert_eq!(effects(&db.conn, &aggregate).await, [4]);
         let kept = kept.context.event_id;
         if skips_first {
-            Repair::new(BILLING, kept, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+            EventRepair::new(BILLING, kept, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
         } else {
-            Repair::new(BILLING, kept, outbox_test_support::replace(&LedgerAdded { amount: 5 }))
+            EventRepair::new(BILLING, kept, outbox_test_support::replace(&LedgerAdded { amount: 5 }))
                 .apply(&db.conn, AUDIT)
                 .await
                 .unwrap();

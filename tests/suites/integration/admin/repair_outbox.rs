@@ -4,7 +4,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{self, Audit, Repair, RepairFilter, Replacement, Target},
+        repair::{self, Audit, EventRepair, RepairFilter, Replacement, Target},
     },
     transport::PublishError,
 };
@@ -54,24 +54,26 @@ async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
     let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
     assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
     let raised = outbox_test_support::replace(&OrderRaised { by_cents: 1 });
-    let stale =
-        Repair::new(Target::Outbox, event_id, raised).expect_revision(event.revision + 1).apply(&db.conn, AUDIT).await;
+    let stale = EventRepair::new(Target::Outbox, event_id, raised)
+        .expect_revision(event.revision + 1)
+        .apply(&db.conn, AUDIT)
+        .await;
     assert!(matches!(stale, Err(AdminError::Changed(_))), "{stale:?}");
-    let other = Repair::new(Target::Outbox, event_id, placed).apply(&db.conn, AUDIT).await;
+    let other = EventRepair::new(Target::Outbox, event_id, placed).apply(&db.conn, AUDIT).await;
     assert!(matches!(other, Err(AdminError::TypeMismatch { .. })), "{other:?}");
     let invalid = json!({ "by_cents": "x" });
     let undecodable = Replacement::from_json("order.raised", 1, &invalid);
     assert!(matches!(undecodable, Err(AdminError::Undecodable(_))), "{undecodable:?}");
     let no_actor =
-        Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, Audit::new("", "x")).await;
+        EventRepair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, Audit::new("", "x")).await;
     assert!(matches!(no_actor, Err(AdminError::InvalidAudit)), "{no_actor:?}");
-    let unknown = Repair::new(Target::Outbox, Uuid::now_v7(), repair::Change::Retry).apply(&db.conn, RETRY).await;
+    let unknown = EventRepair::new(Target::Outbox, Uuid::now_v7(), repair::Change::Retry).apply(&db.conn, RETRY).await;
     assert!(matches!(unknown, Err(AdminError::NotHeld(_))), "{unknown:?}");
     let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!(still_held, held, "a failed repair must change nothing");
     assert_eq!(db.rows("outbox_repairs").await, 0);
 
-    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+    EventRepair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -94,13 +96,13 @@ async fn audit_rows_outlive_the_event(db: TestDb) {
     let relay = relay_with_retention(&db, publisher.clone(), SHORTEST).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 13 }))
+    EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 13 }))
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
     relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
     let second_audit = Audit::new("bob", "twice unlucky");
-    Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, second_audit).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, second_audit).await.unwrap();
     publisher.recorder.wait_for(16).await;
     db.until("SELECT count(*) FROM outbox_events", 0).await;
     relay.stop().await.unwrap();
@@ -126,11 +128,11 @@ async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
     let unlinked = Replacement::from_json("order.forgotten", 1, &json!({}));
     assert!(matches!(unlinked, Err(AdminError::UnknownType(_))), "{unlinked:?}");
-    let typed = Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+    let typed = EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
         .apply(&db.conn, AUDIT)
         .await;
     assert!(matches!(typed, Err(AdminError::TypeMismatch { .. })), "{typed:?}");
-    Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     publisher.recorder.wait_for(16).await;
     let log = publisher.recorder.log();
     assert_eq!(
@@ -153,11 +155,12 @@ async fn event_missing_from_log_can_be_skipped(db: TestDb) {
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    let replaced = Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
-        .apply(&db.conn, AUDIT)
-        .await;
+    let replaced =
+        EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+            .apply(&db.conn, AUDIT)
+            .await;
     assert!(matches!(replaced, Err(AdminError::NotInLog(_))), "{replaced:?}");
-    Repair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     publisher.recorder.wait_for(16).await;
     assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
     let marker = publisher.recorder.log().remove(13);
@@ -178,13 +181,12 @@ async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
     let intact = saved.events[2].event_id;
     db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_sequence = 2").await;
 
-    let refused = Repair::new(Target::Outbox, intact, repair::Change::Skip).apply(&db.conn, AUDIT).await;
+    let refused = EventRepair::new(Target::Outbox, intact, repair::Change::Skip).apply(&db.conn, AUDIT).await;
     assert!(matches!(refused, Err(AdminError::NotHeld(_))), "{refused:?}");
     let found = repair::find(&db.conn, Target::Outbox, corrupt).await.unwrap().unwrap();
     repair::check(&db.conn, Target::Outbox, corrupt, &repair::Change::Skip).await.unwrap();
-    let revision = Some(found.revision);
-    Repair::new(Target::Outbox, corrupt, repair::Change::Skip)
-        .expect_revision(revision)
+    EventRepair::new(Target::Outbox, corrupt, repair::Change::Skip)
+        .expect_revision(found.revision)
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -251,11 +253,11 @@ async fn repair_does_not_affect_another_database(db_a: TestDb) {
     }
     let before = repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap();
     let event_id = repair::list(&db_a.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    let result = Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+    let result = EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
         .apply(&db_b.conn, AUDIT)
         .await;
     assert!(matches!(result, Err(AdminError::NotHeld(_))), "{result:?}");
-    Repair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
+    EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
         .apply(&db_a.conn, AUDIT)
         .await
         .unwrap();

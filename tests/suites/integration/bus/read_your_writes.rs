@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     admin::{
         Consumption,
-        repair::{Change, Reason, Repair, Target},
+        repair::{Change, EventRepair, Reason, Target},
         wait_for_consumer,
     },
     consumer::permanent,
@@ -61,7 +61,7 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
     db.until("SELECT count(*) FROM consumer_parked", 2).await;
     assert_eq!(wait("strict", third, SHORT).await.unwrap(), Consumption::Parked(None));
 
-    Repair::new(Target::Consumer("strict"), second, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Consumer("strict"), second, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
     assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Skipped);
     assert_eq!(wait("strict", third, LONG).await.unwrap(), Consumption::Applied);
     for running in consumers {
@@ -82,7 +82,7 @@ async fn event_skipped_in_the_outbox_counts_as_applied_only_in_the_feed(db: Test
     publish_all(&db, broker.clone()).await;
     let skipped = raise(&db, &mut tally).await;
     hold_for_an_hour(&db, "true").await;
-    Repair::new(Target::Outbox, skipped, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, skipped, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
     publish_all(&db, broker.clone()).await;
 
     for (name, batch_size) in [("single-on-broker", 1), ("batched-on-broker", 10)] {

@@ -51,7 +51,7 @@ async fn short_lived_job_applies_its_backlog_and_due_timers(db: TestDb) {
     create_tables(&db).await;
     run_job(&db, billing(&db), "billing").await;
     for id in 1..=20 {
-        open(&db, id, 14).await;
+        drop(open(&db, id, 14).await);
         schedule(&db, 100 + id, Utc::now() - HOUR).await;
     }
     run_job(&db, billing(&db), "billing").await;
@@ -61,7 +61,7 @@ async fn short_lived_job_applies_its_backlog_and_due_timers(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn wait_covers_the_catch_up_of_a_consumer_that_starts_later(db: TestDb) {
     create_tables(&db).await;
-    open(&db, 1, 40).await;
+    drop(open(&db, 1, 40).await);
     move_all(&db).await;
     let error = time_out(&db, "billing").await;
     assert!(matches!(error, WaitError::NotSubscribed { .. }), "{error:?}");
@@ -78,11 +78,11 @@ async fn wait_covers_all_replicas_despite_traffic_and_the_backlog_of_a_relay(db:
     let replica = async || consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
     let _replicas = [replica().await, replica().await];
     for id in 1..=10 {
-        open(&db, id, 4).await;
+        drop(open(&db, id, 4).await);
     }
     let traffic = async {
         for id in 11..i64::MAX {
-            open(&db, id, 1).await;
+            drop(open(&db, id, 1).await);
             sleep(Duration::from_millis(30)).await;
         }
     };
@@ -101,7 +101,7 @@ async fn wait_covers_a_late_commit_but_not_an_open_transaction(db: TestDb) {
     wait(&db, "billing").await;
     let tx = db.begin().await;
     Tally::open(1, 0).save(&NotCancelSafe(&tx)).await.unwrap();
-    open(&db, 2, 1).await;
+    drop(open(&db, 2, 1).await);
     service.run_until(wait(&db, "billing")).await.unwrap();
     tx.commit().await.unwrap();
     let error = time_out(&db, "billing").await;
@@ -131,7 +131,7 @@ async fn wait_reports_parked_events(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn wait_continues_until_a_retry_succeeds(db: TestDb) {
     create_tables(&db).await;
-    open(&db, 1, 1).await;
+    drop(open(&db, 1, 1).await);
     let (recover, is_up) = tokio::sync::watch::channel(false);
     let handler = async move |event: TallyEvent, delivery: Delivery, tx: &Tx| {
         if !*is_up.borrow() {
@@ -158,7 +158,7 @@ async fn wait_continues_until_a_retry_succeeds(db: TestDb) {
 async fn wait_reports_a_consumer_that_is_stopped_paused_or_waiting(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
-    open(&db, 1, 1).await;
+    drop(open(&db, 1, 1).await);
     let unmoved = time_out(&db, "billing").await;
     move_all(&db).await;
     for error in [unmoved, time_out(&db, "billing").await] {
@@ -222,7 +222,7 @@ async fn wait_for_an_inbox_in_another_database_needs_the_outbox(db: TestDb) {
     MigrateOptions::default().inbox_only().run(&remote.conn).await.unwrap();
     create_tables(&db).await;
     create_tables(&remote).await;
-    open(&db, 1, 20).await;
+    drop(open(&db, 1, 20).await);
     let _instance = consumer(&remote.conn, "billing").start(bus(&db).source()).await.unwrap();
     wait_until_caught_up_with(&remote.conn, "billing", &db.conn, Duration::from_mins(1)).await.unwrap();
     assert_eq!(remote.rows("applied").await, 20);

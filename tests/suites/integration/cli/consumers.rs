@@ -212,7 +212,7 @@ except OSError:
 #[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "requires Python"]
 async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
-    use outbox_runtime::admin::repair::{self, Change, Repair, Target};
+    use outbox_runtime::admin::repair::{self, Change, EventRepair, Target};
     use tokio::io::AsyncReadExt as _;
 
     let consumer = Consumer::builder(db.conn.clone(), "billing")
@@ -237,7 +237,7 @@ async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
     let target = Target::Consumer("billing");
     let payload = serde_json::json!({ "amount": 7 });
     let replacement = repair::Replacement::unchecked("ledger.added", 1, &payload).unwrap();
-    Repair::new(target, id, Change::Replace(replacement)).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(target, id, Change::Replace(replacement)).apply(&db.conn, RETRY).await.unwrap();
     let output = String::from_utf8(within(skip.wait_with_output()).await.unwrap().stdout).unwrap();
     assert_eq!(repair::envelope(&db.conn, target, id).await.unwrap().unwrap().payload, payload, "{output}");
     assert!(output.contains("changed"), "{output}");

@@ -6,7 +6,7 @@ use outbox_runtime::{
     __private::test_hooks::advance_clock,
     admin::{
         self, Consumption,
-        repair::{Change, Repair, Target},
+        repair::{Change, EventRepair, Target},
     },
     consumer::{ConsumerError, OrderPolicy, permanent},
     event::SKIPPED_EVENT,
@@ -170,7 +170,7 @@ async fn skipped_failure_is_missed_but_a_skipped_conflict_is_not(db: TestDb) {
     for (aggregate, order) in [("ordered", OrderPolicy::Ordered), ("unordered", OrderPolicy::Ignore)] {
         let builder = billing(&db).order(order).on(async |_: Refunded, _: Delivery, _: &Tx| Err(permanent("closed")));
         let (consumer, mut broker) = start(builder).await;
-        let skip = |id| Repair::new(Target::Consumer("billing"), id, Change::Skip).apply(&db.conn, AUDIT);
+        let skip = |id| EventRepair::new(Target::Consumer("billing"), id, Change::Skip).apply(&db.conn, AUDIT);
         let failing = event_of("ledger.refunded", 1, aggregate, 1);
         broker.settle(&failing).await;
         broker.settle(&event(aggregate, 2)).await;

@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    admin::repair::{self, Audit, Change, Repair, Target},
+    admin::repair::{self, Audit, Change, EventRepair, Target},
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
@@ -143,7 +143,7 @@ async fn skipping_conflict_releases_blocked_events(db: TestDb) {
     }
     assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
     let audit = Audit::new("ada", "restored");
-    Repair::new(Target::Consumer("billing"), conflicting.context.event_id, Change::Skip)
+    EventRepair::new(Target::Consumer("billing"), conflicting.context.event_id, Change::Skip)
         .apply(&db.conn, audit)
         .await
         .unwrap();
@@ -165,7 +165,7 @@ async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
     until(&mut status, |status| status.applied == 3).await;
     db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
     let audit = Audit::new("ada", "lost");
-    Repair::new(Target::Consumer("billing"), late.context.event_id, Change::AcceptGap)
+    EventRepair::new(Target::Consumer("billing"), late.context.event_id, Change::AcceptGap)
         .apply(&db.conn, audit)
         .await
         .unwrap();

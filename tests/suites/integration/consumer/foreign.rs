@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use outbox_runtime::{
     Consumer, Delivery, DomainEvent, Envelope, Projection, Tx,
-    admin::repair::{self, Audit, Change, Repair, RepairFilter, Target},
+    admin::repair::{self, Audit, Change, EventRepair, RepairFilter, Target},
     consumer::{ConsumerStatus, OrderPolicy, RebuildError},
     event::{CloudEventError, CloudEvents},
 };
@@ -132,7 +132,7 @@ async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
     let skipped = foreign("skipped");
     broker.settle(&skipped).await;
     let audit = Audit::new("ada", "sent by mistake");
-    Repair::new(BILLING, skipped.context.event_id, Change::Skip).apply(&db.conn, audit).await.unwrap();
+    EventRepair::new(BILLING, skipped.context.event_id, Change::Skip).apply(&db.conn, audit).await.unwrap();
     for id in ["1", "2", "1", "skipped"] {
         broker.settle(&foreign(id)).await;
     }

@@ -4,7 +4,7 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     admin::{
         AdminError,
-        repair::{Audit, Change, Repair, Target},
+        repair::{Audit, Change, EventRepair, Target},
     },
     consumer::OrderPolicy,
 };
@@ -33,11 +33,12 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
     assert_eq!(last_errors(&db.conn, "a").await[0], "received sequence 3, but sequence 2 is missing");
     let audit = Audit::new("ada", "lost");
-    let result =
-        Repair::new(Target::Consumer("billing"), three.context.event_id, Change::Skip).apply(&db.conn, audit).await;
+    let result = EventRepair::new(Target::Consumer("billing"), three.context.event_id, Change::Skip)
+        .apply(&db.conn, audit)
+        .await;
     assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 2, .. })), "{result:?}");
     // A retry is rejected again while the gap remains.
-    Repair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
+    EventRepair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
         .apply(&db.conn, RETRY)
         .await
         .unwrap();
@@ -52,14 +53,14 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 2)).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    Repair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
+    EventRepair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
         .apply(&db.conn, RETRY)
         .await
         .unwrap();
     // Events 3 and 4 are applied. Event 6 follows another gap.
     until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
     assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);
-    Repair::new(Target::Consumer("billing"), six.context.event_id, Change::AcceptGap)
+    EventRepair::new(Target::Consumer("billing"), six.context.event_id, Change::AcceptGap)
         .apply(&db.conn, audit)
         .await
         .unwrap();

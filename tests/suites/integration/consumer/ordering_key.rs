@@ -3,7 +3,7 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Envelope, Projection,
-    admin::repair::{self, Audit, Change, Repair, Target},
+    admin::repair::{self, Audit, Change, EventRepair, Target},
     consumer::{ConsumerState, ConsumerStatus, RebuildError},
     event::UNREADABLE_EVENT,
     replay::{Replay, Selection},
@@ -108,7 +108,7 @@ async fn skipping_a_corrupt_envelope_keeps_its_key(db: TestDb) {
     broker.settle(&first).await;
     db.run("UPDATE consumer_parked SET envelope = '{}'").await;
     broker.settle(&from_producer("shop", event("a", 2))).await;
-    Repair::new(BILLING, first.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(BILLING, first.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 1).await;
     assert_eq!(effects(&db.conn, "a").await, [2]);
 }

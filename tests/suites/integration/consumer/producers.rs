@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Consumer, Envelope,
-    admin::repair::{Audit, Change, Repair, Target},
+    admin::repair::{Audit, Change, EventRepair, Target},
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
@@ -40,13 +40,13 @@ async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db:
 
     let target = Target::Consumer("billing");
     let audit = Audit::new("ada", "sent by staging");
-    Repair::new(target, late.context.event_id, Change::Skip).apply(&db.conn, audit).await.unwrap();
+    EventRepair::new(target, late.context.event_id, Change::Skip).apply(&db.conn, audit).await.unwrap();
     db.until("SELECT count(*) FROM consumer_parked", 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
     assert_eq!(db.rows("ledger").await, 2);
 
-    Repair::new(target, first.context.event_id, Change::Retry).apply(&db.conn, audit).await.unwrap();
+    EventRepair::new(target, first.context.event_id, Change::Retry).apply(&db.conn, audit).await.unwrap();
     let (_broker, source) = Broker::new();
     tokio::spawn(billing().accept_producers(["shop", "staging"]).run(source));
     db.until("SELECT count(*) FROM consumer_parked", 0).await;

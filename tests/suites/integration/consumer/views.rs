@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Envelope,
-    admin::repair::{Audit, Repair, Target},
+    admin::repair::{Audit, EventRepair, Target},
     aggregate::NotCancelSafe,
     event::{COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError},
     prelude::*,
@@ -138,7 +138,7 @@ async fn older_event_is_quarantined_until_replaced_by_compatible_version(db: Tes
     assert!(last_errors(&db.conn, "a").await[0].contains("oldest supported version 2"));
 
     let target = Target::Consumer("billing");
-    Repair::new(target, old.context.event_id, replace(&Paid::default())).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(target, old.context.event_id, replace(&Paid::default())).apply(&db.conn, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 1).await;
 }
 
@@ -186,13 +186,16 @@ async fn published_header_matches_version_after_repair(db: TestDb) {
     let relay = long_lease_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
     within(relay.status().wait_for(|status| status.quarantined == 3)).await.unwrap();
 
-    Repair::new(Target::Outbox, stored[0].event_id, replace(&Paid::default())).apply(&db.conn, AUDIT).await.unwrap();
-    Repair::new(Target::Outbox, stored[1].event_id, replace(&Recent { amount: 1 }))
+    EventRepair::new(Target::Outbox, stored[0].event_id, replace(&Paid::default()))
+        .apply(&db.conn, AUDIT)
+        .await
+        .unwrap();
+    EventRepair::new(Target::Outbox, stored[1].event_id, replace(&Recent { amount: 1 }))
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
     let noted = Noted { amount: 1, note: None };
-    Repair::new(Target::Outbox, stored[2].event_id, replace(&noted)).apply(&db.conn, AUDIT).await.unwrap();
+    EventRepair::new(Target::Outbox, stored[2].event_id, replace(&noted)).apply(&db.conn, AUDIT).await.unwrap();
     recorder.wait_for(3).await;
     relay.stop().await.unwrap();
     let log = recorder.log();

@@ -79,7 +79,7 @@ pub async fn read_kafka(kafka: &Kafka) -> Journal {
             .map(|_| read(consumer.poll(TIMEOUT).expect("timed out before reaching the high watermark").unwrap()))
             .collect();
         // The reported high watermark may lag behind the last message.
-        while let Some(message) = consumer.poll_interval(Duration::from_secs(1)) {
+        while let Some(message) = consumer.poll(Duration::from_secs(1)) {
             journal.push(read(message.unwrap()));
         }
         journal

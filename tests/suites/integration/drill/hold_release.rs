@@ -10,7 +10,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope,
-    admin::repair::{self, Change, Repair, Target},
+    admin::repair::{self, Change, EventRepair, Target},
     relay::lane_of,
     transport::PublishError,
 };
@@ -75,7 +75,7 @@ async fn blocked_events_are_released_in_order_during_writes(db: TestDb) {
     is_rejecting.store(false, Ordering::SeqCst);
     let started = Instant::now();
     let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    Repair::new(Target::Outbox, head, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, head, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.recorder.wait_for(usize::try_from(blocked).unwrap()).await;
     let elapsed = started.elapsed();
     is_writing.store(false, Ordering::SeqCst);
@@ -117,7 +117,7 @@ async fn stale_read_after_hold_release_strands_no_events() {
     // The delayed read either saw the new event as blocked or ran before its commit. The next read must find it.
     tap.wait_for_withheld(1).await;
     let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-    Repair::new(Target::Outbox, head, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, head, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     until(&db, Duration::from_secs(10), "SELECT count(*) FROM outbox_holds", |holds| holds == 0).await;
     assert_eq!(publisher.recorder.sequences("1"), [1], "only the held event can be published without a read");
     tally.raise(1);

@@ -7,7 +7,7 @@ use std::{
 
 use outbox_runtime::{
     admin::{
-        repair::{self, Change, Reason, Repair, Target},
+        repair::{self, Change, EventRepair, Reason, Target},
         verify::Verdict,
     },
     aggregate::NotCancelSafe,
@@ -185,7 +185,7 @@ impl Pipeline {
             (Repair::Replace, EventType::Discounted) => replace(&Discounted { cents: REPLACED_CENTS }),
             (Repair::Replace, EventType::Launched) => replace(&Launched { cents: REPLACED_CENTS }),
         };
-        Box::pin(Repair::new(target, event_id, change).apply(&self.db.conn, AUDIT)).await.unwrap();
+        Box::pin(EventRepair::new(target, event_id, change).apply(&self.db.conn, AUDIT)).await.unwrap();
     }
 
     fn repaired(&self, repair: Repair) -> BTreeSet<Uuid> {

@@ -15,7 +15,7 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, EventSet, HandlerError, Payload as _, Projection, RetryPolicy, Service, Tx,
     admin::{
         self, Cleanup,
-        repair::{self, Audit, Change, Reason, Repair, Target},
+        repair::{self, Audit, Change, EventRepair, Reason, Target},
     },
     aggregate::Append as _,
     consumer::{
@@ -544,7 +544,7 @@ impl Pipeline {
     }
 
     async fn repair(&self, target: Target<'_>, event_id: Uuid, change: Change) {
-        Box::pin(Repair::new(target, event_id, change).apply(&self.db.conn, AUDIT)).await.unwrap();
+        Box::pin(EventRepair::new(target, event_id, change).apply(&self.db.conn, AUDIT)).await.unwrap();
     }
 
     fn lose_for(&self, role: Option<Role>) {

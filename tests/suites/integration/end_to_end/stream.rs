@@ -9,7 +9,7 @@ use outbox_runtime::{
     __private::test_hooks::advance_clock,
     admin::{
         self,
-        repair::{self, Audit, Change, Repair, RepairFilter, Target},
+        repair::{self, Audit, Change, EventRepair, RepairFilter, Target},
         unstable::{
             Severity,
             events::{self, EventFilter},
@@ -125,7 +125,7 @@ async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'parked'").await, 2);
 
     is_broken.store(false, Ordering::SeqCst);
-    Repair::new(Target::Outbox, stuck[0].event_id, Change::Skip)
+    EventRepair::new(Target::Outbox, stuck[0].event_id, Change::Skip)
         .apply(&db.conn, Audit::new("ada", "poison"))
         .await
         .unwrap();

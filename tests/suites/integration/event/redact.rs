@@ -6,7 +6,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{self, Audit, Repair, Target},
+        repair::{self, Audit, EventRepair, Target},
     },
     event::{DecodeError, EventDescriptor, redacted},
     prelude::*,
@@ -280,6 +280,6 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
     assert!(matches!(&result, Err(AdminError::Redacted(name)) if name == "documentNumber"), "{result:?}");
     let payload = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
     let change = replace_json("passport.shown", version, &payload);
-    Repair::new(Target::Consumer("border"), id, change).apply(&db.conn, audit).await.unwrap();
+    EventRepair::new(Target::Consumer("border"), id, change).apply(&db.conn, audit).await.unwrap();
     assert_eq!(within(received.recv()).await.unwrap(), "s3cr3t too");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     admin::{
         self, ConsumerProgress, WaitError,
-        repair::{Change, Reason, Repair, Target},
+        repair::{Change, EventRepair, Reason, Target},
     },
     consumer::ConsumerSettings,
     prelude::*,
@@ -56,7 +56,7 @@ pub async fn until_stopped(db: &TestDb, id: i64, expected: Reason) -> Uuid {
 }
 
 pub async fn repair_event(db: &TestDb, event_id: Uuid, change: Change) {
-    Box::pin(Repair::new(Target::Consumer("journal"), event_id, change).apply(&db.conn, AUDIT)).await.unwrap();
+    Box::pin(EventRepair::new(Target::Consumer("journal"), event_id, change).apply(&db.conn, AUDIT)).await.unwrap();
 }
 
 /// Waits until the projection has applied everything that is committed.

@@ -6,7 +6,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{Audit, Change, Repair, Target},
+        repair::{Audit, Change, EventRepair, Target},
     },
     testing::fault::{Fault, FaultPoint, arm},
     transport::{Destination, PublishError, Publisher},
@@ -90,9 +90,9 @@ async fn replacement_is_published_after_original_is_acknowledged(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
-    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+    EventRepair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -111,9 +111,9 @@ async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
-    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+    EventRepair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -132,11 +132,11 @@ async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(rejected()).unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
     responder.send(Err(PublishError::unavailable("down"))).unwrap();
     relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
-    Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+    EventRepair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
         .apply(&db.conn, AUDIT)
         .await
         .unwrap();
@@ -185,15 +185,16 @@ async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     relay.stop().await.unwrap();
     db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
-    let replaced = Repair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
-        .apply(&db.conn, AUDIT)
-        .await;
+    let replaced =
+        EventRepair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+            .apply(&db.conn, AUDIT)
+            .await;
     assert!(matches!(replaced, Err(AdminError::NotHeld(_))), "{replaced:?}");
-    let skipped = Repair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, AUDIT).await;
+    let skipped = EventRepair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, AUDIT).await;
     assert!(matches!(skipped, Err(AdminError::NotHeld(_))), "{skipped:?}");
     assert_eq!(db.rows("outbox_repairs").await, 0);
     // A retry still releases the blocked event.
-    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     publisher.recorder.wait_for(2).await;
     relay.stop().await.unwrap();
@@ -211,7 +212,7 @@ async fn repeated_hold_write_does_not_undo_repair(db: TestDb) {
     let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
     responder.send(Err(PublishError::rejected("no"))).unwrap();
     delay.reached().await;
-    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
         .await
         .expect("the event was not retried");

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use outbox_runtime::{
     RetryPolicy,
-    admin::repair::{self, Audit, Change, Repair, Target},
+    admin::repair::{self, Audit, Change, EventRepair, Target},
     transport::PublishError,
 };
 use outbox_test_support::{
@@ -168,10 +168,11 @@ async fn server_aborts_frozen_repair() {
     tap.block(Some("INSERT INTO outbox_repairs"));
     let audit = Audit::new("ada", "not wanted");
     let frozen =
-        tokio::spawn(async move { Repair::new(Target::Outbox, event_id, Change::Skip).apply(&pool, audit).await });
+        tokio::spawn(async move { EventRepair::new(Target::Outbox, event_id, Change::Skip).apply(&pool, audit).await });
     tap.wait_until(|statements| statements.iter().any(|sql| sql.contains("INSERT INTO outbox_repairs"))).await;
     let skipped =
-        tokio::time::timeout(TIMEOUT, Repair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, audit)).await;
+        tokio::time::timeout(TIMEOUT, EventRepair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, audit))
+            .await;
     skipped.expect("the hold stayed locked").unwrap();
     frozen.abort();
 }

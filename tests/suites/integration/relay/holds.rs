@@ -11,7 +11,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope, RetryPolicy,
-    admin::repair::{self, Change, Repair, Target},
+    admin::repair::{self, Change, EventRepair, Target},
     transport::{Destination, PublishError, Publisher},
 };
 use outbox_test_support::{
@@ -81,7 +81,7 @@ async fn failing_event_is_quarantined_and_blocks_later_events(db: TestDb) {
     .unwrap();
     publisher.recorder.wait_for(37).await;
     is_failing.store(false, Ordering::SeqCst);
-    Repair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.recorder.wait_for(42).await;
     assert_eq!(publisher.recorder.sequences(&bad), [1, 2, 3, 4, 5]);
     status.wait_for(|status| status.published == 42).await.unwrap();
@@ -154,7 +154,7 @@ async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
         emitted
     });
     is_failing.store(false, Ordering::SeqCst);
-    Repair::new(Target::Outbox, head.event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, head.event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     publisher.recorder.wait_for(1_500).await;
     stop.send_replace(true);
     let total = 1_500 + emitting.await.unwrap();

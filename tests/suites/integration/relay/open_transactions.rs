@@ -10,7 +10,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope, RetryPolicy,
-    admin::repair::{Audit, Change, Repair, Target},
+    admin::repair::{Audit, Change, EventRepair, Target},
     aggregate::NotCancelSafe,
     retention::{CleanupConfig, Retention},
     transport::PublishError,
@@ -87,11 +87,11 @@ async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
     let audit = Audit::new("ada", "not wanted");
     for (aggregate, event) in events {
         if aggregate == ids[3] {
-            with_timeout("skip", Repair::new(Target::Outbox, event, Change::Skip).apply(&db.conn, audit))
+            with_timeout("skip", EventRepair::new(Target::Outbox, event, Change::Skip).apply(&db.conn, audit))
                 .await
                 .unwrap();
         } else {
-            with_timeout("retry", Repair::new(Target::Outbox, event, Change::Retry).apply(&db.conn, RETRY))
+            with_timeout("retry", EventRepair::new(Target::Outbox, event, Change::Retry).apply(&db.conn, RETRY))
                 .await
                 .unwrap();
         }

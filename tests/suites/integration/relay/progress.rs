@@ -6,7 +6,7 @@ use outbox_runtime::{
     Envelope, Relay,
     admin::{
         self,
-        repair::{Audit, Change, Repair, Target},
+        repair::{Audit, Change, EventRepair, Target},
         unstable::{Severity, events},
     },
     event::SKIPPED_EVENT,
@@ -140,7 +140,10 @@ async fn lone_unavailable_event_shows_its_error_and_can_be_skipped(db: TestDb) {
     assert!(event.error.unwrap().contains("404 Not Found"));
     assert_eq!(db.count("SELECT count(*) FROM outbox_holds WHERE attempt_count > 0").await, 0);
 
-    Repair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, Audit::new("ada", "obsolete")).await.unwrap();
+    EventRepair::new(Target::Outbox, event_id, Change::Skip)
+        .apply(&db.conn, Audit::new("ada", "obsolete"))
+        .await
+        .unwrap();
     publisher.recorder.wait_for(3).await;
     assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2, 3]);
     relay.stop().await.unwrap();
@@ -166,7 +169,7 @@ async fn nine_unavailable_events_show_their_errors_and_can_be_skipped(db: TestDb
     for event_id in failed.ids().into_iter().collect::<BTreeSet<_>>() {
         let (event, _) = events::find(&db.conn, event_id).await.unwrap().unwrap();
         assert!(event.error.unwrap().contains("404 Not Found"));
-        Repair::new(Target::Outbox, event_id, Change::Skip)
+        EventRepair::new(Target::Outbox, event_id, Change::Skip)
             .apply(&db.conn, Audit::new("ada", "obsolete"))
             .await
             .unwrap();

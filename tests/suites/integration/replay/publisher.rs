@@ -12,7 +12,7 @@ use outbox_runtime::{
     Envelope, RetryPolicy, Tx,
     admin::{
         Cleanup,
-        repair::{Audit, Change, Repair, Target},
+        repair::{Audit, Change, EventRepair, Target},
     },
     aggregate::NotCancelSafe,
     event::REDELIVERY_HEADER,
@@ -233,7 +233,10 @@ async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
     assert_eq!(outcome.sent, 3);
     // After the repair, a replay sends the replacement.
     let audit = Audit::new("ada", "unlucky");
-    Repair::new(Target::Outbox, held, replace(&OrderRaised { by_cents: 12 })).apply(&db.conn, audit).await.unwrap();
+    EventRepair::new(Target::Outbox, held, replace(&OrderRaised { by_cents: 12 }))
+        .apply(&db.conn, audit)
+        .await
+        .unwrap();
     let after_repair = Recorder::new();
     let outcome = Replay::publish(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
     relay.stop().await.unwrap();
@@ -263,7 +266,7 @@ async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
     let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
     assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
     // After a repair, the replay waits for the event regardless of the hold's age.
-    Repair::new(Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap(), Change::Retry)
+    EventRepair::new(Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap(), Change::Retry)
         .apply(&db.conn, RETRY)
         .await
         .unwrap();

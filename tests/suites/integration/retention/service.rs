@@ -7,7 +7,7 @@ use outbox_runtime::{
     admin::{self, Cleanup, CleanupError, unstable::Severity},
     retention::Retention,
     testing::LocalBus,
-    transport::{DatabaseBus, Source as _},
+    transport::Source as _,
 };
 use outbox_test_support::{
     TestDb,

@@ -6,7 +6,7 @@ use outbox_runtime::{
     __private::test_hooks::advance_clock,
     Payload as _,
     admin::{
-        repair::{Audit, Change, Repair, Target},
+        repair::{Audit, Change, EventRepair, Target},
         sagas,
     },
     event::CAUSATION_HEADER,
@@ -92,7 +92,7 @@ async fn parked_reply_holds_the_timeout_until_it_is_resolved(db: TestDb) {
     wait_for(&db.conn, 2, "running ship").await;
     let audit = Audit::new("ada", "ticket 7");
     let malformed = replies[2].context.event_id;
-    Repair::new(Target::Consumer("shop"), malformed, Change::Skip).apply(&db.conn, audit).await.unwrap();
+    EventRepair::new(Target::Consumer("shop"), malformed, Change::Skip).apply(&db.conn, audit).await.unwrap();
     sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Abort, audit).await.unwrap();
     wait_for(&db.conn, 1, "compensating charge").await;
     db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 0).await;
@@ -136,7 +136,7 @@ async fn operator_can_start_a_used_key_with_a_delayed_event(db: TestDb) {
     assert_eq!(db.rows("consumer_parked").await, 1);
     let audit = Audit::new("ada", "it was held");
     let event_id = held.context.event_id;
-    Repair::new(Target::Consumer("shop"), event_id, Change::Retry).apply(&db.conn, audit).await.unwrap();
+    EventRepair::new(Target::Consumer("shop"), event_id, Change::Retry).apply(&db.conn, audit).await.unwrap();
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     assert_eq!(sent(&db, 1).await[2..], [ReserveStock::TYPE]);
 }

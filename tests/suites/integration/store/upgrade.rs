@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Consumer, Delivery, RetryPolicy, Tx,
-    admin::repair::{self, Change, Repair, Target},
+    admin::repair::{self, Change, EventRepair, Target},
     relay::lane_of,
     testing::LocalBus,
 };
@@ -124,7 +124,7 @@ async fn drain_outbox(db: &TestDb) {
     assert_eq!(recorder.sequences("poison"), Vec::<i64>::new());
     let quarantined = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!((quarantined.len(), quarantined[0].event_id.to_string()), (1, id(9)));
-    Repair::new(Target::Outbox, quarantined[0].event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, quarantined[0].event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     recorder.wait_for(12).await;
     for (aggregate, expected) in [
         ("plain", vec![2, 3]),

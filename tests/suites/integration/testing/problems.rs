@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::Utc;
 use outbox_runtime::{
-    admin::repair::{Change, Repair, Target},
+    admin::repair::{Change, EventRepair, Target},
     consumer::permanent,
     now,
     prelude::*,
@@ -27,7 +27,7 @@ use super::fixture::*;
 async fn repair_last(db: &TestDb, trace: &Trace, change: Change) {
     let failed = trace.deliveries().into_iter().rfind(|delivery| delivery.error.is_some()).unwrap();
     let target = Target::Consumer(&failed.consumer);
-    Box::pin(Repair::new(target, failed.event.context.event_id, change).apply(&db.conn, RETRY)).await.unwrap();
+    Box::pin(EventRepair::new(target, failed.event.context.event_id, change).apply(&db.conn, RETRY)).await.unwrap();
 }
 
 async fn reject_second(event: Opened, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {

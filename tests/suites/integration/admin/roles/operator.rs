@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Projection, RetryPolicy, Tx, admin,
     admin::{
         Cleanup, IDEMPOTENCY_KEY_RETENTION, Sampler, delete_expired_idempotency_keys, erasure,
-        repair::{self, Audit, Change, Repair, RepairFilter, Target},
+        repair::{self, Audit, Change, EventRepair, RepairFilter, Target},
         unstable::{Severity, events},
     },
     replay::{Replay, Selection},
@@ -48,22 +48,22 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     within(status.wait_for(|status| status.quarantined == 5)).await.unwrap();
     assert_eq!(admin::unstable::backlog(db).await.unwrap().quarantined, 5);
     let held = repair::list(db, Target::Outbox, None, 10).await.unwrap();
-    Repair::new(Target::Outbox, held[0].event_id, Change::Retry).apply(db, RETRY).await.unwrap();
+    EventRepair::new(Target::Outbox, held[0].event_id, Change::Retry).apply(db, RETRY).await.unwrap();
     within(status.wait_for(|status| status.quarantined == 6)).await.unwrap();
-    Repair::new(Target::Outbox, held[1].event_id, replace(&OrderRaised { by_cents: 12 }))
+    EventRepair::new(Target::Outbox, held[1].event_id, replace(&OrderRaised { by_cents: 12 }))
         .apply(db, AUDIT)
         .await
         .unwrap();
-    Repair::new(Target::Outbox, held[2].event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+    EventRepair::new(Target::Outbox, held[2].event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
         .apply(db, AUDIT)
         .await
         .unwrap();
-    Repair::new(Target::Outbox, held[3].event_id, Change::Skip).apply(db, AUDIT).await.unwrap();
+    EventRepair::new(Target::Outbox, held[3].event_id, Change::Skip).apply(db, AUDIT).await.unwrap();
     within(status.wait_for(|status| status.published == 65 + 6)).await.unwrap();
     assert_eq!(repair::retry_all(db, Target::Outbox, &RepairFilter::default(), RETRY).await.unwrap(), 2);
     within(status.wait_for(|status| status.quarantined == 8)).await.unwrap();
-    Repair::new(Target::Outbox, held[0].event_id, Change::Skip).apply(db, AUDIT).await.unwrap();
-    Repair::new(Target::Outbox, held[4].event_id, Change::Skip).apply(db, AUDIT).await.unwrap();
+    EventRepair::new(Target::Outbox, held[0].event_id, Change::Skip).apply(db, AUDIT).await.unwrap();
+    EventRepair::new(Target::Outbox, held[4].event_id, Change::Skip).apply(db, AUDIT).await.unwrap();
     within(status.wait_for(|status| status.published == 75)).await.unwrap();
     relay.stop().await.unwrap();
     inspect(db).await;
@@ -126,13 +126,16 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
     assert!(!admin::unstable::attempts(db, "billing", a).await.unwrap().is_empty());
-    Repair::new(Target::Consumer("billing"), a, Change::Retry).apply(db, RETRY).await.unwrap();
-    Repair::new(Target::Consumer("billing"), b, replace(&OrderRaised { by_cents: 12 })).apply(db, AUDIT).await.unwrap();
-    Repair::new(Target::Consumer("billing"), c, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+    EventRepair::new(Target::Consumer("billing"), a, Change::Retry).apply(db, RETRY).await.unwrap();
+    EventRepair::new(Target::Consumer("billing"), b, replace(&OrderRaised { by_cents: 12 }))
         .apply(db, AUDIT)
         .await
         .unwrap();
-    Repair::new(Target::Consumer("billing"), d, Change::Skip).apply(db, AUDIT).await.unwrap();
+    EventRepair::new(Target::Consumer("billing"), c, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
+        .apply(db, AUDIT)
+        .await
+        .unwrap();
+    EventRepair::new(Target::Consumer("billing"), d, Change::Skip).apply(db, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 2 && status.quarantined == 5).await;
     assert_eq!(repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default(), RETRY).await.unwrap(), 1);
     until(&mut status, |status| status.quarantined == 6).await;
@@ -141,11 +144,17 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     broker.settle(&raised("e", 1, 1)).await;
     let third = raised("e", 3, 1);
     broker.settle(&third).await;
-    Repair::new(Target::Consumer("billing"), third.context.event_id, Change::AcceptGap).apply(db, AUDIT).await.unwrap();
+    EventRepair::new(Target::Consumer("billing"), third.context.event_id, Change::AcceptGap)
+        .apply(db, AUDIT)
+        .await
+        .unwrap();
     until(&mut status, |status| status.applied == 4).await;
     let second = raised("e", 2, 1);
     broker.settle(&second).await;
-    Repair::new(Target::Consumer("billing"), second.context.event_id, Change::Skip).apply(db, AUDIT).await.unwrap();
+    EventRepair::new(Target::Consumer("billing"), second.context.event_id, Change::Skip)
+        .apply(db, AUDIT)
+        .await
+        .unwrap();
     drop(broker);
     within(running).await.unwrap().unwrap();
     admin::start_consumer(db, "billing", StartFrom::Beginning, AUDIT).await.unwrap();

@@ -18,7 +18,7 @@ use outbox_runtime::{
     notify::Notifications,
     relay::RelayStatus,
     retention::{CleanupConfig, Retention},
-    transport::{DatabaseBus, PublishError},
+    transport::PublishError,
 };
 use outbox_test_support::{
     Kind, RETRY,

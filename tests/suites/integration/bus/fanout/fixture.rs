@@ -8,7 +8,7 @@ use std::{
 
 use outbox_runtime::{
     BoxError, Envelope, Relay, Service,
-    admin::repair::{Change, Repair, Target},
+    admin::repair::{Change, EventRepair, Target},
     transport::{Destination, PublishError, Publisher, Transport},
 };
 use outbox_test_support::{
@@ -113,7 +113,7 @@ pub async fn quarantine(db: &TestDb, id: i64) {
 /// Repairs the first event with this aggregate ID.
 pub async fn repair_for_relay(db: &TestDb, id: i64, change: Change) {
     let event_id = event_of(db, id).await;
-    within(Repair::new(Target::Outbox, event_id, change).apply(&db.conn, AUDIT)).await.unwrap();
+    within(EventRepair::new(Target::Outbox, event_id, change).apply(&db.conn, AUDIT)).await.unwrap();
 }
 
 /// Counts the positions of the feed. Unlike an inbox, this reveals an event that was moved twice.
