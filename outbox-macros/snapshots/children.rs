@@ -69,7 +69,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                         >>::table(::core::option::Option::None, &[]),
                     ])
                 };
-                ::outbox_runtime::__private::Table::root::<Self::Model>(&[], __fields)
+                ::outbox_runtime::__private::describe_root::<Self>(&[], __fields)
             })
     }
     fn __new(
@@ -120,26 +120,14 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
     }
     const __VERSION: ::core::option::Option<
         <Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column,
-    > = ::core::option::Option::Some(
-        <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::Revision,
-    );
-    fn __advance_version(
-        row: &mut Self::Row,
-        write: ::outbox_runtime::__private::Write,
-    ) -> ::core::result::Result<
-        ::outbox_runtime::__private::VersionCheck,
-        ::outbox_runtime::__private::WriteError,
-    > {
-        let expected = ::outbox_runtime::__private::next_version(
-            &mut row.revision,
-            write,
-        )?;
-        let check = <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-            &<<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::Revision,
-            expected,
+    > = {
+        let _ = |__model: &Self::Model| ::outbox_runtime::__private::check_version(
+            &__model.revision,
         );
-        ::core::result::Result::Ok(::core::option::Option::Some(check))
-    }
+        ::core::option::Option::Some(
+            <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::Revision,
+        )
+    };
 }
 ::outbox_runtime::__private::inventory::submit! {
     ::outbox_runtime::event::AggregateDescriptor::__new("cart", "cart",
@@ -318,14 +306,14 @@ impl Cart {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+    pub async fn load_optional<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
     > {
-        ::outbox_runtime::__private::find(db, id).await
+        ::outbox_runtime::__private::load_optional(db, id).await
     }
     /// Loads the first root that `query` selects, like `load`. The primary key breaks ties in the query's order.
     ///
@@ -371,6 +359,19 @@ impl Cart {
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the root like `read`, but returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_optional<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_optional(db, id).await
     }
     /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
     ///

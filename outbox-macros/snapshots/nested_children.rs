@@ -55,9 +55,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Board {
                         >>::table(::core::option::Option::Some("rank"), &[]),
                     ])
                 };
-                ::outbox_runtime::__private::Table::root::<
-                    Self::Model,
-                >(&["views"], __fields)
+                ::outbox_runtime::__private::describe_root::<Self>(&["views"], __fields)
             })
     }
     fn __new(
@@ -274,14 +272,14 @@ impl Board {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+    pub async fn load_optional<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
     > {
-        ::outbox_runtime::__private::find(db, id).await
+        ::outbox_runtime::__private::load_optional(db, id).await
     }
     /// Loads the first root that `query` selects, like `load`. The primary key breaks ties in the query's order.
     ///
@@ -327,6 +325,19 @@ impl Board {
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the root like `read`, but returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_optional<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_optional(db, id).await
     }
     /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
     ///

@@ -68,7 +68,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Account {
         TABLE
             .get_or_init(|| {
                 let __fields = { ::std::vec::Vec::from([]) };
-                ::outbox_runtime::__private::Table::root::<Self::Model>(&[], __fields)
+                ::outbox_runtime::__private::describe_root::<Self>(&[], __fields)
             })
     }
     fn __new(
@@ -90,26 +90,14 @@ impl ::outbox_runtime::aggregate::Aggregate for Account {
     }
     const __VERSION: ::core::option::Option<
         <Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column,
-    > = ::core::option::Option::Some(
-        <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::RowVersion,
-    );
-    fn __advance_version(
-        row: &mut Self::Row,
-        write: ::outbox_runtime::__private::Write,
-    ) -> ::core::result::Result<
-        ::outbox_runtime::__private::VersionCheck,
-        ::outbox_runtime::__private::WriteError,
-    > {
-        let expected = ::outbox_runtime::__private::next_version(
-            &mut row.row_version,
-            write,
-        )?;
-        let check = <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-            &<<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::RowVersion,
-            expected,
+    > = {
+        let _ = |__model: &Self::Model| ::outbox_runtime::__private::check_version(
+            &__model.row_version,
         );
-        ::core::result::Result::Ok(::core::option::Option::Some(check))
-    }
+        ::core::option::Option::Some(
+            <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::RowVersion,
+        )
+    };
 }
 ::outbox_runtime::__private::inventory::submit! {
     ::outbox_runtime::event::AggregateDescriptor::__new("account", "account",
@@ -288,14 +276,14 @@ impl Account {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+    pub async fn load_optional<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
     > {
-        ::outbox_runtime::__private::find(db, id).await
+        ::outbox_runtime::__private::load_optional(db, id).await
     }
     /// Loads the first root that `query` selects, like `load`. The primary key breaks ties in the query's order.
     ///
@@ -341,6 +329,19 @@ impl Account {
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the root like `read`, but returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_optional<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_optional(db, id).await
     }
     /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
     ///
@@ -571,7 +572,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Lock {
         TABLE
             .get_or_init(|| {
                 let __fields = { ::std::vec::Vec::from([]) };
-                ::outbox_runtime::__private::Table::root::<Self::Model>(&[], __fields)
+                ::outbox_runtime::__private::describe_root::<Self>(&[], __fields)
             })
     }
     fn __new(
@@ -593,23 +594,14 @@ impl ::outbox_runtime::aggregate::Aggregate for Lock {
     }
     const __VERSION: ::core::option::Option<
         <Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column,
-    > = ::core::option::Option::Some(
-        <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::Try,
-    );
-    fn __advance_version(
-        row: &mut Self::Row,
-        write: ::outbox_runtime::__private::Write,
-    ) -> ::core::result::Result<
-        ::outbox_runtime::__private::VersionCheck,
-        ::outbox_runtime::__private::WriteError,
-    > {
-        let expected = ::outbox_runtime::__private::next_version(&mut row.r#try, write)?;
-        let check = <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-            &<<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::Try,
-            expected,
+    > = {
+        let _ = |__model: &Self::Model| ::outbox_runtime::__private::check_version(
+            &__model.r#try,
         );
-        ::core::result::Result::Ok(::core::option::Option::Some(check))
-    }
+        ::core::option::Option::Some(
+            <<Self::Entity as ::outbox_runtime::__private::EntityTrait>::Column>::Try,
+        )
+    };
 }
 ::outbox_runtime::__private::inventory::submit! {
     ::outbox_runtime::event::AggregateDescriptor::__new("lock", "lock",
@@ -788,14 +780,14 @@ impl Lock {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+    pub async fn load_optional<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
     > {
-        ::outbox_runtime::__private::find(db, id).await
+        ::outbox_runtime::__private::load_optional(db, id).await
     }
     /// Loads the first root that `query` selects, like `load`. The primary key breaks ties in the query's order.
     ///
@@ -841,6 +833,19 @@ impl Lock {
         id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the root like `read`, but returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_optional<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_optional(db, id).await
     }
     /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
     ///
