@@ -217,10 +217,10 @@ impl fmt::Display for TableConflict {
             Self::PossibleRename { table, owner, name } => write!(
                 f,
                 "table `{table}` belongs to projection `{owner}`; if this is a rename, deploy \
-                 `stored_as(\"{owner}\")` and then run `outbox consumers remove {} --reason TEXT` to remove this \
+                 `stored_as(\"{owner}\")` and then run `outbox consumers remove {quoted} --reason TEXT` to remove this \
                  waiting entry. Otherwise use another table, or release this one by removing `{owner}` or rebuilding \
                  it without the table",
-                shell_word(name)
+                quoted = shell_word(name)
             ),
             Self::NotEmpty { table } => write!(
                 f,
