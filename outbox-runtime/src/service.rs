@@ -36,7 +36,10 @@ use crate::{
     retention::{CleanupConfig, LogRetention, Retention},
     store::{
         migrations::{check_outbox, has_outbox, pin_schemas},
-        outbox::{firing, mover, producer, subscriptions::feed_state},
+        outbox::{
+            firing, mover, producer,
+            subscriptions::{self, feed_state},
+        },
         stats::database,
     },
     telemetry::{Health, chain},
@@ -526,6 +529,7 @@ impl ServiceBuilder {
             return Err(ServiceError::InvalidConfig(problem.into()));
         }
         let db = self.components.outbox.clone();
+        let default_feed = db.clone().filter(|_| self.transport.is_none());
         let transport =
             self.transport.take().unwrap_or_else(|| Box::new(DatabaseBus::new(db.clone().unwrap_or_default())));
         match db {
@@ -541,6 +545,11 @@ impl ServiceBuilder {
         }
         for (consumer, source) in self.consumers {
             self.components.reserve_names(&consumer)?;
+            // A relay of this service may yet allow the feed beside its broker.
+            if let Some(db) = default_feed.as_ref().filter(|_| source.is_none() && self.components.relays.is_empty()) {
+                let name = consumer.first_name().to_owned();
+                Box::pin(check_default_transport(db, &name)).await?;
+            }
             let source = source.map_or_else(|| transport.source(consumer.first_name()), Ok);
             self.components.add_consumer(consumer, source.map_err(ServiceError::Transport)?);
         }
@@ -594,6 +603,19 @@ async fn check_feed(db: &DatabaseConnection) -> Result<(), ServiceError> {
     check_emitted_events()?;
     check_outbox(db).await?;
     Ok(mover::check_settings(db).await?)
+}
+
+/// Refuses a service that has lost its `transport` call. Its consumer would otherwise fail just after the start.
+async fn check_default_transport(db: &DatabaseConnection, consumer: &str) -> Result<(), ServiceError> {
+    // The consumer repeats these queries when it subscribes, and reports or retries their errors.
+    if let Ok(None) = subscriptions::find(db, consumer).await
+        && let Ok(Some(problem)) = subscriptions::find_broker(db).await
+    {
+        return Err(ServiceError::InvalidConfig(format!(
+            "`{consumer}` cannot read the database transport: {problem}, or select the broker with `transport`"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns whether `db` has an outbox. Waits during an outage, like the consumers of a service that has only an inbox.

@@ -369,6 +369,24 @@ async fn second_broker_and_missing_database_are_refused() {
 }
 
 #[tokio::test]
+async fn service_that_has_lost_its_broker_fails_to_start() {
+    struct Nats;
+    impl Publisher for Nats {
+        async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
+            Ok(())
+        }
+
+        fn destination(&self) -> Destination {
+            Destination::broker("NATS", None)
+        }
+    }
+    let db = TestDb::new(Kind::Sqlite).await;
+    Relay::builder(db.conn.clone(), Nats).start().await.unwrap().stop().await.unwrap();
+    let result = Service::builder(db.conn.clone()).consumer("billing", |consumer| consumer.on(accept)).start().await;
+    assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains("`transport`")), "{result:?}");
+}
+
+#[tokio::test]
 async fn transport_error_starts_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
     let builder = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap());
