@@ -95,7 +95,10 @@ pub enum WaitError {
         event_type: String,
     },
     /// No reader with this name has started, or it is a consumer that does not read the feed of the given database.
-    #[error("cannot wait for `{name}`: it has never started, or does not read the feed of this database")]
+    #[error(
+        "cannot wait for `{name}`: it has never started, or does not read the feed of this database; for a consumer on \
+         a broker, call `wait_for_consumer` with each event"
+    )]
     #[non_exhaustive]
     NotSubscribed {
         /// The requested name.
