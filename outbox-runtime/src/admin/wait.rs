@@ -70,7 +70,7 @@ pub enum WaitError {
         reason: String,
     },
     /// The reader is [paused](super::pause_consumer).
-    #[error("`{name}` has not caught up, because it is paused; run `outbox consumers resume`")]
+    #[error("`{name}` has not caught up, because it is paused; run `outbox consumers resume NAME --reason TEXT`")]
     #[non_exhaustive]
     Paused {
         /// The reader's name.

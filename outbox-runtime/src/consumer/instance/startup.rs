@@ -66,7 +66,12 @@ pub(crate) async fn check_order(instance: &Instance, feed: Option<&DatabaseConne
         return Ok(());
     }
     let refuse = |cause| Err(Halt::Fatal(ConsumerError::lacks_feed_order(cause)));
-    let Some(feed) = feed else { return refuse("a source other than the database transport") };
+    let Some(feed) = feed else {
+        let problem = "a projection cannot keep the order between aggregates with a source other than the database \
+                       transport; keep that transport, and add the broker with `publish_to`. If its handlers do not \
+                       need that order, call `order_by_aggregate` and pass each producer's database to `outbox`";
+        return Err(Halt::Fatal(ConsumerError::InvalidConfig(problem.into())));
+    };
     // Such an inbox could keep the results of events whose order the feed has lost in a crash.
     if !with_retry(instance, || database::is_same(&instance.db, feed)).await? {
         return refuse("an inbox outside the database of its transport");
