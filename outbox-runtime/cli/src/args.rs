@@ -1105,7 +1105,7 @@ pub(super) struct ReplayArgs {
     /// Filter by the aggregate's sequence numbers, including both ends
     #[arg(long, num_args = 2, action = clap::ArgAction::Set, value_names = ["FIRST", "LAST"], requires = "aggregate_id")]
     pub(super) sequences: Vec<i64>,
-    /// Filter by event type; ordered consumers may see the omitted events as gaps
+    /// Filter by event type; ordered consumers may see the other events as gaps
     #[arg(long, value_name = "TYPE")]
     pub(super) event_type: Option<String>,
     /// Select events published at or after this time, such as 2026-01-31T12:00:00Z

@@ -54,7 +54,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     }
     let plan = match command {
         Start { from: StartFrom::At(time), .. } => format!("start consumer `{name}` at {}", format_time(*time)),
-        Start { from: StartFrom::Now, .. } => format!("start consumer `{name}` now, omitting all earlier events"),
+        Start { from: StartFrom::Now, .. } => format!("start consumer `{name}` now, excluding all earlier events"),
         Start { .. } => format!("start consumer `{name}` at the beginning, processing all earlier events"),
         DropType { event_type, .. } => format!("let consumer `{name}` ignore `{event_type}` events"),
         Remove { delete_inbox: true, .. } => format!("remove consumer `{name}` and delete its inbox"),

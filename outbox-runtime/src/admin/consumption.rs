@@ -37,7 +37,7 @@ const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum Consumption {
     /// The consumer has committed the event.
     Applied,
-    /// The consumer had no handler for the event's type when it passed the event, or it omits the aggregate.
+    /// The consumer had no handler for the event's type when it passed the event, or it filters out the aggregate.
     Unhandled,
     /// The event was cancelled, discarded or dismissed, or was skipped in the outbox or for this consumer.
     Skipped,
@@ -100,7 +100,7 @@ pub async fn consumptions(
 /// An event that is older than the inbox's retention is [expired](Consumption::Expired) if the consumer is ordered and
 /// `db` can still read the event from the log. Otherwise nothing shows that it was passed, and the wait times out.
 ///
-/// An event of an aggregate that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) leaves no record.
+/// An event of an aggregate that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) leaves no record.
 /// It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If the
 /// log is in another database or is not readable, the wait times out.
 ///
@@ -141,7 +141,7 @@ pub async fn wait_for_consumer(
             && let Some(entry) =
                 with_timeout(limit(), Box::pin(quiet(registry::find_in(&ConnectionRef::pool(db), consumer)))).await?
         {
-            if with_timeout(limit(), Box::pin(quiet(lookup::is_omitted(db, &entry.record, event_id)))).await? {
+            if with_timeout(limit(), Box::pin(quiet(lookup::is_filtered(db, &entry.record, event_id)))).await? {
                 return Ok(Consumption::Unhandled);
             }
             can_stop = entry.record.keeps_feed_order();

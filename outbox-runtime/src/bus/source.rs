@@ -81,7 +81,7 @@ impl Source for DatabaseSource {
         Ok(())
     }
 
-    /// Counts the events of all aggregates, including those that the consumer omits.
+    /// Counts the events of all aggregates, including those that the consumer filters out.
     fn lag(&self) -> Option<LagFuture> {
         let db = self.db.clone();
         let subscription = self.subscription.as_ref()?.id;

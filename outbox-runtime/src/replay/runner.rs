@@ -52,7 +52,7 @@ pub(super) struct Runner {
     publisher: BoxPublisher,
     config: ReplayConfig,
     point: ResumePoint,
-    /// The number of each held sequence's first omitted event, by `<name>/<ID>`.
+    /// The number of each held sequence's first excluded event, by `<name>/<ID>`.
     held: BTreeMap<String, i64>,
     report: ReplayReport,
     shutdown: CancellationToken,
@@ -109,7 +109,7 @@ impl Runner {
                     table: "outbox_events",
                     found: format!("event {event_id}: {}", redacted_error(None, &telemetry::chain(&error))),
                 })?;
-                // A sequence stays omitted after its release, or its later events would follow a gap.
+                // A sequence stays excluded after its release, or its later events would follow a gap.
                 let key = event.context.ordering_key();
                 let held = self.held.get(&format!("{}/{}", key.name, key.id));
                 if held.is_none_or(|first| event.context.aggregate_sequence < *first) {
@@ -145,16 +145,16 @@ impl Runner {
                 read_at = Instant::now() + backoff.next();
             } else if states == previous {
                 // The states were the same before the read, so no repair has outdated the rows.
-                let mut omitted = BTreeSet::new();
+                let mut excluded = BTreeSet::new();
                 for state in states.into_iter().filter(|state| state.is_pending) {
                     let key = format!("{}/{}", state.sequence_name, state.sequence_id);
                     if let Entry::Vacant(entry) = self.held.entry(key) {
                         entry.insert(state.aggregate_sequence);
                         self.report.held.push((state.aggregate_type, state.aggregate_id, state.aggregate_sequence));
                     }
-                    omitted.insert(state.event_id);
+                    excluded.insert(state.event_id);
                 }
-                return Ok((rows, omitted));
+                return Ok((rows, excluded));
             }
             previous = states;
         }

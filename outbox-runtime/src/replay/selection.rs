@@ -51,7 +51,7 @@ impl Selection {
         self
     }
 
-    /// Filters by event type. Consumers that enforce ordering see the omitted events as gaps.
+    /// Filters by event type. Consumers that enforce ordering see the other events as gaps.
     pub fn event_type(mut self, event_type: impl Into<String>) -> Self {
         self.0.event_type = Some(event_type.into());
         self

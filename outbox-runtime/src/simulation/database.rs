@@ -46,7 +46,7 @@ pub(super) enum Kind {
     /// Its handler makes a call of this duration.
     Handled(Duration),
     Ignored,
-    Omitted,
+    Filtered,
 }
 
 pub(super) struct Event {
@@ -113,7 +113,7 @@ impl Database {
     pub(super) fn append(&mut self, aggregate: usize, kind: Kind) {
         let mut envelope = Envelope::new("changed", 1, serde_json::Value::Null);
         envelope.context.event_id = Uuid::from_u128(self.feed.len() as u128);
-        envelope.context.aggregate_type = if kind == Kind::Omitted { "other" } else { "order" }.into();
+        envelope.context.aggregate_type = if kind == Kind::Filtered { "other" } else { "order" }.into();
         envelope.context.aggregate_id = aggregate.to_string();
         let key = envelope.context.ordering_key().to_string();
         self.aggregates.entry(key.clone()).or_default().events.push(self.feed.len());
@@ -124,7 +124,7 @@ impl Database {
             slot: aggregate % SLOTS,
             appended_at: now(),
             applied_at: None,
-            is_finished: kind == Kind::Omitted,
+            is_finished: kind == Kind::Filtered,
             caller: None,
             calls: 0,
         });
@@ -140,7 +140,7 @@ impl Database {
             self.broker_start.is_some_and(|start| start + self.broker.lock().unwrap().len() == self.feed.len());
         self.record.stage == Stage::Live
             && (has_read_feed || has_read_broker)
-            && self.feed.iter().all(|one| one.applied_at.is_some() != (one.kind == Kind::Omitted))
+            && self.feed.iter().all(|one| one.applied_at.is_some() != (one.kind == Kind::Filtered))
     }
 
     pub(super) fn entry(&self, position: i64) -> Entry {

@@ -163,8 +163,8 @@ impl Turn<'_> {
     fn receive(&self, mut incoming: Incoming, waiting: &mut Waiting) -> Input {
         let index = index_of(&incoming.envelope);
         let token = Arc::new(());
-        // An ending turn keeps its omitted events for a last check.
-        if self.kind(index) != Kind::Omitted {
+        // An ending turn keeps its filtered events for a last check.
+        if self.kind(index) != Kind::Filtered {
             waiting.push((index, Arc::downgrade(&token)));
         }
         let acknowledge = incoming.acknowledger;
@@ -221,9 +221,9 @@ impl Turn<'_> {
                 Input::Polled(Polled { next_in: if due.is_empty() { SECOND * 2 } else { SECOND }, due, is_paused })
             })),
             Command::CheckRecord(_) => Some(process.query(|_| Box::new(record())).map(Input::Checked).boxed_local()),
-            Command::Omit(deliveries) => Some(Box::pin(async {
+            Command::Filter(deliveries) => Some(Box::pin(async {
                 deliveries.into_iter().for_each(UnackedDelivery::acknowledge_now);
-                Input::Omitted
+                Input::Filtered
             })),
             Command::Exit => None,
         }

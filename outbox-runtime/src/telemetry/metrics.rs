@@ -103,7 +103,7 @@ define_metrics! {
     CONSUMER_JOINED: Counter("outbox_consumer_mid_stream_joins_total", ["database", "consumer"]),
         "Aggregates that the consumer joined after their first event.";
 
-    CONSUMER_OMITTED: Counter("outbox_consumer_omitted_events_total", ["database", "consumer"]),
+    CONSUMER_BEFORE_START: Counter("outbox_consumer_before_start_events_total", ["database", "consumer"]),
         "Deliveries dropped because they precede a start or join, or repeat an event that the consumer has passed.";
 
     CONSUMER_CONFLICTS: Counter("outbox_consumer_sequence_conflicts_total", ["database", "consumer"]),

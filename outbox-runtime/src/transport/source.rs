@@ -165,7 +165,7 @@ pub struct ConsumerInfo {
     /// The time before which the consumer needs no events, because they precede its start or come from its logs.
     ///
     /// A source that creates or recreates the subscription should start at the first event published since this time,
-    /// even with [`StartFrom::Now`]. The consumer omits earlier events, but would have to read them.
+    /// even with [`StartFrom::Now`]. The consumer drops earlier events, but would have to read them.
     pub started_at: Option<DateTime<Utc>>,
     /// Set by the database transport. Unlike a method of [`Source`], this passes through every wrapper.
     #[cfg(feature = "_database")]

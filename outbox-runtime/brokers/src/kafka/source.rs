@@ -479,7 +479,7 @@ impl Client {
             }
             let next = match self.offset_at(topic, partition, started_at.timestamp_millis())? {
                 Some(next) => next,
-                // A broker without a time index finds nothing for any time. The consumer then omits the older events.
+                // A broker without a time index finds nothing for any time. The consumer then drops the older events.
                 None if self.offset_at(topic, partition, 0)?.is_some() => end,
                 None => first,
             };

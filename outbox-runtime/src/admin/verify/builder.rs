@@ -75,7 +75,7 @@ impl Verify {
     ///
     /// By default, all types are verified. But a topic that the consumer does not read looks like one that was lost
     /// completely, so add the types if the outbox has several destinations or [`Report::unread_types`] lists some.
-    /// Aggregates that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) are never verified or listed.
+    /// Aggregates that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) are never verified or listed.
     pub fn aggregate_type(mut self, name: impl Into<String>) -> Self {
         self.aggregate_types.insert(name.into());
         self

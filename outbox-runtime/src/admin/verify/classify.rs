@@ -40,7 +40,7 @@ pub(super) enum Finding {
     Undecided,
     /// The consumer needs the event, which can no longer arrive.
     Lost,
-    /// The consumer has omitted the event, or has joined after it.
+    /// The consumer has filtered out the event, or has joined after it.
     Unhandled,
     /// The evidence has been deleted.
     Expired,
@@ -56,7 +56,7 @@ pub(super) struct Reader<'a> {
     needs_all_types: bool,
     /// It does not need the events that were published before this time, even if they follow its start.
     joined_at: Option<DateTime<Utc>>,
-    /// It has omitted these sequences until this time.
+    /// It has filtered out these sequences until this time.
     added_at: Option<DateTime<Utc>>,
     settled: Option<DateTime<Utc>>,
     losses: Option<&'a BTreeMap<String, DateTime<Utc>>>,
@@ -101,7 +101,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the time up to which a log may have deleted handled events, or `None` if it has recorded no deletion.
     pub(super) fn log_cutoff(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> Option<DateTime<Utc>> {
-        // A type that was handled while these sequences were omitted belonged to other aggregates.
+        // A type that was handled while these sequences were filtered out belonged to other aggregates.
         let is_relevant = |name: &str, until: DateTime<Utc>| {
             let since = self.record.handles_since(name);
             since.is_some_and(|since| self.added_at.is_none_or(|added_at| since >= added_at || until > added_at))
@@ -139,17 +139,17 @@ impl<'a> Reader<'a> {
         };
         let is_early = self.record.start.is_some_and(|start| event.occurred_at < start)
             || self.joined_at.is_some_and(|at| !event.is_pending && event.published_at - at < START_MARGIN);
-        let is_omitted = self.added_at.is_some_and(|at| event.recorded_at <= at);
-        let fills_gap = is_ordered && self.needs_all_types && !is_passed && !is_omitted;
+        let is_filtered = self.added_at.is_some_and(|at| event.recorded_at <= at);
+        let fills_gap = is_ordered && self.needs_all_types && !is_passed && !is_filtered;
         let may_have_expired = !event.is_pending && inbox_cutoff.is_some_and(|cutoff| event.recorded_at < cutoff);
         if is_early || !(fills_gap || self.record.handles(&event.event_type)) {
             None
-        } else if may_have_expired && (is_passed || is_omitted) {
+        } else if may_have_expired && (is_passed || is_filtered) {
             (event.recorded_at > excused_until).then_some(Finding::Expired)
         } else if is_ordered && is_passed {
             Some(Finding::Unhandled)
         } else {
-            after_barrier(if is_omitted { Finding::Unhandled } else { Finding::Lost })
+            after_barrier(if is_filtered { Finding::Unhandled } else { Finding::Lost })
         }
     }
 }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn omitted_events_are_owed_only_if_handled_and_certainly_not_applied() {
+    fn filtered_events_are_owed_only_if_handled_and_certainly_not_applied() {
         let record = billing();
         let paid = logged("paid");
         let added = Reader { added_at: Some(day(2)), ..reader(&record) };

@@ -489,7 +489,7 @@ impl ConsumerBuilder {
     ///
     /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
     /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
-    /// restored. If a replay delivers them later, they are [omitted](ConsumerStatus::omitted). If they arrive live,
+    /// restored. If a replay delivers them later, they are [dropped](ConsumerStatus::before_start). If they arrive live,
     /// they are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the [order policy](Self::order).
     ///
     /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances

@@ -5,7 +5,7 @@
 //!
 //! A consumer cannot tell a late first event from one that predates its subscription, so joining mid-stream is an
 //! explicit way to resolve a gap. Unhandled events wait too: the missing event's type is unknown. A join stores the
-//! first number that the consumer owes, so that replays of earlier events are omitted and block nothing.
+//! first number that the consumer owes, so that replays of earlier events are dropped and block nothing.
 //! An accepted gap is not a join: its events were expected, so a live copy is a conflict until the inbox rows of its
 //! time have expired.
 //!
@@ -31,7 +31,7 @@ pub(crate) enum DeliveryDecision {
     /// The event is the head.
     AlreadyParked,
     /// The consumer does not need the event.
-    Omit,
+    BeforeStart,
     /// An unordered consumer may have applied this redelivery and deleted its inbox row since.
     MayHaveExpired,
     /// A different event has the same sequence.
@@ -71,7 +71,7 @@ pub(crate) fn joins_at(position: i64, first: Option<i64>, sequence: i64, joining
     let is_allowed = match joining {
         Joining::Never => false,
         Joining::AtStartInLog => first.is_none_or(|first| sequence <= first),
-        Joining::Anywhere | Joining::AtStart | Joining::AfterOmission => true,
+        Joining::Anywhere | Joining::AtStart | Joining::AfterFiltering => true,
     };
     is_allowed && position == 0 && sequence <= MAX_JOINED_SEQUENCE
 }
@@ -88,8 +88,8 @@ pub(crate) enum Joining {
     AtStart,
     /// The log decides, because a broker may lose or reorder the first events after the start.
     AtStartInLog,
-    /// The first arrival decides, because an earlier release or a rebuild has omitted the aggregate's events.
-    AfterOmission,
+    /// The first arrival decides, because an earlier release or a rebuild has filtered out the aggregate's events.
+    AfterFiltering,
 }
 
 /// How an event has reached the consumer.
@@ -135,7 +135,7 @@ impl Arrival {
         if first.is_some_and(|first| sequence < first) {
             // A live event that was only overtaken lowers the first number, or is a conflict once that is too late.
             let is_expected = match joining {
-                Joining::AfterOmission => true,
+                Joining::AfterFiltering => true,
                 Joining::AtStart | Joining::AtStartInLog => is_passed,
                 Joining::Never | Joining::Anywhere => false,
             };
@@ -159,13 +159,13 @@ pub(crate) fn decide(arrival: &Arrival) -> DeliveryDecision {
         return DeliveryDecision::Duplicate;
     }
     if arrival.precedes_first() {
-        return DeliveryDecision::Omit;
+        return DeliveryDecision::BeforeStart;
     }
     let may_be_forgotten = sequence <= position && evidence.may_have_expired && !(is_ordered && evidence.is_newer);
     match route {
         // A second catch-up repeats the whole log, which must not fill the quarantine.
         Route::CatchUp if may_be_forgotten => return DeliveryDecision::Duplicate,
-        Route::Repeated if may_be_forgotten && is_ordered => return DeliveryDecision::Omit,
+        Route::Repeated if may_be_forgotten && is_ordered => return DeliveryDecision::BeforeStart,
         Route::Repeated if may_be_forgotten => return DeliveryDecision::MayHaveExpired,
         _ if !is_ordered => return DeliveryDecision::Apply,
         Route::Live if may_be_forgotten && first <= Some(sequence) => return DeliveryDecision::Duplicate,
@@ -240,19 +240,19 @@ mod tests {
         let decision = |position, first, sequence| {
             decide(&Arrival { precedes_start: true, ..arrival(position, first, sequence, Joining::AtStartInLog) })
         };
-        assert_eq!(decision(0, None, 6), DeliveryDecision::Omit);
-        assert_eq!(decision(0, Some(5), 4), DeliveryDecision::Omit);
+        assert_eq!(decision(0, None, 6), DeliveryDecision::BeforeStart);
+        assert_eq!(decision(0, Some(5), 4), DeliveryDecision::BeforeStart);
         assert_eq!(decision(0, Some(5), 6), DeliveryDecision::Gap);
         assert_eq!(decision(5, Some(5), 6), DeliveryDecision::Apply);
     }
 
     #[test]
-    fn overtaken_first_event_is_omitted_only_if_it_is_a_replay() {
+    fn overtaken_first_event_is_dropped_only_if_it_is_a_replay() {
         for (position, live) in [(0, DeliveryDecision::Join), (7, DeliveryDecision::Conflict)] {
             for sequence in [1, 6] {
                 let late = arrival(position, Some(7), sequence, Joining::Anywhere);
                 assert_eq!(decide(&late), live);
-                assert_eq!(decide(&Arrival { route: Route::Repeated, ..late }), DeliveryDecision::Omit);
+                assert_eq!(decide(&Arrival { route: Route::Repeated, ..late }), DeliveryDecision::BeforeStart);
             }
         }
     }
@@ -272,7 +272,7 @@ mod tests {
         let decision =
             |route, is_ordered| decide(&Arrival { is_ordered, route, evidence, ..arrival(7, None, 3, Joining::Never) });
         assert_eq!(decision(Route::Live, true), DeliveryDecision::Duplicate);
-        assert_eq!(decision(Route::Repeated, true), DeliveryDecision::Omit);
+        assert_eq!(decision(Route::Repeated, true), DeliveryDecision::BeforeStart);
         assert_eq!(decision(Route::Repeated, false), DeliveryDecision::MayHaveExpired);
         assert_eq!(decision(Route::CatchUp, false), DeliveryDecision::Duplicate);
     }

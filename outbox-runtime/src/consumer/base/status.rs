@@ -101,7 +101,7 @@ pub struct ConsumerStatus {
     pub joined_mid_stream: u64,
     /// Deliveries that were dropped because they precede the start or a join, or repeat an event whose inbox row
     /// may have expired.
-    pub omitted: u64,
+    pub before_start: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
     /// Events that were skipped because no handler accepts their type or version, or because a saga does not need them.
@@ -125,7 +125,7 @@ pub struct ConsumerStatus {
 
 impl ConsumerStatus {
     pub(crate) fn processed(&self) -> u64 {
-        self.applied + self.ignored + self.duplicates + self.omitted
+        self.applied + self.ignored + self.duplicates + self.before_start
     }
 
     pub(crate) fn is_standby(&self) -> bool {
@@ -465,7 +465,7 @@ impl StatusReporter {
                 status.out_of_order += u64::from(*continuity == Continuity::OutOfOrder);
             }
             Outcome::Ignored { .. } => count(&mut status.ignored, metrics::CONSUMER_IGNORED),
-            Outcome::Omitted(_) => count(&mut status.omitted, metrics::CONSUMER_OMITTED),
+            Outcome::BeforeStart(_) => count(&mut status.before_start, metrics::CONSUMER_BEFORE_START),
             Outcome::Duplicate { .. } => count(&mut status.duplicates, metrics::CONSUMER_DUPLICATES),
             Outcome::Parked { reason, is_new, is_failure, .. } => {
                 status.parked += u64::from(*is_new);
@@ -492,10 +492,10 @@ impl StatusReporter {
                     "no handler for event type or version; skipping event"
                 );
             }
-            Outcome::Omitted(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {
+            Outcome::BeforeStart(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                    "the consumer started after this event, or has passed it; omitting event"
+                    "the consumer started after this event, or has passed it; dropping event"
                 );
             }
             _ => {}

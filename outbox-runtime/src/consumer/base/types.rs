@@ -159,7 +159,7 @@ pub(crate) enum Outcome {
         more_due: bool,
     },
     /// The event precedes the consumer's start or join, or is repeated after its inbox row has expired.
-    Omitted(AttemptInfo),
+    BeforeStart(AttemptInfo),
     /// `is_new` is false if the event was already parked. `is_failure` means that an attempt was used up.
     Parked {
         info: AttemptInfo,

@@ -73,7 +73,7 @@ impl ReadyEvent {
             return Continuity::Next;
         }
         if self.via == ReadyVia::Late {
-            // Starting the sequence here would turn the events that were omitted after this one into a gap.
+            // Starting the sequence here would turn the events that were filtered out after this one into a gap.
             let is_next = self.position > 0 && arrival::is_next(self.position, self.event.context.aggregate_sequence);
             return if is_next { Continuity::Next } else { Continuity::OutOfOrder };
         }
@@ -388,7 +388,7 @@ impl<'a> InboxTx<'a> {
             DeliveryDecision::Duplicate | DeliveryDecision::AlreadyParked => {
                 return Ok(Plan::Commit(Outcome::DUPLICATE));
             }
-            DeliveryDecision::Omit => return Ok(Plan::Commit(Outcome::Omitted(AttemptInfo::new(event, 0)))),
+            DeliveryDecision::BeforeStart => return Ok(Plan::Commit(Outcome::BeforeStart(AttemptInfo::new(event, 0)))),
             DeliveryDecision::MayHaveExpired => (ParkReason::Quarantined, Some(MAY_HAVE_EXPIRED.to_owned())),
             DeliveryDecision::Conflict => (ParkReason::SequenceConflict, None),
             DeliveryDecision::Blocked => (ParkReason::BehindParked, None),

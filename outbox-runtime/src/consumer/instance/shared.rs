@@ -109,14 +109,14 @@ impl Instance {
     /// Returns the turn as it applies to this sequence.
     pub(crate) fn turn_for(&self, key: OrderingKey<'_>) -> Turn {
         let (turn, record) = &*self.turn.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_omitted = !record.has_always_read(key.name);
+        let was_filtered = !record.has_always_read(key.name);
         // Neither a second catch-up nor another transport may run a handler on the events from before it was added.
         let added_at = record.reads_since(key.name).filter(|since| {
-            was_omitted && record.catch_up.is_repeated && (turn.is_catch_up || Some(*since) <= turn.overlap_until)
+            was_filtered && record.catch_up.is_repeated && (turn.is_catch_up || Some(*since) <= turn.overlap_until)
         });
         Turn {
             start: turn.start.max(added_at),
-            joining: if was_omitted || record.is_unneeded(key) { Joining::AfterOmission } else { turn.joining },
+            joining: if was_filtered || record.is_unneeded(key) { Joining::AfterFiltering } else { turn.joining },
             ..*turn
         }
     }

@@ -290,7 +290,7 @@ pub(crate) async fn has_older_events(
 pub(crate) enum OlderEvents {
     #[default]
     None,
-    /// The consumer must omit these aggregates, because their next events would follow a gap.
+    /// The consumer must filter out these aggregates, because their next events would follow a gap.
     OfOtherAggregates,
     /// The consumer needs a start.
     Relevant,

@@ -13,7 +13,7 @@ use tracing::Instrument as _;
 use super::{
     intake::Intake,
     jobs::{self, JobContext},
-    omission,
+    filtering,
     poller::Poller,
     reader::Reader,
     scheduler::UnackedDelivery,
@@ -148,11 +148,11 @@ impl Driver<'_, '_, '_> {
                     self.operations.push(self.poller.poll(running_jobs).map(Input::Polled).boxed());
                 }
                 Command::CheckRecord(events) => {
-                    self.operations.push(omission::check(processor, events).map(Input::Checked).boxed());
+                    self.operations.push(filtering::check(processor, events).map(Input::Checked).boxed());
                 }
-                Command::Omit(deliveries) => self
+                Command::Filter(deliveries) => self
                     .operations
-                    .push(omission::acknowledge(self.instance, deliveries).map(|()| Input::Omitted).boxed()),
+                    .push(filtering::acknowledge(self.instance, deliveries).map(|()| Input::Filtered).boxed()),
                 Command::Exit => return ControlFlow::Break(()),
             }
         }

@@ -1,13 +1,13 @@
 //! The loop of a turn, which decides which work runs next. Start with `state`.
 //!
 //! `state` and its parts (`scheduler`, `unhandled`, `throttle` and `permits`) perform no I/O. The `driver`
-//! runs its commands through `intake`, `jobs`, `poller` and `omission`.
+//! runs its commands through `intake`, `jobs`, `poller` and `filtering`.
 
 pub(crate) mod driver;
 pub(crate) mod intake;
 pub(crate) mod jobs;
 pub(crate) mod lag;
-pub(crate) mod omission;
+pub(crate) mod filtering;
 pub(crate) mod permits;
 pub(crate) mod poller;
 pub(crate) mod reader;

@@ -63,8 +63,8 @@ pub(crate) enum Input {
     Polled(Polled),
     /// The reply to [`Command::CheckRecord`], or `None` if the query has failed.
     Checked(Option<Box<Record>>),
-    /// The reply to [`Command::Omit`].
-    Omitted,
+    /// The reply to [`Command::Filter`].
+    Filtered,
     /// The catch-up has ended, or the consumer's record has changed.
     EndTurn,
     Shutdown,
@@ -82,10 +82,10 @@ pub(crate) enum Command {
     Poll {
         running_jobs: usize,
     },
-    /// Reads the consumer's record before these events are omitted.
+    /// Reads the consumer's record before these events are filtered out.
     CheckRecord(Vec<Arc<Envelope>>),
     /// Acknowledges the events of aggregates that the consumer does not read.
-    Omit(Vec<UnackedDelivery>),
+    Filter(Vec<UnackedDelivery>),
     /// Aborts any remaining jobs, and ends the turn.
     Exit,
 }
@@ -219,7 +219,7 @@ impl<'a> LoopState<'a> {
                 }
                 self.unhandled.finish_check(record.map(|record| *record), &mut self.scheduler, now);
             }
-            Input::Omitted => self.unhandled.finish_omitting(),
+            Input::Filtered => self.unhandled.finish_filtering(),
             // A catch-up ends when its deliveries are dropped, which must not cut the running jobs short.
             Input::EndTurn if matches!(self.phase, Phase::Ending { .. }) => {}
             Input::EndTurn | Input::Shutdown => self.end_turn(now),
@@ -250,7 +250,7 @@ impl<'a> LoopState<'a> {
         }
         self.next_handover(now)
             .or_else(|| self.next_job(capacity, now))
-            .or_else(|| self.unhandled.take_confirmed().map(Command::Omit))
+            .or_else(|| self.unhandled.take_confirmed().map(Command::Filter))
             .or_else(|| self.unhandled.start_check(must_hurry, now).map(Command::CheckRecord))
             .or_else(|| self.next_poll(now))
             .or_else(|| self.is_finished(now).then_some(Command::Exit))

@@ -17,12 +17,12 @@ use crate::{
 
 /// How long events wait for others to share their transaction, or their read of the record.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-pub(crate) const OMIT_DELAY: Duration = Duration::from_secs(1);
+pub(crate) const FILTER_DELAY: Duration = Duration::from_secs(1);
 const MAX_BATCHED: usize = 256;
-const MAX_OMITTED: usize = 4_096;
+const MAX_FILTERED: usize = 4_096;
 
 /// Returns whether the event belongs to an aggregate that the consumer does not read.
-pub(crate) fn is_omitted(record: &Record, event: &Envelope) -> bool {
+pub(crate) fn is_filtered(record: &Record, event: &Envelope) -> bool {
     let context = &event.context;
     !record.reads(context.ordering_key().name) && !context.is_foreign() && event.event_type != UNREADABLE_EVENT
 }
@@ -33,8 +33,8 @@ pub(crate) struct Unhandled {
     may_wait: bool,
     batched: Vec<UnackedDelivery>,
     batch_at: Instant,
-    omitted: Vec<UnackedDelivery>,
-    /// Whether one of `omitted` has a handler, so that later events must not overtake it.
+    filtered: Vec<UnackedDelivery>,
+    /// Whether one of `filtered` has a handler, so that later events must not overtake it.
     has_handled: bool,
     check_at: Instant,
     step: Step,
@@ -42,7 +42,7 @@ pub(crate) struct Unhandled {
 
 enum Step {
     Idle,
-    /// The record is being read for this many of the omitted deliveries.
+    /// The record is being read for this many of the filtered deliveries.
     Checking(usize),
     Confirmed(Vec<UnackedDelivery>),
     Acknowledging,
@@ -55,7 +55,7 @@ impl Unhandled {
             may_wait,
             batched: Vec::new(),
             batch_at: now,
-            omitted: Vec::new(),
+            filtered: Vec::new(),
             has_handled: false,
             check_at: now,
             step: Step::Idle,
@@ -63,7 +63,7 @@ impl Unhandled {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.has_handled || self.omitted.len() >= MAX_OMITTED
+        self.has_handled || self.filtered.len() >= MAX_FILTERED
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -72,12 +72,12 @@ impl Unhandled {
 
     /// Returns the earliest time at which a waiting delivery was read from a log.
     pub(crate) fn oldest_read(&self) -> Option<Instant> {
-        self.batched.iter().chain(&self.omitted).filter_map(|delivery| delivery.read_at).min()
+        self.batched.iter().chain(&self.filtered).filter_map(|delivery| delivery.read_at).min()
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let batch_at = (!self.batched.is_empty()).then_some(self.batch_at);
-        let check_at = (!self.omitted.is_empty() && self.is_idle()).then_some(self.check_at);
+        let check_at = (!self.filtered.is_empty() && self.is_idle()).then_some(self.check_at);
         batch_at.into_iter().chain(check_at).min()
     }
 
@@ -87,12 +87,12 @@ impl Unhandled {
         if self.record.handles(&event.event_type) {
             delivery.interest = Interest::Handled;
         }
-        if is_omitted(&self.record, &event) {
-            if self.omitted.is_empty() {
-                self.check_at = now + OMIT_DELAY;
+        if is_filtered(&self.record, &event) {
+            if self.filtered.is_empty() {
+                self.check_at = now + FILTER_DELAY;
             }
             self.has_handled |= delivery.interest == Interest::Handled;
-            return self.omitted.push(delivery);
+            return self.filtered.push(delivery);
         }
         let is_ignored = delivery.interest == Interest::Ignored;
         if is_ignored && self.may_wait && self.batched.len() < MAX_BATCHED {
@@ -115,25 +115,25 @@ impl Unhandled {
         }
     }
 
-    /// Returns the omitted events if the record should now be read for them.
+    /// Returns the filtered events if the record should now be read for them.
     pub(crate) fn start_check(&mut self, must_hurry: bool, now: Instant) -> Option<Vec<Arc<Envelope>>> {
         let is_due = must_hurry || !self.may_wait || self.is_full() || self.check_at <= now;
-        (is_due && self.is_idle() && !self.omitted.is_empty()).then(|| {
-            self.check_at = now + OMIT_DELAY;
-            self.step = Step::Checking(self.omitted.len());
-            self.omitted.iter().map(UnackedDelivery::event).collect()
+        (is_due && self.is_idle() && !self.filtered.is_empty()).then(|| {
+            self.check_at = now + FILTER_DELAY;
+            self.step = Step::Checking(self.filtered.len());
+            self.filtered.iter().map(UnackedDelivery::event).collect()
         })
     }
 
-    /// Sorts the omitted deliveries by the new record. Without one, they wait for another check.
+    /// Sorts the filtered deliveries by the new record. Without one, they wait for another check.
     pub(crate) fn finish_check(&mut self, record: Option<Record>, scheduler: &mut Scheduler, now: Instant) {
         let Step::Checking(count) = mem::replace(&mut self.step, Step::Idle) else { return };
         let Some(record) = record else { return };
         self.record = record;
         self.has_handled = false;
         let mut confirmed = Vec::new();
-        for (index, delivery) in mem::take(&mut self.omitted).into_iter().enumerate() {
-            if index < count && is_omitted(&self.record, &delivery.event()) {
+        for (index, delivery) in mem::take(&mut self.filtered).into_iter().enumerate() {
+            if index < count && is_filtered(&self.record, &delivery.event()) {
                 confirmed.push(delivery);
             } else {
                 self.push(delivery, scheduler, now);
@@ -142,7 +142,7 @@ impl Unhandled {
         self.step = Step::Confirmed(confirmed);
     }
 
-    /// Returns the deliveries to acknowledge. Call [`finish_omitting`](Self::finish_omitting) afterwards.
+    /// Returns the deliveries to acknowledge. Call [`finish_filtering`](Self::finish_filtering) afterwards.
     pub(crate) fn take_confirmed(&mut self) -> Option<Vec<UnackedDelivery>> {
         let Step::Confirmed(confirmed) = &mut self.step else { return None };
         let confirmed = mem::take(confirmed);
@@ -150,14 +150,14 @@ impl Unhandled {
         Some(confirmed)
     }
 
-    pub(crate) fn finish_omitting(&mut self) {
+    pub(crate) fn finish_filtering(&mut self) {
         self.step = Step::Idle;
     }
 
     /// Drops the waiting deliveries without acknowledging them.
     pub(crate) fn discard(&mut self) {
         self.batched.clear();
-        self.omitted.clear();
+        self.filtered.clear();
         self.has_handled = false;
         if let Step::Checking(count) = &mut self.step {
             *count = 0;

@@ -26,7 +26,7 @@ use crate::{
             turns::{Findings, Lifecycle, Role, TurnState},
         },
         projection::{progress::find_missed, stop::Upkeep},
-        scheduling::{omission, reader::Reader, unhandled::is_omitted},
+        scheduling::{filtering, reader::Reader, unhandled::is_filtered},
     },
     db::StoreError,
     event::{BoxError, Envelope},
@@ -185,13 +185,13 @@ impl Stepper {
 
     /// Returns whether the event needs a transaction. Call [`discover`](Self::discover) first.
     pub(crate) fn reads(&self, event: &Envelope) -> bool {
-        !is_omitted(&self.record, event) && !self.instance().is_for_another(event)
+        !is_filtered(&self.record, event) && !self.instance().is_for_another(event)
     }
 
     /// Begins to read the event's aggregate if that unexpectedly emits a handled type.
     pub(crate) async fn discover(&mut self, event: &Arc<Envelope>) -> Result<(), BoxError> {
         if !self.reads(event) && self.handles(event) {
-            let record = Box::pin(omission::check(&self.processor, vec![Arc::clone(event)])).await;
+            let record = Box::pin(filtering::check(&self.processor, vec![Arc::clone(event)])).await;
             self.record = *record.ok_or("failed to read the consumer's record")?;
         }
         Ok(())

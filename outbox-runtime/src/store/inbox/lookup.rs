@@ -75,8 +75,8 @@ pub(crate) async fn has_log(db: &DatabaseConnection) -> Result<bool, StoreError>
     Ok(autocommit::query_one(db, &statement).await?.is_some())
 }
 
-/// Returns whether the consumer omits the event. That is only known if `db` has a readable log with the event.
-pub(crate) async fn is_omitted(db: &DatabaseConnection, record: &Record, event_id: Uuid) -> Result<bool, StoreError> {
+/// Returns whether the consumer filters out the event. That is only known if `db` has a readable log with the event.
+pub(crate) async fn is_filtered(db: &DatabaseConnection, record: &Record, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
     if record.aggregates.is_none() || !has_log(db).await? {
         return Ok(false);

@@ -221,9 +221,9 @@ pub(crate) struct Record {
     pub(crate) expired_unhandled: BTreeMap<String, ExpiredEvents>,
     /// The types that a projection has gained, until its logs have been searched for their earlier events.
     pub(crate) added_types: BTreeSet<String>,
-    /// The sequence names that it has read from its start, or `None` for all. It omits the events of others.
+    /// The sequence names that it has read from its start, or `None` for all. It filters out the events of others.
     pub(crate) aggregates: Option<BTreeSet<String>>,
-    /// The names that it has omitted until the given time, and whose sequences it therefore joins mid-stream.
+    /// The names that it has filtered out until the given time, and whose sequences it therefore joins mid-stream.
     pub(crate) added_aggregates: BTreeMap<String, DateTime<Utc>>,
     /// By `<producer ID>/<name>`, the types that a projection's broker has delivered from producers whose log it had
     /// not read. Instances cache this, so it never shrinks.
@@ -382,7 +382,7 @@ impl Record {
         self.aggregates.as_ref().is_none_or(|names| names.contains(sequence_name))
     }
 
-    /// Returns since when it reads the sequences with this name, or `None` if it omits them.
+    /// Returns since when it reads the sequences with this name, or `None` if it filters them out.
     pub(crate) fn reads_since(&self, sequence_name: &str) -> Option<DateTime<Utc>> {
         let added = || [sequence_name, ANY_AGGREGATE].into_iter().find_map(|name| self.added_aggregates.get(name));
         if self.has_always_read(sequence_name) { Some(BEGINNING) } else { added().copied() }

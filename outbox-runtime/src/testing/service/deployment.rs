@@ -169,7 +169,7 @@ impl Deployment {
             retained.extend(outbox.retained().await?);
         }
         let mut backlog = unprocessed(stepper.instance(), retained).await?;
-        // The inbox also lacks the events of the aggregates that an earlier release has omitted.
+        // The inbox also lacks the events of the aggregates that an earlier release has filtered out.
         backlog.retain(|Message { event, .. }| {
             stepper.record().reads_since(event.context.ordering_key().name) <= Some(event.context.occurred_at)
         });

@@ -126,7 +126,7 @@ async fn assert_lost_group_resumes_at_the_first_start(broker: &impl Broker) {
     let mut status = mail.status();
     tokio::spawn(mail.run(broker.source("replacement").await.unwrap()));
     let status = until(&mut status, |status| status.applied >= 8).await;
-    assert_eq!((status.applied, status.joined_mid_stream, status.omitted), (8, 8, 0));
+    assert_eq!((status.applied, status.joined_mid_stream, status.before_start), (8, 8, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,15 +150,15 @@ async fn lost_group_resumes_at_the_first_start_on_kafka() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn lost_group_omits_older_events_if_kafka_cannot_look_up_timestamps() {
+async fn lost_group_drops_older_events_if_kafka_cannot_look_up_timestamps() {
     let kafka = Kafka::mock().await;
     let db = TestDb::new(Kind::Sqlite).await;
     start_between_events(&kafka, &db).await;
     let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
     let mut status = mail.status();
     tokio::spawn(mail.run(kafka.source("replacement").await.unwrap()));
-    let status = until(&mut status, |status| status.applied + status.omitted >= 16).await;
-    assert_eq!((status.applied, status.omitted), (8, 8));
+    let status = until(&mut status, |status| status.applied + status.before_start >= 16).await;
+    assert_eq!((status.applied, status.before_start), (8, 8));
 }
 
 /// The group has no offsets, as if they had expired during a pause.

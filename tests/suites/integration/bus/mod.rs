@@ -4,7 +4,7 @@ mod delivery;
 mod failover;
 mod fanout;
 mod feed;
-mod omitting;
+mod filtering;
 mod operations;
 mod outages;
 mod read_your_writes;

@@ -22,7 +22,7 @@ async fn add_user(event: Joined, delivery: Delivery, tx: &Tx) -> anyhow::Result<
     apply(Activity::Joined(event), delivery, tx).await
 }
 
-/// Reads `user` and omits `buy`.
+/// Reads `user` and filters out `buy`.
 fn billing(inbox: &TestDb) -> ConsumerBuilder {
     Consumer::builder(inbox.conn.clone(), "billing").on(add_user)
 }
@@ -189,15 +189,15 @@ async fn move_without_a_subscription_waits_if_events_have_expired(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn broker_does_not_run_an_added_handler_on_omitted_events(db: TestDb) {
+async fn broker_does_not_run_an_added_handler_on_filtered_events(db: TestDb) {
     let old = start_on_feed(&db, &db, billing(&db)).await;
     publish(&db).await;
     order(&db, 1..=1).await;
-    let omitted = publish(&db).await;
+    let filtered = publish(&db).await;
     until_read(&db).await;
     old.stop().await.unwrap();
     let (_moved, mut broker) = start_on_queue(Consumer::builder(db.conn.clone(), "billing").on(apply)).await;
-    deliver(&mut broker, omitted).await;
+    deliver(&mut broker, filtered).await;
     assert_applied_once(&db, 1).await;
     order(&db, 1..=1).await;
     deliver(&mut broker, publish(&db).await).await;

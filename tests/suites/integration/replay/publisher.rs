@@ -174,7 +174,7 @@ async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn resume_omits_successor_of_event_that_committed_behind_the_point(db: TestDb) {
+async fn resume_excludes_successor_of_event_that_committed_behind_the_point(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 1, 3).await;
     publish_all(&db).await;
@@ -277,7 +277,7 @@ async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn held_aggregate_stays_omitted_after_release_until_resume(db: TestDb) {
+async fn held_aggregate_stays_excluded_after_release_until_resume(db: TestDb) {
     fixtures::create_tables(&db).await;
     let held = save_orders(&db, 1, 1).await[0];
     hold_for_an_hour(&db, "1 = 1").await;

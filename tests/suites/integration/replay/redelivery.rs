@@ -52,7 +52,7 @@ async fn redelivery_applies_only_missed_events(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn events_cleaned_from_inbox_are_omitted(db: TestDb) {
+async fn events_cleaned_from_inbox_are_dropped(db: TestDb) {
     let (ids, live) = shop(&db, 1, 4).await;
     let (mut broker, source) = Broker::new();
     let retention = Duration::from_hours(1);
@@ -69,7 +69,7 @@ async fn events_cleaned_from_inbox_are_omitted(db: TestDb) {
     let order = ids[0].to_string();
     assert_eq!(redeliver(&db, &mut broker, Selection::all()).await, 4);
     assert_eq!(parked(&db.conn, &order).await, [""; 0]);
-    // The omitted events do not block later ones.
+    // The dropped events do not block later ones.
     raise(&db.conn, ids[0], 1).await;
     broker.settle(&publish(&db).await[0]).await;
     assert_eq!(effects(&db.conn, &order).await, [1, 2, 3, 4, 5]);

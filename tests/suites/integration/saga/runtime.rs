@@ -126,14 +126,14 @@ async fn events_before_the_start_create_no_instance_even_in_a_replay(db: TestDb)
         .start()
         .await
         .unwrap();
-    until(&mut status, |status| (status.applied, status.ignored, status.omitted) == (1, 1, 1)).await;
+    until(&mut status, |status| (status.applied, status.ignored, status.before_start) == (1, 1, 1)).await;
     service.stop().await.unwrap();
     let bus = LocalBus::new(["shop"]).unwrap();
     let renamed = define("renamed", StartFrom::Beginning).stored_as("shop");
     let renamed = renamed.start(bus.source("shop").unwrap()).await.unwrap();
     let outcome = within(Replay::publish(db.conn.clone(), Selection::of("purchase"), bus.clone()).run()).await;
     assert_eq!(outcome.unwrap().sent, 2);
-    until(&mut renamed.status(), |status| status.omitted + status.duplicates == 2).await;
+    until(&mut renamed.status(), |status| status.before_start + status.duplicates == 2).await;
     renamed.stop().await.unwrap();
 
     assert_eq!(db.count(INSTANCES).await, 1);

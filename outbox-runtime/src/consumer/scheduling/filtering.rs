@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::future::join_all;
 
-use super::{scheduler::UnackedDelivery, unhandled::OMIT_DELAY};
+use super::{scheduler::UnackedDelivery, unhandled::FILTER_DELAY};
 use crate::{
     consumer::{
         base::types::{AttemptInfo, Continuity, Interest, Outcome},
@@ -21,7 +21,7 @@ use crate::{
 pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> Option<Box<Record>> {
     let instance @ Instance { name, db, store, status, .. } = processor.instance();
     let query = async {
-        // A release dates its new types before it commits them. A projection that omitted an event in between would not
+        // A release dates its new types before it commits them. A projection that filtered out an event in between would not
         // notice that it needs a rebuild.
         let entry = if instance.config.is_projection {
             store.registry.load_settled(db).await
@@ -45,7 +45,7 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
             let error = chain(&error);
             tracing::warn!(consumer = &**name, error, "failed to read the consumer's record; retrying");
             status.record_error(&error);
-            let _ = instance.sleep(OMIT_DELAY).await;
+            let _ = instance.sleep(FILTER_DELAY).await;
             None
         }
     }

@@ -33,7 +33,7 @@ fn builder(db: &TestDb) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Beginning)
 }
 
-/// Reads `user` and omits `buy`.
+/// Reads `user` and filters out `buy`.
 fn old_release(db: &TestDb) -> ConsumerBuilder {
     builder(db).on(add_user)
 }
@@ -72,7 +72,7 @@ async fn consumption(db: &TestDb, condition: &str) -> Consumption {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn omitted_aggregate_leaves_no_inbox_rows_and_is_not_missing(db: TestDb) {
+async fn filtered_aggregate_leaves_no_inbox_rows_and_is_not_missing(db: TestDb) {
     start_and_seed(&db, old_release(&db), 1).await.stop().await.unwrap();
     assert_eq!(inbox(&db).await, [1, 1, 0]);
     assert_verifies(&db, Verdict::Complete, &[]).await;
@@ -109,7 +109,7 @@ async fn rollout_and_rollback_miss_no_event_of_an_added_aggregate(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn omitted_and_lost_events_of_an_added_aggregate_are_reported_and_run(db: TestDb) {
+async fn filtered_and_lost_events_of_an_added_aggregate_are_reported_and_run(db: TestDb) {
     start_and_seed(&db, old_release(&db), 2).await.stop().await.unwrap();
     catch_up(&db, new_release(&db)).await;
     assert_verifies(&db, Verdict::Lost, &[(EventState::Unhandled, 2)]).await;
@@ -153,7 +153,7 @@ async fn handled_type_of_an_unlisted_aggregate_is_applied(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn rebuild_reads_the_omitted_events_of_an_added_aggregate(db: TestDb) {
+async fn rebuild_reads_the_filtered_events_of_an_added_aggregate(db: TestDb) {
     let users = Projection::builder(db.conn.clone(), "totals").table("totals").on(add_user);
     start_and_seed(&db, users, 2).await.stop().await.unwrap();
     assert_eq!(inbox(&db).await, [2, 2, 0]);
@@ -170,7 +170,7 @@ async fn rebuild_reads_the_omitted_events_of_an_added_aggregate(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn aggregate_stays_omitted_after_a_move_to_a_broker(db: TestDb) {
+async fn aggregate_stays_filtered_after_a_move_to_a_broker(db: TestDb) {
     start_and_seed(&db, old_release(&db), 1).await.stop().await.unwrap();
     enable_fanout(&db).await;
     join(&db, 2..=2).await;
