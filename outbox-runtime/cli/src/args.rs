@@ -1052,7 +1052,7 @@ pub(super) struct VerifyArgs {
     pub(super) repair: bool,
     /// Run the unhandled and skipped events out of order, with effects; requires --since or --event
     #[arg(long, group = "action", requires = "selection")]
-    pub(super) run_missed: bool,
+    pub(super) run_unhandled: bool,
     /// Stop reporting the unhandled and skipped events. They cannot be run afterwards
     #[arg(long, group = "action")]
     pub(super) dismiss: bool,

@@ -13,7 +13,7 @@ use super::{
 
 const RELAY_WARNING: &str = "A later relay will not publish the events in between, and a replay cannot restore all of \
     them for a consumer that joins mid-stream. Each consumer of the broker then needs `verify --repair`, followed by \
-    `verify --run-missed`, before those events expire.";
+    `verify --run-unhandled`, before those events expire.";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &RetireCommand) -> Result<Output, CliError> {
     match command {

@@ -80,7 +80,7 @@ type NamedAction = (Action, &'static str, &'static str);
 fn action(args: &VerifyArgs) -> Option<NamedAction> {
     let actions = [
         (args.repair, (Action::Repair, "repair", "Enqueued")),
-        (args.run_missed, (Action::RunMissed, "run", "Enqueued")),
+        (args.run_unhandled, (Action::RunUnhandled, "run", "Enqueued")),
         (args.dismiss, (Action::Dismiss, "dismiss", "Dismissed")),
         (args.acknowledge, (Action::Acknowledge, "acknowledge the loss of", "Acknowledged")),
     ];
@@ -101,7 +101,7 @@ async fn resolve(
     let consumer = &args.consumer;
     let mut report = verify(selection()).await?;
     let remedy = if report.is_index { "fill a new index under a new name" } else { "rebuild it" };
-    if args.run_missed && report.is_projection {
+    if args.run_unhandled && report.is_projection {
         return Err(format!("cannot run events out of order for projection `{consumer}`; {remedy} instead").into());
     }
     if args.repair && report.keeps_feed_order {
@@ -112,7 +112,7 @@ async fn resolve(
     }
     let affected = report.affected(action);
     let warning = match action {
-        Action::RunMissed => " out of order, with effects",
+        Action::RunUnhandled => " out of order, with effects",
         Action::Acknowledge => " without correcting any data",
         Action::Repair | Action::Dismiss => "",
     };
@@ -199,16 +199,16 @@ fn explain(state: EventState, report: &Report) -> &'static str {
              After a producer's restore, rebuild with `accept_partial_history(true)` instead. That also deletes the \
              data of expired events"
         }
-        EventState::Unhandled | EventState::Skipped if report.affected(Action::RunMissed) == 0 => {
+        EventState::Unhandled | EventState::Skipped if report.affected(Action::RunUnhandled) == 0 => {
             "not applied and no longer in the log, so they can only be dismissed. Use --dismiss --reason TEXT"
         }
         EventState::Unhandled => {
-            "passed without being applied. Use --run-missed --event EVENT_ID --reason TEXT, \
-             --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
+            "passed without being applied. Use --run-unhandled --event EVENT_ID --reason TEXT, \
+             --run-unhandled --since TIME --reason TEXT, or --dismiss --reason TEXT"
         }
         EventState::Skipped => {
-            "skipped by an operator. Use --run-missed --event EVENT_ID --reason TEXT, \
-             --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
+            "skipped by an operator. Use --run-unhandled --event EVENT_ID --reason TEXT, \
+             --run-unhandled --since TIME --reason TEXT, or --dismiss --reason TEXT"
         }
         EventState::Unrecoverable => {
             "not in the log, so the consumer's data lacks their changes. First emit snapshot events; see \"Closing a \
@@ -256,7 +256,7 @@ fn describe(consumer: &str, report: &Report) -> Output {
         let events = plural(report.unchecked, "expired event", "expired events");
         let _ = write!(text, "\nNot checked: {events}. {UNCHECKED}");
     }
-    let runnable = report.affected(Action::RunMissed);
+    let runnable = report.affected(Action::RunUnhandled);
     let unlogged = report.affected(Action::Dismiss).saturating_sub(runnable);
     if runnable > 0 && unlogged > 0 && !report.is_projection {
         let events = plural(unlogged, "unhandled or skipped event is", "unhandled or skipped events are");

@@ -57,7 +57,7 @@ impl From<Recorded> for Consumption {
             _ if recorded.is_skipped => Self::Skipped,
             Some("behind_parked") => Self::Parked(None),
             Some(reason) => Self::Parked(Some(Reason::from_stored(reason))),
-            None if recorded.is_missed => Self::Unhandled,
+            None if recorded.is_unhandled => Self::Unhandled,
             None if recorded.is_processed => Self::Applied,
             None => Self::TimedOut,
         }

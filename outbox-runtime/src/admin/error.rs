@@ -216,11 +216,11 @@ pub enum AdminError {
     /// Neither an outbox nor the consumer knows this aggregate type.
     #[error("no outbox has events of the aggregate type `{0}`; check its name")]
     UnknownAggregateType(String),
-    /// Running missed events was requested without [`Verify::since`](super::verify::Verify::since).
-    #[error("cannot run missed events without a start time; set one with `Verify::since`")]
+    /// Running unhandled events was requested without [`Verify::since`](super::verify::Verify::since).
+    #[error("cannot run unhandled events without a start time; set one with `Verify::since`")]
     StartRequired,
-    /// Running missed events was requested for a projection, or queuing missing ones for a default projection.
-    #[error("cannot run a projection's missed events out of order; rebuild the projection")]
+    /// Running unhandled events was requested for a projection, or queuing missing ones for a default projection.
+    #[error("cannot run a projection's missing or unhandled events out of order; rebuild the projection")]
     RebuildRequired,
     /// Discarding the event would leave a gap in a projection, after which events would be applied out of order.
     #[error("cannot discard event {0}: the projection would lose its order; skip the event instead")]

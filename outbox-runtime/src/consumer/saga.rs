@@ -75,7 +75,7 @@ pub(crate) struct SagaRunner {
 }
 
 /// Why an event caused no transition. The value is the label of a metric.
-type Ignored = &'static str;
+type Unhandled = &'static str;
 
 pub(crate) type SortKeys<'a> = dyn Fn(&mut [String]) + Sync + 'a;
 
@@ -200,7 +200,7 @@ impl SagaRunner {
                     let event_id = event.context.event_id;
                     let consumer = &*self.consumer;
                     tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
-                    metrics::count(&status.database(), metrics::SAGA_IGNORED, &[("saga", saga), ("reason", reason)], 1);
+                    metrics::count(&status.database(), metrics::SAGA_UNHANDLED, &[("saga", saga), ("reason", reason)], 1);
                     Ok(Handling::Skipped)
                 }
                 Err(Failure::Decode(DecodeError::OlderVersion { .. })) if self.skips_older_versions => {
@@ -220,7 +220,7 @@ impl SagaRunner {
         Ok(retention.is_some_and(|limit| now - event.context.occurred_at > limit))
     }
 
-    async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
+    async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Unhandled>, Failure> {
         let (key, mut transition) = self.compute(|machine| machine.start(start, event))?;
         let headers = start_headers(event, &key)?;
         if self.saga.has_waits() {
@@ -260,7 +260,7 @@ impl SagaRunner {
         Ok(None)
     }
 
-    async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Ignored>, Failure> {
+    async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Unhandled>, Failure> {
         // Parking a reply without an instance would block its aggregate forever.
         let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
         let instance = self.store.lock(tx, &key).await.map_err(failed)?;
@@ -273,7 +273,7 @@ impl SagaRunner {
                 self.commit(tx, &key, transition, headers, events).await.map_err(failed)?;
                 Ok(None)
             }
-            Reaction::Ignored(reason, progress) => {
+            Reaction::Unhandled(reason, progress) => {
                 if let Some(progress) = progress {
                     self.store.update_record(tx, &key, &progress, &headers).await.map_err(failed)?;
                 }
@@ -282,7 +282,7 @@ impl SagaRunner {
         }
     }
 
-    async fn receive_outside(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Ignored>, Failure> {
+    async fn receive_outside(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Unhandled>, Failure> {
         let event_id = event.context.event_id;
         let key = self.compute(|_| reply.key(event))?;
         let key = key.filter(|key| with_tenant_prefix(key, &event.context.headers).chars().count() <= MAX_AGGREGATE_ID);
@@ -302,14 +302,14 @@ impl SagaRunner {
         }
         locked.events.push(OutsideEvent::new(event.clone(), origin));
         self.compute(|machine| locked.settle(machine))?;
-        let mut ignored = None;
+        let mut unhandled = None;
         match locked.events.last().map(|event| &event.decision) {
             Some(Decision::Used) => locked.headers = continue_headers(locked.headers, propagation::headers().headers()),
-            Some(Decision::Unused(_, None)) => ignored = Some("unused"),
+            Some(Decision::Unused(_, None)) => unhandled = Some("unused"),
             _ => {}
         }
         self.commit_key(tx, &key, locked).await.map_err(failed)?;
-        Ok(ignored)
+        Ok(unhandled)
     }
 
     async fn lock_key(&self, tx: &Tx, key: &str) -> Result<LockedKey, StoreError> {
@@ -749,7 +749,7 @@ impl CatchUp {
         if !status.health().ready || !status.caught_up || status.paused {
             *self = Self::new(now);
         }
-        let received = status.applied + status.ignored + status.duplicates + status.parked;
+        let received = status.applied + status.unhandled + status.duplicates + status.parked;
         if std::mem::replace(&mut self.received, received) != received {
             self.idle_since = now;
         }

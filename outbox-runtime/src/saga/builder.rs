@@ -179,7 +179,7 @@ pub struct SagaBuilder<S, K> {
 
 impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// Starts an instance for each event `E`, with the key and initial state that `start` returns. If an instance with
-    /// that key exists, the event is ignored. A saga can have several start events.
+    /// that key exists, the event is left unhandled. A saga can have several start events.
     pub fn starts_on<E: Payload>(mut self, start: impl Fn(E) -> (K, S) + Send + Sync + 'static) -> Self {
         self.subscribe::<E>(Trigger::Start(Box::new(move |event| {
             let (key, state) = start(load_event(event)?);

@@ -32,8 +32,8 @@ impl Transition {
 #[derive(Debug)]
 pub(crate) enum Reaction {
     Changed(Transition),
-    /// The event is ignored for this reason. There is a new `Progress` if the instance records that.
-    Ignored(&'static str, Option<Progress>),
+    /// The event is unhandled for this reason. There is a new `Progress` if the instance records that.
+    Unhandled(&'static str, Option<Progress>),
 }
 
 type Outcome = Result<Transition, TransitionError>;
@@ -79,7 +79,7 @@ impl<'a> Machine<'a> {
             return Err(TransitionError::UnknownStep(reply.step.to_owned()));
         }
         if progress.phase.is_finished() {
-            return Ok(self.ignore(progress, event, "late_reply"));
+            return Ok(self.leave_unhandled(progress, event, "late_reply"));
         }
         check_intact(&progress)?;
         // In another deployment, the event may be the reply to a step that this one does not know.
@@ -96,18 +96,18 @@ impl<'a> Machine<'a> {
             let event_id = event.context.event_id;
             let reason = "unrelated_reply";
             step.unrelated_reply = Some(event_id);
-            progress.record_ignored(self.now, HistoryChange::Ignored { event_id, reason: reason.to_owned() });
-            return Ok(Reaction::Ignored(reason, Some(progress)));
+            progress.record_unhandled(self.now, HistoryChange::Unhandled { event_id, reason: reason.to_owned() });
+            return Ok(Reaction::Unhandled(reason, Some(progress)));
         }
         if !self.is_current(&progress, reply) {
-            return Ok(self.ignore(progress, event, "late_reply"));
+            return Ok(self.leave_unhandled(progress, event, "late_reply"));
         }
         let Some(command) = command else {
-            return Ok(self.ignore(progress, event, "unrelated_reply"));
+            return Ok(self.leave_unhandled(progress, event, "unrelated_reply"));
         };
         // The success of any attempt counts. A failure counts only for the last one, because a later one may succeed.
         if !reply.is_success && progress.commands.last() != Some(&command) {
-            return Ok(self.ignore(progress, event, "late_reply"));
+            return Ok(self.leave_unhandled(progress, event, "late_reply"));
         }
         self.apply(progress, reply, event).map(Reaction::Changed)
     }
@@ -130,10 +130,10 @@ impl<'a> Machine<'a> {
             && progress.plan.get(progress.position).is_some_and(|step| self.definition.is_step_of(step, reply))
     }
 
-    fn ignore(self, mut progress: Progress, event: &Envelope, reason: &'static str) -> Reaction {
-        let change = HistoryChange::Ignored { event_id: event.context.event_id, reason: reason.to_owned() };
-        let is_recorded = progress.record_ignored(self.now, change);
-        Reaction::Ignored(reason, is_recorded.then_some(progress))
+    fn leave_unhandled(self, mut progress: Progress, event: &Envelope, reason: &'static str) -> Reaction {
+        let change = HistoryChange::Unhandled { event_id: event.context.event_id, reason: reason.to_owned() };
+        let is_recorded = progress.record_unhandled(self.now, change);
+        Reaction::Unhandled(reason, is_recorded.then_some(progress))
     }
 
     /// Applies a reply that the instance is waiting for.

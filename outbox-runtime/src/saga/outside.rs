@@ -117,7 +117,7 @@ pub(crate) fn settle(
             let message = message.transpose().map_err(|error| event.attribute(error))?;
             event.decision = Decision::Unused(reason, message);
             if let Some(transition) = &mut instance {
-                transition.progress.record_ignored(machine.now, HistoryChange::Unused { event_id, reason });
+                transition.progress.record_unhandled(machine.now, HistoryChange::Unused { event_id, reason });
             }
         } else {
             kept_tenants.push(event.tenant().cloned());

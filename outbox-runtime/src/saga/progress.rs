@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::event::{ERASED_TEXT, Envelope};
 
-/// The number of ignored replies and unused events that an instance's history records.
-const MAX_IGNORED_ENTRIES: usize = 16;
+/// The number of unhandled replies and unused events that an instance's history records.
+const MAX_UNHANDLED_ENTRIES: usize = 16;
 
 pub(super) const CORRUPT: &str =
     "the instance's `record` cannot be decoded; end it with `outbox saga abandon NAME KEY --reason TEXT`";
@@ -127,9 +127,9 @@ pub(super) enum HistoryChange {
     /// The event with this ID reported failure.
     #[strum(to_string = "failed with event {0}")]
     Failed(Uuid),
-    /// A reply was ignored.
-    #[strum(to_string = "ignored event {event_id}: {reason}")]
-    Ignored {
+    /// A reply was not handled.
+    #[strum(to_string = "unhandled event {event_id}: {reason}")]
+    Unhandled {
         /// The ID of the reply.
         event_id: Uuid,
         /// `late_reply` or `unrelated_reply`.
@@ -376,12 +376,12 @@ impl Progress {
         })
     }
 
-    /// Records an ignored reply or an unused event. Returns `false` if the history has no room for it.
-    pub(super) fn record_ignored(&mut self, at: DateTime<Utc>, change: HistoryChange) -> bool {
-        let is_ignored = |entry: &&HistoryEntry| {
-            matches!(entry.change, HistoryChange::Ignored { .. } | HistoryChange::Unused { .. })
+    /// Records an unhandled reply or an unused event. Returns `false` if the history has no room for it.
+    pub(super) fn record_unhandled(&mut self, at: DateTime<Utc>, change: HistoryChange) -> bool {
+        let is_unhandled = |entry: &&HistoryEntry| {
+            matches!(entry.change, HistoryChange::Unhandled { .. } | HistoryChange::Unused { .. })
         };
-        let has_room = !self.is_corrupt && self.history.iter().filter(is_ignored).count() < MAX_IGNORED_ENTRIES;
+        let has_room = !self.is_corrupt && self.history.iter().filter(is_unhandled).count() < MAX_UNHANDLED_ENTRIES;
         if has_room {
             self.record(at, change);
         }

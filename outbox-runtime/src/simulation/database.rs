@@ -45,7 +45,7 @@ pub(super) type Acknowledged = Arc<Mutex<BTreeSet<usize>>>;
 pub(super) enum Kind {
     /// Its handler makes a call of this duration.
     Handled(Duration),
-    Ignored,
+    Unhandled,
     Filtered,
 }
 
@@ -273,7 +273,7 @@ impl Database {
         let event = &mut self.feed[index];
         let aggregate = self.aggregates.get_mut(&event.key).unwrap();
         assert!(aggregate.events.get(aggregate.position) == Some(&index), "order: {index} is repeated or early");
-        if self.record.keeps_feed_order() && event.kind != Kind::Ignored {
+        if self.record.keeps_feed_order() && event.kind != Kind::Unhandled {
             assert!(self.last_handled.replace(index) < Some(index), "order: {index} was overtaken in the feed");
         }
         aggregate.position += 1;

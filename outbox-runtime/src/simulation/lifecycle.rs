@@ -114,7 +114,7 @@ impl Lifecycle<'_> {
             | Action::Disconnect
             | Action::FindStop
             | Action::MaintainLog
-            | Action::FindMissed
+            | Action::FindUnhandled
             | Action::Activate
             | Action::FindOlderEvents
             | Action::ClearUnknownWait

@@ -103,7 +103,7 @@ impl Scenario {
         let mut scenario = Self { config, replicas: pick([1, 2, 3]), loss: pick([0.0, 0.0, 0.05]), script: Vec::new() };
         let aggregates = pick([2, 6, 30]);
         for _ in 0..80 {
-            let kind = pick([FAST, FAST, Kind::Handled(up_to(SECOND)), Kind::Ignored, Kind::Filtered]);
+            let kind = pick([FAST, FAST, Kind::Handled(up_to(SECOND)), Kind::Unhandled, Kind::Filtered]);
             let kind = if chance(0.02) { LONG } else { kind };
             scenario.append(up_to(FAULTY_PERIOD), fastrand::usize(..aggregates), kind, 1);
         }

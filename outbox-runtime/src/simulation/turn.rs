@@ -174,7 +174,7 @@ impl Turn<'_> {
         });
         let mut delivery = UnackedDelivery::new(incoming, self.resources.memory.reserve(1));
         if !matches!(self.kind(index), Kind::Handled(_)) {
-            delivery.interest = Interest::Ignored;
+            delivery.interest = Interest::Unhandled;
         }
         Input::Received(delivery)
     }

@@ -109,7 +109,7 @@ define_metrics! {
     CONSUMER_CONFLICTS: Counter("outbox_consumer_sequence_conflicts_total", ["database", "consumer"]),
         "Events at or below the consumer's position that are not in its inbox.";
 
-    CONSUMER_IGNORED: Counter("outbox_consumer_ignored_events_total", ["database", "consumer"]),
+    CONSUMER_UNHANDLED: Counter("outbox_consumer_unhandled_events_total", ["database", "consumer"]),
         "Events skipped because no handler accepts their type or version, or a saga does not need them.";
 
     CONSUMER_NEWER_VERSION: Counter("outbox_consumer_newer_version_events_total", ["database", "consumer"]),
@@ -128,8 +128,8 @@ define_metrics! {
 
     /// `reason` is `already_started`, `unknown_key`, `unrelated_reply` or `late_reply`, and for an outside event
     /// `already_received` or `unused`. An event whose transaction is retried can be counted more than once.
-    SAGA_IGNORED: Counter("outbox_saga_ignored_events_total", ["database", "saga", "reason"]),
-        "Events that a saga ignored on arrival.";
+    SAGA_UNHANDLED: Counter("outbox_saga_unhandled_events_total", ["database", "saga", "reason"]),
+        "Events that a saga left unhandled on arrival.";
 
     PUBLISH_SECONDS: Histogram("outbox_publish_seconds", ["database"]),
         "Duration of publish attempts, including failed ones.";
@@ -143,7 +143,7 @@ define_metrics! {
         "Time from emitting an event to committing its handler's transaction.";
 
     /// `event_type` is `(other)` for a type that the consumer does not declare, and `(batch)` for a call of a batch
-    /// handler. Ignored and undecodable events are excluded.
+    /// handler. Unhandled and undecodable events are excluded.
     HANDLER_DURATION_SECONDS: Histogram("outbox_handler_duration_seconds", ["database", "consumer", "event_type"]),
         "Duration of handler calls, including failed ones and excluding external effects.";
 

@@ -120,10 +120,10 @@ impl SagaTest {
                 let Some(progress) = self.progress(&key).cloned() else { return Ok(()) };
                 match machine.reply(progress, reply, &event, false)? {
                     Reaction::Changed(transition) => self.apply(&key, Some(transition), None)?,
-                    Reaction::Ignored(_, Some(progress)) => {
+                    Reaction::Unhandled(_, Some(progress)) => {
                         self.instances.entry(key).and_modify(|instance| instance.0 = progress);
                     }
-                    Reaction::Ignored(_, None) => {}
+                    Reaction::Unhandled(_, None) => {}
                 }
             }
             Some(Trigger::Outside(reply)) => {

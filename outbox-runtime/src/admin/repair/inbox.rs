@@ -51,13 +51,13 @@ async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
     let has_rival = !is_foreign && tx.has_duplicate_sequence().await?;
     // A foreign event has no sequence to fill.
     if is_foreign || has_rival || row.aggregate_sequence <= tx.position() {
-        let is_missed = match row.reason {
+        let is_unhandled = match row.reason {
             Reason::SequenceConflict => false,
             // This may be a duplicate whose inbox row has expired.
             Reason::Quarantined if row.attempts == 0 && row.envelope.is_ok() => false,
             _ => !has_rival,
         };
-        return Ok(tx.discard("skip", is_missed, audit.actor, audit.reason).await?);
+        return Ok(tx.discard("skip", is_unhandled, audit.actor, audit.reason).await?);
     }
     Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)
 }

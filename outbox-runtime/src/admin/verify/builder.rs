@@ -8,7 +8,7 @@ use sea_orm::DatabaseConnection;
 use super::{
     barrier::Barrier,
     classify::Reader,
-    missed,
+    unhandled,
     report::{Action, EventState, MAX_CANDIDATES, Report},
     resolve,
     scan::Scan,
@@ -148,7 +148,7 @@ impl Verify {
     /// Some events may have been changed. Repeating the action runs no event twice.
     ///
     /// # Errors
-    /// Returns [`AdminError::RebuildRequired`] or [`AdminError::StartRequired`] if missed events cannot be run,
+    /// Returns [`AdminError::RebuildRequired`] or [`AdminError::StartRequired`] if unhandled events cannot be run,
     /// [`AdminError::OutdatedReport`], [`AdminError::InvalidAudit`], or an error of [`run`](Self::run).
     #[doc(hidden)]
     pub async fn resolve(&self, report: &Report, action: Action, audit: Audit<'_>) -> Result<u64, AdminError> {
@@ -156,11 +156,11 @@ impl Verify {
         let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
         let found = &report.candidates;
         let would_reorder = action == Action::Repair && subject.record.keeps_feed_order() && !found.missing.is_empty();
-        if would_reorder || (action == Action::RunMissed && subject.record.is_projection()) {
+        if would_reorder || (action == Action::RunUnhandled && subject.record.is_projection()) {
             Err(AdminError::RebuildRequired)
-        } else if action == Action::RunMissed && self.since.is_none() {
+        } else if action == Action::RunUnhandled && self.since.is_none() {
             Err(AdminError::StartRequired)
-        } else if action == Action::Acknowledge && found.expired > 0 && found.missing.len() + found.missed.len() > 0 {
+        } else if action == Action::Acknowledge && found.expired > 0 && found.missing.len() + found.unhandled.len() > 0 {
             Err(AdminError::UnresolvedEvents)
         } else if self.outboxes.is_empty() {
             Err(AdminError::NoOutbox)
@@ -198,7 +198,7 @@ impl Verify {
         report.add_count(EventState::Pending, scans.iter().map(|scan| scan.undecided().len() as u64).sum());
         // This comes last, because an event that has arrived meanwhile may have been marked.
         let is_selected = |key: &str| selects_all || scans.iter().any(|scan| scan.contains(key));
-        Box::pin(missed::collect(subject, &origins, &is_selected, &mut report)).await?;
+        Box::pin(unhandled::collect(subject, &origins, &is_selected, &mut report)).await?;
         if let progress @ Some(_) = subject.obstacle(&origins).await? {
             return Ok(Report { progress, ..subject.empty_report() });
         }

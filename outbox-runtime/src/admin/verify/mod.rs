@@ -18,7 +18,7 @@
 mod barrier;
 mod builder;
 mod classify;
-mod missed;
+mod unhandled;
 mod report;
 mod resolve;
 mod scan;

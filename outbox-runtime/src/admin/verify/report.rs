@@ -27,9 +27,9 @@ pub enum EventState {
     /// The consumer has read past its publication without receiving it. See [`Action::Repair`].
     Missing,
     /// The consumer now handles its type, but had no handler, filtered out its aggregate, or joined the aggregate at a later
-    /// event. See [`Action::RunMissed`] and [`Action::Dismiss`].
+    /// event. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
     Unhandled,
-    /// An operator has skipped it. See [`Action::RunMissed`] and [`Action::Dismiss`].
+    /// An operator has skipped it. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
     Skipped,
     /// It is missing and has been deleted from the log; see [`Action::Acknowledge`]. Or a restored outbox lacks or has
     /// reused its number; see [`reset_positions`](crate::admin::unstable::reset_positions).
@@ -86,7 +86,7 @@ pub enum Action {
     Repair,
     /// Queues the unhandled and skipped events that are still in the log. They run **out of order**, after later events
     /// of their aggregates, and with their effects. Requires [`Verify::since`](super::Verify::since).
-    RunMissed,
+    RunUnhandled,
     /// Records that the unhandled and skipped events will never run.
     Dismiss,
     /// Moves the consumer past missing events that the log has deleted, and stops reporting expired evidence.
@@ -103,7 +103,7 @@ pub(super) struct Candidates {
     pub(super) owner: (String, Option<DateTime<Utc>>),
     pub(super) missing: Vec<Located>,
     /// The unhandled and skipped events that are in a log.
-    pub(super) missed: Vec<Located>,
+    pub(super) unhandled: Vec<Located>,
     /// The events that are in no log, each with the time at which it was processed.
     pub(super) unlogged: Vec<(Uuid, DateTime<Utc>)>,
     /// The missing events that are in no log.
@@ -125,7 +125,7 @@ pub(super) struct Candidates {
 pub struct Report {
     /// When the verification began, by the clock of the consumer's database. It covers the events committed by then.
     pub as_of: DateTime<Utc>,
-    /// Whether the consumer is a projection, which needs a rebuild to apply missed events.
+    /// Whether the consumer is a projection, which needs a rebuild to apply missing or unhandled events.
     pub is_projection: bool,
     /// Whether the projection maintains an external index, which is replaced instead of rebuilt.
     #[doc(hidden)]
@@ -204,8 +204,8 @@ impl Report {
         let found = &self.candidates;
         match action {
             Action::Repair => found.missing.len() as u64,
-            Action::RunMissed => found.missed.len() as u64,
-            Action::Dismiss => (found.missed.len() + found.unlogged.len()) as u64,
+            Action::RunUnhandled => found.unhandled.len() as u64,
+            Action::Dismiss => (found.unhandled.len() + found.unlogged.len()) as u64,
             Action::Acknowledge if self.rebuild_reason().is_some() => 1,
             Action::Acknowledge => found.expired + found.gaps.iter().map(EventRange::count).sum::<u64>(),
         }
@@ -216,14 +216,14 @@ impl Report {
     #[doc(hidden)]
     pub fn lost_event_ids(&self) -> impl Iterator<Item = Uuid> {
         let found = &self.candidates;
-        let logged = found.missing.iter().chain(&found.missed).map(|event| event.event_id);
+        let logged = found.missing.iter().chain(&found.unhandled).map(|event| event.event_id);
         logged.chain(found.unlogged.iter().map(|(id, _)| *id))
     }
 
-    /// Limits [`Action::RunMissed`] and [`Action::Dismiss`] to these events.
+    /// Limits [`Action::RunUnhandled`] and [`Action::Dismiss`] to these events.
     #[doc(hidden)]
     pub fn select_events(&mut self, ids: &BTreeSet<Uuid>) {
-        self.candidates.missed.retain(|event| ids.contains(&event.event_id));
+        self.candidates.unhandled.retain(|event| ids.contains(&event.event_id));
         self.candidates.unlogged.retain(|(id, _)| ids.contains(id));
     }
 
@@ -248,7 +248,7 @@ impl Report {
     pub(super) fn add_logged(&mut self, state: EventState, event: Located) {
         self.add_range(state, &event.key, event.sequence, event.sequence);
         let found = &mut self.candidates;
-        let list = if state == EventState::Missing { &mut found.missing } else { &mut found.missed };
+        let list = if state == EventState::Missing { &mut found.missing } else { &mut found.unhandled };
         if list.len() < MAX_CANDIDATES {
             list.push(event);
         }

@@ -12,7 +12,7 @@ use crate::{
     db::{Dialect, StoreError, autocommit},
     store::{
         inbox::{
-            missed,
+            unhandled,
             registry::{Entry, Registry},
             repair::audit_statement,
         },
@@ -36,7 +36,7 @@ pub(super) async fn apply(
     let found = &report.candidates;
     let kind = match action {
         Action::Repair => "repair",
-        Action::RunMissed => "run_missed",
+        Action::RunUnhandled => "run_unhandled",
         Action::Dismiss => "dismiss",
         Action::Acknowledge => "acknowledge",
     };
@@ -47,7 +47,7 @@ pub(super) async fn apply(
     autocommit::execute(db, &entry).await?;
     match action {
         Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
-        Action::RunMissed => enqueue(subject, outboxes, &found.missed, true).await,
+        Action::RunUnhandled => enqueue(subject, outboxes, &found.unhandled, true).await,
         Action::Dismiss => dismiss(subject, found, fields).await,
         Action::Acknowledge => match report.rebuild_reason() {
             Some(reason) => waive_rebuild(subject, reason).await,
@@ -75,7 +75,7 @@ async fn enqueue(
             };
             let corrupt = |_| StoreError::Corrupt { table: "outbox_events", found: format!("event {event_id}") };
             let event = row.event.map_err(corrupt)?;
-            queued += u64::from(Box::pin(missed::enqueue(db, name, record, &event, is_late)).await?);
+            queued += u64::from(Box::pin(unhandled::enqueue(db, name, record, &event, is_late)).await?);
             break;
         }
     }
@@ -84,9 +84,9 @@ async fn enqueue(
 
 async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Result<u64, StoreError> {
     let mut events = found.unlogged.clone();
-    events.extend(found.missed.iter().map(|event| (event.event_id, event.recorded_at)));
+    events.extend(found.unhandled.iter().map(|event| (event.event_id, event.recorded_at)));
     let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
-    Box::pin(missed::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection().then_some(audit))).await
+    Box::pin(unhandled::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection().then_some(audit))).await
 }
 
 async fn waive_rebuild(subject: &Subject, reason: &str) -> Result<u64, StoreError> {
@@ -100,7 +100,7 @@ async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, Store
     let Subject { db, name, .. } = subject;
     let mut acknowledged = found.expired;
     for gap in &found.gaps {
-        if Box::pin(missed::pass(db, name, &gap.ordering_key, gap.first, gap.last)).await? {
+        if Box::pin(unhandled::pass(db, name, &gap.ordering_key, gap.first, gap.last)).await? {
             acknowledged += gap.count();
         }
     }

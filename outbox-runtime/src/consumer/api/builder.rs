@@ -720,7 +720,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Sets whether to park an event whose type is in none of the event sets. It then blocks its aggregate until an
     /// instance that handles the type is deployed. Use this if the consumer must handle every event from its source.
     ///
-    /// Defaults to `false`, which skips the event and counts it in [`ConsumerStatus::ignored`]. A handler that is added
+    /// Defaults to `false`, which skips the event and counts it in [`ConsumerStatus::unhandled`]. A handler that is added
     /// later receives it only through a [verification](crate::admin::verify).
     ///
     /// The event is always parked if another release of the consumer has handled its type, as in a rollout or after a
@@ -732,7 +732,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     /// Sets whether to skip the handlers whose `#[event(since = …)]` excludes an event's version. If that leaves none,
-    /// the event is counted in [`ConsumerStatus::ignored`].
+    /// the event is counted in [`ConsumerStatus::unhandled`].
     ///
     /// Defaults to `false`, which quarantines the event until it is [repaired](crate::admin::repair).
     pub fn skip_older_versions(mut self, enabled: bool) -> Self {

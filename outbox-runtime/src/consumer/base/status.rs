@@ -105,7 +105,7 @@ pub struct ConsumerStatus {
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
     /// Events that were skipped because no handler accepts their type or version, or because a saga does not need them.
-    pub ignored: u64,
+    pub unhandled: u64,
     /// Events that were parked, for any reason.
     pub parked: u64,
     /// Events that were parked for their newer schema version or unknown type.
@@ -125,7 +125,7 @@ pub struct ConsumerStatus {
 
 impl ConsumerStatus {
     pub(crate) fn processed(&self) -> u64 {
-        self.applied + self.ignored + self.duplicates + self.before_start
+        self.applied + self.unhandled + self.duplicates + self.before_start
     }
 
     pub(crate) fn is_standby(&self) -> bool {
@@ -454,7 +454,7 @@ impl StatusReporter {
             *counter += 1;
             metrics::count(&self.database(), metric, &[("consumer", self.consumer())], 1);
         };
-        if let Outcome::Applied { continuity, .. } | Outcome::Ignored { continuity, .. } = outcome
+        if let Outcome::Applied { continuity, .. } | Outcome::Unhandled { continuity, .. } = outcome
             && *continuity == Continuity::Joined
         {
             count(&mut status.joined_mid_stream, metrics::CONSUMER_JOINED);
@@ -464,7 +464,7 @@ impl StatusReporter {
                 count(&mut status.applied, metrics::CONSUMER_APPLIED);
                 status.out_of_order += u64::from(*continuity == Continuity::OutOfOrder);
             }
-            Outcome::Ignored { .. } => count(&mut status.ignored, metrics::CONSUMER_IGNORED),
+            Outcome::Unhandled { .. } => count(&mut status.unhandled, metrics::CONSUMER_UNHANDLED),
             Outcome::BeforeStart(_) => count(&mut status.before_start, metrics::CONSUMER_BEFORE_START),
             Outcome::Duplicate { .. } => count(&mut status.duplicates, metrics::CONSUMER_DUPLICATES),
             Outcome::Parked { reason, is_new, is_failure, .. } => {
@@ -486,7 +486,7 @@ impl StatusReporter {
     fn log(&self, outcome: &Outcome) {
         match outcome {
             Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_deref()),
-            Outcome::Ignored { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
+            Outcome::Unhandled { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "no handler for event type or version; skipping event"

@@ -118,7 +118,7 @@ pub(crate) enum Interest {
     /// It lists none, but the event is the library's own, or an option applies to all types.
     Inspected,
     /// The event only advances the position.
-    Ignored,
+    Unhandled,
 }
 
 /// Whether an event set accepts an event.
@@ -150,7 +150,7 @@ pub(crate) enum Outcome {
         continuity: Continuity,
     },
     /// No handler accepts the event's type or version. The position advanced.
-    Ignored {
+    Unhandled {
         info: AttemptInfo,
         more_due: bool,
         continuity: Continuity,
@@ -188,7 +188,7 @@ impl Outcome {
 
     pub(crate) fn has_more_due(&self) -> bool {
         match self {
-            Self::Applied { more_due, .. } | Self::Ignored { more_due, .. } | Self::Duplicate { more_due } => *more_due,
+            Self::Applied { more_due, .. } | Self::Unhandled { more_due, .. } | Self::Duplicate { more_due } => *more_due,
             _ => false,
         }
     }

@@ -35,7 +35,7 @@ use crate::{
     event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{
-        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange, missed_type,
+        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange, unhandled_type,
     },
     telemetry::chain,
 };
@@ -63,8 +63,8 @@ pub(crate) struct ReadyEvent {
     /// The aggregate's position before this event.
     position: i64,
     via: ReadyVia,
-    /// Whether its row is inserted as missed.
-    pub(crate) is_missed: bool,
+    /// Whether its row is inserted as unhandled.
+    pub(crate) is_unhandled: bool,
 }
 
 impl ReadyEvent {
@@ -94,7 +94,7 @@ enum ReadyVia {
         has_blocked_events: bool,
     },
     Parked,
-    /// Parked by an operator after the consumer had missed it.
+    /// Parked by an operator after the consumer had passed it without applying it.
     Late,
 }
 
@@ -130,22 +130,22 @@ impl<'a> InboxTx<'a> {
     /// Locks the item's aggregate and decides how to proceed.
     ///
     /// A failure in `prior` is recorded in place of a new attempt, unless the event has been resolved in the meantime.
-    /// `is_missed` tells that the item is a delivery without a handler.
+    /// `is_unhandled` tells that the item is a delivery without a handler.
     pub(crate) fn plan(
         mut self,
         item: &'a WorkItem,
         prior: &'a PriorAttempt,
-        is_missed: bool,
+        is_unhandled: bool,
     ) -> BoxFuture<'a, Result<Plan, AttemptError>> {
         self.turn = self.instance.turn_for(item.ordering_key());
         Box::pin(async move {
             self.check_generation(matches!(item, WorkItem::Parked(_))).await?;
             let plan = match item {
                 WorkItem::Delivery(event) => {
-                    Box::pin(self.plan_delivery(event, prior.failed(), false, is_missed)).await?
+                    Box::pin(self.plan_delivery(event, prior.failed(), false, is_unhandled)).await?
                 }
                 WorkItem::Postponed(event) => {
-                    Box::pin(self.plan_delivery(event, prior.failed(), true, is_missed)).await?
+                    Box::pin(self.plan_delivery(event, prior.failed(), true, is_unhandled)).await?
                 }
                 WorkItem::Parked(key) => Box::pin(self.plan_parked(key, prior.failed())).await?,
             };
@@ -170,16 +170,16 @@ impl<'a> InboxTx<'a> {
             let Self { instance, store, tx, .. } = self;
             let (key, event_id, sequence) = identify(&ready.event);
             let is_marker = ready.event.event_type == SKIPPED_EVENT;
-            let missed = missed_type(&ready.event.event_type).filter(|_| ready.is_missed);
+            let unhandled = unhandled_type(&ready.event.event_type).filter(|_| ready.is_unhandled);
             let is_new = if ready.via == ReadyVia::Late {
                 self.retry_if_duplicate(store.processed.resolve(tx, event_id, is_marker).await)?
             } else if is_mutated(Mutation::SeparateInboxCommit) {
                 let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
-                let is_new = store.processed.insert(&separate, event_id, is_marker, missed).await?;
+                let is_new = store.processed.insert(&separate, event_id, is_marker, unhandled).await?;
                 separate.finish().await?;
                 is_new
             } else {
-                self.retry_if_duplicate(store.processed.insert(tx, event_id, is_marker, missed).await)?
+                self.retry_if_duplicate(store.processed.insert(tx, event_id, is_marker, unhandled).await)?
             };
             if matches!(ready.via, ReadyVia::Parked | ReadyVia::Late) {
                 if is_marker && is_new {
@@ -303,7 +303,7 @@ impl<'a> InboxTx<'a> {
     pub(crate) fn record_batch(
         self,
         groups: &'a mut [Vec<Arc<Envelope>>],
-        missed: &HashSet<Uuid>,
+        unhandled: &HashSet<Uuid>,
     ) -> BoxFuture<'a, Result<(), AttemptError>> {
         let mut ranges = BTreeMap::new();
         for (index, events) in groups.iter_mut().enumerate() {
@@ -318,7 +318,7 @@ impl<'a> InboxTx<'a> {
                 if is_next {
                     range.last = sequence;
                     range.latest_micros = range.latest_micros.max(event.context.occurred_at.timestamp_micros());
-                    let event_type = missed_type(&event.event_type).filter(|_| missed.contains(&event_id));
+                    let event_type = unhandled_type(&event.event_type).filter(|_| unhandled.contains(&event_id));
                     range.events.push((event_id, event_type.unwrap_or_default().to_owned()));
                 }
                 is_next
@@ -346,7 +346,7 @@ impl<'a> InboxTx<'a> {
         event: &Arc<Envelope>,
         failed: Option<&FailedAttempt>,
         is_postponed: bool,
-        is_missed: bool,
+        is_unhandled: bool,
     ) -> Result<Plan, AttemptError> {
         let is_ordered = self.instance.config.is_ordered() && !event.context.is_foreign();
         if is_ordered
@@ -355,7 +355,7 @@ impl<'a> InboxTx<'a> {
             && !self.turn.precedes_start(event)
             && event.event_type != SKIPPED_EVENT
             && !is_mutated(Mutation::SeparateInboxCommit)
-            && let Some(plan) = self.try_fast_path(event, is_missed).await?
+            && let Some(plan) = self.try_fast_path(event, is_unhandled).await?
         {
             return Ok(plan);
         }
@@ -371,7 +371,7 @@ impl<'a> InboxTx<'a> {
         let copy = erased.map_or_else(|| Arc::clone(event), Arc::new);
         // The original's failure says nothing about an erased payload.
         let failed = failed.filter(|failed| failed.info.event().is_none_or(|tried| tried.payload == copy.payload));
-        let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via, is_missed };
+        let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via, is_unhandled };
         let (reason, error) = match decision {
             DeliveryDecision::Apply if is_postponed && failed.is_none() => {
                 let reason = ParkReason::BehindParked;
@@ -405,11 +405,11 @@ impl<'a> InboxTx<'a> {
         Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after: None, error }).await?))
     }
 
-    async fn try_fast_path(self, event: &Arc<Envelope>, is_missed: bool) -> Result<Option<Plan>, DbErr> {
+    async fn try_fast_path(self, event: &Arc<Envelope>, is_unhandled: bool) -> Result<Option<Plan>, DbErr> {
         let (key, _, sequence) = identify(event);
-        let missed = missed_type(&event.event_type).filter(|_| is_missed);
+        let unhandled = unhandled_type(&event.event_type).filter(|_| is_unhandled);
         let result =
-            self.store.positions.try_fast_path(self.tx, &key, &event.context, missed, self.turn.server).await?;
+            self.store.positions.try_fast_path(self.tx, &key, &event.context, unhandled, self.turn.server).await?;
         let plan = match result {
             FastPath::NotTaken => return Ok(None),
             FastPath::Duplicate => Plan::Commit(Outcome::DUPLICATE),
@@ -420,7 +420,7 @@ impl<'a> InboxTx<'a> {
                     attempt: 1,
                     position,
                     via: ReadyVia::FastPath,
-                    is_missed,
+                    is_unhandled,
                 })
             }
         };
@@ -661,7 +661,7 @@ impl<'a> InboxTx<'a> {
         };
         let via = if entry.is_late { ReadyVia::Late } else { ReadyVia::Parked };
         let size = envelope.memory_size();
-        let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via, is_missed: false };
+        let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via, is_unhandled: false };
         let retry = ParkedRetry {
             ready,
             info,

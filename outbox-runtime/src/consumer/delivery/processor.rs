@@ -100,7 +100,7 @@ enum SpecialCase {
     /// This release has no handler for it. It is parked if the consumer's record lists its type. A cached record could
     /// predate the release that emitted the event.
     UnknownType,
-    /// It is recorded as missed, for a release that adds a handler.
+    /// It is recorded as unhandled, for a release that adds a handler.
     Unhandled,
     /// It is erased, and would otherwise run effects or start a saga.
     OmittedEffects,
@@ -297,9 +297,9 @@ impl Processor {
                 return Err(Aborted { reason: Rollback::Error(error.into()), is_transient });
             }
         };
-        let is_missed = matches!(item, WorkItem::Delivery(event)
-            if matches!(prior, PriorAttempt::None) && self.interest(event) == Interest::Ignored);
-        let plan = InboxTx::new(&self.instance, &tx).plan(item, prior, is_missed).await;
+        let is_unhandled = matches!(item, WorkItem::Delivery(event)
+            if matches!(prior, PriorAttempt::None) && self.interest(event) == Interest::Unhandled);
+        let plan = InboxTx::new(&self.instance, &tx).plan(item, prior, is_unhandled).await;
         let result = match plan {
             Ok(Plan::Commit(outcome)) => Ok(outcome),
             Ok(Plan::ReadLog(event)) => Err(Rollback::ReadLog(event)),
@@ -416,7 +416,7 @@ impl Processor {
                     }
                 }
                 SpecialCase::Unhandled => {
-                    if !ready.is_missed {
+                    if !ready.is_unhandled {
                         Box::pin(store.processed.mark_unhandled(tx, &event.event_type, event_id)).await?;
                     }
                 }
@@ -491,7 +491,7 @@ impl Processor {
         {
             cases.push(SpecialCase::UnknownType);
         }
-        if interest == Interest::Ignored
+        if interest == Interest::Unhandled
             || (interest == Interest::Inspected && is_erasure(event) && self.handlers.is_unknown(event))
         {
             cases.push(SpecialCase::Unhandled);
@@ -541,7 +541,7 @@ impl Processor {
             return None;
         }
         let precaution = self.instance.suspects().precaution(&event.context)?;
-        (self.interest(event) != Interest::Ignored && !GATE.is_isolating(event.context.event_id)).then_some(precaution)
+        (self.interest(event) != Interest::Unhandled && !GATE.is_isolating(event.context.event_id)).then_some(precaution)
     }
 
     pub(crate) fn interest(&self, event: &Envelope) -> Interest {
@@ -554,7 +554,7 @@ impl Processor {
         } else if inspects_all || event.event_type.starts_with("outbox.") {
             Interest::Inspected
         } else {
-            Interest::Ignored
+            Interest::Unhandled
         }
     }
 
@@ -618,14 +618,14 @@ impl Processor {
         };
         let failure = match result {
             Ok(Handling::Accepted) => return Ok(Outcome::Applied { info, more_due, continuity }),
-            Ok(Handling::Skipped) => return Ok(Outcome::Ignored { info, more_due, continuity }),
+            Ok(Handling::Skipped) => return Ok(Outcome::Unhandled { info, more_due, continuity }),
             // The library's own events never need a handler.
             Ok(Handling::UnknownType)
                 if !self.instance.config.parks_unknown_types
                     || event.event_type == SKIPPED_EVENT
                     || is_erasure(event) =>
             {
-                return Ok(Outcome::Ignored { info, more_due, continuity });
+                return Ok(Outcome::Unhandled { info, more_due, continuity });
             }
             Ok(Handling::UnknownType) => {
                 Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() })
@@ -681,12 +681,12 @@ impl Processor {
 
     async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let mut prefixes = Vec::with_capacity(groups.len());
-        let mut missed = HashSet::new();
+        let mut unhandled = HashSet::new();
         let mut record = None;
         for events in groups {
-            prefixes.push(self.batchable_prefix(tx, events, &mut record, &mut missed).await?);
+            prefixes.push(self.batchable_prefix(tx, events, &mut record, &mut unhandled).await?);
         }
-        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes, &missed).await.map_err(|_| BatchError::Failed)?;
+        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes, &unhandled).await.map_err(|_| BatchError::Failed)?;
         if prefixes.iter().all(Vec::is_empty) {
             return Err(BatchError::Failed);
         }
@@ -784,14 +784,14 @@ impl Processor {
         Err(BatchError::Failed)
     }
 
-    /// Returns the leading events whose special cases a batch supports, and adds the unhandled ones to `missed`.
+    /// Returns the leading events whose special cases a batch supports, and adds the ones without a handler to `unhandled`.
     /// Reads `record` when it is first needed.
     async fn batchable_prefix(
         &self,
         tx: &Tx,
         events: &[Arc<Envelope>],
         record: &mut Option<Record>,
-        missed: &mut HashSet<Uuid>,
+        unhandled: &mut HashSet<Uuid>,
     ) -> Result<Vec<Arc<Envelope>>, BatchError> {
         let mut prefix = Vec::with_capacity(events.len());
         for event in events {
@@ -807,7 +807,7 @@ impl Processor {
                         }
                     }
                     SpecialCase::Unhandled => {
-                        missed.insert(event.context.event_id);
+                        unhandled.insert(event.context.event_id);
                     }
                     _ => return Ok(prefix),
                 }

@@ -139,7 +139,7 @@ impl Logs {
     }
 
     /// Records the earlier events of a type or log that a projection has gained since its catch-up began.
-    pub(crate) async fn find_missed(&self, added: &BTreeSet<String>, record: &mut Record) -> Result<(), StoreError> {
+    pub(crate) async fn find_unhandled(&self, added: &BTreeSet<String>, record: &mut Record) -> Result<(), StoreError> {
         for (id, db) in &self.all {
             let read_at = record.catch_up.finished_at.unwrap_or(record.created_at);
             if !record.catch_up.logs.contains_key(id) && history::exists(db, "producer_id", id, read_at).await? {

@@ -64,7 +64,7 @@ pub(crate) enum Action {
     /// Does the work on the log that must continue during a stop.
     MaintainLog,
     /// Searches the logs for earlier events of the types that a projection has gained.
-    FindMissed,
+    FindUnhandled,
     /// Records the order and tables of this release.
     Activate,
     /// Sets [`Facts::has_older_events`].
@@ -241,7 +241,7 @@ fn stand_by(config: &Config, record: &Record, facts: &Facts) -> Decision {
     let must_search = record.stage == Stage::Live
         && record.kind.order() == Some(Order::Aggregate)
         && !unsearched_types(config, record).is_empty();
-    facts.require_if(must_search, Action::FindMissed)?;
+    facts.require_if(must_search, Action::FindUnhandled)?;
     Continue(facts.wait_for_lease())
 }
 

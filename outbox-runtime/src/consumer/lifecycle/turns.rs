@@ -378,8 +378,8 @@ impl<'a> Lifecycle<'a> {
                     Box::pin(upkeep.run(instance, log, stop)).await.unwrap_or_else(|error| self.report(&error));
                 }
             }
-            Action::FindMissed => {
-                Box::pin(self.find_missed(&entry.record)).await.unwrap_or_else(|error| self.report(&error));
+            Action::FindUnhandled => {
+                Box::pin(self.find_unhandled(&entry.record)).await.unwrap_or_else(|error| self.report(&error));
             }
             Action::Activate => *entry = startup::activate(instance, entry.clone()).await?,
             Action::FindOlderEvents => facts.has_older_events = Some(self.has_older_events(&entry.record).await?),
@@ -415,9 +415,9 @@ impl<'a> Lifecycle<'a> {
         Ok(conflict.is_none())
     }
 
-    async fn find_missed(&self, record: &Record) -> Result<(), StoreError> {
+    async fn find_unhandled(&self, record: &Record) -> Result<(), StoreError> {
         let logs = Logs::open(self.instance, record, self.findings.feed.as_ref()).await?;
-        progress::find_missed(self.instance, &logs, record).await
+        progress::find_unhandled(self.instance, &logs, record).await
     }
 
     async fn has_older_events(&self, record: &Record) -> Result<bool, StoreError> {

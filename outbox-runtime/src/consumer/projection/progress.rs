@@ -96,7 +96,7 @@ impl<'a> Progress<'a> {
             status.set_stored_loss(loss);
         }
         self.check_producers(entry).await?;
-        find_missed(self.instance, &self.logs, &entry.record).await?;
+        find_unhandled(self.instance, &self.logs, &entry.record).await?;
         if self.received > entry.applied_until
             && let Some(time) = self.applied().await?
         {
@@ -173,13 +173,13 @@ pub(crate) fn unsearched_types(config: &Config, record: &Record) -> BTreeSet<Str
 }
 
 /// Records whether a live projection needs a rebuild, because it has gained a type or a log with earlier events.
-pub(crate) async fn find_missed(instance: &Instance, logs: &Logs, before: &Record) -> Result<(), StoreError> {
+pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Record) -> Result<(), StoreError> {
     let added = unsearched_types(&instance.config, before);
     if added.is_empty() && logs.ids().all(|id| before.catch_up.logs.contains_key(&id)) {
         return Ok(());
     }
     let mut record = before.clone();
-    logs.find_missed(&added, &mut record).await?;
+    logs.find_unhandled(&added, &mut record).await?;
     record.added_types = &before.added_types - &added;
     record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
     let change = |stored: &mut Entry| {

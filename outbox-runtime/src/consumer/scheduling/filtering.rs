@@ -54,7 +54,7 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
 pub(crate) async fn acknowledge(instance: &Instance, deliveries: Vec<UnackedDelivery>) {
     for delivery in &deliveries {
         let info = AttemptInfo::new(&delivery.event(), 1);
-        instance.status.record(&Outcome::Ignored { info, more_due: false, continuity: Continuity::Next });
+        instance.status.record(&Outcome::Unhandled { info, more_due: false, continuity: Continuity::Next });
     }
     join_all(deliveries.into_iter().map(|delivery| delivery.acknowledge(&instance.status))).await;
 }

@@ -60,7 +60,7 @@ pub(crate) struct UnackedDelivery {
     duplicates: Vec<Acknowledger>,
     /// Deliveries with the same key can share a batch. Cleared when a batch fails to apply the delivery.
     batch_key: Option<String>,
-    /// An ignored event can always share a batch.
+    /// An unhandled event can always share a batch.
     pub(crate) interest: Interest,
     pub(crate) read_at: Option<Instant>,
     _memory: Reservation,
@@ -132,8 +132,8 @@ impl Task {
         matches!(self, Self::Deliver(delivery) if delivery.batch_key.as_deref() == Some(key))
     }
 
-    fn is_ignored(&self) -> bool {
-        matches!(self, Self::Deliver(delivery) if delivery.interest == Interest::Ignored)
+    fn is_unhandled(&self) -> bool {
+        matches!(self, Self::Deliver(delivery) if delivery.interest == Interest::Unhandled)
     }
 
     fn is_batchable(&self) -> bool {
@@ -359,8 +359,8 @@ impl Scheduler {
         {
             return Some(Job::Park(self.take_deliveries(key, task, count)));
         }
-        let only_ignored = limits.max == 1 && task.is_ignored();
-        let limits = if only_ignored { BatchLimits { min: MAX_BATCH_SIZE, max: MAX_BATCH_SIZE } } else { limits };
+        let only_unhandled = limits.max == 1 && task.is_unhandled();
+        let limits = if only_unhandled { BatchLimits { min: MAX_BATCH_SIZE, max: MAX_BATCH_SIZE } } else { limits };
         let (batch_key, first) = match task {
             Task::Deliver(first) if self.is_slow_burst(&key) => return Some(Job::Single(key, Task::Postpone(first))),
             Task::Deliver(first) if limits.max > 1 && first.batch_key.is_some() => {
@@ -368,7 +368,7 @@ impl Scheduler {
             }
             task => return Some(Job::Single(key, task)),
         };
-        let fits = |task: &Task| task.has_batch_key(&batch_key) && (!only_ignored || task.is_ignored());
+        let fits = |task: &Task| task.has_batch_key(&batch_key) && (!only_unhandled || task.is_unhandled());
         let max_aggregates = self.queues.len().div_ceil(parallelism.max(1));
         let mut batches = Vec::new();
         let mut taken = 0;

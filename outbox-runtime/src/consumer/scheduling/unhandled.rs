@@ -94,21 +94,21 @@ impl Unhandled {
             self.has_handled |= delivery.interest == Interest::Handled;
             return self.filtered.push(delivery);
         }
-        let is_ignored = delivery.interest == Interest::Ignored;
-        if is_ignored && self.may_wait && self.batched.len() < MAX_BATCHED {
+        let is_unhandled = delivery.interest == Interest::Unhandled;
+        if is_unhandled && self.may_wait && self.batched.len() < MAX_BATCHED {
             if self.batched.is_empty() {
                 self.batch_at = now + BATCH_DELAY;
             }
             return self.batched.push(delivery);
         }
         let key = event.context.ordering_key();
-        for earlier in self.batched.extract_if(.., |other| is_ignored || other.event().context.ordering_key() == key) {
+        for earlier in self.batched.extract_if(.., |other| is_unhandled || other.event().context.ordering_key() == key) {
             scheduler.push_delivery(earlier);
         }
         scheduler.push_delivery(delivery);
     }
 
-    /// Passes the ignored events to the scheduler once they have waited long enough.
+    /// Passes the unhandled events to the scheduler once they have waited long enough.
     pub(crate) fn release_batch(&mut self, scheduler: &mut Scheduler, must_hurry: bool, now: Instant) {
         if must_hurry || self.batch_at <= now {
             self.batched.drain(..).for_each(|delivery| scheduler.push_delivery(delivery));

@@ -25,7 +25,7 @@ use crate::{
             rebuild::{self, RebuildError},
             turns::{Findings, Lifecycle, Role, TurnState},
         },
-        projection::{progress::find_missed, stop::Upkeep},
+        projection::{progress::find_unhandled, stop::Upkeep},
         scheduling::{filtering, reader::Reader, unhandled::is_filtered},
     },
     db::StoreError,
@@ -155,7 +155,7 @@ impl Stepper {
             }
             Role::Live(record) => {
                 if record.is_projection() && !self.logs.is_empty() {
-                    Box::pin(find_missed(instance, &self.logs, &record)).await?;
+                    Box::pin(find_unhandled(instance, &self.logs, &record)).await?;
                 }
                 Mode::Live
             }

@@ -34,7 +34,7 @@ const NOT_ERASURE: &str =
 /// How far a producer's clock may be ahead, so that an event appears to be newer than its inbox row.
 const CLOCK_MARGIN_MS: i64 = 60_000;
 
-/// Reads up to `limit` expired rows after `cursor`, and records their expiry in the registry. Missed events stay while
+/// Reads up to `limit` expired rows after `cursor`, and records their expiry in the registry. Unhandled events stay while
 /// their type has a handler.
 pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
@@ -45,7 +45,7 @@ pub(crate) async fn scan(
     let dialect = lease.dialect();
     let cutoff = dialect.ago("$2");
     let tiebreaker = if dialect == Dialect::Sqlite { "rowid" } else { "event_id" };
-    let columns = "event_id, missed_type, processed_at";
+    let columns = "event_id, unhandled_type, processed_at";
     let index = dialect.force_index("consumer_processed_age");
     let after = dialect.follows(["processed_at", tiebreaker], ["$3", "$4"]);
     let rows = format!("FROM consumer_processed {index} WHERE consumer_name = $1 AND {after} AND processed_at <");
@@ -58,7 +58,7 @@ pub(crate) async fn scan(
         format!("{rows} {cutoff}")
     };
     let sql = format!(
-        "SELECT e.event_id, e.missed_type, e.processed_at AS stored_at, e.tiebreaker,
+        "SELECT e.event_id, e.unhandled_type, e.processed_at AS stored_at, e.tiebreaker,
            ({NOT_PARKED} AND {NOT_ERASURE}) AS deletable
          FROM (SELECT {columns}, {tiebreaker} AS tiebreaker {oldest} ORDER BY processed_at, {tiebreaker} LIMIT $5) e
          ORDER BY e.processed_at, e.tiebreaker"
@@ -69,16 +69,16 @@ pub(crate) async fn scan(
     let statement = dialect.statement(sql, values);
     let rows = autocommit::query_all(lease.db(), || statement.clone()).await?;
     let mut batch = ExpiredBatch::decode(dialect, &rows, limit)?;
-    let mut missed = Vec::new();
+    let mut unhandled = Vec::new();
     for row in &rows {
-        if let Some(event_type) = row.get::<Option<String>>("missed_type")?
+        if let Some(event_type) = row.get::<Option<String>>("unhandled_type")?
             && row.get::<bool>("deletable")?
         {
-            missed.push((row.get::<Uuid>("event_id")?, event_type, Cursor::decode(dialect, row)?));
+            unhandled.push((row.get::<Uuid>("event_id")?, event_type, Cursor::decode(dialect, row)?));
         }
     }
-    if !missed.is_empty() {
-        let kept = Box::pin(expire_unhandled(lease, &missed)).await?;
+    if !unhandled.is_empty() {
+        let kept = Box::pin(expire_unhandled(lease, &unhandled)).await?;
         batch.deletable.retain(|id| !kept.contains(id));
     }
     if let Some(last) = rows.last().filter(|_| !batch.deletable.is_empty()) {
@@ -88,24 +88,24 @@ pub(crate) async fn scan(
     Ok(batch)
 }
 
-/// Counts the `missed` events without a handler in the consumer's record, and returns the IDs of the others.
+/// Counts the `unhandled` events that still lack a handler in the consumer's record, and returns the IDs of the others.
 ///
 /// A release adds its handlers under the same lock, so a verification finds either the row or the count.
 async fn expire_unhandled(
     lease: &CleanupLease<'_>,
-    missed: &[(Uuid, String, Cursor)],
+    unhandled: &[(Uuid, String, Cursor)],
 ) -> Result<HashSet<Uuid>, StoreError> {
     let registry = Registry::of(lease.db(), lease.task.name())?;
     let mut record = registry.load(lease.db()).await?.record;
-    if missed.iter().any(|(_, event_type, _)| !record.handles(event_type)) {
+    if unhandled.iter().any(|(_, event_type, _)| !record.handles(event_type)) {
         let count = |entry: &mut Entry| {
-            for (_, event_type, row) in missed {
+            for (_, event_type, row) in unhandled {
                 entry.record.expire_unhandled(event_type, row.timestamp, (row.event_id, row.rowid));
             }
         };
         record = registry.update(lease.db(), &count).await?.record;
     }
-    Ok(missed.iter().filter(|(_, event_type, _)| record.handles(event_type)).map(|(id, ..)| *id).collect())
+    Ok(unhandled.iter().filter(|(_, event_type, _)| record.handles(event_type)).map(|(id, ..)| *id).collect())
 }
 
 /// Deletes the rows in `ids` that are still deletable and returns their number.

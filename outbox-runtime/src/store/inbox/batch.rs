@@ -25,7 +25,7 @@ pub(crate) struct EventRange {
     pub(crate) last: i64,
     /// The latest `occurred_at` of the events, as Unix time.
     pub(crate) latest_micros: i64,
-    /// Each event's ID and `missed_type`. That of a handled event is empty, since a bound array cannot hold nulls.
+    /// Each event's ID and `unhandled_type`. That of a handled event is empty, since a bound array cannot hold nulls.
     pub(crate) events: Vec<(Uuid, String)>,
 }
 
@@ -66,13 +66,13 @@ impl Batches {
         let dialect = self.scope.dialect();
         let rows = if dialect == Dialect::MySql {
             format!(
-                "j.event_id, NULLIF(j.missed_type, '') FROM JSON_TABLE($2, '$[*]' COLUMNS (
-                   event_id {UUID} PATH '$[0]', missed_type varchar(128) {BINARY} PATH '$[1]')) j"
+                "j.event_id, NULLIF(j.unhandled_type, '') FROM JSON_TABLE($2, '$[*]' COLUMNS (
+                   event_id {UUID} PATH '$[0]', unhandled_type varchar(128) {BINARY} PATH '$[1]')) j"
             )
         } else {
             "value ->> 0, NULLIF(value ->> 1, '') FROM json_each($2)".to_owned()
         };
-        let sql = format!("INSERT INTO consumer_processed (consumer_name, event_id, missed_type) SELECT $1, {rows}");
+        let sql = format!("INSERT INTO consumer_processed (consumer_name, event_id, unhandled_type) SELECT $1, {rows}");
         let events = json_list(ranges.iter().flat_map(|range| &range.events).map(|event| json!(event)));
         tx.execute_raw(self.scope.statement(sql, [events])).await?;
         self.upsert_positions(
@@ -100,7 +100,7 @@ impl Batches {
         let times = params.bind(dialect.list(ranges.iter().map(|range| range.latest_micros)));
         let events = || ranges.iter().flat_map(|range| range.events.iter().map(|event| (event, &range.key)));
         let event_ids = params.bind(dialect.list(events().map(|((id, _), _)| *id)));
-        let missed_types = params.bind(dialect.list(events().map(|((_, missed_type), _)| missed_type.clone())));
+        let unhandled_types = params.bind(dialect.list(events().map(|((_, unhandled_type), _)| unhandled_type.clone())));
         let event_keys = params.bind(dialect.list(events().map(|(_, key)| key.clone())));
         let timeouts = self.scope.timeouts_on(&params.bind(server));
         let parked = parked_for(dialect, "r.key");
@@ -133,10 +133,10 @@ impl Batches {
              ), advanced AS (
                SELECT ordering_key FROM inserted UNION ALL SELECT ordering_key FROM updated
              ), recorded AS (
-               INSERT INTO consumer_processed (consumer_name, event_id, missed_type)
-               SELECT $1, e.event_id, NULLIF(e.missed_type, '')
-               FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[]), (SELECT {missed_types}::text[]))
-                 AS e (event_id, key, missed_type)
+               INSERT INTO consumer_processed (consumer_name, event_id, unhandled_type)
+               SELECT $1, e.event_id, NULLIF(e.unhandled_type, '')
+               FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[]), (SELECT {unhandled_types}::text[]))
+                 AS e (event_id, key, unhandled_type)
                WHERE (e.key IN (SELECT ordering_key FROM advanced)) IS TRUE ORDER BY e.event_id
              )
              SELECT ordering_key FROM advanced"

@@ -116,7 +116,7 @@ pub(crate) async fn progress(
 /// Returns an event that was omitted for an error that may have been temporary, and has not been dismissed.
 pub(crate) async fn doubtful_omission(db: &DatabaseConnection, consumer: &str) -> Result<Option<Uuid>, StoreError> {
     let sql = format!(
-        "{OMISSIONS} WHERE consumer_name = $1 AND (SELECT p.missed_type FROM consumer_processed p
+        "{OMISSIONS} WHERE consumer_name = $1 AND (SELECT p.unhandled_type FROM consumer_processed p
              WHERE p.consumer_name = $1 AND p.event_id = consumer_omissions.event_id) IS NOT NULL LIMIT 1"
     );
     autocommit::fetch_optional(db, &ConsumerScope::new(db, consumer)?.statement(sql, [])).await

@@ -15,7 +15,7 @@ pub(crate) struct Recorded {
     pub(crate) parked: Option<String>,
     pub(crate) is_processed: bool,
     pub(crate) is_skipped: bool,
-    pub(crate) is_missed: bool,
+    pub(crate) is_unhandled: bool,
 }
 
 /// Returns the columns of [`Recorded`] for consumer `$1` and the SQL expression `event_id`.
@@ -26,7 +26,7 @@ fn columns(event_id: &str) -> String {
     format!(
         "(SELECT reason FROM consumer_parked {event}) AS parked,
          (SELECT 1 FROM consumer_processed {event}) IS NOT NULL AS is_processed,
-         (SELECT missed_type FROM consumer_processed {event}) IS NOT NULL AS is_missed,
+         (SELECT unhandled_type FROM consumer_processed {event}) IS NOT NULL AS is_unhandled,
          ((SELECT 1 FROM consumer_parked {event} AND late) IS NULL
            AND COALESCE((SELECT skipped FROM consumer_processed {event}),
              (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip' LIMIT 1) IS NOT NULL)) AS is_skipped"

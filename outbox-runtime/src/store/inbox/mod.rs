@@ -12,7 +12,7 @@ pub(super) mod envelope;
 pub(crate) mod erasure;
 pub(crate) mod instances;
 pub(crate) mod lookup;
-pub(crate) mod missed;
+pub(crate) mod unhandled;
 mod parked;
 mod positions;
 mod processed;
@@ -40,7 +40,7 @@ use self::{
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
     positions::{Evidence, FastPath},
-    processed::missed_type,
+    processed::unhandled_type,
     scope::{after_name, aggregate_key_of, parse_key},
 };
 use crate::db::StoreError;

@@ -190,7 +190,7 @@ impl Positions {
         tx: &impl ConnectionTrait,
         key: &str,
         event: &EventContext,
-        missed_type: Option<&str>,
+        unhandled_type: Option<&str>,
         server: Option<i64>,
     ) -> Result<FastPath, DbErr> {
         if !self.has_fast_path() {
@@ -215,7 +215,7 @@ impl Positions {
                {advance}
                RETURNING consumer_name
              ), recorded AS (
-               INSERT INTO consumer_processed (consumer_name, event_id, missed_type)
+               INSERT INTO consumer_processed (consumer_name, event_id, unhandled_type)
                SELECT consumer_name, $4, $7 FROM advanced
                ON CONFLICT DO NOTHING RETURNING event_id
              )
@@ -226,7 +226,7 @@ impl Positions {
             self.scope.dialect().uuid(event.event_id),
             server.into(),
             event.occurred_at.timestamp_micros().into(),
-            missed_type.map(str::to_owned).into(),
+            unhandled_type.map(str::to_owned).into(),
         ];
         let row = tx.query_one_raw(self.scope.key_statement(sql, key, values)).await?;
         let Some(row) = row else { return Ok(FastPath::NotTaken) };

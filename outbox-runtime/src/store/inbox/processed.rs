@@ -10,8 +10,8 @@ use uuid::Uuid;
 use super::scope::ConsumerScope;
 use crate::event::MAX_EVENT_TYPE;
 
-/// Returns the `missed_type` of an unhandled event, or `None` if no event can be declared with its type.
-pub(crate) fn missed_type(event_type: &str) -> Option<&str> {
+/// Returns the `unhandled_type` of an unhandled event, or `None` if no event can be declared with its type.
+pub(crate) fn unhandled_type(event_type: &str) -> Option<&str> {
     (!event_type.is_empty() && event_type.len() <= MAX_EVENT_TYPE && !event_type.contains('\0')).then_some(event_type)
 }
 
@@ -37,31 +37,31 @@ impl ProcessedEvents {
         tx: &impl ConnectionTrait,
         event_id: Uuid,
         is_skipped: bool,
-        missed_type: Option<&str>,
+        unhandled_type: Option<&str>,
     ) -> Result<bool, DbErr> {
         let row = self.scope.event_row("consumer_processed", event_id).value("skipped", is_skipped);
-        let row = row.value("missed_type", missed_type.map(str::to_owned));
+        let row = row.value("unhandled_type", unhandled_type.map(str::to_owned));
         Ok(tx.execute_raw(row.unless_present(&["consumer_name", "event_id"])).await?.rows_affected() == 1)
     }
 
-    /// Like [`insert`](Self::insert), but replaces the row of a missed event.
+    /// Like [`insert`](Self::insert), but replaces the row of an unhandled event.
     pub(crate) async fn resolve(
         &self,
         tx: &impl ConnectionTrait,
         event_id: Uuid,
         is_skipped: bool,
     ) -> Result<bool, DbErr> {
-        // `COALESCE` makes the index of missed events inapplicable.
+        // `COALESCE` makes the index of unhandled events inapplicable.
         let sql = format!(
-            "UPDATE consumer_processed SET skipped = $3, missed_type = NULL, processed_at = {}
-             WHERE consumer_name = $1 AND event_id = $2 AND COALESCE(missed_type, '') <> ''",
+            "UPDATE consumer_processed SET skipped = $3, unhandled_type = NULL, processed_at = {}
+             WHERE consumer_name = $1 AND event_id = $2 AND COALESCE(unhandled_type, '') <> ''",
             self.scope.dialect().now()
         );
         let updated = tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?;
         Ok(updated.rows_affected() == 1 || self.insert(tx, event_id, is_skipped, None).await?)
     }
 
-    /// Marks an event that `tx` has recorded as missed. This writes the row and its index entries a second time, so
+    /// Marks an event that `tx` has recorded as unhandled. This writes the row and its index entries a second time, so
     /// ordinary deliveries insert the type with the row instead.
     pub(crate) async fn mark_unhandled(
         &self,
@@ -69,14 +69,14 @@ impl ProcessedEvents {
         event_type: &str,
         event_id: Uuid,
     ) -> Result<(), DbErr> {
-        let Some(event_type) = missed_type(event_type) else { return Ok(()) };
-        let sql = "UPDATE consumer_processed SET missed_type = $3 WHERE consumer_name = $1 AND event_id = $2";
+        let Some(event_type) = unhandled_type(event_type) else { return Ok(()) };
+        let sql = "UPDATE consumer_processed SET unhandled_type = $3 WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(self.scope.event_statement(sql, event_id, [event_type.into()])).await.map(drop)
     }
 
-    /// Marks a skipped event as missed. It must still be parked, because that row keeps its original type.
+    /// Marks a skipped event as unhandled. It must still be parked, because that row keeps its original type.
     pub(crate) async fn mark_skipped(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_processed SET missed_type = (SELECT NULLIF(q.event_type, '') FROM consumer_parked q
+        let sql = "UPDATE consumer_processed SET unhandled_type = (SELECT NULLIF(q.event_type, '') FROM consumer_parked q
                      WHERE q.consumer_name = $1 AND q.event_id = $2
                        AND (q.event_type NOT LIKE 'outbox.%' OR q.event_type = 'outbox.erased'))
                    WHERE consumer_name = $1 AND event_id = $2";

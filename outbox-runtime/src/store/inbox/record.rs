@@ -356,7 +356,7 @@ impl Record {
         [event_type, ANY_EVENT_TYPE].into_iter().filter_map(|name| self.event_types.get(name)).min().copied()
     }
 
-    /// Counts the inbox row of a missed event as expired, unless its type has a handler. Call this in cleanup's order.
+    /// Counts the inbox row of an unhandled event as expired, unless its type has a handler. Call this in cleanup's order.
     pub(crate) fn expire_unhandled(&mut self, event_type: &str, processed_at: DateTime<Utc>, tiebreaker: (Uuid, i64)) {
         if self.handles(event_type) {
             return;

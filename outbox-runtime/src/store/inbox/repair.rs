@@ -333,22 +333,22 @@ impl ParkedRepair {
     /// Records the event as processed without advancing the position.
     ///
     /// `kind` is `discard`, or `skip` for an event whose sequence is already passed or is shared with another event.
-    /// With `is_missed`, verification reports the event until it is applied or dismissed.
+    /// With `is_unhandled`, verification reports the event until it is applied or dismissed.
     pub(crate) async fn discard(
         self,
         kind: &'static str,
-        is_missed: bool,
+        is_unhandled: bool,
         actor: &str,
         reason: &str,
     ) -> Result<(), StoreError> {
-        self.remove(kind, is_missed, actor, reason).await?;
+        self.remove(kind, is_unhandled, actor, reason).await?;
         self.parked().unblock_head(&self.tx, &self.row.ordering_key, self.position).await?;
         self.commit().await
     }
 
-    async fn remove(&self, kind: &'static str, is_missed: bool, actor: &str, reason: &str) -> Result<(), DbErr> {
+    async fn remove(&self, kind: &'static str, is_unhandled: bool, actor: &str, reason: &str) -> Result<(), DbErr> {
         let processed = ProcessedEvents::new(self.scope.clone());
-        if processed.resolve(&self.tx, self.row.event_id, true).await? && is_missed {
+        if processed.resolve(&self.tx, self.row.event_id, true).await? && is_unhandled {
             processed.mark_skipped(&self.tx, self.row.event_id).await?;
         }
         self.record(kind, None, actor, reason).await?;

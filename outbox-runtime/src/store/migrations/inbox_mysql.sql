@@ -25,7 +25,7 @@ CREATE TABLE consumer_processed (
   -- Whether the event was discarded or replaced by a skip marker.
   skipped boolean NOT NULL DEFAULT false,
   -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
-  missed_type varchar(128),
+  unhandled_type varchar(128),
   PRIMARY KEY (consumer_name, event_id),
   -- InnoDB appends the primary key, so event_id breaks ties.
   KEY consumer_processed_age (consumer_name, processed_at)

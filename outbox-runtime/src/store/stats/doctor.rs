@@ -133,7 +133,7 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
     let event = "event_id, aggregate_type, aggregate_id, aggregate_sequence";
     let statements = [
         insert("consumer_processed", "consumer_name, event_id"),
-        "UPDATE consumer_processed SET missed_type = NULL".into(),
+        "UPDATE consumer_processed SET unhandled_type = NULL".into(),
         insert("consumer_parked", &format!("consumer_name, ordering_key, {event}, envelope, reason")),
         "UPDATE consumer_parked SET retry_at = NULL".into(),
         "DELETE FROM consumer_parked".into(),

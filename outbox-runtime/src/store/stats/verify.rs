@@ -180,7 +180,7 @@ pub(crate) async fn outlook(db: &DatabaseConnection, consumer: &str, within: Dur
     fetch::<Outlook>(db, &sql, &values).await?.pop().ok_or(StoreError::RowMissing { table: "consumer_registry" })
 }
 
-/// Counts the missed events that are parked to run out of order.
+/// Counts the unhandled events that are parked to run out of order.
 pub(crate) async fn count_late(db: &DatabaseConnection, consumer: &str) -> Result<u64, StoreError> {
     let sql = "SELECT count(*) AS total FROM consumer_parked WHERE consumer_name = $1 AND late";
     fetch_one(db, sql, &[consumer.into()]).await

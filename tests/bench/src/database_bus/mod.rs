@@ -141,7 +141,7 @@ async fn save_and_apply(
         });
         try_join_all(saves).await?;
         for name in consumers.names() {
-            wait_for(&service, &name, |status| status.applied + status.ignored >= u64::from(events)).await?;
+            wait_for(&service, &name, |status| status.applied + status.unhandled >= u64::from(events)).await?;
         }
         let rate = f64::from(events) / started.elapsed().as_secs_f64();
         // Stopping stores the last cursors, and closing flushes the server's statistics.

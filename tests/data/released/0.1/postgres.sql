@@ -614,13 +614,13 @@ CREATE TABLE consumer_processed (
   -- Whether the event was discarded or replaced by a skip marker.
   skipped boolean NOT NULL DEFAULT false,
   -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
-  missed_type text,
+  unhandled_type text,
   PRIMARY KEY (consumer_name, event_id)
 );
 -- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
 -- makes this index inapplicable to lookups by event ID.
 CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at) WHERE processed_at IS NOT NULL;
-CREATE INDEX consumer_processed_missed ON consumer_processed (consumer_name, missed_type) WHERE missed_type IS NOT NULL;
+CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type) WHERE unhandled_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 -- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.

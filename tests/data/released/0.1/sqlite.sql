@@ -316,11 +316,11 @@ CREATE TABLE consumer_processed (
   -- Whether the event was discarded or replaced by a skip marker.
   skipped INTEGER NOT NULL DEFAULT 0,
   -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
-  missed_type TEXT,
+  unhandled_type TEXT,
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at);
-CREATE INDEX consumer_processed_missed ON consumer_processed (consumer_name, missed_type) WHERE missed_type IS NOT NULL;
+CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type) WHERE unhandled_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 CREATE TABLE consumer_positions (

@@ -275,7 +275,7 @@ async fn verification_finds_erasures_whose_handler_has_not_run(db: TestDb) {
     assert_eq!(run("verify --wait 0s").await["events"], json!({ "unhandled": 2, "skipped": 1 }));
 
     change(&format!("verify --wait 0s --dismiss --event {dismissed}")).await;
-    change(&format!("verify --wait 0s --run-missed --event {unhandled} --event {skipped}")).await;
+    change(&format!("verify --wait 0s --run-unhandled --event {unhandled} --event {skipped}")).await;
     run_parked(&db, new()).await;
     assert_eq!(db.rows("forgotten").await, 2);
     assert_eq!(run("verify --wait 0s").await["verdict"], "complete");

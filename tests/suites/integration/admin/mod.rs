@@ -9,7 +9,7 @@ mod doctor;
 pub mod erasure;
 mod erasure_report;
 pub mod fanout;
-mod missed;
+mod unhandled;
 mod periodic;
 mod producer_id;
 pub mod repair_inbox;

@@ -38,7 +38,7 @@ async fn service_verifies_repeatedly_against_the_log_of_its_transport(db: TestDb
         .consumer("billing", |consumer| consumer.start_from(StartFrom::Beginning).on(ignore));
     let service = within(builder.verify_every(INTERVAL).start()).await.unwrap();
     until_verdict(&db, Verdict::Complete).await;
-    db.run("UPDATE consumer_processed SET missed_type = 'order.placed'").await;
+    db.run("UPDATE consumer_processed SET unhandled_type = 'order.placed'").await;
     until_verdict(&db, Verdict::Lost).await;
     within(service.stop()).await.unwrap();
 }

@@ -381,8 +381,8 @@ async fn handler_added_after_its_events_have_expired_is_unknown_until_acknowledg
 
     run_and_stop(billing(&db), &[]).await;
     let check = verification(&db).outbox(db.conn.clone()).since(Utc::now() - TimeDelta::days(1));
-    let (report, queued) = resolve(&check, Action::RunMissed).await;
-    assert_eq!((report.affected(Action::RunMissed), queued), (0, 0));
+    let (report, queued) = resolve(&check, Action::RunUnhandled).await;
+    assert_eq!((report.affected(Action::RunUnhandled), queued), (0, 0));
     assert_report(&verify(&db).await, Verdict::Unknown, &["20 unknown"]);
     assert_eq!(acknowledge(&db).await, 20);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);

@@ -69,7 +69,7 @@ async fn assert_consumed(source: impl Source) {
     db.run("CREATE TABLE readings (line text NOT NULL)").await;
     let consumer = from_beginning(db.conn.clone(), "readings").accept_foreign_events(true).on(record);
     let mut status = consumer.status();
-    let done = until(&mut status, |s| s.applied + s.duplicates + s.ignored + s.quarantined >= 13);
+    let done = until(&mut status, |s| s.applied + s.duplicates + s.unhandled + s.quarantined >= 13);
     Box::pin(consumer.run_until(source, done)).await.unwrap();
 
     let mut expected = vec!["A234-1234-1234 /both () [1,null,null]".to_owned()];
@@ -84,7 +84,7 @@ async fn assert_consumed(source: impl Source) {
     }
     expected.sort();
     assert_eq!(db.texts("SELECT line FROM readings ORDER BY line").await, expected);
-    assert_eq!(status.borrow().ignored, 2);
+    assert_eq!(status.borrow().unhandled, 2);
     let stuck = repair::list(&db.conn, Target::Consumer("readings"), None, 10).await.unwrap();
     assert_eq!(stuck.len(), 1);
     assert_eq!(stuck[0].event_type, UNREADABLE_EVENT);

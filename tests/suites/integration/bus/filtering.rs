@@ -126,7 +126,7 @@ async fn filtered_and_lost_events_of_an_added_aggregate_are_reported_and_run(db:
     assert_verifies(&db, Verdict::Lost, &events).await;
 
     let check = verification(&db).outbox(db.conn.clone()).since(chrono::DateTime::UNIX_EPOCH);
-    assert_eq!(resolve(&check, Action::RunMissed).await.1, 3);
+    assert_eq!(resolve(&check, Action::RunUnhandled).await.1, 3);
     assert_eq!(resolve(&check, Action::Repair).await.1, 1);
     let running = start(&db, new_release(&db)).await;
     db.until("SELECT count(*) FROM consumer_parked", 0).await;

@@ -20,7 +20,7 @@ async fn retire(db: &TestDb, arguments: &str) -> CliOutput {
 async fn backlog_of_a_relay_is_discarded_only_on_request(db: TestDb) {
     roll_back_relay(&db).await;
     let prompt = retire(&db, "relay --discard-backlog").await;
-    assert!(prompt.code == ExitCode::from(4) && prompt.stderr.contains("--run-missed"), "{prompt:?}");
+    assert!(prompt.code == ExitCode::from(4) && prompt.stderr.contains("--run-unhandled"), "{prompt:?}");
     let refusal = retire(&db, "relay --yes").await;
     assert!(refusal.code == ExitCode::FAILURE && refusal.stderr.contains("a retry or repair: 0"), "{refusal:?}");
     assert_eq!(retire(&db, "relay --discard-backlog --dry-run --json").await.json()["discarded"], 2);

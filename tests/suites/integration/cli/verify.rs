@@ -72,12 +72,12 @@ async fn each_result_has_an_exit_code_a_finding_and_a_gauge(inbox: TestDb) {
 }
 
 #[databases(sqlite)]
-async fn missed_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
+async fn unhandled_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
     let (ids, live) = shop(&db, 1, 3).await;
     run_and_stop(billing(&db), &live).await;
     let mark = |index: usize| {
         let id = live[index].context.event_id;
-        format!("UPDATE consumer_processed SET missed_type = 'order.raised' WHERE event_id = '{id}'")
+        format!("UPDATE consumer_processed SET unhandled_type = 'order.raised' WHERE event_id = '{id}'")
     };
     db.run(&mark(1)).await;
     let later = verify(&db, "--dismiss --since 2999-01-01T00:00:00Z --yes").await;
@@ -86,9 +86,9 @@ async fn missed_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
     assert_eq!((dismissed.code, &dismissed.json()["resolved"]), (ExitCode::SUCCESS, &json!(1)));
 
     db.run(&mark(2)).await;
-    let asked = verify(&db, "--run-missed --since 2000-01-01T00:00:00Z").await;
+    let asked = verify(&db, "--run-unhandled --since 2000-01-01T00:00:00Z").await;
     assert!(asked.stderr.contains("run 1 event of `billing` out of order, with effects"), "{asked:?}");
-    assert_eq!(verify(&db, "--run-missed --since 2000-01-01T00:00:00Z --yes").await.json()["resolved"], 1);
+    assert_eq!(verify(&db, "--run-unhandled --since 2000-01-01T00:00:00Z --yes").await.json()["resolved"], 1);
     let (_broker, source) = Broker::new();
     let consumer = within(Consumer::builder(db.conn.clone(), "billing").on(book).start(source)).await.unwrap();
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
@@ -97,20 +97,20 @@ async fn missed_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
 }
 
 #[databases(sqlite)]
-async fn missed_events_are_selected_by_id(db: TestDb) {
+async fn unhandled_events_are_selected_by_id(db: TestDb) {
     let (ids, live) = shop(&db, 1, 4).await;
     run_and_stop(billing(&db), &live).await;
     let [applied, dismissed, run, kept] = [0, 1, 2, 3].map(|index| live[index].context.event_id);
-    db.run(&format!("UPDATE consumer_processed SET missed_type = 'order.raised' WHERE event_id <> '{applied}'")).await;
-    let refused = verify(&db, &format!("--run-missed --event {kept} --event {applied} --yes")).await;
+    db.run(&format!("UPDATE consumer_processed SET unhandled_type = 'order.raised' WHERE event_id <> '{applied}'")).await;
+    let refused = verify(&db, &format!("--run-unhandled --event {kept} --event {applied} --yes")).await;
     assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains(&applied.to_string()), "{refused:?}");
 
     assert_eq!(verify(&db, &format!("--dismiss --event {dismissed} --yes")).await.json()["resolved"], 1);
-    assert_eq!(verify(&db, &format!("--run-missed --event {run} --yes")).await.json()["resolved"], 1);
+    assert_eq!(verify(&db, &format!("--run-unhandled --event {run} --yes")).await.json()["resolved"], 1);
     run_parked(&db, Consumer::builder(db.conn.clone(), "billing").on(book)).await;
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [3]);
-    let missed = db.texts("SELECT event_id FROM consumer_processed WHERE missed_type IS NOT NULL").await;
-    assert_eq!(missed, [kept.to_string()]);
+    let unhandled = db.texts("SELECT event_id FROM consumer_processed WHERE unhandled_type IS NOT NULL").await;
+    assert_eq!(unhandled, [kept.to_string()]);
 }
 
 #[databases(sqlite)]
@@ -143,7 +143,7 @@ fn incomplete_and_conflicting_actions_are_refused() {
     for (flags, is_valid) in [
         ("--acknowledge --reason ticket", true),
         ("--acknowledge", false),
-        ("--run-missed --reason ticket", false),
+        ("--run-unhandled --reason ticket", false),
         ("--repair --dismiss --reason ticket", false),
         ("--repair --since 2000-01-01T00:00:00Z --reason ticket", false),
         ("--repair --event 01a2c926-283e-7692-87cd-ccfb10ec75c4 --reason ticket", false),

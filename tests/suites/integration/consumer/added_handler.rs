@@ -93,7 +93,7 @@ async fn stored_type_is_parked_after_a_rollback_until_it_is_dropped(db: TestDb) 
             (old, broker) = start(billing(&db).drop_event_type("ledger.refunded")).await;
         }
         broker.settle(&event_of("ledger.refunded", 1, aggregate, 3)).await;
-        until(&mut old.status(), |status| (status.ignored, status.applied) == (2, 1)).await;
+        until(&mut old.status(), |status| (status.unhandled, status.applied) == (2, 1)).await;
         assert_eq!(effects(&db.conn, aggregate).await, [2]);
         old.stop().await.unwrap();
     }
@@ -112,7 +112,7 @@ async fn batch_parks_unhandled_events_for_an_added_raw_handler(db: TestDb) {
     broker.deliver(&event_of(SKIPPED_EVENT, 1, "b", 1)).await;
     let old = within(billing(&db).concurrency(1).batch_size(50).start(source)).await.unwrap();
     db.until("SELECT count(*) FROM consumer_parked WHERE aggregate_id = 'a'", 2).await;
-    until(&mut old.status(), |status| status.ignored == 1).await;
+    until(&mut old.status(), |status| status.unhandled == 1).await;
     assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);
     assert_eq!(effects(&db.conn, "a").await, [1]);
 }
@@ -133,8 +133,8 @@ async fn second_handler_or_effects_closure_for_a_type_is_refused(db: TestDb) {
     consumer.stop().await.unwrap();
 }
 
-async fn missed_types(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT missed_type FROM consumer_processed WHERE missed_type IS NOT NULL ORDER BY missed_type").await
+async fn unhandled_types(db: &TestDb) -> Vec<String> {
+    db.texts("SELECT unhandled_type FROM consumer_processed WHERE unhandled_type IS NOT NULL ORDER BY unhandled_type").await
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -161,11 +161,11 @@ async fn unhandled_event_is_recorded_and_outlives_retention_once_its_type_has_a_
     let (new, _broker) = start(builder.on(refund)).await;
     db.until("SELECT count(*) FROM consumer_processed", 2).await;
     new.stop().await.unwrap();
-    assert_eq!(missed_types(&db).await, ["ledger.returned"; 2]);
+    assert_eq!(unhandled_types(&db).await, ["ledger.returned"; 2]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn skipped_failure_is_missed_but_a_skipped_conflict_is_not(db: TestDb) {
+async fn skipped_failure_is_unhandled_but_a_skipped_conflict_is_not(db: TestDb) {
     make_ledger(&db.conn).await;
     for (aggregate, order) in [("ordered", OrderPolicy::Ordered), ("unordered", OrderPolicy::Ignore)] {
         let builder = billing(&db).order(order).on(async |_: Refunded, _: Delivery, _: &Tx| Err(permanent("closed")));
@@ -183,5 +183,5 @@ async fn skipped_failure_is_missed_but_a_skipped_conflict_is_not(db: TestDb) {
         }
         consumer.stop().await.unwrap();
     }
-    assert_eq!(missed_types(&db).await, ["ledger.refunded"; 2]);
+    assert_eq!(unhandled_types(&db).await, ["ledger.refunded"; 2]);
 }

@@ -492,7 +492,7 @@ async fn batch_handler_receives_its_events_together_and_in_order(db: TestDb) {
     within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
     assert_eq!(*calls.lock().unwrap(), ["a1 a3 a3 a5 b1 b3 b3 b5"]);
     assert_eq!((db.rows("ledger").await, inbox_rows(&db.conn).await), (8, 10));
-    assert_eq!((status.borrow().applied, status.borrow().ignored), (8, 2));
+    assert_eq!((status.borrow().applied, status.borrow().unhandled), (8, 2));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -578,7 +578,7 @@ async fn consume_without_writes(pool: sea_orm::DatabaseConnection, events: &[Env
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn row_of_an_ignored_event_is_written_once(db: TestDb) {
+async fn row_of_an_unhandled_event_is_written_once(db: TestDb) {
     db.run("CREATE TABLE updates (one integer)").await;
     let body = "BEGIN INSERT INTO updates VALUES (1);";
     let action = if db.kind == Kind::Postgres {
@@ -593,12 +593,12 @@ async fn row_of_an_ignored_event_is_written_once(db: TestDb) {
     consume_without_writes(db.conn.clone(), &batch).await;
     consume_without_writes(db.conn.clone(), &[event_of("ledger.shut", 1, "a", 5)]).await;
     for event_type in ["ledger.noted", "ledger.read", "ledger.shut"] {
-        let sql = format!("SELECT count(*) FROM consumer_processed WHERE missed_type = '{event_type}'");
+        let sql = format!("SELECT count(*) FROM consumer_processed WHERE unhandled_type = '{event_type}'");
         assert_eq!(db.count(&sql).await, 1, "{event_type}");
     }
-    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE missed_type IS NULL").await, 2);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE unhandled_type IS NULL").await, 2);
     assert_eq!(db.rows("updates").await, 0);
-    db.run("UPDATE consumer_processed SET missed_type = 'other'").await;
+    db.run("UPDATE consumer_processed SET unhandled_type = 'other'").await;
     assert_eq!(db.rows("updates").await, 5);
 }
 
@@ -626,13 +626,13 @@ async fn wal_per_event(event_type: &str) -> i64 {
 }
 
 #[databases(postgres)]
-async fn ignored_event_writes_little_more_wal_than_a_handled_one(db: TestDb) {
+async fn unhandled_event_writes_little_more_wal_than_a_handled_one(db: TestDb) {
     assert!(
         db.count("SELECT current_setting('server_version_num')::bigint").await >= 150_000,
         "requires `pg_walinspect`"
     );
     let handled = Box::pin(wal_per_event("ledger.added")).await;
-    let ignored = Box::pin(wal_per_event("ledger.noted")).await;
-    report(&format!("{ignored} WAL bytes per ignored event, {handled} per handled event"));
-    assert!(ignored * 10 <= handled * 13, "{ignored} bytes per ignored event, {handled} per handled event");
+    let unhandled = Box::pin(wal_per_event("ledger.noted")).await;
+    report(&format!("{unhandled} WAL bytes per unhandled event, {handled} per handled event"));
+    assert!(unhandled * 10 <= handled * 13, "{unhandled} bytes per unhandled event, {handled} per handled event");
 }

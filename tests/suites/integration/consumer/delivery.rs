@@ -198,7 +198,7 @@ async fn unknown_and_empty_events_advance_position(db: TestDb) {
     broker.settle(&event_of("unknown.type", 9, "a", 1)).await;
     broker.settle(&event_of("ledger.nothing", 1, "a", 2)).await;
     broker.settle(&event_of("ledger.added_twice", 1, "a", 3)).await;
-    until(&mut status, |status| status.ignored == 1 && status.applied == 2).await;
+    until(&mut status, |status| status.unhandled == 1 && status.applied == 2).await;
     assert_eq!(effects(&db.conn, "a").await, [3, 3]);
     assert_eq!(last_sequence(&db.conn, "a").await, Some(3));
 }

@@ -89,7 +89,7 @@ async fn effects_and_unhandled_events_wait_for_the_first_event(db: TestDb) {
     for event in [event("a", 3), event_of("unknown.type", 1, "a", 2), event("a", 1)] {
         broker.settle(&event).await;
     }
-    until(&mut status, |status| status.applied + status.ignored == 3).await;
+    until(&mut status, |status| status.applied + status.unhandled == 3).await;
     assert_eq!(*calls.lock().unwrap(), [1, 3]);
 }
 

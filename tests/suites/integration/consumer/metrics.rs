@@ -41,7 +41,7 @@ async fn deliveries_are_counted_by_outcome() {
         metrics::CONSUMER_APPLIED,
         metrics::CONSUMER_DUPLICATES,
         metrics::CONSUMER_FAILURES,
-        metrics::CONSUMER_IGNORED,
+        metrics::CONSUMER_UNHANDLED,
         metrics::CONSUMER_LAG_SECONDS,
         metrics::CONSUMER_NEWER_VERSION,
         metrics::CONSUMER_QUARANTINED,

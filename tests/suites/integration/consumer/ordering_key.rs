@@ -60,8 +60,8 @@ async fn producers_with_equal_aggregates_are_independent(db: TestDb) {
                 broker.deliver(&from_producer(producer, event_of(event_type, 1, id, sequence))).await;
             }
         }
-        let status = until(&mut status, |status| status.applied + status.ignored + status.parked == 30).await;
-        assert_eq!((status.applied, status.ignored), (20, 10));
+        let status = until(&mut status, |status| status.applied + status.unhandled + status.parked == 30).await;
+        assert_eq!((status.applied, status.unhandled), (20, 10));
         for id in &ids {
             assert_eq!(effects(&db.conn, id).await, [1, 2]);
         }

@@ -155,7 +155,7 @@ async fn skipped_older_event_is_counted_and_advances_position(db: TestDb) {
     tokio::spawn(consumer.run(source));
     broker.settle(&event_of(TYPE, 1, "a", 1)).await;
     broker.settle(&event_of(TYPE, 2, "a", 2)).await;
-    until(&mut status, |status| (status.ignored, status.applied) == (1, 1)).await;
+    until(&mut status, |status| (status.unhandled, status.applied) == (1, 1)).await;
     assert_eq!(effects(&db.conn, "a").await, [2]);
 }
 

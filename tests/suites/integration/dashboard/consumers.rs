@@ -100,7 +100,7 @@ async fn unhandled_event_and_last_verification_are_shown() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (_, live) = shop(&db, 1, 1).await;
     run_and_stop(verify::billing(&db), &live).await;
-    db.run("UPDATE consumer_processed SET missed_type = 'order.placed'").await;
+    db.run("UPDATE consumer_processed SET unhandled_type = 'order.placed'").await;
     let site = Site::start(&db.conn).await;
     site.get("reader", &format!("event?id={}", live[0].context.event_id)).await.assert(200, ">unhandled<");
     site.get("reader", PAGE).await.assert(200, "Not verified");

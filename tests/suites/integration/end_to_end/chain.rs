@@ -41,8 +41,8 @@ async fn event_emitted_by_handler_reaches_next_consumer(db: TestDb) {
     for cents in 1..=20 {
         Order::place(cents).save(&db.conn).await.unwrap();
     }
-    ledger_status.wait_for(|status| status.applied == 20 && status.ignored == 20).await.unwrap();
-    audit_status.wait_for(|status| status.applied == 20 && status.ignored == 20).await.unwrap();
+    ledger_status.wait_for(|status| status.applied == 20 && status.unhandled == 20).await.unwrap();
+    audit_status.wait_for(|status| status.applied == 20 && status.unhandled == 20).await.unwrap();
     relay.status().wait_for(|status| status.caught_up).await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!(db.count("SELECT CAST(sum(cents) AS bigint) FROM seen").await, 210);

@@ -90,7 +90,7 @@ async fn catch_up_ignores_a_redelivery(db: TestDb) {
     assert!(db.count("SELECT count(headers) FROM outbox_feed").await > 0);
     join_in_reverse(&db, 3).await;
     let status = catch_up(&db, journal(&db)).await;
-    assert_eq!((status.duplicates, status.ignored), (0, 0));
+    assert_eq!((status.duplicates, status.unhandled), (0, 0));
     assert_eq!(applied(&db).await, "2 1 4 3");
 }
 
@@ -246,7 +246,7 @@ async fn catch_up_saves_its_progress_past_pages_of_other_aggregates(db: TestDb) 
     let instance = start(&db, orders).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::CatchingUp { read: 1_000.., .. })).await;
     gate.open();
-    assert_eq!(caught_up(&instance).await.ignored, 0);
+    assert_eq!(caught_up(&instance).await.unhandled, 0);
     assert_eq!(applied(&db).await, "7");
 }
 

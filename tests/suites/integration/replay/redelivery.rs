@@ -34,7 +34,7 @@ async fn redeliver(db: &TestDb, broker: &mut Broker, selection: Selection) -> u6
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn redelivery_applies_only_missed_events(db: TestDb) {
+async fn redelivery_applies_only_missing_events(db: TestDb) {
     let (ids, live) = shop(&db, 4, 5).await;
     let mut broker = start_billing(&db);
     // The broker has lost the third event of each order.

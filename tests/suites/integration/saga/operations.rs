@@ -119,7 +119,7 @@ async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
 
 /// Uses a single-threaded runtime so that the thread-local recorder captures every metric.
 #[tokio::test]
-async fn stuck_and_overdue_sagas_and_ignored_events_are_reported() {
+async fn stuck_and_overdue_sagas_and_unhandled_events_are_reported() {
     let recorder = DebuggingRecorder::new();
     let _guard = metrics::set_default_local_recorder(&recorder);
     let db = TestDb::new(Kind::Sqlite).await;
@@ -130,7 +130,7 @@ async fn stuck_and_overdue_sagas_and_ignored_events_are_reported() {
     }
     shop.send(charged(1)).await;
     shop.send(charged(9)).await;
-    assert_eq!((shop.status.borrow().ignored, db.rows("consumer_parked").await), (3, 0));
+    assert_eq!((shop.status.borrow().unhandled, db.rows("consumer_parked").await), (3, 0));
     shop.stop().await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
     Sampler::new(db.conn.clone()).sample().await.unwrap();

@@ -33,7 +33,7 @@ async fn unrelated_event_with_the_key_is_not_the_reply(db: TestDb) {
         let after = find(&db.conn, 1).await;
         assert_eq!((after.progress.step(), after.deadline), ("charge", before.deadline));
         let entry = after.progress.history().last().unwrap().description();
-        assert_eq!(entry, format!("ignored event {}: unrelated_reply", event.context.event_id));
+        assert_eq!(entry, format!("unhandled event {}: unrelated_reply", event.context.event_id));
     }
     shop.send(charged(1)).await;
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);

@@ -49,7 +49,7 @@ async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
     assert_eq!(db.stored("consumer_processed").await, [80, 40, 40, 40]);
     let statuses = [*first.status.borrow(), *second.status.borrow()];
     assert_eq!(statuses.map(|status| status.parked), [0, 0]);
-    assert_eq!(statuses[0].ignored + statuses[1].ignored, 40);
+    assert_eq!(statuses[0].unhandled + statuses[1].unhandled, 40);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -74,7 +74,7 @@ async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
         let progress = find(&db.conn, order).await.progress;
         let expected = if progress.cause().is_some() { ReleaseStock::TYPE } else { Charge::TYPE };
         assert_eq!(sent, [ReserveStock::TYPE, expected], "order {order}");
-        let changes = progress.history().iter().filter(|entry| !entry.description().starts_with("ignored"));
+        let changes = progress.history().iter().filter(|entry| !entry.description().starts_with("unhandled"));
         assert_eq!(changes.count(), 2, "order {order}");
         outcomes.insert(expected);
     }
@@ -126,7 +126,7 @@ async fn events_before_the_start_create_no_instance_even_in_a_replay(db: TestDb)
         .start()
         .await
         .unwrap();
-    until(&mut status, |status| (status.applied, status.ignored, status.before_start) == (1, 1, 1)).await;
+    until(&mut status, |status| (status.applied, status.unhandled, status.before_start) == (1, 1, 1)).await;
     service.stop().await.unwrap();
     let bus = LocalBus::new(["shop"]).unwrap();
     let renamed = define("renamed", StartFrom::Beginning).stored_as("shop");
@@ -406,7 +406,7 @@ async fn invalid_key_quarantines_a_start_but_not_a_reply() {
     shop.send(placed(1)).await;
     shop.send(charged(1)).await;
     let status = *shop.status.borrow();
-    assert_eq!((status.quarantined, status.ignored, db.count(INSTANCES).await), (1, 1, 0));
+    assert_eq!((status.quarantined, status.unhandled, db.count(INSTANCES).await), (1, 1, 0));
 }
 
 #[tokio::test]

@@ -70,7 +70,7 @@ fn failed_step_is_not_compensated_itself() {
 }
 
 #[test]
-fn timed_out_step_is_compensated_and_its_late_reply_is_ignored() {
+fn timed_out_step_is_compensated_and_its_late_reply_is_unhandled() {
     let mut test = at_charge(saga());
     test.advance(HOUR / 2).unwrap();
     assert!(sent(&mut test).is_empty());
@@ -82,9 +82,9 @@ fn timed_out_step_is_compensated_and_its_late_reply_is_ignored() {
     test.reply(&charged(ORDER)).unwrap();
     let after = test.progress(ORDER).unwrap();
     assert_eq!((after.phase(), after.step(), after.state()), (before.phase(), before.step(), before.state()));
-    let (ignored, earlier) = after.history().split_last().unwrap();
+    let (unhandled, earlier) = after.history().split_last().unwrap();
     assert_eq!((earlier, after.commands()), (before.history(), before.commands()));
-    assert!(ignored.description().ends_with("late_reply"), "{ignored:?}");
+    assert!(unhandled.description().ends_with("late_reply"), "{unhandled:?}");
     assert!(sent(&mut test).is_empty());
 }
 

@@ -68,12 +68,12 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     for event in events.iter().rev() {
         broker.settle(event).await;
     }
-    // An erased event that the handler keeps rejecting is omitted, and its row is then marked as missed.
+    // An erased event that the handler keeps rejecting is omitted, and its row is then marked as unhandled.
     let mut erased = event("e", 13);
     erased.context.headers.insert(outbox_runtime::event::ERASED_HEADER.into(), "true".into());
     broker.settle(&erased).await;
-    let missed = "SELECT count(missed_type) FROM consumer_processed WHERE consumer_name = 'search'";
-    fixture.db.until(missed, 1).await;
+    let unhandled = "SELECT count(unhandled_type) FROM consumer_processed WHERE consumer_name = 'search'";
+    fixture.db.until(unhandled, 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
     Sampler::new(db.clone()).sample().await.unwrap();

@@ -45,8 +45,8 @@ fn since(db: &TestDb, time: DateTime<Utc>) -> Verify {
     verification(db).outbox(db.conn.clone()).since(time)
 }
 
-async fn run_missed(db: &TestDb) -> u64 {
-    resolve(&since(db, DateTime::UNIX_EPOCH), Action::RunMissed).await.1
+async fn run_unhandled(db: &TestDb) -> u64 {
+    resolve(&since(db, DateTime::UNIX_EPOCH), Action::RunUnhandled).await.1
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -67,14 +67,14 @@ async fn events_that_preceded_their_handler_run_once_with_their_effects(db: Test
     run_and_stop(consumer(), &live).await;
     let report = verify(&db).await;
     assert_report(&report, Verdict::Lost, &["4 unhandled"]);
-    assert_eq!((report.affected(Action::RunMissed), report.affected(Action::Repair)), (4, 0));
-    let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::RunMissed, AUDIT).await;
+    assert_eq!((report.affected(Action::RunUnhandled), report.affected(Action::Repair)), (4, 0));
+    let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::RunUnhandled, AUDIT).await;
     assert!(matches!(refused, Err(AdminError::StartRequired)), "{refused:?}");
 
-    assert_eq!(run_missed(&db).await, 4);
+    assert_eq!(run_unhandled(&db).await, 4);
     assert_report(&verify(&db).await, Verdict::Unknown, &["4 pending"]);
     run_parked(&db, consumer()).await;
-    assert_eq!(since(&db, DateTime::UNIX_EPOCH).resolve(&report, Action::RunMissed, AUDIT).await.unwrap(), 0);
+    assert_eq!(since(&db, DateTime::UNIX_EPOCH).resolve(&report, Action::RunUnhandled, AUDIT).await.unwrap(), 0);
     for id in ids {
         assert_eq!(effects(&db.conn, &id.to_string()).await, [2, 3]);
     }
@@ -90,14 +90,14 @@ async fn events_before_the_start_time_are_reported_until_dismissed(db: TestDb) {
     live.extend(publish(&db).await);
     run_and_stop(old_release(&db), &live).await;
     run_and_stop(new_release(&db), &live[..1]).await;
-    assert_eq!(resolve(&since(&db, Utc::now() - HOUR), Action::RunMissed).await.1, 1);
+    assert_eq!(resolve(&since(&db, Utc::now() - HOUR), Action::RunUnhandled).await.1, 1);
     run_parked(&db, new_release(&db)).await;
 
     // An event that has left the log can still be dismissed.
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence < 3").await;
     let (report, dismissed) = resolve(&verification(&db).outbox(db.conn.clone()), Action::Dismiss).await;
     assert_report(&report, Verdict::Lost, &["2 unhandled"]);
-    assert_eq!((report.affected(Action::RunMissed), dismissed, run_missed(&db).await), (1, 2, 0));
+    assert_eq!((report.affected(Action::RunUnhandled), dismissed, run_unhandled(&db).await), (1, 2, 0));
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [4]);
 }
@@ -114,7 +114,7 @@ async fn release_without_a_handler_hides_no_event(db: TestDb) {
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
     run_and_stop(new_release(&db), &live[..1]).await;
     assert_report(&verify(&db).await, Verdict::Lost, &["2 unhandled"]);
-    assert_eq!(run_missed(&db).await, 2);
+    assert_eq!(run_unhandled(&db).await, 2);
     run_parked(&db, new_release(&db)).await;
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2, 3]);
 }
@@ -126,7 +126,7 @@ async fn old_replica_leaves_a_late_event_to_a_new_one(db: TestDb) {
     let (_broker, source) = Broker::new();
     let old = within(old_release(&db).start(source)).await.unwrap();
     run_and_stop(new_release(&db), &live[..1]).await;
-    assert_eq!(run_missed(&db).await, 1);
+    assert_eq!(run_unhandled(&db).await, 1);
     db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'newer_version'", 1).await;
     within(old.stop()).await.unwrap();
     assert_report(&verify(&db).await, Verdict::Unknown, &["1 pending"]);
@@ -150,7 +150,7 @@ async fn skipped_event_is_counted_and_can_run_out_of_order(db: TestDb) {
     run_parked(&db, new_release(&db)).await;
     assert_report(&verify(&db).await, Verdict::Lost, &["1 skipped"]);
 
-    assert_eq!(run_missed(&db).await, 1);
+    assert_eq!(run_unhandled(&db).await, 1);
     run_parked(&db, new_release(&db)).await;
     let id = ids[0].to_string();
     assert_eq!((effects(&db.conn, &id).await, last_sequence(&db.conn, &id).await), (vec![3, 2], Some(3)));
@@ -165,7 +165,7 @@ async fn projection_must_rebuild_instead(db: TestDb) {
     run_and_stop(projection().on(book).into(), &live[..1]).await;
     let report = verify(&db).await;
     assert_eq!((report.verdict(), report.is_projection), (Verdict::Lost, true), "{report:?}");
-    let refused = since(&db, DateTime::UNIX_EPOCH).resolve(&report, Action::RunMissed, AUDIT).await;
+    let refused = since(&db, DateTime::UNIX_EPOCH).resolve(&report, Action::RunUnhandled, AUDIT).await;
     assert!(matches!(refused, Err(AdminError::RebuildRequired)), "{refused:?}");
     assert_eq!(db.rows("consumer_parked").await, 0);
 }
@@ -181,7 +181,7 @@ async fn rebuild_clears_a_stored_loss(db: TestDb) {
         builder.on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()))
     };
     run_and_stop(projection().into(), &live).await;
-    db.run("UPDATE consumer_processed SET missed_type = 'order.placed'").await;
+    db.run("UPDATE consumer_processed SET unhandled_type = 'order.placed'").await;
     assert_eq!(verify(&db).await.verdict(), Verdict::Lost);
     assert!(admin::consumer_health(&db.conn).await.unwrap()[0].verification.is_some());
 

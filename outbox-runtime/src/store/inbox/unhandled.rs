@@ -27,27 +27,27 @@ use crate::{
 
 /// An event that had no handler, or that an operator has skipped.
 #[derive(Clone, Copy, Debug, FromRow)]
-pub(crate) struct Missed {
+pub(crate) struct UnhandledRow {
     pub(crate) event_id: Uuid,
     #[row("skipped")]
     pub(crate) is_skipped: bool,
     pub(crate) processed_at: DateTime<Utc>,
 }
 
-/// Returns up to 1,000 missed events that have a handler now and are not parked, ordered by ID.
+/// Returns up to 1,000 unhandled events that have a handler now and are not parked, ordered by ID.
 pub(crate) async fn page(
     db: &DatabaseConnection,
     consumer: &str,
     record: &Record,
     after: Option<Uuid>,
-) -> Result<Vec<Missed>, StoreError> {
+) -> Result<Vec<UnhandledRow>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let dialect = scope.dialect();
     let types = (!record.handles(ANY_EVENT_TYPE)).then(|| dialect.list(record.event_types.keys().cloned()));
-    let is_handled = if types.is_some() { dialect.in_list("missed_type", "$3") } else { "1 = 1".to_owned() };
+    let is_handled = if types.is_some() { dialect.in_list("unhandled_type", "$3") } else { "1 = 1".to_owned() };
     let sql = format!(
         "SELECT event_id, skipped, processed_at FROM consumer_processed e
-         WHERE consumer_name = $1 AND event_id > $2 AND missed_type IS NOT NULL AND {is_handled}
+         WHERE consumer_name = $1 AND event_id > $2 AND unhandled_type IS NOT NULL AND {is_handled}
            AND (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id) IS NULL
          ORDER BY event_id LIMIT 1000"
     );
@@ -89,9 +89,9 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let context = &event.context;
     let key = event.context.ordering_key().to_string();
     let is_passed = context.aggregate_sequence <= Positions::new(scope.clone()).lock(tx, &key).await?;
-    let sql = "SELECT missed_type FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
+    let sql = "SELECT unhandled_type FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
     let is_owed = match tx.query_one_raw(scope.event_statement(sql, context.event_id, [])).await? {
-        Some(row) => late && row.get::<Option<String>>("missed_type")?.is_some(),
+        Some(row) => late && row.get::<Option<String>>("unhandled_type")?.is_some(),
         None if late || (is_passed && record.policy.is_unordered) => {
             !Positions::new(scope.clone()).evidence(tx, &key, context).await?.may_have_expired
         }

@@ -12,7 +12,7 @@ use crate::{
     db::StoreError,
     store::{
         inbox::{
-            missed::{self, Missed},
+            unhandled::{self, UnhandledRow},
             registry::Registry,
         },
         stats::verify as store,
@@ -27,15 +27,15 @@ pub(super) async fn collect(
     report: &mut Report,
 ) -> Result<(), StoreError> {
     let Subject { db, name, record, .. } = subject;
-    let state = |row: &Missed| if row.is_skipped { EventState::Skipped } else { EventState::Unhandled };
+    let state = |row: &UnhandledRow| if row.is_skipped { EventState::Skipped } else { EventState::Unhandled };
     // The pages omit parked events, and an operator may queue or skip one meanwhile.
     let late = store::count_late(db, name).await?;
     let mut after = None;
     loop {
-        let page = missed::page(db, name, record, after).await?;
+        let page = unhandled::page(db, name, record, after).await?;
         let Some(last) = page.last() else { break };
         after = Some(last.event_id);
-        let mut rows: BTreeMap<Uuid, Missed> = page.into_iter().map(|row| (row.event_id, row)).collect();
+        let mut rows: BTreeMap<Uuid, UnhandledRow> = page.into_iter().map(|row| (row.event_id, row)).collect();
         let ids: Vec<Uuid> = rows.keys().copied().collect();
         let mut events = Vec::new();
         for origin in origins {
