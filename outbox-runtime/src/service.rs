@@ -37,7 +37,7 @@ use crate::{
     store::{
         migrations::{check_outbox, has_outbox, pin_schemas},
         outbox::{
-            firing, mover, producer,
+            firing, feed_writer, producer,
             subscriptions::{self, feed_state},
         },
         stats::database,
@@ -593,7 +593,7 @@ impl ServiceBuilder {
 /// Completes when a running component has stopped.
 type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 
-/// Runs the startup checks of the database transport. Its sources move the events, so there is no task to stop.
+/// Runs the startup checks of the database transport. Its sources publish the events, so there is no task to stop.
 async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
     check_feed(&db).await?;
     Ok(Box::pin(std::future::ready(Ok(()))))
@@ -602,7 +602,7 @@ async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
 async fn check_feed(db: &DatabaseConnection) -> Result<(), ServiceError> {
     check_emitted_events()?;
     check_outbox(db).await?;
-    Ok(mover::check_settings(db).await?)
+    Ok(feed_writer::check_settings(db).await?)
 }
 
 /// Refuses a service that has lost its `transport` call. Its consumer would otherwise fail just after the start.
@@ -759,7 +759,7 @@ struct Components {
     error: Option<ServiceError>,
     /// Cancelled once every source has connected, which lets the relays publish.
     connected: CancellationToken,
-    /// Cancelled once every source of the database transport has connected, which lets them move events.
+    /// Cancelled once every source of the database transport has connected, which lets them publish events.
     feed_connected: CancellationToken,
     verify_interval: Option<Duration>,
     verify_targets: Vec<Target>,
@@ -837,7 +837,7 @@ impl Components {
         // The feed may be in another database than the service's.
         logs.extend(source.database());
         self.verify_targets.push(Target { db, consumer: name, logs });
-        let builder = consumer.inherit_retention().move_after(self.feed_connected.clone());
+        let builder = consumer.inherit_retention().publish_to_feed_after(self.feed_connected.clone());
         self.consumers.push(AddedConsumer { builder, feed: source.database(), source });
     }
 

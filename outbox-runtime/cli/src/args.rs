@@ -174,7 +174,7 @@ pub(super) enum DatabaseCommand {
         set: Option<String>,
     },
     /// Let the next relay take over the outbox, for example to switch brokers
-    #[command(after_help = example(r#"reset-owner --reason "moving to Kafka""#))]
+    #[command(after_help = example(r#"reset-owner --reason "switching to Kafka""#))]
     ResetOwner(RepairArgs),
     /// Mark a restored database as a copy, so that it does not repeat external calls
     #[command(after_help = example("mark-copy --reason staging"))]

@@ -38,9 +38,9 @@ pub(super) async fn check_recipient(db: &DatabaseConnection, to: &str, name: &st
         let name = if known.contains(name) { name.to_owned() } else { first_name(db, name).await };
         check("subscription", &name, &known)?;
         let consumers = Box::pin(admin::consumer_health(db)).await.unwrap_or_default();
-        let has_moved = consumers.iter().any(|consumer| consumer.name == name && consumer.uses_broker);
-        let warning = || format!("consumer `{}` has moved to a broker; pass that broker to --to", escape(&name));
-        return Ok(has_moved.then(warning));
+        let has_switched = consumers.iter().any(|consumer| consumer.name == name && consumer.uses_broker);
+        let warning = || format!("consumer `{}` has switched to a broker; pass that broker to --to", escape(&name));
+        return Ok(has_switched.then(warning));
     }
     // A broker's consumer may use another database, and this one may have no inbox that the role can read.
     let known = admin::unstable::consumers(db).await.unwrap_or_default();

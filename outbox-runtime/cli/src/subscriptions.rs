@@ -12,7 +12,7 @@ use super::{
     prompt::confirm,
 };
 
-const AFTER_MOVE: &str = "A consumer that has finished moving to the broker loses no events. If you move it back to \
+const AFTER_SWITCH: &str = "A consumer that has finished switching to the broker loses no events. If you switch it back to \
     the feed after the removal, it waits if any of its events have expired.";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand) -> Result<Output, CliError> {
@@ -41,7 +41,7 @@ async fn remove(
         Some(found) => found.backlog,
         None => return Err(AdminError::NotSubscribed(consumer.to_owned()).into()),
     };
-    // The inbox may be in another database, so it is unknown whether the consumer has moved.
+    // The inbox may be in another database, so it is unknown whether the consumer has switched.
     let has_broker = Box::pin(admin::unstable::status(db)).await?.has_relay_beside_feed;
     let describe = |verb: &str, count| {
         let events = plural(count, "event", "events");
@@ -51,7 +51,7 @@ async fn remove(
             format!("the subscription of `{consumer}` and {verb} {events}")
         }
     };
-    let note = if has_broker { format!(" {AFTER_MOVE}") } else { String::new() };
+    let note = if has_broker { format!(" {AFTER_SWITCH}") } else { String::new() };
     let (text, discarded) = if dry_run {
         (format!("Would remove {}.{note}", describe("discard", backlog)), backlog)
     } else {

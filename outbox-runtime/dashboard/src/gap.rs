@@ -56,7 +56,7 @@ impl<'a> Gap<'a> {
                 || Box::pin(admin::unstable::events::find(db, envelope.context.event_id)).await?.is_some())
         {
             gap.available = Some(gap.selection().count(db).await?);
-            // A consumer that has moved to a broker may still have its subscription.
+            // A consumer that has switched to a broker may still have its subscription.
             let all = consumers::list(context).await?;
             let uses_broker = all.iter().any(|found| found.name == consumer && found.uses_broker);
             if !uses_broker

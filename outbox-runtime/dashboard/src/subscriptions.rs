@@ -19,13 +19,13 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
         if context.has(Schema::Outbox).await? { admin::subscriptions(&context.db).await? } else { Vec::new() };
     let all = consumers::list(&context).await?;
     let health = |name: &str| all.iter().find(|consumer| consumer.name == name);
-    let has_moved = |name: &str| health(name).is_some_and(ConsumerHealth::has_left_feed);
+    let has_switched = |name: &str| health(name).is_some_and(ConsumerHealth::has_left_feed);
     // A projection that is stopped at an event, or waits for its tables, runs without a connection to its subscription.
-    // So does a consumer that is moving to a broker, and still needs its unread events.
+    // So does a consumer that is switching to a broker, and still needs its unread events.
     let is_waiting = |name: &str| {
         health(name).is_some_and(|consumer| {
-            let is_moving = consumer.uses_broker && !consumer.has_left_feed() && !consumer.instances.is_empty();
-            is_moving || consumer.state == ConsumerState::Waiting
+            let is_switching = consumer.uses_broker && !consumer.has_left_feed() && !consumer.instances.is_empty();
+            is_switching || consumer.state == ConsumerState::Waiting
         })
     };
     let stopped: Vec<_> =
@@ -41,7 +41,7 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                 }
                 td {
                     @if is_waiting(&subscription.consumer) { (consumers::state_badge(ConsumerState::Waiting)) }
-                    @else if subscription.instances == 0 && has_moved(&subscription.consumer) { (badge("warning", "moved to a broker")) }
+                    @else if subscription.instances == 0 && has_switched(&subscription.consumer) { (badge("warning", "switched to a broker")) }
                     @else if subscription.instances == 0 { (badge("warning", "stopped")) }
                     @else { (badge("good", "running")) }
                 }

@@ -65,7 +65,7 @@ const PERMANENT_TABLES: [&str; 7] = [
     "consumer_omissions",
     "consumer_saga_keys",
 ];
-const AFTER_REMOVAL: &str = "If you move the consumer back to the feed after the removal, it waits if any of its \
+const AFTER_REMOVAL: &str = "If you switch the consumer back to the feed after the removal, it waits if any of its \
     events have expired, even those that it has applied";
 
 /// The severity of a [`Finding`], ordered from least to most severe.
@@ -326,10 +326,10 @@ fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerH
     let condition = conditions.join(", and ");
     let protection = protects_log_for.unwrap_or_default();
     if *instances == 0 && health.is_some_and(ConsumerHealth::has_left_feed) {
-        let found = format!("consumer `{consumer}` has moved to a broker, but still has a subscription to the feed");
+        let found = format!("consumer `{consumer}` has switched to a broker, but still has a subscription to the feed");
         let remedy = format!(
             "once you no longer need to roll back, run `outbox subscriptions remove {quoted} --reason TEXT`. \
-             Until then, cleanup keeps all events since the move, regardless of the retention. {AFTER_REMOVAL}"
+             Until then, cleanup keeps all events since the switch, regardless of the retention. {AFTER_REMOVAL}"
         );
         finding("subscriptions", Severity::Warning, found, &remedy)
     } else if *instances == 0 && !health.is_some_and(is_running_unconnected) && !conditions.is_empty() {
@@ -354,7 +354,7 @@ fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerH
 
 /// Returns whether the consumer is running in a state that needs no connection to its source.
 ///
-/// A heartbeat alone is not enough: a consumer that has moved to a broker has abandoned its subscription.
+/// A heartbeat alone is not enough: a consumer that has switched to a broker has abandoned its subscription.
 fn is_running_unconnected(consumer: &ConsumerHealth) -> bool {
     match consumer.progress {
         ConsumerProgress::Stopped { .. } | ConsumerProgress::Waiting { .. } | ConsumerProgress::CatchingUp { .. } => {
@@ -620,7 +620,7 @@ fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding> {
     }
     let describe = |name: &String| format!("consumer `{name}` reads this outbox through a broker, but no relay runs");
     if status.uses_only_feed() && !unserved.is_empty() {
-        let remedy = "move it to the feed, and keep any subscription that it has. Or deploy `publish_to`, and run \
+        let remedy = "switch it to the feed, and keep any subscription that it has. Or deploy `publish_to`, and run \
             `outbox verify --consumer NAME --repair --reason TEXT`. If it is obsolete, run \
             `outbox consumers remove NAME --reason TEXT`";
         return unserved.iter().map(|name| finding("relays", Severity::Problem, describe(name), remedy)).collect();
@@ -663,7 +663,7 @@ fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding> {
         passed("relays", format!("{live} running, all {} lanes claimed", status.lanes.len()))
     });
     if status.has_relay_beside_feed || status.backlog.pending > 0 {
-        let remedy = "start a relay, or move the consumer to the feed";
+        let remedy = "start a relay, or switch the consumer to the feed";
         findings.extend(unserved.iter().map(|name| finding("relays", Severity::Warning, describe(name), remedy)));
     }
     findings.extend(status.relays.iter().filter_map(check_relay_error));

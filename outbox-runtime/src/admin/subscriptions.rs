@@ -63,7 +63,7 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
         if let Some(name) = inputs.iter().find(|one| one.needs_relay_of(&producer_id)).map(|one| &one.consumer) {
             let quoted = shell_word(name);
             return Err(AdminError::NotRetired(format!(
-                "consumer `{name}` reads this outbox through the broker; move it to the feed, or stop it and run \
+                "consumer `{name}` reads this outbox through the broker; switch it to the feed, or stop it and run \
                  `outbox consumers remove {quoted} --reason TEXT`"
             )));
         }

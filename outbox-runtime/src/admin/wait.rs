@@ -195,7 +195,7 @@ enum Goal {
     /// The projection's stored progress has passed this time.
     Applied(DateTime<Utc>),
     /// The events of this queue are in the feed.
-    Moved(Queue),
+    InFeed(Queue),
     /// All instances of the consumer have acknowledged the feed up to the end of this batch.
     Acknowledged { batch: BatchId, end: i64 },
     /// None of the events that the consumer had parked by this time is still parked.
@@ -237,7 +237,7 @@ impl<'a> Wait<'a> {
             let next = match self.goal {
                 Goal::Fired => self.after_firing(&entry).await?,
                 Goal::Applied(time) => return Ok(entry.has_applied_until(time)),
-                Goal::Moved(queue) => self.after_move(&entry, queue).await?,
+                Goal::InFeed(queue) => self.after_publishing(&entry, queue).await?,
                 Goal::Acknowledged { batch, end } => self.after_acknowledgement(&entry, batch, end).await?,
                 Goal::Unparked(time) => return Ok(!lookup::has_parked(self.db, &entry.name, time).await?),
             };
@@ -252,14 +252,14 @@ impl<'a> Wait<'a> {
         } else if entry.record.is_projection() {
             Some(Goal::Applied(now(self.db).await?))
         } else {
-            self.feed(entry).await?.map(|feed| Goal::Moved(feed.queue))
+            self.feed(entry).await?.map(|feed| Goal::InFeed(feed.queue))
         })
     }
 
-    async fn after_move(&self, entry: &Entry, queue: Queue) -> Result<Option<Goal>, StoreError> {
-        let Some(moved) = self.feed(entry).await?.filter(|feed| feed.queue.has_passed(queue)) else { return Ok(None) };
-        // A crash of the database can undo the move between these two queries.
-        let last = feed::last(self.outbox).await?.filter(|last| last.end >= moved.end_position);
+    async fn after_publishing(&self, entry: &Entry, queue: Queue) -> Result<Option<Goal>, StoreError> {
+        let Some(published) = self.feed(entry).await?.filter(|feed| feed.queue.has_passed(queue)) else { return Ok(None) };
+        // A crash of the database can lose the batch between these two queries.
+        let last = feed::last(self.outbox).await?.filter(|last| last.end >= published.end_position);
         Ok(last.map(|last| Goal::Acknowledged { batch: last.id, end: last.end }))
     }
 
@@ -267,7 +267,7 @@ impl<'a> Wait<'a> {
         if self.feed(entry).await?.is_none_or(|feed| feed.next_position < end.min(feed.end_position)) {
             return Ok(None);
         }
-        // A crash of the database can undo a move. Its events then get other positions, so the wait begins again.
+        // A crash of the database can lose a batch. Its events then get other positions, so the wait begins again.
         let is_intact = feed::read(self.outbox, batch.position, end).await?.iter().any(|stored| stored.id == batch);
         Ok(Some(if is_intact { Goal::Unparked(now(self.db).await?) } else { Goal::Fired }))
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{
     children::{
-        moves,
+        reparenting,
         plan::Plan,
         relation::Table,
         write::{write, written_rows},
@@ -101,7 +101,7 @@ impl Change {
     }
 
     pub(super) fn collect_child_keys(&self, keys: &mut ChildKeys) {
-        moves::collect(&self.plans, &[&self.given], keys);
+        reparenting::collect(&self.plans, &[&self.given], keys);
     }
 
     /// Writes the row and then its children, and returns them as a load would. `wrote` is set if the same save has
@@ -207,8 +207,8 @@ pub(crate) fn preview(root: &mut dyn AnyRoot, last_key: &mut i128) -> Result<(),
     let mut change = Change::of(root, Operation::Save, None)?;
     let mut keys = ChildKeys::default();
     change.collect_child_keys(&mut keys);
-    if let Some(table) = keys.find_move(&keys) {
-        return Err(SaveError::ChildMoved { aggregate, table });
+    if let Some(table) = keys.find_reparented(&keys) {
+        return Err(SaveError::ChildReparented { aggregate, table });
     }
     let state = root.state();
     let mut store = || -> Result<Node, WriteError> {

@@ -149,7 +149,7 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
         let states: Vec<_> = roots.iter().map(|root| root.state()).collect();
         let states = states.as_slice();
         check_distinct(aggregate, states)?;
-        let child_keys = check_moves(aggregate, &changes, db)?;
+        let child_keys = check_reparenting(aggregate, &changes, db)?;
         let events = EventIds::of(states.iter().map(|state| state.pending()));
         let span = span::save(aggregate, states.iter().map(|state| state.pending().len()).sum());
         let work = async move |tx: ConnectionRef<'_>| write_all(table, states, changes, tx).await;
@@ -157,7 +157,7 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
             .instrument(span)
             .await
             .map_err(|error| classify_conflict(error, states, db))?;
-        remember_moves(child_keys, db);
+        remember_child_keys(child_keys, db);
         let mut results = Vec::with_capacity(roots.len());
         for (root, (stored, saved)) in roots.into_iter().zip(written) {
             locks::record(db, table.sequence_name, &saved.aggregate_id);
@@ -178,7 +178,7 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
     Box::pin(async move {
         let &Table { aggregate, sequence_name, .. } = root.state().table();
         let change = prepare(root, Operation::Delete, db)?;
-        let child_keys = check_moves(aggregate, std::slice::from_ref(&change), db)?;
+        let child_keys = check_reparenting(aggregate, std::slice::from_ref(&change), db)?;
         let state = root.state();
         let resolved = change.resolve(state.queue(), &change.given)?;
         let queue = resolved.as_ref().unwrap_or(state.queue());
@@ -206,7 +206,7 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
             .await
             .map_err(|error| classify_conflict(error, &[state], db))?;
         locks::record(db, sequence_name, &deleted.aggregate_id);
-        remember_moves(child_keys, db);
+        remember_child_keys(child_keys, db);
         root.state_mut().mark_deleted(commit_status, db.as_tx());
         Ok(deleted)
     })
@@ -276,26 +276,26 @@ fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>)
     Ok(change)
 }
 
-/// Fails if `changes` complete the move of a child. Returns their keys, which later saves in `db` are compared with.
-fn check_moves(aggregate: &'static str, changes: &[Change], db: ConnectionKind<'_>) -> Result<ChildKeys, SaveError> {
+/// Fails if `changes` complete the reparenting of a child. Returns their keys, which later saves in `db` are compared with.
+fn check_reparenting(aggregate: &'static str, changes: &[Change], db: ConnectionKind<'_>) -> Result<ChildKeys, SaveError> {
     let mut keys = ChildKeys::default();
     for change in changes {
         change.collect_child_keys(&mut keys);
     }
     let with_earlier = match db {
         ConnectionKind::Pool(_) => None,
-        // The first half of the move is already written.
-        ConnectionKind::Tx(tx) => keys.find_move(&tx.locks().child_keys()).inspect(|_| tx.mark_lost()),
+        // The first half of the reparenting is already written.
+        ConnectionKind::Tx(tx) => keys.find_reparented(&tx.locks().child_keys()).inspect(|_| tx.mark_lost()),
         // The other saves in this transaction are unknown.
         _ => keys.taken.iter().next().map(|(table, _)| *table),
     };
-    match with_earlier.or_else(|| keys.find_move(&keys)) {
-        Some(table) => Err(SaveError::ChildMoved { aggregate, table }),
+    match with_earlier.or_else(|| keys.find_reparented(&keys)) {
+        Some(table) => Err(SaveError::ChildReparented { aggregate, table }),
         None => Ok(keys),
     }
 }
 
-fn remember_moves(keys: ChildKeys, db: ConnectionKind<'_>) {
+fn remember_child_keys(keys: ChildKeys, db: ConnectionKind<'_>) {
     if let Some(tx) = db.as_tx() {
         tx.locks().child_keys().remember(keys);
     }

@@ -1,4 +1,4 @@
-//! The task that moves events to the feed and reads it for all sources of a bus.
+//! The task that publishes events to the feed and reads it for all sources of a bus.
 //!
 //! Readers expect the feed to lose its tail. If the server or the last known row changes, they drop their buffers and
 //! return to their stored cursors. Each delivery checks the server too. A failed read affects only the sources at its
@@ -42,7 +42,7 @@ use crate::{
             cursors::{self, Progress},
             fanout,
             feed::{self, Batch},
-            mover::Mover,
+            feed_writer::FeedWriter,
         },
         stats::database,
     },
@@ -93,7 +93,7 @@ struct Reader {
     /// The `database` label of metrics.
     label: Arc<str>,
     subscribers: Vec<Subscriber>,
-    mover: Mover,
+    feed_writer: FeedWriter,
     /// The known end of the feed. Every position in memory is valid as long as this batch exists.
     last: Batch,
     /// The time and error of the last failed read at each position where a source waits.
@@ -104,7 +104,7 @@ struct Reader {
     seen_hints: (u64, u64),
     poll_delays: Backoff,
     poll_at: Instant,
-    /// Until this time, commits do not cause a poll, so that they share a move.
+    /// Until this time, commits do not cause a poll, so that they share a batch.
     paced_until: Instant,
     store_at: Instant,
     heartbeat_at: Instant,
@@ -118,7 +118,7 @@ impl Reader {
             db,
             label: Arc::default(),
             subscribers: Vec::new(),
-            mover: Mover::default(),
+            feed_writer: FeedWriter::default(),
             last: Batch::default(),
             failed_reads: HashMap::new(),
             local: signal::subscribe(),
@@ -253,14 +253,14 @@ impl Reader {
 
     async fn poll(&mut self) -> Result<(), StoreError> {
         let hints = (self.local.borrow_and_update().hints, self.remote.borrow_and_update().signals.hints);
-        // The first move waits for the other consumers of the service, which could otherwise find older events.
-        let may_move = self.last.end > 1 || self.subscribers.iter().any(Subscriber::may_move);
-        let poll = self.mover.poll(&self.db, self.last.id, may_move).await?;
+        // The first batch waits for the other consumers of the service, which could otherwise find older events.
+        let may_publish = self.last.end > 1 || self.subscribers.iter().any(Subscriber::may_publish);
+        let poll = self.feed_writer.poll(&self.db, self.last.id, may_publish).await?;
         if !poll.is_intact {
             if self.last.end > 0 {
                 tracing::warn!("the database may have lost transactions; returning to the stored cursors");
             }
-            self.mover = Mover::default();
+            self.feed_writer = FeedWriter::default();
             self.reset();
         }
         let found = u64::try_from(poll.last.end - self.last.end).unwrap_or(0);
@@ -269,8 +269,8 @@ impl Reader {
             self.poll_soon();
         }
         // A relay counts the events itself.
-        if poll.moved > 0 && !poll.has_fanout {
-            metrics::count(&self.label, metrics::PUBLISHED, &[], poll.moved as u64);
+        if poll.published > 0 && !poll.has_fanout {
+            metrics::count(&self.label, metrics::PUBLISHED, &[], poll.published as u64);
         }
         self.last = poll.last;
         if !poll.has_more {
@@ -339,7 +339,7 @@ impl Reader {
             });
         }
         if is_heartbeat {
-            self.mover.raise_floor(&self.db).await?;
+            self.feed_writer.raise_floor(&self.db).await?;
             self.heartbeat_at = now + interval;
         }
         self.heartbeat_at = self.heartbeat_at.min(Instant::now() + next_expiry);
@@ -363,7 +363,7 @@ impl Reader {
         Schema::Outbox.check_settings(&self.db).await?;
         self.label = database::label(&self.db).await?;
         self.maintain_at = Instant::now() + MAX_MAINTENANCE_INTERVAL.min(self.shortest(|options| options.lease) * 3);
-        self.mover.recheck();
+        self.feed_writer.recheck();
         if self.last.end > 0 {
             cursors::delete_obsolete(&self.db).await?;
             let has_discarded = fanout::delete_discarded(&self.db).await?;

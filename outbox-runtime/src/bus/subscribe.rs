@@ -8,7 +8,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{history, history::SCAN_TIMEOUT, mover, subscriptions},
+        outbox::{history, history::SCAN_TIMEOUT, feed_writer, subscriptions},
     },
     transport::{ConsumerInfo, Subscription},
 };
@@ -25,12 +25,12 @@ pub(crate) async fn subscribe(
         return Err(DatabaseBusError::InvalidName(name.clone()));
     }
     check_outbox(db).await?;
-    match mover::check_settings(db).await {
+    match feed_writer::check_settings(db).await {
         Err(error @ StoreError::Setting { .. }) => return Err(DatabaseBusError::Setting(error)),
         result => result?,
     }
     let is_new = subscriptions::find(db, name).await?.is_none();
-    // Read first, because events move once a subscription exists.
+    // Read first, because events publish once a subscription exists.
     let is_first = is_new && !Box::pin(history::has_published(db)).await?;
     if is_new {
         Box::pin(create(db, consumer)).await?;

@@ -59,7 +59,7 @@ impl Subscriber {
         }
     }
 
-    pub(crate) fn may_move(&self) -> bool {
+    pub(crate) fn may_publish(&self) -> bool {
         self.consumer.peers_connected.as_ref().is_none_or(CancellationToken::is_cancelled)
     }
 

@@ -44,7 +44,7 @@ pub enum FaultPoint {
     /// A consumer is about to save the checkpoint of a catch-up.
     DuringCatchUp,
     /// Events have been appended to the feed. Except on PostgreSQL, their pending rows still exist.
-    DuringMove,
+    DuringFeedWrite,
     /// The database transport is about to store how far its sources have read.
     BeforeCursor,
 }

@@ -181,7 +181,7 @@ impl Executor {
             }
             Operation::ReleaseHold(lease, key) => {
                 let release = async {
-                    self.feeder.move_all(db).await?;
+                    self.feeder.publish_all_to_feed(db).await?;
                     holds::release(db, relay_id, lease, &key).await
                 };
                 let result = run_query(timeout, release.boxed()).await;
@@ -189,7 +189,7 @@ impl Executor {
             }
             Operation::Sweep(leases) => {
                 let sweep = async {
-                    self.feeder.move_all(db).await?;
+                    self.feeder.publish_all_to_feed(db).await?;
                     holds::sweep(db, relay_id, &leases).await
                 };
                 let result = run_query(timeout, sweep.boxed()).await;
@@ -246,7 +246,7 @@ impl Executor {
                 .chain(blocked.iter().map(|event| event.event_id))
                 .collect()
         };
-        let has_fanout = self.feeder.move_events(&self.db, ids).await?;
+        let has_fanout = self.feeder.publish_to_feed(&self.db, ids).await?;
         holds::write(&self.db, &self.relay_id, new, blocked, has_fanout).await
     }
 
@@ -257,7 +257,7 @@ impl Executor {
             None | Some(Retention::Forever) => events.iter().any(LeasedEvent::may_be_late).then_some(0),
         };
         let has_fanout =
-            self.feeder.move_events(&self.db, || events.iter().map(|event| event.event_id).collect()).await?;
+            self.feeder.publish_to_feed(&self.db, || events.iter().map(|event| event.event_id).collect()).await?;
         let owned =
             completion::complete(&self.db, &self.relay_id, events, retention_ms, has_large_backlog, has_fanout).await?;
         reach(FaultPoint::AfterCompletion).await?;

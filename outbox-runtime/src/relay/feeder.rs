@@ -1,4 +1,4 @@
-//! Moves events to the feed before a relay writes their pending rows, so that it never depends on the feed's readers.
+//! Publishes events to the feed before a relay writes their pending rows, so that it never depends on the feed's readers.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -16,13 +16,13 @@ use crate::{
     db::StoreError,
     store::outbox::{
         feed::BatchId,
-        mover::{self, Mover, Poll},
+        feed_writer::{self, FeedWriter, Poll},
         payloads::Page,
         pending::{self, PendingRow, ScanQuery},
     },
 };
 
-/// How long the feed's readers get to move an event themselves. Competing with them would make every batch smaller.
+/// How long the feed's readers get to publish an event themselves. Competing with them would make every batch smaller.
 const HEAD_START: Duration = Duration::from_millis(25);
 /// The number of events below which a scan is followed by a pause.
 const SMALL_SCAN: usize = 128;
@@ -34,7 +34,7 @@ pub(super) struct Feeder {
     /// The setting at the latest claim. A change ends all earlier leases.
     has_fanout: AtomicBool,
     /// With the last batch that it has seen.
-    mover: Mutex<(Mover, BatchId)>,
+    feed_writer: Mutex<(FeedWriter, BatchId)>,
     next_scan: Mutex<Option<Instant>>,
 }
 
@@ -62,7 +62,7 @@ impl Feeder {
     }
 
     /// Waits until the feed has these events. Returns `false` at once if the relay does not run beside it.
-    pub(super) async fn move_events(
+    pub(super) async fn publish_to_feed(
         &self,
         db: &DatabaseConnection,
         ids: impl FnOnce() -> Vec<Uuid>,
@@ -73,18 +73,18 @@ impl Feeder {
         let ids = ids();
         sleep(HEAD_START).await;
         let mut is_stuck = false;
-        while mover::has_unmoved(db, &ids).await? {
+        while feed_writer::is_any_pending(db, &ids).await? {
             let poll = Box::pin(self.poll(db, is_stuck)).await?;
             if !poll.has_fanout {
                 break;
             }
-            is_stuck = poll.moved == 0 && !poll.has_more;
+            is_stuck = poll.published == 0 && !poll.has_more;
         }
         Ok(true)
     }
 
     /// Waits until the feed has every committed event, including those that were held before it was added.
-    pub(super) async fn move_all(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+    pub(super) async fn publish_all_to_feed(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let mut has_more = self.has_fanout.load(Ordering::SeqCst);
         while has_more {
             has_more = Box::pin(self.poll(db, false)).await?.has_more;
@@ -93,14 +93,14 @@ impl Feeder {
     }
 
     async fn poll(&self, db: &DatabaseConnection, rechecks: bool) -> Result<Poll, StoreError> {
-        let (mover, last) = &mut *self.mover.lock().await;
+        let (feed_writer, last) = &mut *self.feed_writer.lock().await;
         if rechecks {
-            mover.recheck();
+            feed_writer.recheck();
         }
-        mover.raise_floor(db).await?;
-        let poll = mover.poll(db, *last, true).await?;
+        feed_writer.raise_floor(db).await?;
+        let poll = feed_writer.poll(db, *last, true).await?;
         if !poll.is_intact {
-            *mover = Mover::default();
+            *feed_writer = FeedWriter::default();
         }
         *last = poll.last.id;
         Ok(poll)

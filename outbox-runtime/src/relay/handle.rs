@@ -33,7 +33,7 @@ use crate::{
     store::{
         cleanup::lease::CleanupTask,
         migrations::{check_outbox, pin_schemas},
-        outbox::{fanout, mover, subscriptions::feed_state},
+        outbox::{fanout, feed_writer, subscriptions::feed_state},
         stats::database,
     },
     telemetry::{Health, quiet},
@@ -528,7 +528,7 @@ async fn claim_outbox(
     let profile = identity.profile();
     // The relay of another service must change nothing.
     if is_beside_feed && profile.compare(db).await?.is_none() {
-        mover::check_settings(db).await?;
+        feed_writer::check_settings(db).await?;
         fanout::enable(db).await?;
     } else if !is_beside_feed && let Some(problem) = feed_state(db).await?.find_conflict() {
         return Err(RelayError::OtherTransport(problem));

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::outbox::{
     completion::delete_by_id,
-    route::{Route, moved_rows},
+    route::{Route, rows_in_feed},
     timers::NOT_RECURRING,
 };
 use crate::db::{Dialect, FromRow, StoreError, autocommit};
@@ -55,8 +55,8 @@ pub(crate) async fn pending(db: &DatabaseConnection, route: Route) -> Result<Vec
 }
 
 /// Like [`pending`], for the events that await only the relay.
-pub(crate) async fn moved(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
-    let sql = format!("SELECT p.event_id FROM {} ORDER BY p.position", moved_rows(Dialect::of(db)?));
+pub(crate) async fn in_feed(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+    let sql = format!("SELECT p.event_id FROM {} ORDER BY p.position", rows_in_feed(Dialect::of(db)?));
     fetch(db, &sql, Vec::new()).await
 }
 
@@ -81,9 +81,9 @@ pub(crate) async fn date_events(db: &DatabaseConnection, ids: &[Uuid]) -> Result
     execute(db, &sql, vec![dialect.uuids(ids)]).await
 }
 
-/// Replaces the default of `moved_at` with the test's time, from the position `start` onwards.
+/// Replaces the default of `published_at` with the test's time, from the position `start` onwards.
 pub(crate) async fn date_batches(db: &DatabaseConnection, start: i64) -> Result<(), StoreError> {
-    let sql = format!("UPDATE outbox_feed SET moved_at = {} WHERE first_position >= $1", Dialect::of(db)?.now());
+    let sql = format!("UPDATE outbox_feed SET published_at = {} WHERE first_position >= $1", Dialect::of(db)?.now());
     execute(db, &sql, vec![start.into()]).await
 }
 

@@ -113,7 +113,7 @@ impl Pipeline {
             DatabaseKind::Sqlite => ("integer", "PRAGMA wal_checkpoint(TRUNCATE)"),
         };
         let queue = format!(
-            "INSERT INTO outbox_pending (lane, event_id, moved) \
+            "INSERT INTO outbox_pending (lane, event_id, in_feed) \
              SELECT CAST(aggregate_id AS {integer}) % 64, event_id, true FROM outbox_events ORDER BY event_id"
         );
         database.conn.execute_unprepared(&queue).await?;

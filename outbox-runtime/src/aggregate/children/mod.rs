@@ -6,7 +6,7 @@
 
 pub(super) mod fields;
 mod insert;
-pub(super) mod moves;
+pub(super) mod reparenting;
 pub(super) mod plan;
 mod position;
 #[cfg(feature = "testing")]

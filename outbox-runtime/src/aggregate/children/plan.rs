@@ -48,12 +48,12 @@ pub(super) struct Current {
 
 impl Current {
     /// Returns the loaded row if it has the same parent.
-    pub(super) fn unmoved(&self) -> Option<&Old> {
+    pub(super) fn old_in_same_parent(&self) -> Option<&Old> {
         self.old.as_ref().filter(|old| Some(old.parent_index) == self.loaded_parent)
     }
 
     pub(super) fn is_changed(&self) -> bool {
-        self.unmoved().is_none_or(|old| old.row != self.row)
+        self.old_in_same_parent().is_none_or(|old| old.row != self.row)
     }
 }
 
@@ -72,7 +72,7 @@ pub(in crate::aggregate) struct Plan {
     /// Grouped by parent, in the order of each list.
     pub(super) current: Vec<Current>,
     pub(super) removed: Vec<Old>,
-    /// Removed rows that are deleted last, because a row below them must first move to a new parent.
+    /// Removed rows that are deleted last, because a row below them must first be reparented to a new parent.
     pub(super) emptied: Vec<Old>,
     pub(super) nested: Vec<Plan>,
 }
@@ -137,8 +137,8 @@ impl Plan {
 
     /// Returns the loaded rows that cannot leave their parent until another has been inserted.
     fn awaiting_inserts(&self) -> impl Iterator<Item = &Old> {
-        let moving = self.current.iter().filter(|child| child.loaded_parent.is_none());
-        moving.filter_map(|child| child.old.as_ref()).chain(&self.emptied)
+        let reparented = self.current.iter().filter(|child| child.loaded_parent.is_none());
+        reparented.filter_map(|child| child.old.as_ref()).chain(&self.emptied)
     }
 
     /// Returns the loaded rows that still exist when the updates begin.
@@ -219,7 +219,7 @@ pub(super) fn is_unset(value: &Value) -> bool {
 
 /// Sets the foreign key of a stored child. If a newly built model has replaced it, also restores what that left unset.
 fn restore_unset(relation: &Relation, row: &mut Record, old: &Old, parent: &Parent<'_>) -> Result<(), WriteError> {
-    let is_moved = parent.loaded_index != Some(old.parent_index);
+    let is_reparented = parent.loaded_index != Some(old.parent_index);
     let is_reset = |&column: &usize| {
         let value = row.get(column);
         value != old.row.get(column) && (is_epoch(&value) || value == Uuid::nil().into())
@@ -231,13 +231,13 @@ fn restore_unset(relation: &Relation, row: &mut Record, old: &Old, parent: &Pare
             // `None` can be meant to detach the child.
             if !is_unset(&value) || value == value.as_null() {
                 return Err(relation.columns.error(
-                    "a foreign key was changed, but the save sets it; within an aggregate, move the child to the other \
+                    "a foreign key was changed, but the save sets it; within an aggregate, put the child in the other \
                      list; to give it to another aggregate, update that column with SeaORM instead of through a root",
                 ));
             }
             is_rebuilt = true;
         }
-        row.set(from, if is_moved { parent.row.get(to) } else { old.row.get(from) })?;
+        row.set(from, if is_reparented { parent.row.get(to) } else { old.row.get(from) })?;
     }
     for &column in &relation.columns.generated {
         let value = row.get(column);
@@ -258,8 +258,8 @@ fn set_positions(relation: &Relation, list: &mut [Current], lowest: Option<i128>
     let Some(column) = relation.position else { return Ok(()) };
     restore_positions(relation, column, list)?;
     let is_assigned =
-        list.iter().any(|child| child.unmoved().is_some_and(|old| old.row.get(column) != child.row.get(column)));
-    let loaded_order: Option<Vec<_>> = list.iter().map(|child| Some(child.unmoved()?.index)).collect();
+        list.iter().any(|child| child.old_in_same_parent().is_some_and(|old| old.row.get(column) != child.row.get(column)));
+    let loaded_order: Option<Vec<_>> = list.iter().map(|child| Some(child.old_in_same_parent()?.index)).collect();
     // Existing rows may have equal or missing positions, and still load in this order.
     if !is_assigned && loaded_order.is_some_and(|order| order.is_sorted()) {
         return Ok(());
@@ -271,7 +271,7 @@ fn set_positions(relation: &Relation, list: &mut [Current], lowest: Option<i128>
         ));
     }
     let given = list.iter().map(|child| match relation.position_of(&child.row) {
-        Some(position) if child.unmoved().is_some() => Given::Stored(position),
+        Some(position) if child.old_in_same_parent().is_some() => Given::Stored(position),
         position => Given::Proposed(position),
     });
     let positions = assign(&given.collect::<Vec<_>>(), lowest);
@@ -279,7 +279,7 @@ fn set_positions(relation: &Relation, list: &mut [Current], lowest: Option<i128>
 }
 
 fn ascends(relation: &Relation, list: &[Current]) -> bool {
-    let stored = list.iter().filter(|child| child.unmoved().is_some());
+    let stored = list.iter().filter(|child| child.old_in_same_parent().is_some());
     stored.filter_map(|child| relation.position_of(&child.row)).is_sorted_by(|a, b| a < b)
 }
 
@@ -293,7 +293,7 @@ fn restore_positions(relation: &Relation, column: usize, list: &mut [Current]) -
     let is_whole_list = list.iter().all(|child| is_unset(&child.row.get(column)));
     let is_cleared = |child: &&mut Current| {
         is_unset(&child.row.get(column))
-            && child.unmoved().is_some_and(|old| old.row.get(column) != child.row.get(column))
+            && child.old_in_same_parent().is_some_and(|old| old.row.get(column) != child.row.get(column))
     };
 
     for child in list.iter_mut().filter(is_cleared) {

@@ -2,7 +2,7 @@
 //!
 //! Deletes come first and inserts last, so that each can reuse the unique values that earlier statements have released.
 //! The rows of a later field may reference those of an earlier one, so deletes take the fields in reverse order. The
-//! foreign key serves as the version check: a child that something else has deleted or moved is a conflict.
+//! foreign key serves as the version check: a child that something else has deleted or reparented is a conflict.
 
 use std::{collections::HashSet, slice};
 
@@ -71,7 +71,7 @@ async fn delete(relation: &Relation, rows: &[Old], tx: ConnectionRef<'_>) -> Res
     Ok(())
 }
 
-/// Moves rows out of removed parents, to spare positions. Their updates follow later, and show the move to hooks.
+/// Reparents the rows of removed parents, at spare positions. Their updates follow later, and show the reparenting to hooks.
 async fn evacuate(
     plan: &mut Plan,
     parents: &[Current],
@@ -86,9 +86,9 @@ async fn evacuate(
             let loaded = old.row.clone();
             spare += 1;
             set_position(relation, &mut old.row, spare)?;
-            let mut moved = old.row.clone();
-            relation.attach(&mut moved, &parent.row)?;
-            update_without_hooks(relation, &moved, &loaded, &old.parent, tx).await?;
+            let mut reparented = old.row.clone();
+            relation.attach(&mut reparented, &parent.row)?;
+            update_without_hooks(relation, &reparented, &loaded, &old.parent, tx).await?;
             old.parent = parent.row.clone();
         }
     }

@@ -46,7 +46,7 @@ impl Failure {
             | SaveError::TimerName { .. }
             | SaveError::Moved { .. }
             | SaveError::Key { .. } => true,
-            // This includes `ChildMoved`, because separate transactions would store both halves of the move.
+            // This includes `ChildReparented`, because separate transactions would store both halves of the reparenting.
             _ => false,
         };
         if is_row { Self::Row(Arc::new(error)) } else { Self::Fatal(error.into()) }

@@ -886,8 +886,8 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Keeps the database transport from moving its first events until `connected` is cancelled.
-    pub(crate) fn move_after(mut self, connected: CancellationToken) -> Self {
+    /// Keeps the database transport from publishing its first events until `connected` is cancelled.
+    pub(crate) fn publish_to_feed_after(mut self, connected: CancellationToken) -> Self {
         self.config.peers_connected = Some(connected);
         self
     }

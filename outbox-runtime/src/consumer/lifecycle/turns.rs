@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     beginning::Beginning,
-    moving,
+    switching,
     step::{Action, Facts, MIN_POLL_INTERVAL, Step, next_step},
 };
 use crate::{
@@ -361,10 +361,10 @@ impl<'a> Lifecycle<'a> {
             Action::Disconnect => timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await.unwrap_or_default(),
             Action::Report(state) => status.set_state(state, entry),
             Action::FindFeedReader => facts.has_feed_reader = store.heartbeat.has_feed_reader(db).await?,
-            Action::LeaveFeed => Box::pin(moving::leave_feed(instance, entry)).await?,
+            Action::LeaveFeed => Box::pin(switching::leave_feed(instance, entry)).await?,
             Action::JoinFeed => {
                 if let Some(subscription) = reader.subscription() {
-                    let (joined, producer_id) = Box::pin(moving::join_feed(instance, &subscription)).await?;
+                    let (joined, producer_id) = Box::pin(switching::join_feed(instance, &subscription)).await?;
                     (*entry, facts.joined_feed) = (joined, Some(producer_id));
                 }
             }

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn mark_waits_for_unmoved_and_then_for_unacknowledged_events() {
+    fn mark_waits_for_unpublished_and_then_for_unacknowledged_events() {
         let marks = &mut Marks::default();
         assert_eq!(update(marks, 1, None, 1, 1), Some(1));
         assert_eq!(update(marks, 2, Some((1, 5)), 1, 1), None);

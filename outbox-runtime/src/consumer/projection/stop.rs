@@ -16,19 +16,19 @@ use crate::{
     event::Envelope,
     store::{
         inbox::{parse_key, stops::Stop},
-        outbox::{feed::BatchId, history, mover::Mover},
+        outbox::{feed::BatchId, history, feed_writer::FeedWriter},
         quarantined::Reason,
     },
 };
 
 /// How often the log is searched for an erasure.
 const ERASURE_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_MOVES: usize = 16;
+const MAX_BATCHES: usize = 16;
 
 /// The work on the log that must continue during a stop.
 #[derive(Default)]
 pub(crate) struct Upkeep {
-    mover: Mover,
+    feed_writer: FeedWriter,
     last_batch: BatchId,
     /// The event for whose erasure the log was last searched, and when.
     searched: Option<(Uuid, Instant)>,
@@ -46,8 +46,8 @@ impl Upkeep {
             apply_erasures(instance, log, stop).await?;
         }
         // The projection may be the feed's only reader. Its stop must not look like a failure to publish.
-        for _ in 0..MAX_MOVES {
-            let poll = self.mover.poll(log, self.last_batch, true).await?;
+        for _ in 0..MAX_BATCHES {
+            let poll = self.feed_writer.poll(log, self.last_batch, true).await?;
             self.last_batch = poll.last.id;
             if !poll.has_more {
                 break;

@@ -19,8 +19,8 @@ pub(crate) struct ChildKeys {
 }
 
 impl ChildKeys {
-    /// Returns the table of a row whose move these keys complete, together with `earlier` ones.
-    pub(crate) fn find_move(&self, earlier: &Self) -> Option<&'static str> {
+    /// Returns the table of a row whose reparenting these keys complete, together with `earlier` ones.
+    pub(crate) fn find_reparented(&self, earlier: &Self) -> Option<&'static str> {
         let inserted =
             self.inserted.iter().filter(|(key, parent)| earlier.deleted.get(key).is_some_and(|old| old != parent));
         let taken = self.taken.iter().filter(|key| earlier.deleted.contains_key(key));

@@ -136,7 +136,7 @@ pub(crate) struct CatchUp {
     pub(crate) measured_at: Option<DateTime<Utc>>,
     /// Whether the subscription has every event that is needed, so that retention cannot remove one.
     pub(crate) is_covered: bool,
-    /// Whether it follows a move or the loss of a subscription, so that the consumer may have processed events already.
+    /// Whether it follows a switch or the loss of a subscription, so that the consumer may have processed events already.
     pub(crate) is_repeated: bool,
     pub(crate) read: u64,
     pub(crate) total: u64,
@@ -511,12 +511,12 @@ impl Record {
         self.route() == Route::Feed && self.stage != Stage::New
     }
 
-    /// Returns whether it has moved to a broker, and needs this subscription only for a return.
+    /// Returns whether it has switched to a broker, and needs this subscription only for a return.
     pub(crate) fn has_left(&self, subscription: i64) -> bool {
         self.input.former_subscription() == Some(subscription) && self.stage == Stage::Live
     }
 
-    /// Moves to a broker, and adds the `unread` events of the subscription to a catch-up. If they are unknown, it reads
+    /// Switches to a broker, and adds the `unread` events of the subscription to a catch-up. If they are unknown, it reads
     /// the whole log again.
     pub(crate) fn leave_feed(
         &mut self,
@@ -543,7 +543,7 @@ impl Record {
         self.waiting = None;
     }
 
-    /// Undoes a move if `subscription` is the former one. Any other needs a catch-up.
+    /// Undoes a switch if `subscription` is the former one. Any other needs a catch-up.
     pub(crate) fn join_feed(&mut self, producer_id: &str, subscription: i64, now: DateTime<Utc>) {
         if self.stage == Stage::Live {
             self.waiting = None;
@@ -730,7 +730,7 @@ mod tests {
     }
 
     #[test]
-    fn move_continues_an_unfinished_catch_up() {
+    fn switch_continues_an_unfinished_catch_up() {
         let segments = [1, 5].map(|next| Segment::Feed { next, end: next + 4 });
         let input = Input::Feed { producer_id: "shop".into(), subscription: 7 };
         let mut record = Record { input, stage: Stage::Reading, ..Record::default() };

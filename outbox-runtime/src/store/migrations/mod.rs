@@ -125,7 +125,7 @@ impl Schema {
             Self::Outbox => &[
                 "outbox_append(text, text, text, integer, jsonb, jsonb)",
                 "outbox_declare_aggregate(text, text)",
-                "outbox_move(integer, boolean)",
+                "outbox_publish_to_feed(integer, boolean)",
                 "outbox_skip_queue()",
             ],
             Self::Inbox => &[],
@@ -256,7 +256,7 @@ pub(crate) async fn pin_schemas(db: &DatabaseConnection) -> Result<Option<Arc<Sc
         Box::pin(autocommit::fetch_one(db, &dialect.statement(sql, []))).await?;
     let outbox = outbox.or_else(|| inbox.clone()).ok_or(StoreError::NotMigrated)?;
     let inbox = inbox.as_ref().unwrap_or(&outbox);
-    let tables = OUTBOX_TABLES.iter().chain(&["outbox_status", "outbox_move"]);
+    let tables = OUTBOX_TABLES.iter().chain(&["outbox_status", "outbox_publish_to_feed"]);
     let tables =
         tables.map(|name| (*name, outbox.clone())).chain(INBOX_TABLES.iter().map(|name| (*name, inbox.clone())));
     Ok(Some(Schemas::pin(db, tables.collect(), search_path)))

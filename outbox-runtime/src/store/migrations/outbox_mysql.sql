@@ -49,10 +49,10 @@ CREATE TABLE outbox_pending (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   held tinyint(1) NOT NULL DEFAULT 0,
   -- Whether the feed has the event, so that it only awaits the relay.
-  moved tinyint(1) NOT NULL DEFAULT 0,
+  in_feed tinyint(1) NOT NULL DEFAULT 0,
   UNIQUE KEY outbox_pending_position (position),
   -- Unique, so that marking a row locks no gap into which a save would insert.
-  UNIQUE KEY outbox_pending_moving (moved, position),
+  UNIQUE KEY outbox_pending_in_feed (in_feed, position),
   KEY outbox_pending_reading (lane, held, position)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -248,7 +248,7 @@ CREATE TABLE outbox_feed (
   next_position bigint NOT NULL,
   -- Differs if the database loses the batch and assigns its position again.
   stamp bigint NOT NULL,
-  moved_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  published_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   -- The earliest recorded_at of its events.
   oldest_at datetime(6),
   -- JSON with the headers of a redelivery.

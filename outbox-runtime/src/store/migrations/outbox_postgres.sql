@@ -48,11 +48,11 @@ CREATE TABLE outbox_pending (
   lane smallint NOT NULL,
   held boolean NOT NULL DEFAULT false,
   -- Whether the feed has the event, so that it only awaits the relay.
-  moved boolean NOT NULL DEFAULT false
+  in_feed boolean NOT NULL DEFAULT false
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
--- For moves to the feed. The predicate is always true, but keeps relays from using this index.
-CREATE INDEX outbox_pending_moving ON outbox_pending (moved, position) WHERE lane >= 0;
+-- For publishing to the feed. The predicate is always true, but keeps relays from using this index.
+CREATE INDEX outbox_pending_in_feed ON outbox_pending (in_feed, position) WHERE lane >= 0;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
@@ -230,10 +230,10 @@ CREATE TABLE outbox_feed (
   next_position bigint NOT NULL,
   -- Differs if the database loses the batch and assigns its position again.
   stamp bigint NOT NULL,
-  moved_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  published_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   -- The earliest recorded_at of its events.
   oldest_at timestamptz,
-  -- The queue positions that may still be pending; see outbox_move. Those below sweep_until were drawn by
+  -- The queue positions that may still be pending; see outbox_publish_to_feed. Those below sweep_until were drawn by
   -- transactions that are older than sweep_xid.
   sweep_xid xid8 NOT NULL DEFAULT '0',
   sweep_until bigint NOT NULL DEFAULT 0,

@@ -44,11 +44,11 @@ CREATE TABLE outbox_pending (
   event_id TEXT NOT NULL UNIQUE,
   held INTEGER NOT NULL DEFAULT 0,
   -- Whether the feed has the event, so that it only awaits the relay.
-  moved INTEGER NOT NULL DEFAULT 0
+  in_feed INTEGER NOT NULL DEFAULT 0
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
--- Moved rows precede all others, so this index finds both kinds at no cost to a save.
-CREATE INDEX outbox_pending_moved ON outbox_pending (position) WHERE moved = 1;
+-- Rows in the feed precede all others, so this index finds both kinds at no cost to a save.
+CREATE INDEX outbox_pending_in_feed ON outbox_pending (position) WHERE in_feed = 1;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
@@ -226,7 +226,7 @@ CREATE TABLE outbox_feed (
   next_position INTEGER NOT NULL,
   -- Differs if the database loses the batch and assigns its position again.
   stamp INTEGER NOT NULL,
-  moved_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  published_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   -- The earliest recorded_at of its events.
   oldest_at INTEGER,
   -- JSON with the headers of a redelivery.

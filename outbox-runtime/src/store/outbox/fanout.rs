@@ -1,6 +1,6 @@
 //! The setting with which both the feed and a relay deliver every event.
 //!
-//! A move checks it in its own statement. A relay reads it after claiming lanes, and each change ends all leases, so the
+//! A feed writer checks it in its own statement. A relay reads it after claiming lanes, and each change ends all leases, so the
 //! relay's fenced statements need no check. A change therefore waits for those statements, but never for a save.
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
@@ -11,7 +11,7 @@ use super::{
     debezium,
     feed::{self, END, HAS_FANOUT},
     owner::audit_statement,
-    route::moved_rows,
+    route::rows_in_feed,
     segments,
     subscriptions::feed_state,
 };
@@ -86,7 +86,7 @@ async fn insert(db: &DatabaseConnection) -> Result<(), StoreError> {
     if users.consumer.is_none() {
         segments::start_beside_relay(&tx).await?;
     }
-    // Moves delete rows until the commit. The time is therefore corrected afterwards, and stays too late after a crash.
+    // Feed writers delete rows until the commit. The time is therefore corrected afterwards, and stays too late after a crash.
     let since = if users.consumer.is_some() || users.was_feed_alone { dialect.after("10000") } else { "NULL".into() };
     tx.execute_raw(dialect.statement(format!("INSERT INTO outbox_fanout (relay_since) VALUES ({since})"), [])).await?;
     tx.commit().await.map_err(TxError::from_commit)?;
@@ -104,7 +104,7 @@ pub(crate) async fn retire_feed(
     let obstacle = match users.consumer {
         _ if !users.has_fanout => NOT_BOTH.to_owned(),
         Some(name) => format!(
-            "consumer `{name}` subscribes to the feed; stop it or move it to the broker, and run \
+            "consumer `{name}` subscribes to the feed; stop it or switch it to the broker, and run \
              `outbox subscriptions remove NAME --reason TEXT`"
         ),
         None => return delete(tx, ["retire_feed", actor, reason]).await.map(Ok),
@@ -163,7 +163,7 @@ pub(crate) async fn delete_discarded(db: &DatabaseConnection) -> Result<bool, St
     let dialect = Dialect::of(db)?;
     // After the feed was retired instead, the relay still owns the outbox and needs these rows.
     let is_retired = format!("NOT {HAS_FANOUT} AND NOT EXISTS (SELECT 1 FROM outbox_owner)");
-    let rows = moved_rows(dialect);
+    let rows = rows_in_feed(dialect);
     let sql = format!("SELECT p.event_id FROM {rows} AND {is_retired} ORDER BY p.position LIMIT {DISCARD_BATCH}");
     let ids: Vec<Uuid> = autocommit::fetch_all(db, &dialect.statement(sql, [])).await?;
     if !ids.is_empty() {

@@ -14,7 +14,7 @@ use crate::{
     event::Headers,
 };
 
-/// The maximum number of events in a move, and in a read.
+/// The maximum number of events in a batch, and in a read.
 pub(crate) const MAX_EVENTS: usize = 512;
 
 /// The position after the last event, or null before the first subscription.
@@ -144,7 +144,7 @@ pub(crate) async fn append(
         .value("event_ids", bytes)
         .value("headers", (!headers.is_empty()).then(|| json!(headers).to_string()));
     if dialect == Dialect::Postgres {
-        // A redelivery passes on the state of the moves.
+        // A redelivery passes on the state of the feed writers.
         for column in ["unseen", "sweep_xid", "sweep_until"] {
             batch = batch.expr(column, column);
         }
@@ -176,8 +176,8 @@ async fn trim_page(db: &DatabaseConnection, position: i64) -> Result<bool, Store
     // as the last one, so its successor must be old too.
     let sql = format!(
         "SELECT first_position FROM (
-             SELECT first_position, moved_at FROM outbox_feed WHERE first_position < $1 ORDER BY 1 LIMIT {MAX_EVENTS}) f
-         WHERE moved_at < {} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions) ORDER BY 1",
+             SELECT first_position, published_at FROM outbox_feed WHERE first_position < $1 ORDER BY 1 LIMIT {MAX_EVENTS}) f
+         WHERE published_at < {} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions) ORDER BY 1",
         dialect.ago("60000")
     );
     let keys: Vec<i64> = autocommit::fetch_all(db, &dialect.statement(sql, [position.into()])).await?;

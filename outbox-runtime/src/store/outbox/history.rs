@@ -35,7 +35,7 @@ const MAX_PENDING_AGE: TimeDelta = TimeDelta::days(1);
 /// How far a producer's clock, by which a start selects events, may be ahead of its log's.
 pub(crate) const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
 /// The condition that the feed or a relay has delivered the event `e`.
-const IS_PUBLISHED: &str = "(SELECT p.moved FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT FALSE";
+const IS_PUBLISHED: &str = "(SELECT p.in_feed FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT FALSE";
 
 /// The events that follow `after` and were recorded no later than `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -276,7 +276,7 @@ pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
 /// Returns SQL for the earliest `recorded_at` in the batches that some subscription has not read, or else for now.
 /// While a subscription protects the log, the result precedes every event.
 ///
-/// Use it in the statement that checks the queue, so that an event that is being moved is found in one of them.
+/// Use it in the statement that checks the queue, so that an event that is being published is found in one of them.
 pub(crate) fn oldest_unread(dialect: Dialect) -> String {
     let now = dialect.now();
     let epoch = match dialect {

@@ -5,7 +5,7 @@ use crate::db::Dialect;
 /// Decides which events are pending for a reader, and whether it sees the repairs of the outbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// An event is pending until it is moved. Readers get the original.
+    /// An event is pending until it is in the feed. Readers get the original.
     Feed,
     /// An event is pending until the broker has acknowledged it. Readers get its repair.
     Relay,
@@ -15,18 +15,18 @@ impl Route {
     /// Returns the condition that the event with the ID `id` awaits this route.
     pub(crate) fn is_pending(self, id: &str) -> String {
         let test = if self == Self::Feed { "IS FALSE" } else { "IS NOT NULL" };
-        format!("((SELECT queued.moved FROM outbox_pending queued WHERE queued.event_id = {id}) {test})")
+        format!("((SELECT queued.in_feed FROM outbox_pending queued WHERE queued.event_id = {id}) {test})")
     }
 
     /// Returns a table `p` and a `WHERE` clause that select the pending rows. An index orders the feed's by position.
     pub(crate) fn queue(self, dialect: Dialect) -> String {
         let filter = match (self, dialect) {
             (Self::Relay, _) => "WHERE 1 = 1",
-            (Self::Feed, Dialect::Postgres) => "WHERE p.lane >= 0 AND NOT p.moved",
-            (Self::Feed, Dialect::MySql) => "FORCE INDEX (outbox_pending_moving) WHERE p.moved = 0",
+            (Self::Feed, Dialect::Postgres) => "WHERE p.lane >= 0 AND NOT p.in_feed",
+            (Self::Feed, Dialect::MySql) => "FORCE INDEX (outbox_pending_in_feed) WHERE p.in_feed = 0",
             (Self::Feed, Dialect::Sqlite) => {
                 "WHERE p.position > COALESCE((SELECT max(position) FROM outbox_pending
-                                              INDEXED BY outbox_pending_moved WHERE moved = 1), 0)"
+                                              INDEXED BY outbox_pending_in_feed WHERE in_feed = 1), 0)"
             }
         };
         format!("outbox_pending p {filter}")
@@ -40,15 +40,15 @@ impl Route {
 }
 
 /// Like [`Route::queue`], for the rows that await only the relay.
-pub(crate) fn moved_rows(dialect: Dialect) -> &'static str {
+pub(crate) fn rows_in_feed(dialect: Dialect) -> &'static str {
     match dialect {
-        Dialect::Postgres => "outbox_pending p WHERE p.lane >= 0 AND p.moved",
-        Dialect::MySql => "outbox_pending p FORCE INDEX (outbox_pending_moving) WHERE p.moved = 1",
-        Dialect::Sqlite => "outbox_pending p INDEXED BY outbox_pending_moved WHERE p.moved = 1",
+        Dialect::Postgres => "outbox_pending p WHERE p.lane >= 0 AND p.in_feed",
+        Dialect::MySql => "outbox_pending p FORCE INDEX (outbox_pending_in_feed) WHERE p.in_feed = 1",
+        Dialect::Sqlite => "outbox_pending p INDEXED BY outbox_pending_in_feed WHERE p.in_feed = 1",
     }
 }
 
-/// Returns the condition that a relay may write the pending row `row`. Beside the feed, the others belong to movers.
+/// Returns the condition that a relay may write the pending row `row`. Beside the feed, the others belong to feed writers.
 pub(super) fn is_writable(has_fanout: bool, row: &str) -> String {
-    if has_fanout { format!("{row}.moved") } else { "true".to_owned() }
+    if has_fanout { format!("{row}.in_feed") } else { "true".to_owned() }
 }

@@ -45,11 +45,11 @@ impl Segment {
 /// Returns segments that contain every published event that was recorded since `from`, in the feed's order.
 pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Result<Vec<Segment>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!("SELECT first_position, moved_at, {END} FROM outbox_feed ORDER BY first_position LIMIT 1");
-    let (mut next, moved_at, end): (i64, DateTime<Utc>, i64) =
+    let sql = format!("SELECT first_position, published_at, {END} FROM outbox_feed ORDER BY first_position LIMIT 1");
+    let (mut next, published_at, end): (i64, DateTime<Utc>, i64) =
         autocommit::fetch_one(db, &dialect.statement(sql, [])).await?;
-    if moved_at < from {
-        let sql = "SELECT next_position FROM outbox_feed WHERE moved_at < $1 ORDER BY first_position DESC LIMIT 1";
+    if published_at < from {
+        let sql = "SELECT next_position FROM outbox_feed WHERE published_at < $1 ORDER BY first_position DESC LIMIT 1";
         next =
             autocommit::fetch_optional(db, &dialect.statement(sql, [dialect.timestamp(from)])).await?.unwrap_or(next);
     }
@@ -79,14 +79,14 @@ pub(super) async fn start_if_unused(db: &DatabaseConnection) -> Result<(), Store
             autocommit::fetch_optional::<(Uuid, DateTime<Utc>)>(db, &history::newest_published(dialect)).await?
         && !feed::originals(db, end - TAIL, end).await?.iter().any(|(_, id)| *id == newest)
     {
-        // If the feed has grown, another caller has recorded the start, and `until` may be the time of a moved event.
+        // If the feed has grown, another caller has recorded the start, and `until` may be the time of an event in the feed.
         let sql = format!("{INSERT} SELECT $1, $2 FROM outbox_meta WHERE {END} = $1 {}", dialect.count_new());
         autocommit::insert_new(db, &dialect.statement(sql, [end.into(), dialect.timestamp(until)])).await?;
     }
     Ok(())
 }
 
-/// Records a start after the published events, if there are any. `tx` must exclude completions and moves.
+/// Records a start after the published events, if there are any. `tx` must exclude completions and feed writers.
 pub(super) async fn start_beside_relay(tx: &TransactionGuard) -> Result<(), StoreError> {
     let dialect = Dialect::of(tx)?;
     let newest = tx.query_one_raw(history::newest_published(dialect)).await?;
@@ -102,7 +102,7 @@ pub(super) async fn start_beside_relay(tx: &TransactionGuard) -> Result<(), Stor
 
 /// Returns segments that contain every committed event that a subscription at `position` has yet to read.
 ///
-/// They are read by time, because a relay can publish an event before it is moved.
+/// They are read by time, because a relay can publish an event before it is in the feed.
 pub(crate) async fn unread(db: &DatabaseConnection, position: i64) -> Result<Vec<Segment>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
@@ -112,8 +112,8 @@ pub(crate) async fn unread(db: &DatabaseConnection, position: i64) -> Result<Vec
         Route::Feed.queue(dialect)
     );
     let values = [position.into(), position.saturating_sub_unsigned(feed::MAX_EVENTS as u64).into()];
-    let (unmoved, moved): (Option<DateTime<Utc>>, Option<DateTime<Utc>>) =
+    let (not_in_feed, in_feed): (Option<DateTime<Utc>>, Option<DateTime<Utc>>) =
         autocommit::fetch_one(db, &dialect.statement(sql, values)).await?;
-    let Some(from) = unmoved.into_iter().chain(moved).min() else { return Ok(Vec::new()) };
+    let Some(from) = not_in_feed.into_iter().chain(in_feed).min() else { return Ok(Vec::new()) };
     Ok(vec![Segment::Time(Range::since(db, from).await?)])
 }

@@ -66,7 +66,7 @@ pub(crate) async fn unprotect_log(
     autocommit::execute(db, &dialect.statement(sql, params.0)).await.map(drop)
 }
 
-/// Counts the events after a subscription's stored position, including up to 100,000 that will be moved.
+/// Counts the events after a subscription's stored position, including up to 100,000 that are not in the feed yet.
 pub(crate) async fn lag(db: &DatabaseConnection, id: i64) -> Result<u64, StoreError> {
     let queue = Route::Feed.queue(Dialect::of(db)?);
     let sql = format!(

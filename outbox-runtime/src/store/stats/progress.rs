@@ -8,7 +8,7 @@ use crate::{
     store::outbox::{
         debezium,
         feed::END,
-        route::{Route, moved_rows},
+        route::{Route, rows_in_feed},
     },
 };
 
@@ -23,9 +23,9 @@ impl Queue {
     fn columns(dialect: Dialect, route: Route) -> String {
         let end = |rows: &str, order| format!("(SELECT p.position FROM {rows} ORDER BY 1 {order} LIMIT 1)");
         let column = |order, function| match (route, dialect) {
-            // The only index by position lists the moved rows separately.
+            // The only index by position lists the `in_feed` rows separately.
             (Route::Relay, Dialect::Postgres) => {
-                format!("{function}({}, {})", end(&Route::Feed.queue(dialect), order), end(moved_rows(dialect), order))
+                format!("{function}({}, {})", end(&Route::Feed.queue(dialect), order), end(rows_in_feed(dialect), order))
             }
             _ => end(&route.queue(dialect), order),
         };

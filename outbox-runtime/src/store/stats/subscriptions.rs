@@ -44,7 +44,7 @@ impl FromRow for SubscriptionInfo {
 pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo>, StoreError> {
     let dialect = Dialect::of(db)?;
     let now = dialect.now();
-    let batch_age = millis_since(dialect, "CASE WHEN f.headers IS NULL THEN f.oldest_at ELSE f.moved_at END");
+    let batch_age = millis_since(dialect, "CASE WHEN f.headers IS NULL THEN f.oldest_at ELSE f.published_at END");
     let protected = millis_since(dialect, "s.protected_at");
     let queue = Route::Feed.queue(dialect);
     let pending_age = millis_since(dialect, "e.recorded_at");

@@ -191,9 +191,9 @@ impl Engine {
             if !has_events && emitter.is_some() {
                 continue;
             }
-            let moved = Box::pin(outbox.move_events()).await?;
+            let in_feed = Box::pin(outbox.publish_to_feed()).await?;
             let published = Box::pin(outbox.publish()).await?;
-            for (feed, messages) in [(Some(index), moved), (None, published)] {
+            for (feed, messages) in [(Some(index), in_feed), (None, published)] {
                 for message in messages {
                     for worker in &mut self.workers {
                         worker.offer(feed, &message, &mut self.recorder);

@@ -15,7 +15,7 @@ use crate::{
             cursors, fanout,
             feed::{self, Batch, MAX_EVENTS},
             history,
-            mover::Mover,
+            feed_writer::FeedWriter,
             route::Route,
             subscriptions,
         },
@@ -55,13 +55,13 @@ impl Outbox {
             || (self.duties.contains(&Duty::Debezium) && !self.duties.contains(&Duty::Feed) && self.last.is_none())
     }
 
-    /// Takes over the relay's backlog. Beside the feed, a relay moves events even if no consumer reads them.
+    /// Takes over the relay's backlog. Beside the feed, a relay publishes events to the feed even if no consumer reads them.
     pub(super) async fn start_relay(&mut self) -> Result<(), StoreError> {
         if self.duties.contains(&Duty::Fanout) {
             Box::pin(fanout::enable(&self.db)).await?;
         }
         if self.duties.contains(&Duty::Relay) {
-            self.unpublished = self.read(&stepping::moved(&self.db).await?).await?;
+            self.unpublished = self.read(&stepping::in_feed(&self.db).await?).await?;
         }
         if subscriptions::feed_state(&self.db).await?.has_fanout {
             self.last = feed::last(&self.db).await?;
@@ -84,7 +84,7 @@ impl Outbox {
         Ok(true)
     }
 
-    /// Publishes the observed events to the broker, and returns them. Call [`move_events`](Self::move_events) first.
+    /// Publishes the observed events to the broker, and returns them. Call [`publish_to_feed`](Self::publish_to_feed) first.
     pub(super) async fn publish(&mut self) -> Result<Vec<Message>, StoreError> {
         let messages = mem::take(&mut self.unpublished);
         if !self.is_relayed() {
@@ -95,13 +95,13 @@ impl Outbox {
         Ok(messages)
     }
 
-    /// Moves the pending events to the feed, and returns its new messages, including replays.
-    pub(super) async fn move_events(&mut self) -> Result<Vec<Message>, StoreError> {
+    /// Publishes the pending events to the feed, and returns its new messages, including replays.
+    pub(super) async fn publish_to_feed(&mut self) -> Result<Vec<Message>, StoreError> {
         let Some(last) = &mut self.last else { return Ok(Vec::new()) };
         let start = last.end;
-        let mut mover = Mover::default();
+        let mut feed_writer = FeedWriter::default();
         loop {
-            let poll = Box::pin(mover.poll(&self.db, last.id, true)).await?;
+            let poll = Box::pin(feed_writer.poll(&self.db, last.id, true)).await?;
             *last = poll.last;
             if !poll.has_more {
                 break;

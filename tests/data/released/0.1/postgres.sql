@@ -48,11 +48,11 @@ CREATE TABLE outbox_pending (
   lane smallint NOT NULL,
   held boolean NOT NULL DEFAULT false,
   -- Whether the feed has the event, so that it only awaits the relay.
-  moved boolean NOT NULL DEFAULT false
+  in_feed boolean NOT NULL DEFAULT false
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
--- For moves to the feed. The predicate is always true, but keeps relays from using this index.
-CREATE INDEX outbox_pending_moving ON outbox_pending (moved, position) WHERE lane >= 0;
+-- For publishing to the feed. The predicate is always true, but keeps relays from using this index.
+CREATE INDEX outbox_pending_in_feed ON outbox_pending (in_feed, position) WHERE lane >= 0;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
@@ -230,10 +230,10 @@ CREATE TABLE outbox_feed (
   next_position bigint NOT NULL,
   -- Differs if the database loses the batch and assigns its position again.
   stamp bigint NOT NULL,
-  moved_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  published_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   -- The earliest recorded_at of its events.
   oldest_at timestamptz,
-  -- The queue positions that may still be pending; see outbox_move. Those below sweep_until were drawn by
+  -- The queue positions that may still be pending; see outbox_publish_to_feed. Those below sweep_until were drawn by
   -- transactions that are older than sweep_xid.
   sweep_xid xid8 NOT NULL DEFAULT '0',
   sweep_until bigint NOT NULL DEFAULT 0,
@@ -509,16 +509,16 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Moves up to max_events of the lowest unmoved rows to the feed, and returns the feed's last batch.
+-- Publishes up to max_events of the lowest new rows to the feed, and returns the feed's last batch.
 --
--- An old snapshot keeps deleted rows in the queue. To skip them, each batch stores the positions that no move has seen.
+-- An old snapshot keeps deleted rows in the queue. To skip them, each batch stores the positions that no call has seen.
 -- A gap is dropped once every transaction that could fill it has ended. With recheck, a row outside of those positions
 -- is found too, which takes a reset of the sequence.
 --
 -- The settings keep a plan that was made for an empty queue from reading the whole backlog after a burst.
-CREATE OR REPLACE FUNCTION outbox_move(max_events integer, recheck boolean, OUT first_position bigint,
+CREATE OR REPLACE FUNCTION outbox_publish_to_feed(max_events integer, recheck boolean, OUT first_position bigint,
   OUT next_position bigint, OUT stamp bigint, OUT event_ids bytea, OUT headers text, OUT has_more boolean,
-  OUT has_moved boolean)
+  OUT has_published boolean)
 LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -530,9 +530,9 @@ BEGIN
   SELECT f.first_position, f.next_position, f.stamp, f.event_ids, f.headers, f.unseen, f.sweep_xid, f.sweep_until
   INTO STRICT last FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1;
   first_position := last.first_position; next_position := last.next_position; stamp := last.stamp;
-  event_ids := last.event_ids; headers := last.headers; has_more := false; has_moved := false;
+  event_ids := last.event_ids; headers := last.headers; has_more := false; has_published := false;
   IF recheck THEN
-    IF NOT last.unseen @> (SELECT position FROM outbox_pending WHERE lane >= 0 AND NOT moved ORDER BY 1 LIMIT 1) THEN
+    IF NOT last.unseen @> (SELECT position FROM outbox_pending WHERE lane >= 0 AND NOT in_feed ORDER BY 1 LIMIT 1) THEN
       last.unseen := '{[0,)}'; last.sweep_until := 0;
     END IF;
   END IF;
@@ -543,7 +543,7 @@ BEGIN
   INTO batch FROM (
     SELECT p.* FROM unnest(last.unseen) gap, LATERAL (
       SELECT ctid, event_id, position FROM outbox_pending
-      WHERE lane >= 0 AND NOT moved AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
+      WHERE lane >= 0 AND NOT in_feed AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
       ORDER BY position LIMIT max_events) p
     WHERE EXISTS (SELECT FROM outbox_subscriptions) OR EXISTS (SELECT FROM outbox_fanout)
     ORDER BY p.position LIMIT max_events) p;
@@ -569,11 +569,11 @@ BEGIN
   VALUES (last.next_position, last.next_position + batch.size, last.stamp, batch.oldest_at, batch.ids, last.unseen,
           last.sweep_xid, last.sweep_until)
   ON CONFLICT DO NOTHING;
-  has_moved := FOUND; has_more := NOT FOUND OR batch.size = max_events;
-  IF has_moved THEN
-    -- The rows have kept their places, because a relay writes only moved ones.
+  has_published := FOUND; has_more := NOT FOUND OR batch.size = max_events;
+  IF has_published THEN
+    -- The rows have kept their places, because a relay writes only those in the feed.
     IF batch.has_fanout THEN
-      UPDATE outbox_pending SET moved = true WHERE ctid = ANY (batch.tids);
+      UPDATE outbox_pending SET in_feed = true WHERE ctid = ANY (batch.tids);
     ELSE
       DELETE FROM outbox_pending WHERE ctid = ANY (batch.tids);
     END IF;
@@ -587,7 +587,7 @@ DO $$ BEGIN
 EXECUTE format('ALTER FUNCTION outbox_declare_aggregate(text, text) SET search_path = %I, pg_temp', current_schema());
 EXECUTE format('ALTER FUNCTION outbox_append(text, text, text, integer, jsonb, jsonb) SET search_path = %I, pg_temp',
                current_schema());
-EXECUTE format('ALTER FUNCTION outbox_move SET search_path = %I, pg_temp', current_schema());
+EXECUTE format('ALTER FUNCTION outbox_publish_to_feed SET search_path = %I, pg_temp', current_schema());
 END $$;
 
 INSERT INTO outbox_lanes (lane) VALUES (0), (1), (2), (3), (4), (5), (6), (7), (8), (9), (10), (11), (12), (13), (14), (15), (16), (17), (18), (19), (20), (21), (22), (23), (24), (25), (26), (27), (28), (29), (30), (31), (32), (33), (34), (35), (36), (37), (38), (39), (40), (41), (42), (43), (44), (45), (46), (47), (48), (49), (50), (51), (52), (53), (54), (55), (56), (57), (58), (59), (60), (61), (62), (63);

@@ -83,12 +83,12 @@ pub async fn publish_all(db: &TestDb, publisher: impl Publisher) {
     relay.stop().await.unwrap();
 }
 
-/// Moves the pending events to the feed, through a subscription that leaves no trace.
-pub fn move_all(db: &TestDb) -> BoxFuture<'_, ()> {
+/// Publishes the pending events to the feed, through a subscription that leaves no trace.
+pub fn publish_to_feed(db: &TestDb) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let name = format!("mover-{}", Uuid::new_v4());
+        let name = format!("feed_writer-{}", Uuid::new_v4());
         let mut source = connect(&bus(db), &name).await;
-        until_empty(db, "outbox_pending WHERE NOT moved").await;
+        until_empty(db, "outbox_pending WHERE NOT in_feed").await;
         source.disconnect().await;
         let own = format!("FROM outbox_subscriptions WHERE consumer_name = '{name}'");
         db.run(&format!("DELETE FROM outbox_subscribers WHERE subscription_id IN (SELECT subscription_id {own})"))
@@ -97,15 +97,15 @@ pub fn move_all(db: &TestDb) -> BoxFuture<'_, ()> {
     })
 }
 
-const UNREAD: &str = "SELECT (SELECT count(*) FROM outbox_pending WHERE NOT moved) + COALESCE(
+const UNREAD: &str = "SELECT (SELECT count(*) FROM outbox_pending WHERE NOT in_feed) + COALESCE(
     (SELECT max(next_position) FROM outbox_feed) - (SELECT min(next_position) FROM outbox_subscriptions), 0)";
 
-/// Counts the events that are unmoved, or that follow the stored position of the slowest subscription.
+/// Counts the events that are not in the feed, or that follow the stored position of the slowest subscription.
 pub async fn unread(db: &TestDb) -> i64 {
     db.count(UNREAD).await
 }
 
-/// Waits until everything is moved and no subscription has a backlog.
+/// Waits until everything is in the feed and no subscription has a backlog.
 pub async fn until_read(db: &TestDb) {
     db.until(UNREAD, 0).await;
 }

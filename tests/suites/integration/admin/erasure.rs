@@ -22,7 +22,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Failed, Kind, RETRY, TestDb,
-    bus::{bus, connect, move_all, next, run_relay, subscribe},
+    bus::{bus, connect, publish_to_feed, next, run_relay, subscribe},
     cli::{outbox, outbox_ok},
     consumer::{Broker, fast_retries, parked},
     fixtures::patient::{
@@ -1224,7 +1224,7 @@ async fn only_the_current_shard_appends_the_marker(kind: Kind) {
 async fn unread_event_of_the_feed_is_delivered_erased(db: TestDb) {
     admit(&db, 1, &[1]).await;
     subscribe(&db, "stopped").await.unwrap();
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     admin::set_producer_id(&db.conn, "renamed").await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);

@@ -18,7 +18,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     TestDb,
     bus::{
-        bus, consumer, create_tables, move_all, open, raise, record, register, run_relay, subscribe, until_applied,
+        bus, consumer, create_tables, publish_to_feed, open, raise, record, register, run_relay, subscribe, until_applied,
         within,
     },
     cli::{outbox, outbox_ok},
@@ -36,7 +36,7 @@ pub async fn quarantine(db: &TestDb) -> Uuid {
     let relay = long_lease_relay(&db.conn, Failing { recorder: Recorder::new(), decide });
     let relay = within(relay.retries(RetryPolicy::default().max_attempts(1)).beside_feed().start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
-    db.until("SELECT count(*) FROM outbox_pending WHERE NOT moved", 0).await;
+    db.until("SELECT count(*) FROM outbox_pending WHERE NOT in_feed", 0).await;
     relay.stop().await.unwrap();
     db.log().await[0].event_id.parse().unwrap()
 }
@@ -68,12 +68,12 @@ fn on_broker(db: &TestDb, name: &str) -> ConsumerBuilder {
 }
 
 /// Runs `billing` on a broker until it no longer needs its subscription.
-pub async fn move_to_broker(db: &TestDb) {
+pub async fn switch_to_broker(db: &TestDb) {
     run_relay(db).await;
     let (_broker, source) = Broker::new();
     let billing = within(consumer(&db.conn, "billing").outbox(db.conn.clone()).start(source)).await.unwrap();
-    let has_moved = r#"record LIKE '%"input":{"broker"%' AND record LIKE '%"stage":"live"%'"#;
-    db.until(&format!("SELECT count(*) FROM consumer_registry WHERE {has_moved}"), 1).await;
+    let has_switched = r#"record LIKE '%"input":{"broker"%' AND record LIKE '%"stage":"live"%'"#;
+    db.until(&format!("SELECT count(*) FROM consumer_registry WHERE {has_switched}"), 1).await;
     billing.stop().await.unwrap();
 }
 
@@ -166,7 +166,7 @@ async fn events_before_the_relay_are_explained_and_replayed(db: TestDb) {
     subscribe(&db, "local").await.unwrap();
     let _ = open(&db, 1, 2).await;
     age(&db, "outbox_events", "recorded_at", 1, "1 = 1").await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert!(run_relay(&db).await.is_empty());
     let output = outbox(&db, &["verify", "--consumer=billing", "--assume-drained", "--wait=0s"]).await;
     assert!(output.stdout.contains("2 missing events were recorded while no relay published"), "{output:?}");
@@ -182,9 +182,9 @@ async fn events_before_the_relay_are_explained_and_replayed(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn relay_is_not_retired_until_a_moved_consumer_has_returned(db: TestDb) {
+async fn relay_is_not_retired_until_a_switched_consumer_has_returned(db: TestDb) {
     roll_back_relay(&db).await;
-    move_to_broker(&db).await;
+    switch_to_broker(&db).await;
     let error = admin::retire_relay(&db.conn, true, AUDIT).await.unwrap_err();
     assert!(matches!(&error, admin::AdminError::NotRetired(why) if why.contains("`billing`")), "{error}");
     assert_eq!(finding(&db, "`billing` reads this outbox").await.unwrap().severity, Severity::Warning);
@@ -197,9 +197,9 @@ async fn relay_is_not_retired_until_a_moved_consumer_has_returned(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn consumer_that_moved_during_the_retirement_is_a_problem(db: TestDb) {
+async fn consumer_that_switched_during_the_retirement_is_a_problem(db: TestDb) {
     roll_back_relay(&db).await;
-    move_to_broker(&db).await;
+    switch_to_broker(&db).await;
     db.run("DELETE FROM outbox_owner").await;
     db.run("DELETE FROM outbox_fanout").await;
     assert_eq!(finding(&db, "`billing` reads this outbox").await.unwrap().severity, Severity::Problem);

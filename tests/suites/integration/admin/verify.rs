@@ -24,7 +24,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{move_all, subscribe, until_read},
+    bus::{publish_to_feed, subscribe, until_read},
     consumer::{
         Broker, effects, run_and_stop, run_parked, run_until_empty,
         shop::{book, publish, raise, shop},
@@ -207,7 +207,7 @@ async fn dead_consumer_of_the_feed_does_not_pass(db: TestDb) {
     raise(&db.conn, first, 1).await;
     advance_clock(&db.conn, 720 * HOUR).await.unwrap();
     assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["1 pending"]);
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     advance_clock(&db.conn, 720 * HOUR).await.unwrap();
     assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["1 pending"]);
     db.run("UPDATE outbox_subscriptions SET next_position = next_position + 1").await;

@@ -321,7 +321,7 @@ async fn children_with_assigned_keys_can_be_added_to_a_stored_root(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn writing_a_moved_or_deleted_child_is_a_conflict(db: TestDb) {
+async fn writing_a_reparented_or_deleted_child_is_a_conflict(db: TestDb) {
     let mut route = prepare_route(&db).await;
     db.run("INSERT INTO routes (id, revision) VALUES (2, 1)").await;
     for (sql, towns) in [("UPDATE route_stops SET route_id = 2", vec!["Ayr"]), ("DELETE FROM route_stops", vec![])] {
@@ -338,10 +338,10 @@ async fn writing_a_moved_or_deleted_child_is_a_conflict(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn duplicate_key_and_changed_foreign_key_are_refused(db: TestDb) {
     let mut duplicated = prepare_route(&db).await;
-    let mut moved = duplicated.clone();
+    let mut reparented = duplicated.clone();
     duplicated.stops.push(new_stop(1, "Bath", &[]));
-    moved.stops[0].route_id = 2;
-    for (mut route, problem) in [(duplicated, "same primary key"), (moved, "foreign key was changed")] {
+    reparented.stops[0].route_id = 2;
+    for (mut route, problem) in [(duplicated, "same primary key"), (reparented, "foreign key was changed")] {
         let error = route.save(&db.conn).await.unwrap_err();
         assert!(matches!(error, SaveError::Children { table: "route_stops", .. }), "{error:?}");
         assert!(error.to_string().contains(problem), "{error}");

@@ -22,7 +22,7 @@ mod locking;
 mod model;
 mod modify;
 mod modify_each;
-mod moves;
+mod reparenting;
 mod outside_transaction;
 mod partial_save;
 mod pending_events;

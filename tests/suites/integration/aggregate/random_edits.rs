@@ -240,7 +240,7 @@ fn positions(board: &Board) -> Vec<(i32, Vec<Option<i32>>)> {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn order_moves_and_defaults_agree_with_a_reference_model(db: TestDb) {
+async fn order_reparenting_and_defaults_agree_with_a_reference_model(db: TestDb) {
     let (mut rng, rounds) = plan();
     let mut board = board::prepare(&db, "A:stu B:vwx C:yz").await;
     let mut model = read_entries(&db).await;

@@ -17,7 +17,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     bus::{
-        Calls, append, bus, connect, consumer, create_tables, envelope, instances, move_all, next, open, raise,
+        Calls, append, bus, connect, consumer, create_tables, envelope, instances, publish_to_feed, next, open, raise,
         receive, record, register, unread, until_applied, until_empty, until_instances, until_read, within,
     },
     fixtures::tally::TallyEvent,
@@ -26,7 +26,7 @@ use outbox_test_support::{
 use tokio::sync::{Notify, Semaphore};
 
 #[databases(sqlite, postgres, mariadb)]
-async fn old_replica_moves_events_for_a_consumer_that_it_does_not_know(db: TestDb) {
+async fn old_replica_publishes_events_for_a_consumer_that_it_does_not_know(db: TestDb) {
     create_tables(&db).await;
     let old = Service::builder(db.conn.clone()).transport(bus(&db)).consumer("billing", |c| c.on(record));
     let old = old.start().await.unwrap();
@@ -69,7 +69,7 @@ async fn late_consumer_runs_the_effects_of_events_before_its_first_start(db: Tes
     create_tables(&db).await;
     register(&db, "billing").await;
     let _ = open(&db, 1, 2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let calls = Calls::default();
     let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
     until_applied(&db, "mail", 2).await;
@@ -100,17 +100,17 @@ async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: T
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn events_that_are_moved_twice_are_applied_once(db: TestDb) {
+async fn events_that_are_published_twice_are_applied_once(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
     let _ = open(&db, 1, 3).await;
     db.run("CREATE TABLE unfinished AS SELECT lane, event_id FROM outbox_pending").await;
-    move_all(&db).await;
-    // A mover would recognize the events of the last batch.
+    publish_to_feed(&db).await;
+    // A feed writer would recognize the events of the last batch.
     let _ = open(&db, 2, 1).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     db.run("INSERT INTO outbox_pending (lane, event_id) SELECT lane, event_id FROM unfinished").await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert_eq!(unread(&db).await, 7);
     let billing = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
     until_read(&db).await;
@@ -244,7 +244,7 @@ async fn service_runs_on_a_single_connection() {
 
 #[tokio::test]
 #[ignore = "counts polls, which any save in the process causes"]
-async fn sources_share_their_moves_reads_and_polls() {
+async fn sources_share_their_batches_reads_and_polls() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (pool, statements) = db.connect_recording().await;
     let bus = DatabaseBus::new(pool).poll_interval(Duration::from_millis(20));

@@ -54,7 +54,7 @@ async fn start(db: &TestDb, limit: watch::Receiver<i64>) -> Service {
     service
 }
 
-async fn until_moved(db: &TestDb, round: i64) {
+async fn until_in_feed(db: &TestDb, round: i64) {
     db.until(&format!("SELECT least(max(next_position) / 4, {round}) FROM outbox_feed"), round).await;
 }
 
@@ -82,7 +82,7 @@ async fn promoted_standby_continues_from_a_consistent_earlier_state(kind: Kind) 
         new.run("SELECT pg_promote()").await;
         let kept = new.count("SELECT max(aggregate_sequence) FROM outbox_events").await;
         apply_until(&old, kept + 10).await;
-        until_moved(&old, kept + 60).await;
+        until_in_feed(&old, kept + 60).await;
         // The reader neither stores the next acknowledgements, nor notices the failover before the handlers continue.
         let mut stalled = arm(FaultPoint::BeforeCursor, Fault::Delay(Duration::from_secs(5)), 1);
         within(stalled.reached()).await;
@@ -90,7 +90,7 @@ async fn promoted_standby_continues_from_a_consistent_earlier_state(kind: Kind) 
         link.redirect(standby.address().to_string());
         primary.kill().await;
         limit.send_replace(i64::MAX);
-        until_moved(&new, kept + 100).await;
+        until_in_feed(&new, kept + 100).await;
         stop.cancel();
     };
     tokio::join!(Box::pin(produce(&linked.conn, &stop)), Box::pin(failover));

@@ -14,7 +14,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     bus::{
-        append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, move_all, next,
+        append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, publish_to_feed, next,
         open, raise, receive, record, register, subscribe, unread, until_applied, until_divided, until_empty,
         until_instances, until_read, within,
     },
@@ -29,8 +29,8 @@ use sea_orm::{ConnectionTrait as _, DatabaseTransaction, IsolationLevel, Transac
 /// A reader trims the feed and searches the whole queue once in three leases.
 const SHORT_LEASE: Duration = Duration::from_millis(200);
 
-/// Moves one batch on PostgreSQL, without the search of the whole queue that would conceal a skipped event.
-const MOVE: &str = "SELECT outbox_move(512, false)";
+/// Publishes one batch on PostgreSQL, without the search of the whole queue that would conceal a skipped event.
+const PUBLISH: &str = "SELECT outbox_publish_to_feed(512, false)";
 
 async fn save_uncommitted(db: &TestDb, id: i64) -> DatabaseTransaction {
     let mut tally = Tally::open(id, 0);
@@ -51,7 +51,7 @@ async fn projection_with_two_replicas_applies_saves_in_commit_order(db: TestDb) 
     db.run("CREATE TABLE arrivals (id bigint NOT NULL, predecessors bigint NOT NULL)").await;
     let mut replicas = Vec::new();
     for is_standby in [false, true] {
-        // The consumer makes both replicas move.
+        // The consumer makes both replicas publish.
         let replica = Service::builder(db.connect().await).transport(bus(&db)).consumer("billing", |c| c.on(record));
         let replica = replica.projection("arrivals", |p| p.table("arrivals").on(record_arrival)).start().await.unwrap();
         let mut status = replica.status().consumer("arrivals").unwrap();
@@ -78,7 +78,7 @@ async fn open_saves_delay_nothing_and_arrive_only_if_they_commit(db: TestDb) {
     let mut source = connect(&bus(&db), "billing").await;
     let committed = save_uncommitted(&db, 1).await;
     let rolled_back = save_uncommitted(&db, 2).await;
-    // Several moves and heartbeats pass the two positions.
+    // Several batches and heartbeats pass the two positions.
     for id in 3..8 {
         let _ = open(&db, id, 1).await;
         assert_eq!(receive(&mut source, 1).await, [1]);
@@ -92,7 +92,7 @@ async fn open_saves_delay_nothing_and_arrive_only_if_they_commit(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn contending_writers_and_movers_keep_one_order_without_duplicates(db: TestDb) {
+async fn contending_writers_and_feed_writers_keep_one_order_without_duplicates(db: TestDb) {
     let mut sources = Vec::new();
     for name in ["billing", "mail", "search"] {
         sources.push(connect(&bus(&db).poll_interval(Duration::from_millis(1)), name).await);
@@ -147,60 +147,60 @@ async fn relaxed_flushing_is_refused_at_startup(kind: Kind) {
     within(start()).await.unwrap().stop().await.unwrap();
 }
 
-/// Queues and moves 100,000 events. A move that visited their live or dead rows would access about 1,000 pages.
-async fn assert_cost_of_moves_is_flat(db: &TestDb, kept_rows: i64) {
+/// Queues and publishes 100,000 events. A feed writer that visited their live or dead rows would access about 1,000 pages.
+async fn assert_cost_of_batches_is_flat(db: &TestDb, kept_rows: i64) {
     // One connection, which caches its plans while the queue is almost empty.
-    let mut mover = db.share();
-    mover.conn = db.connect_with(1).await;
+    let mut feed_writer = db.share();
+    feed_writer.conn = db.connect_with(1).await;
     let enqueue = "INSERT INTO outbox_pending (lane, event_id) SELECT 0, gen_random_uuid() FROM generate_series";
     for (added, batches) in [(0, 0), (100_000, 0), (0, 200)] {
-        mover.run(&format!("{enqueue}(1, {added})")).await;
+        feed_writer.run(&format!("{enqueue}(1, {added})")).await;
         for _ in 0..batches {
-            mover.run(MOVE).await;
+            feed_writer.run(PUBLISH).await;
         }
-        mover.run_and_flush(&format!("{enqueue}(1, 10)")).await;
+        feed_writer.run_and_flush(&format!("{enqueue}(1, 10)")).await;
         let before = db.buffers("outbox_(pending|feed)").await;
         for _ in 0..10 {
-            mover.run_and_flush("SELECT outbox_move(1, false)").await;
+            feed_writer.run_and_flush("SELECT outbox_publish_to_feed(1, false)").await;
         }
         let pages = (db.buffers("outbox_(pending|feed)").await - before) / 10;
-        assert!((1..60).contains(&pages), "{pages} pages per move after {added} saves and {batches} batches");
+        assert!((1..60).contains(&pages), "{pages} pages per batch after {added} saves and {batches} batches");
     }
     assert_eq!((db.rows("outbox_pending").await, unread(db).await), (kept_rows, 100_030));
 }
 
 #[databases(extended(postgres))]
-async fn cost_of_a_move_stays_flat_under_an_old_snapshot(db: TestDb) {
+async fn cost_of_a_batch_stays_flat_under_an_old_snapshot(db: TestDb) {
     subscribe(&db, "billing").await.unwrap();
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = off)").await;
     let snapshot = db.conn.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
     snapshot.execute_unprepared("SELECT count(*) FROM outbox_meta").await.unwrap();
-    assert_cost_of_moves_is_flat(&db, 0).await;
+    assert_cost_of_batches_is_flat(&db, 0).await;
     snapshot.rollback().await.unwrap();
 }
 
 #[databases(extended(postgres))]
-async fn cost_of_a_move_stays_flat_beside_a_stopped_relay_and_an_open_save(db: TestDb) {
+async fn cost_of_a_batch_stays_flat_beside_a_stopped_relay_and_an_open_save(db: TestDb) {
     create_tables(&db).await;
     enable_fanout(&db).await;
     subscribe(&db, "billing").await.unwrap();
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = off)").await;
     let late = save_uncommitted(&db, 1).await;
-    assert_cost_of_moves_is_flat(&db, 100_030).await;
+    assert_cost_of_batches_is_flat(&db, 100_030).await;
     late.commit().await.unwrap();
-    db.run(MOVE).await;
-    assert_eq!((db.rows("outbox_pending WHERE moved").await, unread(&db).await), (100_031, 100_031));
+    db.run(PUBLISH).await;
+    assert_eq!((db.rows("outbox_pending WHERE in_feed").await, unread(&db).await), (100_031, 100_031));
 }
 
 #[databases(extended(postgres))]
-async fn cost_of_a_move_stays_flat_while_a_save_is_open(db: TestDb) {
+async fn cost_of_a_batch_stays_flat_while_a_save_is_open(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = off)").await;
     let late = save_uncommitted(&db, 1).await;
-    assert_cost_of_moves_is_flat(&db, 0).await;
+    assert_cost_of_batches_is_flat(&db, 0).await;
     late.commit().await.unwrap();
-    db.run(MOVE).await;
+    db.run(PUBLISH).await;
     assert_eq!((db.rows("outbox_pending").await, unread(&db).await), (0, 100_031));
 }
 
@@ -209,20 +209,20 @@ async fn dump_with_transaction_ids_of_another_server_skips_nothing(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
     for (id, foreign) in [(10, "3"), (20, "1000000000000")] {
-        // The dump has a pending event below one that has been moved.
+        // The dump has a pending event below one that has been published.
         let dumped = save_uncommitted(&db, id).await;
         let mut tally = open(&db, id + 1, 1).await;
-        db.run(MOVE).await;
+        db.run(PUBLISH).await;
         dumped.commit().await.unwrap();
         db.run(&format!("UPDATE outbox_feed SET sweep_xid = '{foreign}'")).await;
 
         let late = save_uncommitted(&db, id + 2).await;
         for _ in 0..3 {
             raise(&db, &mut tally).await;
-            db.run(MOVE).await;
+            db.run(PUBLISH).await;
         }
         late.commit().await.unwrap();
-        db.run(MOVE).await;
+        db.run(PUBLISH).await;
         assert_eq!(db.rows("outbox_pending").await, 0, "{foreign}");
         let stored = db.texts("SELECT sweep_xid::text FROM outbox_feed ORDER BY first_position DESC").await;
         assert_ne!(stored[0], foreign, "gaps would never expire");
@@ -235,7 +235,7 @@ async fn reset_of_queue_positions_skips_nothing(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
     let mut tally = open(&db, 1, 2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let postgres = "ALTER TABLE outbox_pending ALTER position RESTART";
     let reset = db.by_kind("DELETE FROM sqlite_sequence", postgres, "TRUNCATE outbox_pending");
     db.run(reset).await;
@@ -283,7 +283,7 @@ async fn cursor_within_a_lost_tail_is_not_stored(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn reader_drops_a_lost_tail_and_ignores_its_late_acknowledgement(db: TestDb) {
     let (mut source, lost) = lose_tail(&db).await;
-    // The second move proves that the reader has finished a poll since the loss.
+    // The second batch proves that the reader has finished a poll since the loss.
     for sequence in [3, 4] {
         append(&db.conn, &envelope("new", sequence)).await.unwrap();
         until_empty(&db, "outbox_pending").await;
@@ -298,11 +298,11 @@ async fn reader_drops_a_lost_tail_and_ignores_its_late_acknowledgement(db: TestD
 
 #[databases(sqlite, postgres, mariadb)]
 #[ignore = "arms a process-wide fault"]
-async fn instance_takes_over_from_one_that_freezes_during_a_move(db: TestDb) {
+async fn instance_takes_over_from_one_that_freezes_during_a_feed_write(db: TestDb) {
     create_tables(&db).await;
     let _frozen = connect(&bus(&db).lease(Duration::from_secs(1)), "billing").await;
     until_instances(&db, 1).await;
-    let mut fault = arm(FaultPoint::DuringMove, Fault::Delay(Duration::from_hours(1)), 1);
+    let mut fault = arm(FaultPoint::DuringFeedWrite, Fault::Delay(Duration::from_hours(1)), 1);
     let mut tally = open(&db, 1, 2).await;
     within(fault.reached()).await;
     raise(&db, &mut tally).await;
@@ -352,7 +352,7 @@ async fn source_buffers_few_events_of_500_kilobytes(db: TestDb) {
         save(sequence).await;
     }
     let mut source = connect(&bus(&db), "billing").await;
-    // The reader could read another page after each of these moves.
+    // The reader could read another page after each of these batches.
     for sequence in 36..=40 {
         save(sequence).await;
         until_empty(&db, "outbox_pending").await;
@@ -402,7 +402,7 @@ async fn trimming_keeps_batches_that_are_recent_unread_in_the_log_or_last(db: Te
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence <> 4").await;
     let first = "SELECT min(first_position) FROM outbox_feed";
     for (old, kept) in [("first_position <= 1", 1), ("first_position > 1", 3)] {
-        age(&db, "outbox_feed", "moved_at", 2, old).await;
+        age(&db, "outbox_feed", "published_at", 2, old).await;
         db.until(first, kept).await;
     }
     for incoming in unacknowledged {
@@ -441,7 +441,7 @@ async fn redelivery_takes_effect_only_in_its_recipient(db: TestDb) {
     register(&db, "billing").await;
     register(&db, "mail").await;
     let _ = open(&db, 1, 2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     // Both consumers miss the events.
     db.run("UPDATE outbox_subscriptions SET next_position = 3").await;
     let billing = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();

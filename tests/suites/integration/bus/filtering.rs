@@ -14,7 +14,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     RETRY, TestDb,
-    bus::{enable_fanout, move_all, until_read, within},
+    bus::{enable_fanout, publish_to_feed, until_read, within},
     consumer::{run_and_stop, shop::publish},
     projection::{
         Activity, Joined, apply, catch_up, caught_up, create_model, join, model, order, start, totals, until_progress,
@@ -170,7 +170,7 @@ async fn rebuild_reads_the_filtered_events_of_an_added_aggregate(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn aggregate_stays_filtered_after_a_move_to_a_broker(db: TestDb) {
+async fn aggregate_stays_filtered_after_a_switch_to_a_broker(db: TestDb) {
     start_and_seed(&db, old_release(&db), 1).await.stop().await.unwrap();
     enable_fanout(&db).await;
     join(&db, 2..=2).await;
@@ -203,7 +203,7 @@ async fn second_catch_up_does_not_run_an_added_handler_on_earlier_events(db: Tes
     catch_up(&db, new_release(&db)).await;
     admin::unsubscribe(&db.conn, "billing", RETRY).await.unwrap();
     order(&db, 1..=1).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let running = start(&db, new_release(&db).batch_size(8)).await;
     caught_up(&running).await;
     running.stop().await.unwrap();

@@ -14,7 +14,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, connect, consumer, create_tables, messages, move_all, open, raise, subscribe, within},
+    bus::{bus, connect, consumer, create_tables, messages, publish_to_feed, open, raise, subscribe, within},
     publisher::Recorder,
     relay::{fast_relay, hold_for_an_hour, long_lease_relay},
     retention::age,
@@ -37,14 +37,14 @@ async fn until_instance(db: &TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn old_backlog_is_reported_before_and_after_its_move(db: TestDb) {
+async fn old_backlog_is_reported_before_and_after_it_reaches_the_feed(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "legacy").await.unwrap();
     let _ = open(&db, 1, 2).await;
     age(&db, "outbox_events", "recorded_at", 1, "1 = 1").await;
     assert_eq!(first_finding(&db, "relays").await.severity, Severity::Good);
     let pending = first_finding(&db, "subscriptions").await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     for finding in [pending, first_finding(&db, "subscriptions").await] {
         assert_eq!(finding.severity, Severity::Problem);
         assert!(finding.found.contains("backlog of 2 ") && finding.remedy.contains("retention"), "{finding:?}");
@@ -66,7 +66,7 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
     assert!(matches!(refused, Err(AdminError::SubscriptionInUse(_))), "{refused:?}");
     source.disconnect().await;
     let mut tally = open(&db, 1, 1).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
 
     let finding = first_finding(&db, "subscriptions").await;
     assert_eq!(finding.severity, Severity::Warning);

@@ -10,7 +10,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     TestDb,
     bus::{
-        Calls, append, bus, connect, consumer, create_tables, envelope, instances, move_all, next, open, publish_all,
+        Calls, append, bus, connect, consumer, create_tables, envelope, instances, publish_to_feed, next, open, publish_all,
         raise, receive, subscribe, until_applied, until_instances, until_read,
     },
     fixtures::tally::Tally,
@@ -45,13 +45,13 @@ async fn new_consumer_starts_at_the_beginning_or_now(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn events_that_are_moved_but_still_pending_reach_a_new_consumer(db: TestDb) {
+async fn events_that_are_in_the_feed_but_still_pending_reach_a_new_consumer(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
     let _ = open(&db, 1, 3).await;
     db.run("CREATE TABLE unfinished AS SELECT lane, event_id FROM outbox_pending").await;
-    move_all(&db).await;
-    // Undoes the second half of the move.
+    publish_to_feed(&db).await;
+    // Undoes the second half of the feed write.
     db.run("INSERT INTO outbox_pending (lane, event_id) SELECT lane, event_id FROM unfinished").await;
     let calls = Calls::default();
     let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();

@@ -13,7 +13,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, consumer, create_tables, enable_fanout, move_all, open, raise, record, register, until_read},
+    bus::{bus, consumer, create_tables, enable_fanout, publish_to_feed, open, raise, record, register, until_read},
     consumer::{AUDIT, fast_retries},
     fixtures::{
         chore::{Chore, ChoreDue, due, interval},
@@ -62,7 +62,7 @@ async fn short_lived_job_applies_its_backlog_and_due_timers(db: TestDb) {
 async fn wait_covers_the_catch_up_of_a_consumer_that_starts_later(db: TestDb) {
     create_tables(&db).await;
     drop(open(&db, 1, 40).await);
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let error = time_out(&db, "billing").await;
     assert!(matches!(error, WaitError::NotSubscribed { .. }), "{error:?}");
     let ((), service) = tokio::join!(wait(&db, "billing"), billing(&db).start());
@@ -159,9 +159,9 @@ async fn wait_reports_a_consumer_that_is_stopped_paused_or_waiting(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
     drop(open(&db, 1, 1).await);
-    let unmoved = time_out(&db, "billing").await;
-    move_all(&db).await;
-    for error in [unmoved, time_out(&db, "billing").await] {
+    let not_in_feed = time_out(&db, "billing").await;
+    publish_to_feed(&db).await;
+    for error in [not_in_feed, time_out(&db, "billing").await] {
         assert!(matches!(error, WaitError::Behind { .. }), "{error:?}");
     }
 

@@ -9,7 +9,7 @@ use outbox_test_support::{
 };
 
 use super::suggestions::follow;
-use crate::admin::fanout::{move_to_broker, roll_back_relay};
+use crate::admin::fanout::{switch_to_broker, roll_back_relay};
 
 async fn retire(db: &TestDb, arguments: &str) -> CliOutput {
     let line = format!("retire {arguments} --actor=ada --reason=unused");
@@ -37,14 +37,14 @@ async fn backlog_of_a_relay_is_discarded_only_on_request(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn feed_is_retired_after_its_last_consumer_has_moved(db: TestDb) {
+async fn feed_is_retired_after_its_last_consumer_has_switched(db: TestDb) {
     roll_back_relay(&db).await;
-    assert_eq!(finding(&db, "has moved to a broker").await, None);
-    move_to_broker(&db).await;
+    assert_eq!(finding(&db, "has switched to a broker").await, None);
+    switch_to_broker(&db).await;
     assert_eq!(retire(&db, "feed --yes").await.code, ExitCode::FAILURE);
     let replay = outbox_ok(&db, &["replay", "--to=database", "--consumer=billing", "--dry-run"]).await;
-    assert!(replay.stderr.contains("has moved to a broker"), "{replay:?}");
-    let leftover = finding(&db, "`billing` has moved to a broker").await.unwrap();
+    assert!(replay.stderr.contains("has switched to a broker"), "{replay:?}");
+    let leftover = finding(&db, "`billing` has switched to a broker").await.unwrap();
     assert!(leftover.remedy.contains("back to the feed after the removal"), "{leftover:?}");
     let removed = follow(&db, &leftover.remedy, "subscriptions remove").await;
     assert!(removed.contains("loses no events") && !removed.contains("discarded"), "{removed}");

@@ -9,7 +9,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, consumer, create_tables, move_all, open, record, register, until_applied, until_instances},
+    bus::{bus, consumer, create_tables, publish_to_feed, open, record, register, until_applied, until_instances},
     child::Child,
     consumer::{fast_retries, last_errors},
     fixtures::tally::TallyEvent,
@@ -77,7 +77,7 @@ async fn assert_only_fatal_event_is_quarantined(db: &TestDb, mode: &str) {
     for id in 1..=20 {
         let _ = open(db, id, 2).await;
     }
-    move_all(db).await;
+    publish_to_feed(db).await;
     let is_done = async || db.count(QUARANTINED).await > 0 && db.rows("applied").await == 78;
     let crashes = supervise(db, mode, 2, is_done).await;
     // Two crashes make the event a suspect, and three more quarantine it.

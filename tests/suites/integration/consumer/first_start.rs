@@ -3,7 +3,7 @@
 use outbox_runtime::{Consumer, consumer::ConsumerState, transport::StartFrom};
 use outbox_test_support::{
     TestDb,
-    bus::{create_tables, move_all, open, record},
+    bus::{create_tables, publish_to_feed, open, record},
     consumer::{
         Broker,
         shop::{book, booked, bookings, publish, raise, shop},
@@ -54,7 +54,7 @@ async fn waits_for_start(db: &TestDb) -> bool {
 #[databases(sqlite, postgres, mariadb)]
 async fn published_events_of_other_aggregates_need_no_start(db: TestDb) {
     seed_orders(&db).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert!(!waits_for_start(&db).await);
 }
 

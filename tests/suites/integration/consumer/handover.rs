@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{Delivery, Projection, Tx, admin, consumer::ConsumerState};
 use outbox_test_support::{
     TestDb,
-    bus::{bus, create_tables, envelope, move_all, open, record, register, until_applied, until_instances},
+    bus::{bus, create_tables, envelope, publish_to_feed, open, record, register, until_applied, until_instances},
     consumer::{AUDIT, Broker, shop::Gate, until, until_health},
     fixtures::tally::TallyEvent,
     wait::within,
@@ -25,7 +25,7 @@ async fn assert_stop_hands_over(db: &TestDb, is_catching_up: bool) {
     }
     let _ = open(db, 0, 1).await;
     open_tallies(db, 40, 1).await;
-    move_all(db).await;
+    publish_to_feed(db).await;
     let gate = Gate::new(|delivery| delivery.aggregate_id() == "0");
     let old = start_on_feed(db, mailer(&db.conn, Call::Idempotent, &gate).concurrency(1)).await;
     gate.wait_for_arrivals(1).await;

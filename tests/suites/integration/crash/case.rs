@@ -36,7 +36,7 @@ const CATCH_UP_PAGE_SIZE: i64 = 512;
 const COUNT_LANE_OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
 const COUNT_READERS: &str =
     "SELECT count(DISTINCT instance_id) FROM outbox_subscribers WHERE heartbeat_until > now() AND slots <> 0";
-const COUNT_MOVED: &str = "SELECT max(next_position) - 1 FROM outbox_feed";
+const COUNT_IN_FEED: &str = "SELECT max(next_position) - 1 FROM outbox_feed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Case {
@@ -313,7 +313,7 @@ impl Pipeline {
             }
             Scenario::Point(point) if scenario.catches_up() => {
                 self.spawn(Role::Writer, 0, None, None);
-                let (role, _mover) = if self.stack.backends.has_fanout() {
+                let (role, _feed_writer) = if self.stack.backends.has_fanout() {
                     self.spawn(Role::Relay, 0, None, None);
                     self.spawn(Role::Consumer, 0, None, None);
                     self.spawn(Role::Consumer, 1, None, None);
@@ -329,7 +329,7 @@ impl Pipeline {
                 for step in 1..=5 {
                     let rows = history * step / 5;
                     has_history &=
-                        self.until(async |pipeline| pipeline.stack.producer.count(COUNT_MOVED).await > rows).await;
+                        self.until(async |pipeline| pipeline.stack.producer.count(COUNT_IN_FEED).await > rows).await;
                 }
                 let faults = format!("{point}@{occurrence}");
                 self.spawn(role, 0, Some(&faults), None);
@@ -338,7 +338,7 @@ impl Pipeline {
                 pause(500, 1_000).await;
                 return (!has_history || !was_reached).then(|| format!("{point} was never reached with history"));
             }
-            Scenario::Point(point @ FaultPoint::DuringMove) if self.stack.backends.has_fanout() => {
+            Scenario::Point(point @ FaultPoint::DuringFeedWrite) if self.stack.backends.has_fanout() => {
                 // The readers start later, so that the first process to abort is a relay.
                 let faults = format!("{point}@{}", 1 + pause(0, 0).await % 5);
                 self.spawn(Role::Writer, 0, None, None);

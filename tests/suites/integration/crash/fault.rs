@@ -61,7 +61,7 @@ impl Scenario {
                     | FaultPoint::DuringCleanup
                     | FaultPoint::AfterSubscription
                     | FaultPoint::DuringCatchUp
-                    | FaultPoint::DuringMove
+                    | FaultPoint::DuringFeedWrite
                     | FaultPoint::BeforeCursor
             ),
             Self::Clocks | Self::Rebuild => false,
@@ -75,7 +75,7 @@ impl Scenario {
     /// that concern the transport itself. Kafka cannot run with clock skew, because librdkafka waits for wall-clock
     /// deadlines and libfaketime does not change the kernel's clock.
     pub fn supports(self, backends: Backends) -> bool {
-        use FaultPoint::{AfterSubscription, BeforeCursor, DuringCatchUp, DuringMove};
+        use FaultPoint::{AfterSubscription, BeforeCursor, DuringCatchUp, DuringFeedWrite};
         if self == Self::Rebuild {
             return matches!(backends, Backends::PostgresDatabase | Backends::PostgresNats | Backends::MariaRedis);
         }
@@ -89,17 +89,17 @@ impl Scenario {
                 Self::Kills
                     | Self::Frozen
                     | Self::Database
-                    | Self::Point(AfterSubscription | DuringMove | BeforeCursor)
+                    | Self::Point(AfterSubscription | DuringFeedWrite | BeforeCursor)
             ),
             Backends::MariaDatabase => {
-                matches!(self, Self::Kills | Self::Network | Self::Point(DuringCatchUp | DuringMove | BeforeCursor))
+                matches!(self, Self::Kills | Self::Network | Self::Point(DuringCatchUp | DuringFeedWrite | BeforeCursor))
             }
             Backends::SqliteFeedNats => {
                 self.affects_fanout() && !matches!(self, Self::Frozen | Self::Database | Self::Network)
             }
             Backends::PostgresFeedKafka | Backends::MariaFeedRedis => self.affects_fanout(),
             Backends::PostgresKafka if self == Self::Clocks => false,
-            _ => !matches!(self, Self::Point(AfterSubscription | DuringCatchUp | DuringMove | BeforeCursor)),
+            _ => !matches!(self, Self::Point(AfterSubscription | DuringCatchUp | DuringFeedWrite | BeforeCursor)),
         }
     }
 }
@@ -148,7 +148,7 @@ impl Role {
             | FaultPoint::AfterApply
             | FaultPoint::AfterSubscription
             | FaultPoint::DuringCatchUp
-            | FaultPoint::DuringMove
+            | FaultPoint::DuringFeedWrite
             | FaultPoint::BeforeCursor => Self::Consumer,
             _ => Self::Relay,
         }

@@ -4,7 +4,7 @@ use outbox_test_support::{Kind, TestDb};
 
 use super::{Page, Site, audit_log};
 use crate::{
-    admin::fanout::{move_to_broker, roll_back_relay},
+    admin::fanout::{switch_to_broker, roll_back_relay},
     cli::subscriptions::start_billing,
 };
 
@@ -50,6 +50,6 @@ async fn relay_and_feed_are_shown_with_their_own_backlogs(db: TestDb) {
     overview.assert(200, "No relay is running");
     site.get("reader", "subscriptions").await.assert(200, r#"<td data-label="Backlog">0</td>"#);
 
-    move_to_broker(&db).await;
-    site.get("reader", "subscriptions").await.assert(200, "moved to a broker");
+    switch_to_broker(&db).await;
+    site.get("reader", "subscriptions").await.assert(200, "switched to a broker");
 }

@@ -41,8 +41,8 @@ const PROGRESS_DELAY: Duration = Duration::from_secs(2);
 
 pub struct Pipeline {
     instances: BTreeMap<Release, Consumer>,
-    /// Moves events to the feed while the projection is stopped.
-    _mover: Consumer,
+    /// Publishes events to the feed while the projection is stopped.
+    _feed_writer: Consumer,
     open: Option<(DatabaseTransaction, Uuid)>,
     /// The ID of each event in the reference's feed.
     event_ids: Vec<Uuid>,
@@ -57,13 +57,13 @@ impl Pipeline {
     pub async fn new(kind: Kind, reference: Reference, batch_size: usize) -> Self {
         let db = TestDb::new(kind).await;
         let journal = Journal::create(&db).await;
-        let mover = Consumer::builder(db.connect().await, "mover").start_from(StartFrom::Beginning);
-        let mover = start(&db, mover.on(async |_: Sold, _: Delivery, _: &Tx| Ok(()))).await;
+        let feed_writer = Consumer::builder(db.connect().await, "feed_writer").start_from(StartFrom::Beginning);
+        let feed_writer = start(&db, feed_writer.on(async |_: Sold, _: Delivery, _: &Tx| Ok(()))).await;
         let instance = start(&db, journal.projection(&db, Release::Old).batch_size(batch_size)).await;
         caught_up(&instance).await;
         Self {
             instances: BTreeMap::from([(Release::Old, instance)]),
-            _mover: mover,
+            _feed_writer: feed_writer,
             open: None,
             event_ids: Vec::new(),
             committed_at: Instant::now(),

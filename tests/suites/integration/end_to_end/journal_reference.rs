@@ -73,7 +73,7 @@ impl Event {
 
 #[derive(Clone, Debug)]
 pub struct Reference {
-    /// The committed events. Each transaction is moved to the feed before the next one commits.
+    /// The committed events. Each transaction is published to the feed before the next one commits.
     pub feed: Vec<Event>,
     /// The length of the prefix that the projection has passed.
     pub applied: usize,

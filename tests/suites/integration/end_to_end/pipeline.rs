@@ -294,7 +294,7 @@ impl Snapshot {
     /// Removes the differences that do not matter.
     fn normalized(mut self, reference: &Reference) -> Self {
         if reference.transport == Transport::Database {
-            // Moves bypass the recorder. `pending` and `queued` show them.
+            // Feed writers bypass the recorder. `pending` and `queued` show them.
             self.published.clear();
         }
         // A rebuild may leave pending events to a stopped projection, so tables are only compared while it is active.
@@ -660,11 +660,11 @@ impl Pipeline {
 
     /// Returns a consumer's name for each event of the feed after its stored position.
     ///
-    /// Beside a relay, this includes unmoved events, because the model does not predict when a relay moves them.
+    /// Beside a relay, this includes events that the feed lacks, because the model does not predict when a relay adds them.
     async fn unread(&self) -> Vec<String> {
-        let sql = "SELECT s.consumer_name || ' ' || CAST(f.head - s.next_position + p.unmoved AS text) \
+        let sql = "SELECT s.consumer_name || ' ' || CAST(f.head - s.next_position + p.not_in_feed AS text) \
                    FROM outbox_subscriptions s, (SELECT max(next_position) AS head FROM outbox_feed) f, \
-                   (SELECT count(*) AS unmoved FROM outbox_pending, outbox_fanout WHERE NOT moved) p";
+                   (SELECT count(*) AS not_in_feed FROM outbox_pending, outbox_fanout WHERE NOT in_feed) p";
         let repeat = |row: String| {
             let (name, count) = row.split_once(' ').unwrap();
             vec![name.to_owned(); count.parse().unwrap()]

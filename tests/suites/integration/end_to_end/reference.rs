@@ -319,7 +319,7 @@ impl Inbox {
 pub struct Subscriber {
     pub is_running: bool,
     pub from_now: bool,
-    /// Whether it reads the feed beside a relay. Its queue then includes the events that have yet to be moved.
+    /// Whether it reads the feed beside a relay. Its queue then includes the events that have yet to reach the feed.
     is_local: bool,
     /// The messages that wait in the transport.
     pub queue: Vec<Message>,
@@ -471,7 +471,7 @@ impl Reference {
 
     pub fn allows(&self, step: Step) -> bool {
         let is = |role: Role, test: fn(&Subscriber) -> bool| self.subscribers.get(&role).is_some_and(test);
-        let can_publish = self.transport != Transport::Database || self.has_mover();
+        let can_publish = self.transport != Transport::Database || self.has_feed_writer();
         let is_log_complete = self.streams.values().all(|stream| stream.cleaned == 0);
         match step {
             Step::SetRejecting { .. } | Step::Outage if self.transport == Transport::Database => false,
@@ -580,7 +580,7 @@ impl Reference {
             }
         }
         self.consume();
-        if self.has_mover() {
+        if self.has_feed_writer() {
             self.publish(None);
         }
         self.sent = self.published() - published;
@@ -666,8 +666,8 @@ impl Reference {
         self.streams.values().any(Stream::needs_relay)
     }
 
-    /// Returns whether events are moved to the feed. A paused consumer also moves them.
-    fn has_mover(&self) -> bool {
+    /// Returns whether events are published to the feed. A paused consumer also publishes them.
+    fn has_feed_writer(&self) -> bool {
         self.transport == Transport::Database && self.subscribers.values().any(|one| one.is_running)
     }
 

@@ -15,7 +15,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{move_all, subscribe, until_read},
+    bus::{publish_to_feed, subscribe, until_read},
     consumer::{AUDIT, fast_retries, shop::Gate, until},
     projection::{
         Activity, Joined, apply, catch_up, caught_up, create_model, gated, is_caught_up, join, model, order,
@@ -65,7 +65,7 @@ async fn each_order_directly_follows_its_user_across_pages(db: TestDb) {
         join(&db, user..=user).await;
         order(&db, user..=user).await;
     }
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert_counts_every_order(&db, 600).await;
 }
 
@@ -78,7 +78,7 @@ async fn batch_does_not_group_events_by_aggregate(db: TestDb) {
         join(&db, user..=user).await;
         order(&db, user..=user).await;
     }
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert_counts_every_order(&db, 10).await;
 }
 
@@ -123,7 +123,7 @@ async fn overlap_with_live_events_is_applied_once(db: TestDb) {
     // These orders follow the subscription and precede the end of the catch-up.
     subscribe(&db, "totals").await.unwrap();
     order(&db, 1..=3).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let instance = start(&db, totals(&db.conn)).await;
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (3, 6));
@@ -161,7 +161,7 @@ async fn aborted_catch_up_reports_progress_and_resumes_at_its_checkpoint(db: Tes
     join(&db, 1..=600).await;
     order(&db, 1..=600).await;
     order(&db, 1..=1).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let progress = abort_and_resume(&db).await;
     assert!(matches!(progress, ConsumerProgress::CatchingUp { total: 1_201, remaining: Some(_), .. }), "{progress:?}");
 }
@@ -230,7 +230,7 @@ async fn deadlock_is_retried_before_later_events(db: TestDb) {
 async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: TestDb) {
     seed(&db, 1).await;
     order(&db, 2..=2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let projection = totals_then(&db, require_user).order_by_aggregate();
     let instance = start(&db, projection.retries(fast_retries().max_attempts(10_000))).await;
     until(&mut instance.status(), |status| status.failures > 0 && status.state() == ConsumerState::Running).await;
@@ -249,7 +249,7 @@ async fn recreated_subscription_reads_the_events_that_it_missed(db: TestDb) {
     seed(&db, 3).await;
     catch_up(&db, totals(&db.conn)).await;
     order(&db, 1..=3).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert_eq!(admin::unsubscribe(&db.conn, "totals", AUDIT).await.unwrap(), 3);
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!(model(&db).await, (3, 6));

@@ -10,7 +10,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, connect, enable_fanout, move_all, publish_all, receive, subscribe, until_read},
+    bus::{bus, connect, enable_fanout, publish_to_feed, publish_all, receive, subscribe, until_read},
     consumer::{AUDIT, make_ledger, shop::Gate},
     cost::cost,
     mysql_series,
@@ -38,7 +38,7 @@ async fn seed_old_log(db: &TestDb) {
     published_long_ago(db).await;
 }
 
-/// Records events for `user` and the next one, and moves them in reverse order, as if the first had committed late.
+/// Records events for `user` and the next one, and publishes them in reverse order, as if the first had committed late.
 async fn join_in_reverse(db: &TestDb, user: i64) {
     let tx = db.begin().await;
     let late = User::append(&NotCancelSafe(&tx), user, Joined { user }).await.unwrap().event_id;
@@ -46,7 +46,7 @@ async fn join_in_reverse(db: &TestDb, user: i64) {
     tx.execute_unprepared(&format!("DELETE FROM outbox_pending WHERE event_id = '{late}'")).await.unwrap();
     tx.execute_unprepared(&format!("INSERT INTO outbox_pending (lane, event_id) VALUES (0, '{late}')")).await.unwrap();
     tx.commit().await.unwrap();
-    move_all(db).await;
+    publish_to_feed(db).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -114,7 +114,7 @@ async fn only_a_prefix_of_deleted_events_is_trimmed(db: TestDb) {
         receive(&mut source, 1).await;
     }
     until_read(&db).await;
-    age(&db, "outbox_feed", "moved_at", 2, "1 = 1").await;
+    age(&db, "outbox_feed", "published_at", 2, "1 = 1").await;
     // Each user's event has that position. The last row always stays.
     for (users, first_kept) in [(&[1, 2, 4][..], 3), (&[3, 5][..], 5)] {
         for user in users {
@@ -212,7 +212,7 @@ async fn cleanup_does_not_scan_the_retained_feed(db: TestDb) {
     let series = db.by_kind(recursive, recursive, &mysql);
     let fill = format!(
         "INSERT INTO outbox_feed (first_position, next_position, stamp, oldest_at, event_ids)
-         SELECT n + 1, n + 2, 1, f.moved_at, f.event_ids FROM ({series}) s CROSS JOIN outbox_feed f"
+         SELECT n + 1, n + 2, 1, f.published_at, f.event_ids FROM ({series}) s CROSS JOIN outbox_feed f"
     );
     session.run(&fill).await;
     session.run(SKIP_TO_END).await;
@@ -226,7 +226,7 @@ async fn cleanup_does_not_scan_the_retained_feed(db: TestDb) {
 async fn seed_rare_order(db: &TestDb) {
     join(db, 1..=1_536).await;
     order(db, 7..=7).await;
-    move_all(db).await;
+    publish_to_feed(db).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -270,20 +270,20 @@ async fn catch_up_loads_no_payloads_of_other_aggregates(db: TestDb) {
 }
 
 #[databases(postgres)]
-async fn move_of_one_event_adds_about_160_bytes_to_the_feed(db: TestDb) {
-    const MOVES: i64 = 1_000;
+async fn batch_of_one_event_adds_about_160_bytes_to_the_feed(db: TestDb) {
+    const BATCHES: i64 = 1_000;
     subscribe(&db, "other").await.unwrap();
     let size = "SELECT pg_relation_size('outbox_feed') + pg_indexes_size('outbox_feed')";
     let before = db.count(size).await;
-    for user in 1..=MOVES {
+    for user in 1..=BATCHES {
         join(&db, user..=user).await;
-        db.run("SELECT 1 FROM outbox_move(512, false)").await;
+        db.run("SELECT 1 FROM outbox_publish_to_feed(512, false)").await;
     }
-    assert_eq!(db.rows("outbox_feed").await, MOVES + 1);
-    let bytes = (db.count(size).await - before) / MOVES;
+    assert_eq!(db.rows("outbox_feed").await, BATCHES + 1);
+    let bytes = (db.count(size).await - before) / BATCHES;
     #[allow(clippy::print_stderr, reason = "the guide quotes this figure")]
     {
-        eprintln!("the feed has {bytes} bytes per move of one event");
+        eprintln!("the feed has {bytes} bytes per batch of one event");
     }
-    assert!((120..=200).contains(&bytes), "{bytes} bytes per move");
+    assert!((120..=200).contains(&bytes), "{bytes} bytes per batch");
 }

@@ -6,7 +6,7 @@ mod history;
 mod index;
 mod instances;
 pub mod journal;
-mod moving;
+mod switching;
 mod pricing;
 mod progress;
 mod rebuild;

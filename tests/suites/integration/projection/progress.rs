@@ -78,7 +78,7 @@ async fn gap_holds_back_the_progress_but_not_later_events(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn progress_does_not_pass_an_event_that_cannot_be_moved(db: TestDb) {
+async fn progress_does_not_pass_an_event_that_cannot_be_published(db: TestDb) {
     let _instance = start_live(&db, journal(&db)).await;
     let trigger = "CREATE TRIGGER frozen BEFORE INSERT ON outbox_feed BEGIN SELECT RAISE(IGNORE); END";
     let check = "ALTER TABLE outbox_feed ADD CONSTRAINT frozen CHECK (first_position = 0)";

@@ -11,7 +11,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{move_all, until_read},
+    bus::{publish_to_feed, until_read},
     consumer::{
         AUDIT, last_errors,
         shop::{self, Gate},
@@ -164,7 +164,7 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
     let error = refusal(&db, projection(), reset).await;
     assert!(matches!(&error, RebuildError::IncompleteHistory(problem) if problem.contains("expired")), "{error:?}");
     join(&db, 3..=3).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     within(projection().accept_partial_history(true).rebuild()).await.unwrap();
     assert_eq!(model(&db).await, (1, 0));
 }

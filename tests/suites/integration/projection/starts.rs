@@ -9,7 +9,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, move_all, until_read},
+    bus::{bus, publish_to_feed, until_read},
     consumer::{AUDIT, until},
     projection::{Ordered, User, Visited, assert_waits_for, catch_up, caught_up, expire, order, start},
     retention::{HOUR, age, published_long_ago},
@@ -50,7 +50,7 @@ async fn late_consumer_waits_until_it_is_given_a_start(db: TestDb) {
     let instance = start(&db, worker(&db, "billing")).await;
     assert_waits_for(&db, "start_from").await;
     order(&db, 3..=3).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert!(until(&mut instance.status(), |status| status.state() == ConsumerState::Waiting).await.health().ready);
     assert_eq!((db.count(BILLS).await, admin::subscriptions(&db.conn).await.unwrap()[0].backlog), (0, 1));
     admin::start_consumer(&db.conn, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
@@ -137,7 +137,7 @@ async fn returning_consumer_keeps_its_start_while_it_waits(db: TestDb) {
     catch_up(&db, mailer()).await;
     admin::unsubscribe(&db.conn, "mailer", AUDIT).await.unwrap();
     order(&db, 1..=2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     db.run("INSERT INTO outbox_expired SELECT event_type, max(recorded_at) FROM outbox_events GROUP BY event_type")
         .await;
     for _ in 0..2 {

@@ -13,7 +13,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, move_all, until_read},
+    bus::{bus, publish_to_feed, until_read},
     consumer::{fast_retries, make_ledger, until},
     projection::{
         Activity, Joined, Ordered, Visited, apply, catch_up, caught_up, create_model, join,
@@ -49,7 +49,7 @@ async fn no_event_overtakes_a_failure_in_a_batch_or_after_a_takeover(db: TestDb)
 async fn failure_of_a_batch_handler_stops_a_catch_up(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=5).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let in_bulk = without_handlers(&db).on_batch(async |events: Vec<(Activity, Delivery)>, tx: &Tx| {
         for (event, delivery) in events {
             anyhow::ensure!(delivery.aggregate_id() != "2", "injected failure");

@@ -8,7 +8,7 @@ use sea_orm::{DbBackend, Statement, entity::prelude::*};
 // ANCHOR_END: imports
 use outbox_test_support::{
     TestDb,
-    bus::{move_all, run_relay, subscribe},
+    bus::{publish_to_feed, run_relay, subscribe},
 };
 
 use super::order::{self, Order};
@@ -65,13 +65,13 @@ async fn event_that_only_reached_the_feed_is_not_confirmed(db: TestDb) {
     db.create_table(order::Entity).await;
     subscribe(&db, "billing").await.unwrap();
     let early = Order::place(7, 100).save(&db.conn).await.unwrap().events[0].event_id;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert!(!confirm_publication(&db.conn, early, Duration::from_millis(100)).await);
 
     assert!(Box::pin(run_relay(&db)).await.is_empty());
     advance_clock(&db.conn, Duration::from_secs(1)).await.unwrap();
     let late = Order::place(8, 100).save(&db.conn).await.unwrap().events[0].event_id;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     assert!(!confirm_publication(&db.conn, late, Duration::from_millis(100)).await);
 
     assert_eq!(Box::pin(run_relay(&db)).await.len(), 1);

@@ -239,7 +239,7 @@ async fn lane_count_is_stored_and_lanes_start_at_zero(kind: Kind) {
     }
 }
 
-/// Transaction IDs lose their meaning when a dump is restored into another cluster. `bus::feed` tests that moves
+/// Transaction IDs lose their meaning when a dump is restored into another cluster. `bus::feed` tests that feed writers
 /// tolerate a foreign `sweep_xid`.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]

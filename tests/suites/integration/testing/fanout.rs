@@ -70,7 +70,7 @@ async fn new_consumer_reports_the_events_from_before_the_relay(kind: Kind) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn consumer_moves_to_the_broker_and_back(kind: Kind) {
+async fn consumer_switches_to_the_broker_and_back(kind: Kind) {
     let db = database(kind).await;
     let audit = || consumer(&db, "audit").on(note_id::<Opened>);
     settle(&db, [audit(), payments(&db)]).await.unwrap();
@@ -78,8 +78,8 @@ async fn consumer_moves_to_the_broker_and_back(kind: Kind) {
     settle(&db, [payments(&db)]).await.unwrap();
 
     let broker = LocalBus::new(["audit"]).unwrap();
-    let moved = service(&db).add_consumer(audit(), broker.source("audit").unwrap()).publish_to(broker);
-    let app = TestService::new(moved).await.unwrap();
+    let switched = service(&db).add_consumer(audit(), broker.source("audit").unwrap()).publish_to(broker);
+    let app = TestService::new(switched).await.unwrap();
     open(&db, 2).await;
     app.settle().await.unwrap();
     assert_eq!(notes(&db).await, ["1", "2"]);

@@ -13,7 +13,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     RETRY,
-    bus::{move_all, subscribe},
+    bus::{publish_to_feed, subscribe},
     consumer::{Broker, run_and_stop, shop::publish, until},
     fixtures::order::{Order, OrderEvent},
     publisher::Recorder,
@@ -47,7 +47,7 @@ async fn database_transport_privileges_are_sufficient() {
         subscribe(db, "obsolete").await.unwrap();
         // The consumer must read this event from the log.
         Order::place(1).save(&db.conn).await.unwrap();
-        move_all(db).await;
+        publish_to_feed(db).await;
 
         let billing = Consumer::builder(consumer, "billing").start_from(StartFrom::Beginning).on(handle);
         let billing = billing.start(bus.source()).await.unwrap();
@@ -98,7 +98,7 @@ async fn privileges_are_sufficient_to_add_and_retire_either_side() {
         let billing = Consumer::builder(consumer.clone(), "billing").start_from(StartFrom::Beginning).on(handle);
         let billing = within(billing.start(DatabaseBus::new(consumer).source())).await.unwrap();
         db.until("SELECT count(*) FROM consumer_processed", 3).await;
-        db.until("SELECT count(*) FROM outbox_pending WHERE moved", 1).await;
+        db.until("SELECT count(*) FROM outbox_pending WHERE in_feed", 1).await;
         billing.stop().await.unwrap();
         assert!(admin::unstable::status(&operator).await.unwrap().has_relay_beside_feed);
         assert_eq!(within(admin::retire_relay(&operator, true, RETRY)).await.unwrap(), 1);

@@ -12,7 +12,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     bus::{
-        bus, enable_fanout, messages, move_all, publish_all, start_relay, subscribe, until_empty, until_read, within,
+        bus, enable_fanout, messages, publish_to_feed, publish_all, start_relay, subscribe, until_empty, until_read, within,
     },
     consumer::{AUDIT, make_ledger},
     projection::{
@@ -136,7 +136,7 @@ async fn rollback_keeps_and_reports_the_backlog_of_the_relay(db: TestDb) {
     make_ledger(&db.conn).await;
     let broker = Broker::new(State::Up);
     join(&db, 1..=1).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     deploy(&db, Some(&broker)).await.stop().await.unwrap();
     let stated_point = "SELECT CAST(relay_since AS text) FROM outbox_fanout";
     let since = db.texts(stated_point).await;

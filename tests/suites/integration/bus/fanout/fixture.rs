@@ -116,7 +116,7 @@ pub async fn repair_for_relay(db: &TestDb, id: i64, change: Change) {
     within(EventRepair::new(Target::Outbox, event_id, change).apply(&db.conn, AUDIT)).await.unwrap();
 }
 
-/// Counts the positions of the feed. Unlike an inbox, this reveals an event that was moved twice.
+/// Counts the positions of the feed. Unlike an inbox, this reveals an event that was published twice.
 pub async fn feed_length(db: &TestDb) -> i64 {
     db.count("SELECT max(next_position) - 1 FROM outbox_feed").await
 }

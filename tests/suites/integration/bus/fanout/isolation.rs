@@ -56,8 +56,8 @@ async fn feed_continues_while_a_relay_is_frozen_in_a_hold(db: TestDb) {
     let relay = long_lease_relay(&db.conn, Broker::new(State::Rejects(1))).beside_feed();
     let _frozen = within(relay.start()).await.unwrap();
     within(fault.reached()).await;
-    // The server eventually aborts the transaction, so delivery alone would not show that no move has waited.
-    assert_eq!(db.rows("outbox_pending WHERE NOT moved").await, 0, "the relay has locked unmoved rows");
+    // The server eventually aborts the transaction, so delivery alone would not show that no feed writer has waited.
+    assert_eq!(db.rows("outbox_pending WHERE NOT in_feed").await, 0, "the relay has locked rows that are not in the feed");
 
     join(&db, 1..=1).await;
     let mut source = connect(&bus(&db), "billing").await;
@@ -68,10 +68,10 @@ async fn feed_continues_while_a_relay_is_frozen_in_a_hold(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "arms a process-wide fault"]
-async fn relay_finishes_the_move_of_a_frozen_reader(db: TestDb) {
+async fn relay_finishes_the_batch_of_a_frozen_reader(db: TestDb) {
     enable_fanout(&db).await;
     let _frozen = connect(&bus(&db), "billing").await;
-    let mut fault = arm(FaultPoint::DuringMove, FREEZE, 1);
+    let mut fault = arm(FaultPoint::DuringFeedWrite, FREEZE, 1);
     join(&db, 1..=2).await;
     within(fault.reached()).await;
     join(&db, 3..=3).await;
@@ -81,7 +81,7 @@ async fn relay_finishes_the_move_of_a_frozen_reader(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn moves_do_not_scan_the_backlog_of_the_relay(db: TestDb) {
+async fn feed_writes_do_not_scan_the_backlog_of_the_relay(db: TestDb) {
     enable_fanout(&db).await;
     subscribe(&db, "billing").await.unwrap();
     let mut session = db.share();
@@ -100,7 +100,7 @@ async fn moves_do_not_scan_the_backlog_of_the_relay(db: TestDb) {
         "concat('00000000-0000-7000-8000-', lpad(n, 12, '0'))",
     );
     let fill =
-        format!("INSERT INTO outbox_pending (lane, event_id, moved) SELECT n % 64, {id}, true FROM ({series}) s");
+        format!("INSERT INTO outbox_pending (lane, event_id, in_feed) SELECT n % 64, {id}, true FROM ({series}) s");
     session.run(&fill).await;
     join(&session, 1..=1).await;
 
@@ -113,8 +113,8 @@ async fn moves_do_not_scan_the_backlog_of_the_relay(db: TestDb) {
         assert_eq!(receive(&mut source, 1).await, [2]);
         source.disconnect().await;
     });
-    let moves = cost(&session, "outbox_pending", read).await;
-    assert!((1..scan / 2).contains(&moves), "the moves cost {moves}, and a scan {scan}");
+    let feed_writes = cost(&session, "outbox_pending", read).await;
+    assert!((1..scan / 2).contains(&feed_writes), "the feed writes cost {feed_writes}, and a scan {scan}");
     assert_eq!((pending(&db).await, feed_length(&db).await), (100_002, 2));
 }
 
@@ -122,7 +122,7 @@ async fn moves_do_not_scan_the_backlog_of_the_relay(db: TestDb) {
 async fn relay_continues_and_the_feed_stays_complete_while_every_reader_is_stopped(db: TestDb) {
     enable_fanout(&db).await;
     subscribe(&db, "billing").await.unwrap();
-    // One move takes 512 events.
+    // One batch takes 512 events.
     join(&db, 1..=300).await;
     join(&db, 1..=300).await;
     let broker = Broker::new(State::Up);

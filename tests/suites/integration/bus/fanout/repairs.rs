@@ -9,7 +9,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{enable_fanout, move_all, publish_all, until_read, within},
+    bus::{enable_fanout, publish_to_feed, publish_all, until_read, within},
     consumer::make_ledger,
     projection::{
         catch_up,
@@ -103,7 +103,7 @@ async fn erasure_applies_to_both_sides(db: TestDb) {
     repair_for_relay(&db, 1, replace(&housed("s3cr3t replacement", 0))).await;
     house(&db, 2, housed("s3cr3t", 0)).await;
     house(&db, 3, housed("Cedar", 0)).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     erase(&db, "1").await;
     erase(&db, "2").await;
 

@@ -10,7 +10,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     TestDb,
     bus::{
-        bus, connect, enable_fanout, messages, move_all, publish_all, receive, subscribe, until_empty, until_read,
+        bus, connect, enable_fanout, messages, publish_to_feed, publish_all, receive, subscribe, until_empty, until_read,
         within,
     },
     consumer::{AUDIT, make_ledger},
@@ -100,9 +100,9 @@ async fn reader_finishes_an_interrupted_discard(db: TestDb) {
     enable_fanout(&db).await;
     subscribe(&db, "billing").await.unwrap();
     join(&db, 1..=3).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     admin::retire_relay(&db.conn, true, AUDIT).await.unwrap();
-    db.run("INSERT INTO outbox_pending (lane, event_id, moved) SELECT 0, event_id, true FROM outbox_events").await;
+    db.run("INSERT INTO outbox_pending (lane, event_id, in_feed) SELECT 0, event_id, true FROM outbox_events").await;
     let _source = connect(&bus(&db).lease(Duration::from_millis(200)), "billing").await;
     until_empty(&db, "outbox_pending").await;
     assert_eq!(feed_length(&db).await, 3);
@@ -125,7 +125,7 @@ async fn feed_is_retired_once_it_has_no_subscription_and_can_return(db: TestDb) 
     assert_eq!(audited(&db).await, ["retire_feed", "unsubscribe"]);
     assert!(messages(subscribe(&db, "billing").await.unwrap_err()).contains("relay"));
 
-    // The relay keeps its backlog of moved events.
+    // The relay keeps its backlog of `in_feed` rows.
     join(&db, 3..=3).await;
     broker.set(State::Up);
     until_empty(&db, "outbox_pending").await;
@@ -142,17 +142,17 @@ async fn feed_is_retired_once_it_has_no_subscription_and_can_return(db: TestDb) 
     assert_eq!(applied(&db).await, "1 2 3 4");
 }
 
-/// After either retirement, the queue can have moved rows without the setting. Only those of a retired relay are waste.
+/// After either retirement, the queue can have `in_feed` rows without the setting. Only those of a retired relay are waste.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_survives_the_retirement_and_return_of_the_feed(db: TestDb) {
     enable_fanout(&db).await;
     join(&db, 1..=2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     admin::retire_feed(&db.conn, AUDIT).await.unwrap();
     assert_refused(admin::retire_relay(&db.conn, true, AUDIT).await, "does not have both");
     // The relay has named no destination, so a reader can start. It trims the feed after it has looked for waste.
     let mut source = connect(&bus(&db).lease(Duration::from_millis(200)), "billing").await;
-    age(&db, "outbox_feed", "moved_at", 2, "1 = 1").await;
+    age(&db, "outbox_feed", "published_at", 2, "1 = 1").await;
     db.until("SELECT min(first_position) FROM outbox_feed", 1).await;
     source.disconnect().await;
     assert_eq!(pending(&db).await, 2);

@@ -32,7 +32,7 @@ impl StaleRelay {
         let gated = Gated::new();
         let relay = long_lease_relay(&db.conn, gated.clone()).lease(Duration::from_hours(1));
         let relay = within(relay.start()).await.unwrap();
-        // Claiming the lanes would move an earlier event.
+        // Claiming the lanes would publish an earlier event to the feed.
         within(relay.status().wait_for(|status| status.caught_up)).await.map(drop).unwrap();
         join(db, 1..=1).await;
         within(gated.wait_for_arrivals(1)).await;
@@ -78,12 +78,12 @@ async fn retired_relay_takes_nothing_from_the_feed(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn stale_relay_moves_nothing_to_a_retired_feed(db: TestDb) {
+async fn stale_relay_publishes_nothing_to_a_retired_feed(db: TestDb) {
     enable_fanout(&db).await;
     let stale = StaleRelay::start(&db).await;
     admin::retire_feed(&db.conn, AUDIT).await.unwrap();
     let length = feed_length(&db).await;
-    // The flag hides this event from the relay. Without the setting, a move would delete it.
+    // The flag hides this event from the relay. Without the setting, a feed writer would delete it.
     let tx = db.begin().await;
     let id = User::append(&NotCancelSafe(&tx), 2_i64, Joined { user: 2 }).await.unwrap().event_id;
     tx.execute_unprepared(&format!("UPDATE outbox_pending SET held = true WHERE event_id = '{id}'")).await.unwrap();

@@ -1,9 +1,9 @@
-//! A consumer or projection moves from the feed to a broker, and back.
+//! A consumer or projection switches from the feed to a broker, and back.
 
 use outbox_runtime::{Envelope, admin, consumer::ConsumerState, prelude::*};
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, move_all, until_empty, until_read},
+    bus::{bus, publish_to_feed, until_empty, until_read},
     cli::outbox,
     consumer::{AUDIT, Broker, until},
     projection::{
@@ -73,24 +73,24 @@ async fn return_to_feed<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn consumer_moves_with_a_backlog_and_returns_to_its_subscription(db: TestDb) {
+async fn consumer_switches_with_a_backlog_and_returns_to_its_subscription(db: TestDb) {
     start_on_feed(&db, &db, billing(&db)).await.stop().await.unwrap();
     published_long_ago(&db).await;
     assert_eq!(expire(&db).await, 1);
-    // One event precedes the relay, one precedes the queue, and one has not been moved.
+    // One event precedes the relay, one precedes the queue, and one has not reached the feed.
     join(&db, 2..=2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     join(&db, 3..=3).await;
     assert_eq!(publish(&db).await.len(), 1);
     join(&db, 4..=4).await;
 
-    let (moved, mut broker) = start_on_queue(billing(&db)).await;
-    caught_up(&moved).await;
+    let (switched, mut broker) = start_on_queue(billing(&db)).await;
+    caught_up(&switched).await;
     assert_applied_once(&db, 4).await;
     join(&db, 5..=5).await;
     visit(&db, 1..=5).await;
     deliver(&mut broker, publish(&db).await).await;
-    moved.stop().await.unwrap();
+    switched.stop().await.unwrap();
     assert_applied_once(&db, 5).await;
 
     // The inbox expires before the return.
@@ -138,10 +138,10 @@ async fn consumer_with_its_own_database_needs_the_log_and_returns_without_its_su
     assert_waits_for(&inbox, "pass it to `outbox`").await;
     waiting.stop().await.unwrap();
 
-    let (moved, mut broker) = start_on_queue(billing(&inbox).outbox(db.conn.clone())).await;
+    let (switched, mut broker) = start_on_queue(billing(&inbox).outbox(db.conn.clone())).await;
     join(&db, 3..=3).await;
     deliver(&mut broker, publish(&db).await).await;
-    moved.stop().await.unwrap();
+    switched.stop().await.unwrap();
     assert_applied_once(&inbox, 3).await;
 
     admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
@@ -152,7 +152,7 @@ async fn consumer_with_its_own_database_needs_the_log_and_returns_without_its_su
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn move_waits_for_a_relay_and_keeps_its_start(db: TestDb) {
+async fn switch_waits_for_a_relay_and_keeps_its_start(db: TestDb) {
     let release = || billing(&db).start_from(StartFrom::Now);
     start_on_feed(&db, &db, release()).await.stop().await.unwrap();
     let (waiting, _broker) = start_on_queue(release()).await;
@@ -162,7 +162,7 @@ async fn move_waits_for_a_relay_and_keeps_its_start(db: TestDb) {
     return_to_feed(&db, release()).await;
 
     join(&db, 2..=2).await;
-    move_all(&db).await;
+    publish_to_feed(&db).await;
     let (first, _first_broker) = start_on_queue(release()).await;
     assert_waits_for(&db, "`publish_to`").await;
     let (second, _second_broker) = start_on_queue(release()).await;
@@ -173,7 +173,7 @@ async fn move_waits_for_a_relay_and_keeps_its_start(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn move_without_a_subscription_waits_if_events_have_expired(db: TestDb) {
+async fn switch_without_a_subscription_waits_if_events_have_expired(db: TestDb) {
     start_on_feed(&db, &db, billing(&db)).await.stop().await.unwrap();
     admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     published_long_ago(&db).await;
@@ -183,8 +183,8 @@ async fn move_without_a_subscription_waits_if_events_have_expired(db: TestDb) {
     let (waiting, _broker) = start_on_queue(billing(&db)).await;
     assert_waits_for(&db, "`join_mid_stream`").await;
     waiting.stop().await.unwrap();
-    let (moved, _broker) = start_on_queue(billing(&db).join_mid_stream(true)).await;
-    caught_up(&moved).await;
+    let (switched, _broker) = start_on_queue(billing(&db).join_mid_stream(true)).await;
+    caught_up(&switched).await;
     assert_applied_once(&db, 2).await;
 }
 
@@ -196,7 +196,7 @@ async fn broker_does_not_run_an_added_handler_on_filtered_events(db: TestDb) {
     let filtered = publish(&db).await;
     until_read(&db).await;
     old.stop().await.unwrap();
-    let (_moved, mut broker) = start_on_queue(Consumer::builder(db.conn.clone(), "billing").on(apply)).await;
+    let (_switched, mut broker) = start_on_queue(Consumer::builder(db.conn.clone(), "billing").on(apply)).await;
     deliver(&mut broker, filtered).await;
     assert_applied_once(&db, 1).await;
     order(&db, 1..=1).await;

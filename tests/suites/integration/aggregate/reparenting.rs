@@ -22,7 +22,7 @@ async fn prepare_pair(db: &TestDb) -> [Board; 2] {
     [source, target]
 }
 
-fn move_card([source, target]: &mut [Board; 2]) {
+fn reparent_card([source, target]: &mut [Board; 2]) {
     target.lists[0].cards.push(source.lists[0].cards.remove(0));
 }
 
@@ -34,12 +34,12 @@ async fn assert_stored(db: &TestDb, layouts: [&str; 2], comments: i64) {
 }
 
 #[track_caller]
-fn assert_move_refused(error: SaveError, expected: &str) {
-    assert!(matches!(error, SaveError::ChildMoved { table, .. } if table == expected), "{error:?}");
+fn assert_reparenting_refused(error: SaveError, expected: &str) {
+    assert!(matches!(error, SaveError::ChildReparented { table, .. } if table == expected), "{error:?}");
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn move_within_an_aggregate_keeps_referring_rows(db: TestDb) {
+async fn reparenting_within_an_aggregate_keeps_referring_rows(db: TestDb) {
     let mut board = prepare(&db, "A:wx B:yz").await;
     // Each card takes the position that the other one releases.
     let [first, second] = &mut board.lists[..] else { panic!("expected two lists") };
@@ -77,12 +77,12 @@ async fn assigned_foreign_key_and_child_in_two_lists_are_refused(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn move_to_another_aggregate_cannot_commit_even_if_the_error_is_ignored(db: TestDb) {
+async fn reparenting_to_another_aggregate_cannot_commit_even_if_the_error_is_ignored(db: TestDb) {
     drop(prepare_pair(&db).await);
     for case in ["save", "delete", "savepoint", "assigned foreign key"] {
         let work = in_tx(&db, async |tx: &Tx| {
             let mut boards = [Board::load(tx, 1).await?, Board::load(tx, 2).await?];
-            move_card(&mut boards);
+            reparent_card(&mut boards);
             let [source, target] = &mut boards;
             match case {
                 "delete" => drop(source.delete(tx).await?),
@@ -96,7 +96,7 @@ async fn move_to_another_aggregate_cannot_commit_even_if_the_error_is_ignored(db
             if case == "assigned foreign key" {
                 target.lists[0].cards[0].list_id = 2;
             }
-            assert_move_refused(target.save(tx).await.unwrap_err(), "board_cards");
+            assert_reparenting_refused(target.save(tx).await.unwrap_err(), "board_cards");
             Ok(())
         });
         let error = work.await.expect_err(case);
@@ -106,14 +106,14 @@ async fn move_to_another_aggregate_cannot_commit_even_if_the_error_is_ignored(db
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn rollback_of_the_destinations_savepoint_does_not_commit_half_a_move(db: TestDb) {
+async fn rollback_of_the_destinations_savepoint_does_not_commit_half_a_reparenting(db: TestDb) {
     drop(prepare_pair(&db).await);
     let work = in_tx(&db, async |tx: &Tx| {
         let mut boards = [Board::load(tx, 1).await?, Board::load(tx, 2).await?];
-        move_card(&mut boards);
+        reparent_card(&mut boards);
         boards[0].save(tx).await?;
         let savepoint = tx.begin().await?;
-        assert_move_refused(boards[1].save(&savepoint).await.unwrap_err(), "board_cards");
+        assert_reparenting_refused(boards[1].save(&savepoint).await.unwrap_err(), "board_cards");
         Ok(savepoint.rollback().await?)
     });
     work.await.unwrap_err();
@@ -123,7 +123,7 @@ async fn rollback_of_the_destinations_savepoint_does_not_commit_half_a_move(db: 
 #[databases(sqlite, postgres, mariadb)]
 async fn saving_the_destination_first_is_a_unique_violation(db: TestDb) {
     let mut boards = prepare_pair(&db).await;
-    move_card(&mut boards);
+    reparent_card(&mut boards);
     // The database would reject the computed value first.
     boards[1].lists[0].cards[0].title_length = None;
     let work = transact(&db.conn, async |tx: &Tx| boards[1].clone().save(tx).await);
@@ -133,32 +133,32 @@ async fn saving_the_destination_first_is_a_unique_violation(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn save_all_and_a_plain_transaction_refuse_a_move(db: TestDb) {
+async fn save_all_and_a_plain_transaction_refuse_a_reparenting(db: TestDb) {
     let mut boards = prepare_pair(&db).await;
-    move_card(&mut boards);
+    reparent_card(&mut boards);
     for _ in 0..2 {
-        assert_move_refused(save_all(&mut boards, &db.conn).await.unwrap_err(), "board_cards");
+        assert_reparenting_refused(save_all(&mut boards, &db.conn).await.unwrap_err(), "board_cards");
         boards.reverse();
     }
     let tx = db.begin().await;
     boards[0].save(&NotCancelSafe(&tx)).await.unwrap();
-    assert_move_refused(boards[1].save(&NotCancelSafe(&tx)).await.unwrap_err(), "board_cards");
+    assert_reparenting_refused(boards[1].save(&NotCancelSafe(&tx)).await.unwrap_err(), "board_cards");
     tx.rollback().await.unwrap();
     assert_stored(&db, ["A:x", "B:"], 1).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn child_whose_key_contains_its_parent_cannot_move_within_an_aggregate(db: TestDb) {
+async fn child_whose_key_contains_its_parent_cannot_be_reparented_within_an_aggregate(db: TestDb) {
     let mut route = prepare_route(&db).await;
     route.stops.push(new_stop(2, "Cork", &[1]));
     route.save(&db.conn).await.unwrap();
     route.stops[0].parcels = std::mem::take(&mut route.stops[1].parcels);
-    assert_move_refused(loaded(route.clone()).unwrap_err(), "route_parcels");
-    assert_move_refused(route.save(&db.conn).await.unwrap_err(), "route_parcels");
+    assert_reparenting_refused(loaded(route.clone()).unwrap_err(), "route_parcels");
+    assert_reparenting_refused(route.save(&db.conn).await.unwrap_err(), "route_parcels");
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn child_whose_key_contains_its_root_cannot_move_in_either_order(db: TestDb) {
+async fn child_whose_key_contains_its_root_cannot_be_reparented_in_either_order(db: TestDb) {
     drop(prepare_pair(&db).await);
     db.run("INSERT INTO board_labels VALUES (1, 'red')").await;
     for first in [0_usize, 1] {
@@ -166,12 +166,12 @@ async fn child_whose_key_contains_its_root_cannot_move_in_either_order(db: TestD
             let mut roots = [Labelled::load(tx, 1).await?, Labelled::load(tx, 2).await?];
             roots[1].labels = std::mem::take(&mut roots[0].labels);
             roots[first].save(tx).await?;
-            assert_move_refused(roots[1 - first].save(tx).await.unwrap_err(), "board_labels");
+            assert_reparenting_refused(roots[1 - first].save(tx).await.unwrap_err(), "board_labels");
             Ok(())
         });
         work.await.unwrap_err();
     }
-    // A newly built child is not a move.
+    // A newly built child is not a reparenting.
     let mut roots = [Labelled::read(&db.conn, 1).await.unwrap(), Labelled::new(board::new_row())];
     let name = roots[0].labels.remove(0).name;
     roots[1].labels.push(label::Model { board_id: 0, name });
@@ -180,7 +180,7 @@ async fn child_whose_key_contains_its_root_cannot_move_in_either_order(db: TestD
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn copy_with_a_new_key_is_not_a_move(db: TestDb) {
+async fn copy_with_a_new_key_is_not_a_reparenting(db: TestDb) {
     let mut boards = prepare_pair(&db).await;
     let copy = card::Model { id: i64::generated(), title_length: None, ..boards[0].lists[0].cards.remove(0) };
     boards[1].lists[0].cards.push(copy);
@@ -191,7 +191,7 @@ async fn copy_with_a_new_key_is_not_a_move(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn two_transactions_are_a_delete_and_an_insert(db: TestDb) {
     let mut boards = prepare_pair(&db).await;
-    move_card(&mut boards);
+    reparent_card(&mut boards);
     boards[1].lists[0].cards[0].title_length = None;
     for board in &mut boards {
         board.save(&db.conn).await.unwrap();

@@ -1,4 +1,4 @@
-//! Moves a consumer from the feed to a broker, and back.
+//! Switches a consumer from the feed to a broker, and back.
 //!
 //! The feed takes precedence: instances on the broker stand by while one reads the feed, so overlapping releases never
 //! compete. The broker may lack events from before the relay or the consumer's queue existed. An instance therefore
@@ -16,7 +16,7 @@ use crate::{
     transport::Subscription,
 };
 
-/// Records that this instance reads the feed, which undoes a move. Also returns the ID of its producer.
+/// Records that this instance reads the feed, which undoes a switch. Also returns the ID of its producer.
 pub(super) async fn join_feed(instance: &Instance, subscription: &Subscription) -> Result<(Entry, String), StoreError> {
     let Instance { db, store, .. } = instance;
     let producer_id = producer::id(&subscription.log).await?;
@@ -26,7 +26,7 @@ pub(super) async fn join_feed(instance: &Instance, subscription: &Subscription) 
     Ok((entry, producer_id))
 }
 
-/// Begins the catch-up of a move, or stores a reason to wait. The source must have connected.
+/// Begins the catch-up of a switch, or stores a reason to wait. The source must have connected.
 pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result<(), StoreError> {
     let Instance { name, db, store, .. } = instance;
     let id = entry.record.input.subscription();

@@ -1,10 +1,10 @@
-//! Moves events from the queue to the feed. Any number of processes can do so, and none waits for a frozen one.
+//! Publishes events from the queue to the feed. Any number of processes can do so, and none waits for a frozen one.
 //!
 //! A save draws its queue position while it holds its sequence's lock. The lowest visible positions therefore include
 //! every pending predecessor. An uncommitted save is not waited for, and joins a later batch.
 //!
-//! PostgreSQL moves in one call of `outbox_move`. The other databases append and then dequeue, without a transaction,
-//! and the next move repeats the second step if it did not happen. Dequeuing deletes the rows, or marks them as moved if
+//! PostgreSQL publishes in one call of `outbox_publish_to_feed`. The other databases append and then dequeue, without a transaction,
+//! and the next call repeats the second step if it did not happen. Dequeuing deletes the rows, or sets `in_feed` if
 //! a relay needs them too.
 
 use std::{
@@ -29,13 +29,13 @@ use crate::{
 /// How long MySQL may take to insert a row after drawing its position.
 const MAX_INSERT_TIME: Duration = Duration::from_secs(3);
 
-/// The result of [`Mover::poll`].
+/// The result of [`FeedWriter::poll`].
 #[derive(Debug)]
 pub(crate) struct Poll {
     pub(crate) last: Batch,
     /// Whether the known batch still exists. Otherwise the database may have lost transactions.
     pub(crate) is_intact: bool,
-    pub(crate) moved: usize,
+    pub(crate) published: usize,
     /// Whether the call has left events in the queue.
     pub(crate) has_more: bool,
     pub(crate) has_fanout: bool,
@@ -43,8 +43,8 @@ pub(crate) struct Poll {
 
 /// Lets one process skip the deleted rows that an old snapshot keeps in the queue. A new value skips none at first.
 #[derive(Debug, Default)]
-pub(crate) struct Mover {
-    has_moved: bool,
+pub(crate) struct FeedWriter {
+    has_published: bool,
     /// On MySQL, the lowest queue position that can be pending. PostgreSQL stores such state in the feed.
     floor: i64,
     /// The highest queue position that has been seen.
@@ -53,25 +53,25 @@ pub(crate) struct Mover {
     mark: Option<(i64, Instant)>,
 }
 
-impl Mover {
-    /// Moves one batch if `may_move` is set, and returns the end of the feed.
+impl FeedWriter {
+    /// Publishes one batch if `may_publish` is set, and returns the end of the feed.
     pub(crate) async fn poll(
         &mut self,
         db: &DatabaseConnection,
         known: BatchId,
-        may_move: bool,
+        may_publish: bool,
     ) -> Result<Poll, StoreError> {
         let dialect = Dialect::of(db)?;
-        let is_call = dialect == Dialect::Postgres && may_move;
+        let is_call = dialect == Dialect::Postgres && may_publish;
         let rest = if is_call {
-            // If a crash loses the move, its events are pending again. The commit need not wait for the disk.
+            // If a crash loses the batch, its events are pending again. The commit need not wait for the disk.
             format!(
-                "f.has_more, f.has_moved, set_config('synchronous_commit', 'off', true)
-                 FROM outbox_move({MAX_EVENTS}, $1) f"
+                "f.has_more, f.has_published, set_config('synchronous_commit', 'off', true)
+                 FROM outbox_publish_to_feed({MAX_EVENTS}, $1) f"
             )
         } else {
             format!(
-                "$1 AND (EXISTS (SELECT 1 FROM outbox_subscriptions) OR {HAS_FANOUT}) AS has_more, 1 = 0 AS has_moved
+                "$1 AND (EXISTS (SELECT 1 FROM outbox_subscriptions) OR {HAS_FANOUT}) AS has_more, 1 = 0 AS has_published
                  FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1"
             )
         };
@@ -79,17 +79,17 @@ impl Mover {
         let exists = BatchId::exists(dialect);
         let sql =
             format!("SELECT {COLUMNS}, {server} AS server, {exists} AS is_intact, {HAS_FANOUT} AS has_fanout, {rest}");
-        let statement = dialect.statement(sql, known.values(if is_call { !self.has_moved } else { may_move }));
+        let statement = dialect.statement(sql, known.values(if is_call { !self.has_published } else { may_publish }));
         let row = autocommit::query_one(db, &statement).await?;
         let row = row.ok_or(StoreError::RowMissing { table: "outbox_feed" })?;
-        self.has_moved |= may_move;
+        self.has_published |= may_publish;
         let last = Batch::from_row(&row)?;
-        let moved = if row.get("has_moved")? { last.event_ids.len() } else { 0 };
+        let published = if row.get("has_published")? { last.event_ids.len() } else { 0 };
         let has_more = row.get("has_more")?;
         let is_intact = row.get("is_intact")? && (last.id == known || last.id.position > known.position);
-        let mut poll = Poll { last, is_intact, moved, has_more, has_fanout: row.get("has_fanout")? };
-        if moved > 0 {
-            reach(FaultPoint::DuringMove).await?;
+        let mut poll = Poll { last, is_intact, published, has_more, has_fanout: row.get("has_fanout")? };
+        if published > 0 {
+            reach(FaultPoint::DuringFeedWrite).await?;
         } else if !is_call && has_more && poll.is_intact {
             Box::pin(self.append_and_dequeue(db, &mut poll)).await?;
         }
@@ -106,10 +106,10 @@ impl Mover {
             pending.truncate(confirmed);
         }
         if !pending.is_empty() && poll.last.headers.is_empty() {
-            let moved: HashSet<_> = poll.last.event_ids.iter().collect();
-            let left: Vec<_> = pending.iter().filter(|(id, _)| moved.contains(id)).copied().collect();
+            let in_feed: HashSet<_> = poll.last.event_ids.iter().collect();
+            let left: Vec<_> = pending.iter().filter(|(id, _)| in_feed.contains(id)).copied().collect();
             if !left.is_empty() {
-                // If the setting has just changed, this does nothing. The next move therefore checks again.
+                // If the setting has just changed, this does nothing. The next call therefore checks again.
                 poll.has_more = true;
                 return dequeue(db, poll.last.id, &left, poll.has_fanout).await;
             }
@@ -119,16 +119,16 @@ impl Mover {
         }
         let ids = pending.iter().map(|(id, _)| *id).collect();
         if let Some(batch) = feed::append(db, &poll.last, ids, Headers::new()).await? {
-            reach(FaultPoint::DuringMove).await?;
+            reach(FaultPoint::DuringFeedWrite).await?;
             dequeue(db, batch.id, &pending, poll.has_fanout).await?;
-            (poll.moved, poll.last) = (batch.event_ids.len(), batch);
+            (poll.published, poll.last) = (batch.event_ids.len(), batch);
         } else {
             poll.has_more = true;
         }
         Ok(())
     }
 
-    /// Returns the IDs and positions of the first unmoved rows.
+    /// Returns the IDs and positions of the first rows that are not in the feed.
     async fn pending(&mut self, db: &DatabaseConnection) -> Result<Vec<(Uuid, i64)>, StoreError> {
         let dialect = Dialect::of(db)?;
         let mut params = Params(Vec::new());
@@ -161,7 +161,7 @@ impl Mover {
 
     /// Searches the whole queue once, in case its positions have been reset.
     pub(crate) fn recheck(&mut self) {
-        (self.has_moved, self.floor) = (false, 0);
+        (self.has_published, self.floor) = (false, 0);
     }
 }
 
@@ -176,31 +176,31 @@ async fn dequeue(
     let condition = format!("{} AND {HAS_FANOUT} = {has_fanout}", BatchId::exists(dialect));
     let positions = || dialect.list(rows.iter().map(|(_, position)| *position));
     let (sql, keys) = if !has_fanout {
-        let sql = delete_by_id_sql(dialect, "outbox_pending", &format!("NOT t.moved AND {condition}"));
+        let sql = delete_by_id_sql(dialect, "outbox_pending", &format!("NOT t.in_feed AND {condition}"));
         (sql, dialect.list(rows.iter().map(|(id, _)| *id)))
     } else if dialect == Dialect::MySql {
-        // Through the primary key, this would wait for a row that another mover has marked and a relay has locked.
+        // Through the primary key, this would wait for a row that another feed writer has marked and a relay has locked.
         let sql = format!(
             "UPDATE JSON_TABLE($1, '$[*]' COLUMNS (position bigint PATH '$')) j
-             STRAIGHT_JOIN outbox_pending p FORCE INDEX (outbox_pending_moving)
-               ON p.moved = 0 AND p.position = j.position
-             SET p.moved = 1 WHERE {condition}"
+             STRAIGHT_JOIN outbox_pending p FORCE INDEX (outbox_pending_in_feed)
+               ON p.in_feed = 0 AND p.position = j.position
+             SET p.in_feed = 1 WHERE {condition}"
         );
         (sql, positions())
     } else {
         let is_listed = dialect.in_list("position", "$1");
-        (format!("UPDATE outbox_pending SET moved = 1 WHERE {is_listed} AND {condition}"), positions())
+        (format!("UPDATE outbox_pending SET in_feed = 1 WHERE {is_listed} AND {condition}"), positions())
     };
     autocommit::execute(db, &dialect.statement(sql, batch.values(keys))).await.map(drop)
 }
 
-/// Returns whether one of these events has yet to be moved.
-pub(crate) async fn has_unmoved(db: &DatabaseConnection, ids: &[Uuid]) -> Result<bool, StoreError> {
+/// Returns whether one of these events has yet to reach the feed.
+pub(crate) async fn is_any_pending(db: &DatabaseConnection, ids: &[Uuid]) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = if dialect == Dialect::Postgres {
         // Even a plan for an empty queue reads it only once.
         "SELECT 1 FROM outbox_pending
-         WHERE event_id = ANY ((SELECT $1::uuid[])::uuid[]) HAVING NOT bool_and(moved)"
+         WHERE event_id = ANY ((SELECT $1::uuid[])::uuid[]) HAVING NOT bool_and(in_feed)"
             .to_owned()
     } else {
         format!("SELECT 1 FROM {} j WHERE {} LIMIT 1", dialect.uuid_table("$1"), Route::Feed.is_pending("j.event_id"))
