@@ -150,16 +150,16 @@ tests:
       - { expr: *consumers, eval_time: 5m, exp_samples: [{ labels: '{alertname="OutboxConsumerNeedsAttention",consumer="search"}', value: 1 }] }
       - { expr: *consumers, eval_time: 10m, exp_samples: [] }
 
-  - name: a stopped projection fires with its event until the repair, but a brief stop does not
+  - name: a halted projection fires with its event until the repair, but a brief halt does not
     interval: 1m
     input_series:
       - *healthy
-      - { series: 'outbox_projection_stopped_seconds{job="depot",consumer="search",event_id="a"}', values: 10+60x3 0+0x8 }
-      - { series: 'outbox_projection_stopped_seconds{job="depot",consumer="search",event_id="b"}', values: 0+0x3 10+60x6 0 }
+      - { series: 'outbox_projection_halted_seconds{job="depot",consumer="search",event_id="a"}', values: 10+60x3 0+0x8 }
+      - { series: 'outbox_projection_halted_seconds{job="depot",consumer="search",event_id="b"}', values: 0+0x3 10+60x6 0 }
     promql_expr_test:
       - { expr: &events 'max by (alertname, event_id) (ALERTS{alertstate="firing"})', eval_time: 3m, exp_samples: [] }
       - { expr: *events, eval_time: 8m, exp_samples: [] }
-      - { expr: *events, eval_time: 9m, exp_samples: [{ labels: '{alertname="OutboxProjectionStopped",event_id="b"}', value: 1 }] }
+      - { expr: *events, eval_time: 9m, exp_samples: [{ labels: '{alertname="OutboxProjectionHalted",event_id="b"}', value: 1 }] }
       - { expr: *events, eval_time: 11m, exp_samples: [] }
 
   - name: a projection that lags by over five minutes fires, unless it is paused

@@ -272,14 +272,14 @@ groups:
 
       # The instances stay ready, so no probe reports this. Five minutes allows for retries, and for a rolling
       # deployment that adds an event type.
-      - alert: OutboxProjectionStopped
-        expr: max without (instance, pod) (outbox_projection_stopped_seconds) > 0
+      - alert: OutboxProjectionHalted
+        expr: max without (instance, pod) (outbox_projection_halted_seconds) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: Projection {{ $labels.consumer }} in {{ $labels.database }} is stopped at event {{ $labels.event_id }}
+          summary: Projection {{ $labels.consumer }} in {{ $labels.database }} is halted at event {{ $labels.event_id }}
           description: "To see the error, run: outbox quarantine show {{ $labels.event_id }} --consumer {{ $labels.consumer }} --reveal"
-          runbook_url: http://localhost:3000/runbooks.html#outboxprojectionstopped
+          runbook_url: http://localhost:3000/runbooks.html#outboxprojectionhalted
 
       # The lag is normally a few seconds, even without events. This threshold is the one that `outbox doctor` uses.
       - alert: OutboxProjectionLags

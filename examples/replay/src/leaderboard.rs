@@ -1,7 +1,7 @@
 //! A running leaderboard, in which a purchase earns a point for each customer that the buyer overtakes.
 //!
 //! The points depend on the order of purchases between customers. The handler needs no locks or timestamps for that: a
-//! projection applies events in the order of the feed, stops at a failure, and gets the same order in a rebuild.
+//! projection applies events in the order of the feed, halts at a failure, and gets the same order in a rebuild.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*, sea_query::OnConflict};

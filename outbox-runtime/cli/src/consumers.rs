@@ -190,8 +190,8 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
         if consumer.is_projection || !matches!(progress, ConsumerProgress::Live { .. }) {
             let _ = write!(text, "\n\n`{name}`: {}", escape(&progress.to_string()));
         }
-        if let Some(stop) = Finding::for_stopped_projection(&consumer.name, progress) {
-            let _ = write!(text, "\n  → {}", escape(&stop.remedy));
+        if let Some(halt) = Finding::for_halted_projection(&consumer.name, progress) {
+            let _ = write!(text, "\n  → {}", escape(&halt.remedy));
         }
         if let Some(time) = paused_for {
             let _ = write!(text, "\n\nConsumer `{name}` has been paused for {}.", format_age(*time));
@@ -260,8 +260,8 @@ pub(super) fn progress_json(progress: &ConsumerProgress) -> Value {
         ConsumerProgress::Live { lag, .. } => {
             json!({ "state": "live", "lag_seconds": lag.map(|lag| lag.as_secs_f64()) })
         }
-        ConsumerProgress::Stopped { event_id, reason, age, .. } => json!({
-            "state": "stopped",
+        ConsumerProgress::Halted { event_id, reason, age, .. } => json!({
+            "state": "halted",
             "event_id": event_id,
             "reason": reason.to_string(),
             "age_seconds": age.as_secs_f64(),

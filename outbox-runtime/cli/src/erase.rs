@@ -256,7 +256,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
         if found.state == Some(ErasureState::Parked) {
             let quoted = shell_word(&found.consumer);
             lines.push(format!(
-                "  outbox.erased is parked, or waits behind the event at which a projection is stopped; run \
+                "  outbox.erased is parked, or waits behind the event at which a projection is halted; run \
                  `outbox quarantine list --consumer {quoted}` on that database"
             ));
         }

@@ -274,15 +274,15 @@ fn describe(consumer: &str, report: &Report) -> Output {
         let condition = match progress {
             ConsumerProgress::NeedsRebuild { .. } if report.is_index => "you have replaced it under a new name",
             ConsumerProgress::NeedsRebuild { .. } => "you have rebuilt it",
-            ConsumerProgress::Stopped { .. } => "you have repaired the event",
+            ConsumerProgress::Halted { .. } => "you have repaired the event",
             _ => "it has caught up",
         };
         let _ = write!(text, "\nVerify it again once {condition}. Progress: {}", escape(&progress.to_string()));
         if report.rebuild_reason().is_some() {
             text.push_str(KEEP_DATA);
         }
-        if let Some(stop) = Finding::for_stopped_projection(consumer, progress) {
-            let _ = write!(text, "\n  → {}", escape(&stop.remedy));
+        if let Some(halt) = Finding::for_halted_projection(consumer, progress) {
+            let _ = write!(text, "\n  → {}", escape(&halt.remedy));
         }
     }
     if !report.unread_types.is_empty() {

@@ -46,10 +46,10 @@ pub(super) async fn list(context: &Context) -> Result<Vec<ConsumerHealth>, PageE
     Ok(Box::pin(admin::consumer_health(&context.db)).await?)
 }
 
-/// Returns the event at which a projection is stopped.
-pub(super) fn stopped_at(consumer: &ConsumerHealth) -> Option<Uuid> {
+/// Returns the event at which a projection is halted.
+pub(super) fn halted_at(consumer: &ConsumerHealth) -> Option<Uuid> {
     match consumer.progress {
-        ConsumerProgress::Stopped { event_id, .. } => Some(event_id),
+        ConsumerProgress::Halted { event_id, .. } => Some(event_id),
         _ => None,
     }
 }
@@ -65,7 +65,7 @@ pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
         td {
             (state_badge(consumer.state))
             @if let Some(time) = consumer.stopped_for { " for " (duration(time)) }
-            @if let Some(event_id) = stopped_at(consumer) {
+            @if let Some(event_id) = halted_at(consumer) {
                 div { a href=(quarantined_event_url(&consumer.name, event_id)) { (consumer.progress.to_string()) } }
             } @else if consumer.is_projection || !is_live {
                 div.muted { (consumer.progress.to_string()) }
@@ -101,10 +101,10 @@ pub(super) async fn show(
         }
     };
     let body = html! {
-        @if let Some(stop) = Finding::for_stopped_projection(&consumer.name, &consumer.progress) {
+        @if let Some(halt) = Finding::for_halted_projection(&consumer.name, &consumer.progress) {
             div.notice.problem {
-                p { strong { "Problem: " } (message(&stop.found)) }
-                p.muted { (message(&stop.remedy)) }
+                p { strong { "Problem: " } (message(&halt.found)) }
+                p.muted { (message(&halt.remedy)) }
             }
         }
         @if consumer.has_lost_messages {

@@ -238,8 +238,8 @@ async fn render(
         (blocked, trail::attempts(context, consumer, id, visibility).await?)
     };
     let health = if consumer.is_empty() { Vec::new() } else { Box::pin(consumers::list(context)).await? };
-    let stops_projection =
-        health.iter().any(|found| found.name == consumer && consumers::stopped_at(found) == Some(id));
+    let halts_projection =
+        health.iter().any(|found| found.name == consumer && consumers::halted_at(found) == Some(id));
     let envelope = repair::envelope(&context.db, target(consumer), id).await?;
     let envelope = envelope.as_ref();
     let gap =
@@ -255,7 +255,7 @@ async fn render(
             dt { "Parked behind it" }
             dd {
                 @if consumer.is_empty() { a href=(event_url(id)) { "See the aggregate's timeline" } }
-                @else if stops_projection { "The projection is stopped, so later events of all aggregates wait. " }
+                @else if halts_projection { "The projection is halted, so later events of all aggregates wait. " }
                 @else if blocked.is_empty() { span.muted { "No later event has arrived." } }
                 @for (sequence, blocked_id) in &blocked { span.badge.warning title=(blocked_id) { "#" (sequence) } " " }
                 @if blocked.len() == MAX_BLOCKED as usize { "…" }

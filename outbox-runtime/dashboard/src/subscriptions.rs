@@ -20,7 +20,7 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
     let all = consumers::list(&context).await?;
     let health = |name: &str| all.iter().find(|consumer| consumer.name == name);
     let has_switched = |name: &str| health(name).is_some_and(ConsumerHealth::has_left_feed);
-    // A projection that is stopped at an event, or waits for its tables, runs without a connection to its subscription.
+    // A projection that is halted at an event, or waits for its tables, runs without a connection to its subscription.
     // So does a consumer that is switching to a broker, and still needs its unread events.
     let is_waiting = |name: &str| {
         health(name).is_some_and(|consumer| {

@@ -100,7 +100,7 @@ impl Trail {
 
     pub(super) fn is_empty(&self) -> bool {
         self.caused.as_ref().is_none_or(Vec::is_empty)
-            && self.consumers.iter().all(|(_, state)| matches!(state, Consumption::TimedOut | Consumption::Stopped(_)))
+            && self.consumers.iter().all(|(_, state)| matches!(state, Consumption::TimedOut | Consumption::Halted(_)))
     }
 
     pub(super) fn render(&self) -> Markup {
@@ -135,8 +135,8 @@ impl Trail {
             Consumption::Parked(Some(reason)) => {
                 html! { a.badge.problem href=(quarantined_event_url(consumer, self.id)) { (reason) } }
             }
-            Consumption::Stopped(blocker) => html! {
-                (badge("warning", "no record")) " The projection is stopped at "
+            Consumption::Halted(blocker) => html! {
+                (badge("warning", "no record")) " The projection is halted at "
                 a href=(quarantined_event_url(consumer, *blocker)) { code { (blocker) } } "."
             },
             _ => {

@@ -14,7 +14,7 @@ use crate::{
         inbox::{
             lookup::{self, Recorded},
             record::Stage,
-            registry, stops,
+            registry, halts,
         },
         outbox::log::LoggedEvent,
         stats::verify,
@@ -43,8 +43,8 @@ pub enum Consumption {
     Skipped,
     /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event.
     Parked(Option<Reason>),
-    /// The projection has not reached the event, because it has stopped at the event with this ID.
-    Stopped(Uuid),
+    /// The projection has not reached the event, because it has halted at the event with this ID.
+    Halted(Uuid),
     /// The consumer has passed the event, but the record of whether it was applied has expired.
     Expired,
     /// The consumer has no record of the event. It may be behind, be stopped, have started after it or not exist.
@@ -93,7 +93,7 @@ pub async fn consumptions(
 /// Waits up to `timeout` for `consumer` to apply an event, so that a request can read its own writes. `db` is the
 /// consumer's database. Works with every transport.
 ///
-/// Returns early if the event, or one at which a projection has stopped, needs a repair or a newer release. A zero
+/// Returns early if the event, or one at which a projection has halted, needs a repair or a newer release. A zero
 /// timeout checks once. It polls the inbox at an interval that grows from 2 ms to 25 ms, and to 100 ms after half a
 /// second. Cancel safe.
 ///
@@ -133,7 +133,7 @@ pub async fn wait_for_consumer(
     let limit = || remaining().max(MIN_QUERY_TIMEOUT);
     let mut name = consumer.to_owned();
     let mut has_started = false;
-    let mut can_stop = false;
+    let mut can_halt = false;
     let mut has_checked_expiry = false;
     loop {
         // A new consumer has not stored its aggregates yet.
@@ -144,12 +144,12 @@ pub async fn wait_for_consumer(
             if with_timeout(limit(), Box::pin(quiet(lookup::is_filtered(db, &entry.record, event_id)))).await? {
                 return Ok(Consumption::Unhandled);
             }
-            can_stop = entry.record.keeps_feed_order();
+            can_halt = entry.record.keeps_feed_order();
             (name, has_started) = (entry.name, entry.record.stage != Stage::New);
         }
-        // This is read first, because the projection may apply the event and then stop at a later one.
-        let stop = if can_stop {
-            with_timeout(limit(), Box::pin(quiet(stops::first_failure(db, &name)))).await?
+        // This is read first, because the projection may apply the event and then halt at a later one.
+        let halt = if can_halt {
+            with_timeout(limit(), Box::pin(quiet(halts::first_failure(db, &name)))).await?
         } else {
             None
         };
@@ -157,7 +157,7 @@ pub async fn wait_for_consumer(
         let state = Consumption::from(with_timeout(limit(), query).await?);
         let is_retried = |reason: &Reason| matches!(reason, Reason::Gap | Reason::Failing | Reason::Unavailable);
         let may_progress = match &state {
-            Consumption::TimedOut => stop.as_ref().is_none_or(|stop| is_retried(&stop.reason)),
+            Consumption::TimedOut => halt.as_ref().is_none_or(|halt| is_retried(&halt.reason)),
             Consumption::Parked(reason) => reason.as_ref().is_none_or(is_retried),
             _ => false,
         };
@@ -171,8 +171,8 @@ pub async fn wait_for_consumer(
             }
         }
         if is_last {
-            return Ok(match stop {
-                Some(stop) if state == Consumption::TimedOut => Consumption::Stopped(stop.event_id),
+            return Ok(match halt {
+                Some(halt) if state == Consumption::TimedOut => Consumption::Halted(halt.event_id),
                 _ => state,
             });
         }

@@ -99,9 +99,9 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Describes the event at which the projection `name` is stopped. Returns `None` for any other `progress`.
-    pub fn for_stopped_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
-        let ConsumerProgress::Stopped { event_id, reason, age, is_erasure } = progress else { return None };
+    /// Describes the event at which the projection `name` is halted. Returns `None` for any other `progress`.
+    pub fn for_halted_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
+        let ConsumerProgress::Halted { event_id, reason, age, is_erasure } = progress else { return None };
         let quoted = shell_word(name);
         let show = format!("`outbox quarantine show {event_id} --consumer {quoted} --reveal`");
         let retry = format!("`outbox quarantine retry {event_id} --consumer {quoted}`");
@@ -357,7 +357,7 @@ fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerH
 /// A heartbeat alone is not enough: a consumer that has switched to a broker has abandoned its subscription.
 fn is_running_unconnected(consumer: &ConsumerHealth) -> bool {
     match consumer.progress {
-        ConsumerProgress::Stopped { .. } | ConsumerProgress::Waiting { .. } | ConsumerProgress::CatchingUp { .. } => {
+        ConsumerProgress::Halted { .. } | ConsumerProgress::Waiting { .. } | ConsumerProgress::CatchingUp { .. } => {
             !consumer.instances.is_empty()
         }
         _ => consumer.state == ConsumerState::Waiting,
@@ -870,7 +870,7 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
          `outbox verify --consumer {quoted} --acknowledge --reason TEXT`"
     );
     let (severity, remedy) = match progress {
-        ConsumerProgress::Stopped { .. } => return Finding::for_stopped_projection(name, progress),
+        ConsumerProgress::Halted { .. } => return Finding::for_halted_projection(name, progress),
         ConsumerProgress::Waiting { .. } => (Severity::Problem, "resolve this, because it processes nothing meanwhile"),
         ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, rebuild.as_str()),
         ConsumerProgress::Unknown { .. } => (Severity::Warning, verify.as_str()),

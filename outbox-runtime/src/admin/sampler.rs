@@ -220,9 +220,9 @@ fn projection_gauges(projection: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
         _ => f64::NAN,
     };
     let mut values = vec![((names::PROJECTION_LAG_SECONDS, vec![consumer.clone()]), lag)];
-    if let ConsumerProgress::Stopped { event_id, age, .. } = &projection.progress {
+    if let ConsumerProgress::Halted { event_id, age, .. } = &projection.progress {
         let labels = vec![consumer, ("event_id", event_id.to_string())];
-        values.push(((names::PROJECTION_STOPPED_SECONDS, labels), age.as_secs_f64()));
+        values.push(((names::PROJECTION_HALTED_SECONDS, labels), age.as_secs_f64()));
     }
     values
 }

@@ -22,7 +22,7 @@ use crate::{
             lookup,
             record::{ConsumerProgress, Record},
             registry::{self, Entry},
-            stops,
+            halts,
         },
         migrations::has_outbox,
         outbox::{
@@ -304,8 +304,8 @@ impl<'a> Wait<'a> {
             _ => {}
         }
         if entry.record.is_projection() || matches!(self.goal, Goal::Unparked(_)) {
-            let failure = stops::first_failure(self.db, &entry.name).await?;
-            if let Some(first) = failure.or(stops::first_gap(self.db, &entry.name).await?) {
+            let failure = halts::first_failure(self.db, &entry.name).await?;
+            if let Some(first) = failure.or(halts::first_gap(self.db, &entry.name).await?) {
                 let count = lookup::count_parked(self.db, &entry.name).await?;
                 return Ok(WaitError::Parked { name, count, event_id: first.event_id, reason: first.reason });
             }

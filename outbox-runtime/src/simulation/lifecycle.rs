@@ -112,7 +112,7 @@ impl Lifecycle<'_> {
             // The model has one release, no failing handlers and no cleanup. Each turn has its own connection.
             Action::Register
             | Action::Disconnect
-            | Action::FindStop
+            | Action::FindHalt
             | Action::MaintainLog
             | Action::FindUnhandled
             | Action::Activate

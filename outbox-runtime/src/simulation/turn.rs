@@ -19,7 +19,7 @@ use crate::{
             arrival::DeliveryDecision,
             config::Config,
             memory::MemoryBudget,
-            types::{Halt, Interest},
+            types::{Abort, Interest},
         },
         delivery::batching::BatchLimits,
         scheduling::{
@@ -229,9 +229,9 @@ impl Turn<'_> {
         }
     }
 
-    fn fence(&self, db: &Database) -> Result<(), Halt> {
+    fn fence(&self, db: &Database) -> Result<(), Abort> {
         if db.record.generation != self.record.generation {
-            return Err(Halt::Superseded);
+            return Err(Abort::Superseded);
         }
         let Process { id, world, .. } = self.process;
         assert!(!world.config.is_serial() || db.lease(*id) == Lease::Own, "lease: a delivery ran without it");
@@ -250,8 +250,8 @@ impl Turn<'_> {
             Job::Single(key, task) => {
                 let continues = !matches!(task, Task::Deliver(_));
                 end.needs_poll = matches!(task, Task::RetryParked);
-                end.halt = self.run_task(&key, task, &mut permit).await.err();
-                if continues && end.halt.is_none() && self.head(&key).is_some() {
+                end.abort = self.run_task(&key, task, &mut permit).await.err();
+                if continues && end.abort.is_none() && self.head(&key).is_some() {
                     end.needs_poll = false;
                     end.deferred_retry = Some(key.clone());
                 }
@@ -267,7 +267,7 @@ impl Turn<'_> {
         self.process.world.database.borrow().head(key)
     }
 
-    async fn run_task(&self, key: &str, task: Task, permit: &mut Permit) -> Result<(), Halt> {
+    async fn run_task(&self, key: &str, task: Task, permit: &mut Permit) -> Result<(), Abort> {
         let process = self.process;
         let (index, runs_if) = match &task {
             Task::Deliver(delivery) => (Some(index_of(&delivery.event())), Some(DeliveryDecision::Apply)),

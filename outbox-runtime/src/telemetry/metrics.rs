@@ -8,7 +8,7 @@
 //! address, followed on PostgreSQL by the tables' schema unless that is `public`.
 //!
 //! Names follow Prometheus conventions. Labels never contain aggregate IDs, and only
-//! [`PROJECTION_STOPPED_SECONDS`] has an event ID.
+//! [`PROJECTION_HALTED_SECONDS`] has an event ID.
 
 use std::{sync::Arc, time::Duration};
 
@@ -200,9 +200,9 @@ define_metrics! {
     CONSUMER_LOST_MESSAGES: Gauge("outbox_consumer_lost_messages", ["database", "consumer"]),
         "1 for an hour after the broker is found to have dropped unread messages, otherwise 0.";
 
-    /// Each stop that a sample finds adds a series, which is 0 once the projection has continued.
-    PROJECTION_STOPPED_SECONDS: Gauge("outbox_projection_stopped_seconds", ["database", "consumer", "event_id"]),
-        "Time since the event at which a projection is stopped was parked.";
+    /// Each halt that a sample finds adds a series, which is 0 once the projection has continued.
+    PROJECTION_HALTED_SECONDS: Gauge("outbox_projection_halted_seconds", ["database", "consumer", "event_id"]),
+        "Time since the event at which a projection is halted was parked.";
 
     /// Typically a few seconds, even without events. NaN unless the projection is
     /// [live](crate::admin::ConsumerProgress::Live).

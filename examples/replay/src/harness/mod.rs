@@ -23,7 +23,7 @@ use crate::{
     revenue::{self, NEW, OLD},
 };
 
-/// The number of the purchase at which the leaderboard stops until the rollout.
+/// The number of the purchase at which the leaderboard halts until the rollout.
 const REJECTED_PURCHASE: usize = 3_601;
 /// The number of purchases that are made before the rollout.
 const EARLIER_PURCHASES: usize = 3_800;
@@ -48,7 +48,7 @@ async fn run_steps(url: &str) -> Result<()> {
     catch_up(&db, leaderboard::NAME).await?;
 
     println!("\n2. Save a purchase that this release cannot add to the leaderboard");
-    Box::pin(deployment.stop_leaderboard(blocked)).await?;
+    Box::pin(deployment.halt_leaderboard(blocked)).await?;
 
     println!("\n3. Roll out the fixed release, while purchases and reads continue");
     revenue::create_table(&db, NEW).await?;
@@ -96,7 +96,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Saves the rejected purchase and then the others. Checks that none overtakes it, and that the revenue continues.
-    async fn stop_leaderboard(&self, purchases: &[Purchase]) -> Result<()> {
+    async fn halt_leaderboard(&self, purchases: &[Purchase]) -> Result<()> {
         let before = check::read_leaderboard(self.db).await?;
         let (rejected, others) = purchases.split_at(1);
         writers::save(&self.writer_db, rejected).await?;
@@ -109,7 +109,7 @@ impl<'a> Deployment<'a> {
         }
         let after = check::read_leaderboard(self.db).await?;
         ensure!(after == before, "the leaderboard continued past purchase {REJECTED_PURCHASE}");
-        println!("the leaderboard has stopped at purchase {REJECTED_PURCHASE}, while {OLD} has continued");
+        println!("the leaderboard has halted at purchase {REJECTED_PURCHASE}, while {OLD} has continued");
         Ok(())
     }
 

@@ -92,7 +92,7 @@ pub enum Change {
     ///
     /// Fails with [`AdminError::NotDiscardable`] for the outbox, and with [`AdminError::BlockedByGap`] for an erasure
     /// that follows an event which is not applied yet. Fails with [`AdminError::SkipRequired`] for the event at which a
-    /// projection has stopped.
+    /// projection has halted.
     Discard,
 }
 

@@ -158,7 +158,7 @@ pub struct Report {
     /// The producers whose events the consumer has received, but whose outboxes were not added. Empty if aggregate
     /// types were added, because they define what to verify.
     pub other_producers: BTreeSet<String>,
-    /// The consumer's progress, if nothing was verified because it is waiting, has stopped, needs a rebuild or was
+    /// The consumer's progress, if nothing was verified because it is waiting, has halted, needs a rebuild or was
     /// catching up during the verification, or because a database has failed over.
     #[doc(hidden)]
     pub progress: Option<ConsumerProgress>,

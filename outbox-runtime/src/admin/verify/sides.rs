@@ -13,7 +13,7 @@ use crate::{
         inbox::{
             record::{ConsumerProgress, Record, Stage},
             registry::{self, Entry, Registry},
-            stops,
+            halts,
         },
         migrations::Schema,
         outbox::{names, producer, subscriptions::feed_state},
@@ -62,8 +62,8 @@ impl Subject {
     /// Returns the consumer's progress if that prevents a verification, or if earlier reads may no longer be true.
     pub(super) async fn obstacle(&self, origins: &[Origin]) -> Result<Option<ConsumerProgress>, StoreError> {
         let entry = Registry::of(&self.db, &self.name)?.load(&self.db).await?;
-        if let Some(stop) = stops::find(&self.db, &entry).await? {
-            return Ok(Some(stop.progress()));
+        if let Some(halt) = halts::find(&self.db, &entry).await? {
+            return Ok(Some(halt.progress()));
         }
         let record = &entry.record;
         // A consumer that has never subscribed has no catch-up to wait for.

@@ -174,7 +174,7 @@ impl Consumer {
 /// whether it is catching up, running live or being rebuilt. One instance applies one transaction at a time, and the
 /// others stand by. Its handlers cannot emit events, change timers or erase aggregates.
 ///
-/// **A failure stops the projection** until that event succeeds or is [repaired](crate::admin::repair). Its tables
+/// **A failure halts the projection** until that event succeeds or is [repaired](crate::admin::repair). Its tables
 /// become stale meanwhile, but never reflect another order. See
 /// [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate) for the alternative, which brokers require.
 ///
@@ -231,7 +231,7 @@ impl Projection {
 /// of a method. A timeout or a failed call is an outage, which is retried without a limit. Neither outages nor crashes
 /// quarantine an event. Nothing is sent from a [copy](crate::admin::set_copy) of the database.
 ///
-/// It catches up, stops and reports its progress like a [`Projection`], but has no handlers or tables. To rebuild an
+/// It catches up, halts and reports its progress like a [`Projection`], but has no handlers or tables. To rebuild an
 /// index, fill a new one under a new name.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -341,7 +341,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
         self
     }
 
-    /// Keeps only the order within each aggregate, so that a failure delays one aggregate instead of stopping the
+    /// Keeps only the order within each aggregate, so that a failure delays one aggregate instead of halting the
     /// projection. **The handlers must give the same result for any order between aggregates.**
     ///
     /// Without this, startup refuses a broker, a second [log](Self::outbox), and an inbox outside the database of the
@@ -407,7 +407,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// # Errors
     ///
     /// Fails before it clears anything if the logs lack events that the projection needs. Returns
-    /// [`RebuildError::Stopped`] if an event cannot be applied.
+    /// [`RebuildError::Halted`] if an event cannot be applied.
     pub async fn rebuild(self) -> Result<RebuildReport, RebuildError> {
         let tables = self.tables_to_reset()?;
         self.rebuild_with(async move |tx: &Tx| rebuild::clear_tables(tx, &tables).await).await
@@ -447,7 +447,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
 }
 
 impl ConsumerBuilder<Index> {
-    /// Lets a failure delay one aggregate instead of stopping the index. The documents are equally correct.
+    /// Lets a failure delay one aggregate instead of halting the index. The documents are equally correct.
     ///
     /// Without this, startup refuses a broker, a second [log](Self::outbox), and an inbox outside the database of the
     /// transport.
@@ -710,7 +710,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Sets how a failed event is retried before it is quarantined. Defaults to 8 attempts, with delays from 1 second
     /// to 5 minutes.
     ///
-    /// A [`Projection`] that stops at a failure has no limit on attempts. It waits at most 30 seconds between them, or
+    /// A [`Projection`] that halts at a failure has no limit on attempts. It waits at most 30 seconds between them, or
     /// the minimum delay if that is longer.
     pub fn retries(mut self, retries: RetryPolicy) -> Self {
         self.config.retries = retries;

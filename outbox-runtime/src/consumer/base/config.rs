@@ -95,7 +95,7 @@ impl Config {
         self.is_projection && self.max_concurrency() == 1
     }
 
-    /// Returns whether a failure stops all later events, so that the tables reflect a prefix of the feed.
+    /// Returns whether a failure halts all later events, so that the tables reflect a prefix of the feed.
     pub(crate) fn keeps_feed_order(&self) -> bool {
         self.is_projection && !self.orders_by_aggregate
     }

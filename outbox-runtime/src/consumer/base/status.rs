@@ -87,8 +87,8 @@ pub struct ConsumerStatus {
     /// instance started, and has not stopped. For its current lag, call
     /// [`Projection::is_caught_up`](crate::Projection::is_caught_up).
     pub caught_up: bool,
-    /// The parked event at which the projection has stopped. The instance is then [waiting](ConsumerState::Waiting).
-    pub stopped_at: Option<Uuid>,
+    /// The parked event at which the projection has halted. The instance is then [waiting](ConsumerState::Waiting).
+    pub halted_at: Option<Uuid>,
     /// The latest measurement of [`Lag::events`], which covers all instances. `None` if the source does not know it.
     pub lag: Option<u64>,
     /// Events that were handled and committed.
@@ -138,7 +138,7 @@ impl ConsumerStatus {
             _ if self.ended => ConsumerState::Stopped,
             _ if self.obstacle().is_some() => ConsumerState::NotReady,
             _ if self.paused => ConsumerState::Paused,
-            _ if self.waiting || self.stopped_at.is_some() => ConsumerState::Waiting,
+            _ if self.waiting || self.halted_at.is_some() => ConsumerState::Waiting,
             Some(ConsumerState::Running) if self.stalled => ConsumerState::Stalled,
             // A turn that waits without a reason has lost a race for the record, and the next one decides.
             None | Some(ConsumerState::Waiting) => ConsumerState::CatchingUp,
@@ -362,15 +362,15 @@ impl StatusReporter {
         }
     }
 
-    pub(crate) fn set_stopped_at(&self, event_id: Option<Uuid>) {
+    pub(crate) fn set_halted_at(&self, event_id: Option<Uuid>) {
         let is_changed = self.status.send_if_modified(|status| {
             status.caught_up &= event_id.is_none();
-            mem::replace(&mut status.stopped_at, event_id) != event_id
+            mem::replace(&mut status.halted_at, event_id) != event_id
         });
         let consumer = &*self.consumer;
         match event_id {
             Some(event_id) if is_changed => {
-                tracing::warn!(consumer, %event_id, "projection has stopped until this event succeeds or is repaired");
+                tracing::warn!(consumer, %event_id, "projection has halted until this event succeeds or is repaired");
             }
             None if is_changed => tracing::info!(consumer, "projection continues"),
             _ => {}
@@ -418,14 +418,14 @@ impl StatusReporter {
             let before = *status;
             status.role = Some(state);
             status.waiting = waiting.is_some();
-            status.caught_up = caught_up && status.stopped_at.is_none();
+            status.caught_up = caught_up && status.halted_at.is_none();
             status.lag = status.lag.filter(|_| state == ConsumerState::Running);
             *status != before
         });
         let problem = waiting.as_ref().or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
         if mem::replace(&mut self.observed().problem, problem.cloned()).as_ref() != problem && problem.is_some() {
             tracing::warn!(consumer, "{progress}");
-        } else if is_changed && self.current().stopped_at.is_none() {
+        } else if is_changed && self.current().halted_at.is_none() {
             tracing::info!(consumer, %state, "{progress}");
         }
     }

@@ -341,7 +341,7 @@ pub(crate) enum AttemptError {
     Contended(Duration),
     /// The event may have crashed an instance, so it must be tracked or run alone.
     Suspect(AttemptInfo, Precaution),
-    Halt(Halt),
+    Abort(Abort),
 }
 
 impl AttemptError {
@@ -358,9 +358,9 @@ impl<E: Into<StoreError>> From<E> for AttemptError {
 
 /// Why a job or the instance has to stop.
 #[derive(Debug)]
-pub(crate) enum Halt {
+pub(crate) enum Abort {
     Shutdown,
-    /// A new generation, a failover or a stop has ended the turn, but not the instance.
+    /// A new generation, a failover or a halt has ended the turn, but not the instance.
     Superseded,
     /// The instance has stopped taking work while the job was suspended. The source repeats its delivery.
     Abandoned,

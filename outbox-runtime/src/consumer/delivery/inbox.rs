@@ -22,7 +22,7 @@ use crate::{
             config::OrderPolicy,
             memory::Reservation,
             types::{
-                AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Outcome,
+                AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Abort, Outcome,
                 PriorAttempt, WorkItem, key_of,
             },
         },
@@ -277,7 +277,7 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Keeps a projection from being reset or taken over until the transaction ends, and fails if it has been.
-    /// Only a retry may proceed while the projection has stopped.
+    /// Only a retry may proceed while the projection has halted.
     async fn check_generation(self, is_retry: bool) -> Result<(), AttemptError> {
         if !self.instance.config.is_projection {
             return Ok(());
@@ -286,7 +286,7 @@ impl<'a> InboxTx<'a> {
         let may_overtake = is_retry || !self.instance.config.keeps_feed_order();
         match Box::pin(self.store.registry.share_generation(self.tx)).await? {
             Some(fence) if fence.generation == self.turn.generation && (may_overtake || !fence.has_failure) => Ok(()),
-            Some(_) => Err(AttemptError::Halt(Halt::Superseded)),
+            Some(_) => Err(AttemptError::Abort(Abort::Superseded)),
             None => Err(AttemptError::Contended(CONTENDED_LOCK_DELAY)),
         }
     }
@@ -295,7 +295,7 @@ impl<'a> InboxTx<'a> {
     /// buffered, and results that it has acknowledged.
     async fn check_server(self) -> Result<(), AttemptError> {
         let is_same = self.store.registry.begin_on(self.tx, self.turn.server).await?;
-        if is_same { Ok(()) } else { Err(AttemptError::Halt(Halt::Superseded)) }
+        if is_same { Ok(()) } else { Err(AttemptError::Abort(Abort::Superseded)) }
     }
 
     /// Records each group whose events continue their sequences as processed, and clears the other groups. Roll back if

@@ -109,7 +109,7 @@ impl Indexer {
         Ok(())
     }
 
-    /// Slows down a projection that an outage does not stop. It would otherwise park its whole backlog, and parked
+    /// Slows down a projection that an outage does not halt. It would otherwise park its whole backlog, and parked
     /// events cannot share a call.
     fn outage_delay(&self) -> Option<Duration> {
         #[cfg(feature = "testing")]

@@ -21,7 +21,7 @@ use crate::{
     consumer::{
         base::{
             suspects::{Precaution, may_have_crashed},
-            types::{AttemptInfo, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
+            types::{AttemptInfo, FailedAttempt, Failure, Abort, Outcome, PriorAttempt, WorkItem},
         },
         instance::{
             retry::{SUSPECT_DELAY, Setback, try_with_retry, with_retry},
@@ -36,7 +36,7 @@ use crate::{
 const MAX_CRASHES: usize = 3;
 
 /// Searches for instances that may have crashed.
-pub(crate) fn detect(instance: &Instance) -> BoxFuture<'_, Result<(), Halt>> {
+pub(crate) fn detect(instance: &Instance) -> BoxFuture<'_, Result<(), Abort>> {
     Box::pin(async move {
         let mut peers = with_retry(instance, || instance.store.heartbeat.peers(&instance.db)).await?;
         peers.retain(may_have_crashed);
@@ -120,9 +120,9 @@ fn store_running(instance: &Instance) -> BoxFuture<'_, Result<(), Setback<'stati
 }
 
 /// Waits until the process allows an attempt. Fails if shutdown is requested meanwhile.
-pub(crate) async fn admit(instance: &Instance, isolated_event: Option<Uuid>) -> Result<GateGuard<'static>, Halt> {
+pub(crate) async fn admit(instance: &Instance, isolated_event: Option<Uuid>) -> Result<GateGuard<'static>, Abort> {
     let entering = GATE.enter(isolated_event, instance.config.handler_timeout);
-    instance.finish_within(Duration::ZERO, entering).await.ok_or(Halt::Shutdown)
+    instance.finish_within(Duration::ZERO, entering).await.ok_or(Abort::Shutdown)
 }
 
 /// A work item's permission to run, and the precautions that last across its attempts.

@@ -42,7 +42,7 @@ use crate::{
             outcome::{EffectOutcome, EffectOutcomes},
             suspects::Precaution,
             types::{
-                AttemptError, AttemptInfo, CompletedEffects, Continuity, FailedAttempt, Failure, Halt, Handling,
+                AttemptError, AttemptInfo, CompletedEffects, Continuity, FailedAttempt, Failure, Abort, Handling,
                 Interest, Outcome, PriorAttempt, WorkItem,
             },
         },
@@ -188,7 +188,7 @@ impl Processor {
         let connection = tokio::select! {
             biased;
             permit = retry.acquire_connection() => permit,
-            () = self.instance.shutdown.cancelled(), if is_new => return Err(Halt::Shutdown.into()),
+            () = self.instance.shutdown.cancelled(), if is_new => return Err(Abort::Shutdown.into()),
         };
         let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
             Ok(outcome) => return Ok(outcome),

@@ -21,7 +21,7 @@ use crate::{
     consumer::{
         base::{
             error::HandlerError,
-            types::{AttemptError, Halt, key_of},
+            types::{AttemptError, Abort, key_of},
         },
         instance::{
             retry::{rejection_backoff, try_with_retry},
@@ -215,7 +215,7 @@ impl EffectContext {
                     return Err(self.interrupt(step, AttemptError::Contended(row.busy_for)));
                 }
                 let slept = self.instance.sleep(CALL_POLL_INTERVAL).await;
-                slept.map_err(|halt| self.interrupt(step, AttemptError::Halt(halt)))?;
+                slept.map_err(|abort| self.interrupt(step, AttemptError::Abort(abort)))?;
                 continue;
             }
             waiting = None;
@@ -268,7 +268,7 @@ impl EffectContext {
                     return Ok(response);
                 }
                 Ok(Err(error)) => error,
-                Err(halt) => return Err(self.interrupt(step, AttemptError::Halt(halt))),
+                Err(abort) => return Err(self.interrupt(step, AttemptError::Abort(abort))),
             };
             rejections += 1;
             // Other errors, such as a statement timeout, may be unrelated to the response.
@@ -278,7 +278,7 @@ impl EffectContext {
                 continue;
             }
             self.instance.status.record_write_error(&key_of(&self.event), &error);
-            self.instance.sleep(delays.next()).await.map_err(|halt| self.interrupt(step, AttemptError::Halt(halt)))?;
+            self.instance.sleep(delays.next()).await.map_err(|abort| self.interrupt(step, AttemptError::Abort(abort)))?;
         }
     }
 
@@ -375,7 +375,7 @@ impl EffectContext {
         match AbortOnDropHandle::new(task).await.map_err(JoinError::try_into_panic) {
             Ok(result) => result,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            Err(Err(_)) => Err(self.interrupt(step, AttemptError::Halt(Halt::Shutdown))),
+            Err(Err(_)) => Err(self.interrupt(step, AttemptError::Abort(Abort::Shutdown))),
         }
     }
 
@@ -387,7 +387,7 @@ impl EffectContext {
         match try_with_retry(&self.instance, operation).await {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(self.interrupt(step, AttemptError::Store(error))),
-            Err(halt) => Err(self.interrupt(step, AttemptError::Halt(halt))),
+            Err(abort) => Err(self.interrupt(step, AttemptError::Abort(abort))),
         }
     }
 

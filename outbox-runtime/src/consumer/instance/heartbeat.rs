@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{retry::with_retry, shared::Instance};
 use crate::{
-    consumer::base::{status::OutageGuard, types::Halt},
+    consumer::base::{status::OutageGuard, types::Abort},
     store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
     telemetry::{chain, quiet},
 };
@@ -28,7 +28,7 @@ const STALLED_AFTER: Duration = Duration::from_mins(5);
 pub(crate) const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
 
 /// Writes the first heartbeat, from which on the consumer is expected to run.
-pub(crate) async fn register(instance: &Instance) -> Result<(), Halt> {
+pub(crate) async fn register(instance: &Instance) -> Result<(), Abort> {
     let Instance { db, store, presence, .. } = instance;
     let report = Heartbeat::new(instance).report(Instant::now());
     with_retry(instance, || store.heartbeat.write(db, &report)).await?;

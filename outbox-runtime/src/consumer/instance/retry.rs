@@ -25,7 +25,7 @@ use crate::{
         error::ConsumerError,
         status::OutageGuard,
         suspects::Precaution,
-        types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Halt, PriorAttempt},
+        types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Abort, PriorAttempt},
     },
     db::{self, ConnectionPermit, PROBE, StoreError},
     store::inbox::{ParkReason, ParkState},
@@ -88,9 +88,9 @@ impl From<AttemptError> for Setback<'_> {
     }
 }
 
-impl From<Halt> for Setback<'_> {
-    fn from(halt: Halt) -> Self {
-        AttemptError::Halt(halt).into()
+impl From<Abort> for Setback<'_> {
+    fn from(abort: Abort) -> Self {
+        AttemptError::Abort(abort).into()
     }
 }
 
@@ -195,7 +195,7 @@ impl<'a> Retry<'a> {
         setback: Setback<'a>,
         prior: &mut PriorAttempt,
         is_isolated: bool,
-    ) -> Result<Next, Halt> {
+    ) -> Result<Next, Abort> {
         let next = match setback {
             Setback::Prepared => Next::Attempt,
             Setback::Error { error, is_transient, connection } => {
@@ -229,7 +229,7 @@ impl<'a> Retry<'a> {
         is_transient: bool,
         prior: &mut PriorAttempt,
         connection: Option<ConnectionPermit<'a>>,
-    ) -> Result<Next, Halt> {
+    ) -> Result<Next, Abort> {
         // A fast retry after a timeout would multiply the limit.
         let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
         if is_transient
@@ -269,7 +269,7 @@ impl<'a> Retry<'a> {
                 self.outage = None;
                 return Ok(Next::Protect(info, precaution));
             }
-            AttemptError::Halt(halt) => return Err(halt),
+            AttemptError::Abort(abort) => return Err(abort),
         };
         drop(connection);
         // The same problem may have caused a failure that is still unrecorded, so that attempt must not count.
@@ -284,7 +284,7 @@ impl<'a> Retry<'a> {
     }
 
     /// Waits after a conflict or an outage. Returns a rejection as the inner error, without waiting.
-    async fn back_off(&mut self, error: StoreError, is_transient: bool) -> Result<Result<(), StoreError>, Halt> {
+    async fn back_off(&mut self, error: StoreError, is_transient: bool) -> Result<Result<(), StoreError>, Abort> {
         let instance = self.instance;
         if let Some(error) = error.database_error() {
             db::failover::reconnect_if_read_only(&instance.db, error);
@@ -297,7 +297,7 @@ impl<'a> Retry<'a> {
         // The new guard exists before the old one is dropped, so readiness does not flap between retries.
         self.outage = (class == ErrorClass::Outage && !is_isolated).then(|| instance.status.outage_guard());
         match class {
-            ErrorClass::PoolClosed => return Err(Halt::Fatal(ConsumerError::Closed(error))),
+            ErrorClass::PoolClosed => return Err(Abort::Fatal(ConsumerError::Closed(error))),
             ErrorClass::Rejection => return Ok(Err(error)),
             ErrorClass::Conflict | ErrorClass::Outage => {}
         }
@@ -312,7 +312,7 @@ impl<'a> Retry<'a> {
 pub(crate) async fn try_with_retry<T, F>(
     instance: &Instance,
     operation: impl Fn() -> F,
-) -> Result<Result<T, StoreError>, Halt>
+) -> Result<Result<T, StoreError>, Abort>
 where
     F: Future<Output = Result<T, StoreError>>,
 {
@@ -338,11 +338,11 @@ where
 }
 
 /// Runs `operation`, retrying conflicts and outages. A rejection is fatal.
-pub(crate) async fn with_retry<T, F>(instance: &Instance, operation: impl Fn() -> F) -> Result<T, Halt>
+pub(crate) async fn with_retry<T, F>(instance: &Instance, operation: impl Fn() -> F) -> Result<T, Abort>
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    try_with_retry(instance, operation).await?.map_err(|error| Halt::Fatal(ConsumerError::Tables(error)))
+    try_with_retry(instance, operation).await?.map_err(|error| Abort::Fatal(ConsumerError::Tables(error)))
 }
 
 /// Returns the state in which to park an event after the given attempt failed. It has been parked for `age`.

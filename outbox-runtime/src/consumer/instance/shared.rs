@@ -19,7 +19,7 @@ use crate::{
             memory::MemoryBudget,
             status::StatusReporter,
             suspects::Suspects,
-            types::Halt,
+            types::Abort,
         },
         saga::SagaRunner,
     },
@@ -191,10 +191,10 @@ impl Instance {
     }
 
     /// Waits for `delay`, or fails as soon as shutdown is requested.
-    pub(crate) async fn sleep(&self, delay: Duration) -> Result<(), Halt> {
+    pub(crate) async fn sleep(&self, delay: Duration) -> Result<(), Abort> {
         tokio::select! {
             () = tokio::time::sleep(delay) => Ok(()),
-            () = self.shutdown.cancelled() => Err(Halt::Shutdown),
+            () = self.shutdown.cancelled() => Err(Abort::Shutdown),
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{
     shared::Instance,
 };
 use crate::{
-    consumer::base::{config::Config, error::ConsumerError, types::Halt},
+    consumer::base::{config::Config, error::ConsumerError, types::Abort},
     db::{ConnectionRef, Dialect, StoreError, autocommit},
     event::ANY_EVENT_TYPE,
     store::{
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Checks the schema, settings and privileges. Returns the inbox ID.
-pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Halt>> {
+pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Abort>> {
     Box::pin(async move {
         let Instance { db, store, .. } = instance;
         let inbox_id = with_retry(instance, || check_inbox(db)).await?;
@@ -47,30 +47,30 @@ pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Halt>> 
             try_with_retry(instance, || store.tables.check(&pool, &instance.config.tables)).await?.map_err(
                 |error| {
                     let problem = format!("cannot read the projection's tables: {}; create them first", chain(&error));
-                    Halt::Fatal(ConsumerError::InvalidConfig(problem))
+                    Abort::Fatal(ConsumerError::InvalidConfig(problem))
                 },
             )?;
         }
         for saga in &instance.sagas {
             let outbox = try_with_retry(instance, || check_outbox(db)).await?;
-            outbox.map_err(|error| Halt::Fatal(ConsumerError::SagaOutbox(error)))?;
-            with_retry(instance, || saga.initialize(db)).await?.map_err(Halt::Fatal)?;
+            outbox.map_err(|error| Abort::Fatal(ConsumerError::SagaOutbox(error)))?;
+            with_retry(instance, || saga.initialize(db)).await?.map_err(Abort::Fatal)?;
         }
         Ok(inbox_id)
     })
 }
 
 /// Refuses a setup in which a default projection cannot keep the feed's order. `feed` is the database of its source.
-pub(crate) async fn check_order(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Halt> {
+pub(crate) async fn check_order(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Abort> {
     if !instance.config.keeps_feed_order() {
         return Ok(());
     }
-    let refuse = |cause| Err(Halt::Fatal(ConsumerError::lacks_feed_order(cause)));
+    let refuse = |cause| Err(Abort::Fatal(ConsumerError::lacks_feed_order(cause)));
     let Some(feed) = feed else {
         let problem = "a projection cannot keep the order between aggregates with a source other than the database \
                        transport; keep that transport, and add the broker with `publish_to`. If its handlers do not \
                        need that order, call `order_by_aggregate` and pass each producer's database to `outbox`";
-        return Err(Halt::Fatal(ConsumerError::InvalidConfig(problem.into())));
+        return Err(Abort::Fatal(ConsumerError::InvalidConfig(problem.into())));
     };
     // Such an inbox could keep the results of events whose order the feed has lost in a crash.
     if !with_retry(instance, || database::is_same(&instance.db, feed)).await? {
@@ -125,10 +125,10 @@ async fn notify_former_owners(instance: &Instance) -> Result<(), StoreError> {
 
 /// Adds this release's settings to the consumer's record, and reschedules the parked events that it may be able to
 /// apply. Changes nothing unless the record [is supported](Record::is_supported).
-pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>> {
+pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort>> {
     Box::pin(async move {
         let Instance { name, db, config, store, status, .. } = instance;
-        let refuse = |problem| Halt::Fatal(ConsumerError::InvalidConfig(problem));
+        let refuse = |problem| Abort::Fatal(ConsumerError::InvalidConfig(problem));
         match with_retry(instance, || registry::find(db, name)).await? {
             Some(Entry { name: first, .. }) if first != **name => {
                 return Err(refuse(format!("`{name}` was first named `{first}`; set `stored_as(\"{first}\")`")));
@@ -155,7 +155,7 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
         }
         // Until the record listed the outside events, a consumer that starts at the same time could take a saga over.
         for saga in &instance.sagas {
-            with_retry(instance, || saga.initialize(db)).await?.map_err(Halt::Fatal)?;
+            with_retry(instance, || saga.initialize(db)).await?.map_err(Abort::Fatal)?;
         }
         status.set_paused(entry.is_paused);
         status.set_clock(entry.now);

@@ -17,12 +17,12 @@ use crate::{
     consumer::{
         base::{
             error::{ConsumerError, HandlerError, into_boxed},
-            types::Halt,
+            types::Abort,
         },
         delivery::processor::Processor,
         history::logs::Logs,
         instance::{heartbeat::Heartbeat, retry::outage_backoff, shared::Instance, startup},
-        projection::stop,
+        projection::halt,
         scheduling::jobs::retry_parked,
     },
     db::{PROBE, StoreError, Tx, is_outage, read_committed},
@@ -34,7 +34,7 @@ use crate::{
             parse_key,
             record::{Record, Stage},
             registry::{self, Entry},
-            stops::{self, Stop},
+            halts::{self, Halt},
             tables::{self, Conflict, Contents, Table},
         },
         outbox::subscriptions,
@@ -86,11 +86,11 @@ pub enum RebuildError {
     /// The projection was reset, but an event remains parked. Running instances retry it unless it is quarantined, and
     /// finish the catch-up once it has succeeded or been repaired.
     #[error(
-        "the projection was reset, but its rebuild stopped at event {event_id}: {problem}; fix the handler and rebuild \
+        "the projection was reset, but its rebuild halted at event {event_id}: {problem}; fix the handler and rebuild \
          again, or repair the event so that running instances continue"
     )]
     #[non_exhaustive]
-    Stopped {
+    Halted {
         /// The event's ID.
         event_id: Uuid,
         /// Its last error, which is redacted like a log message, or else why it is parked.
@@ -210,7 +210,7 @@ fn unprotect_log<'a>(instance: &'a Instance, logs: &'a Logs) -> BoxFuture<'a, Re
 fn open(instance: &Instance) -> BoxFuture<'_, Result<(Entry, Logs), RebuildError>> {
     Box::pin(async move {
         let Instance { name, db, config, .. } = instance;
-        if let Err(Halt::Fatal(error)) = startup::check(instance).await {
+        if let Err(Abort::Fatal(error)) = startup::check(instance).await {
             return Err(error.into());
         }
         let is_projection =
@@ -231,7 +231,7 @@ fn open(instance: &Instance) -> BoxFuture<'_, Result<(Entry, Logs), RebuildError
         if logs.is_empty() {
             return Err(RebuildError::NoLog);
         }
-        if let Err(Halt::Fatal(error)) = startup::check_order(instance, feed).await {
+        if let Err(Abort::Fatal(error)) = startup::check_order(instance, feed).await {
             return Err(error.into());
         }
         Ok((entry, logs))
@@ -431,22 +431,22 @@ async fn take_turn(
         return interrupted("another instance or rebuild has taken over");
     }
     if (is_read || config.keeps_feed_order())
-        && let Some(stop) = stops::first_failure(db, name).await?
+        && let Some(halt) = halts::first_failure(db, name).await?
     {
-        if is_reader && retry_failed(processor, logs, &entry.record, &stop).await? {
+        if is_reader && retry_failed(processor, logs, &entry.record, &halt).await? {
             return Ok(ControlFlow::Continue(()));
         }
         // A concurrent instance may have applied the event.
-        let Some(stop) = stops::first_failure(db, name).await? else { return Ok(ControlFlow::Continue(())) };
-        return Ok(ControlFlow::Break(Err(stopped(instance, &stop).await?)));
+        let Some(halt) = halts::first_failure(db, name).await? else { return Ok(ControlFlow::Continue(())) };
+        return Ok(ControlFlow::Break(Err(halted(instance, &halt).await?)));
     }
     // Events that were parked behind a failed one may remain due.
     if is_read && is_reader && retry_due(processor, &entry.record).await? {
         return Ok(ControlFlow::Continue(()));
     }
     if is_read {
-        let result = match stops::first_gap(db, name).await? {
-            Some(gap) => Err(stopped(instance, &gap).await?),
+        let result = match halts::first_gap(db, name).await? {
+            Some(gap) => Err(halted(instance, &gap).await?),
             None => Ok(report(instance, &entry.record).await?),
         };
         return Ok(ControlFlow::Break(result));
@@ -467,11 +467,11 @@ async fn retry_failed(
     processor: &Arc<Processor>,
     logs: &Logs,
     record: &Record,
-    first: &Stop,
+    first: &Halt,
 ) -> Result<bool, TurnError> {
     let instance @ Instance { db, store, .. } = processor.instance();
     for log in logs.by_id().values() {
-        stop::apply_erasures(instance, log, first).await?;
+        halt::apply_erasures(instance, log, first).await?;
     }
     store.parked.reschedule_failed(db).await?;
     retry_due(processor, record).await
@@ -487,10 +487,10 @@ async fn retry_due(processor: &Arc<Processor>, record: &Record) -> Result<bool, 
     Ok(has_progressed)
 }
 
-async fn stopped(instance: &Instance, stop: &Stop) -> Result<RebuildError, StoreError> {
-    let problem = match &stop.last_error {
-        Some(error) => redacted_error(stop.event_type.as_deref(), error),
-        None => format!("it is parked as `{}`", stop.reason.as_str()),
+async fn halted(instance: &Instance, halt: &Halt) -> Result<RebuildError, StoreError> {
+    let problem = match &halt.last_error {
+        Some(error) => redacted_error(halt.event_type.as_deref(), error),
+        None => format!("it is parked as `{}`", halt.reason.as_str()),
     };
     let problem = match instance.store.erasures.omissions(&instance.db).await?.last() {
         Some(Omission { event_id, .. }) => format!(
@@ -498,7 +498,7 @@ async fn stopped(instance: &Instance, stop: &Stop) -> Result<RebuildError, Store
         ),
         None => problem,
     };
-    Ok(RebuildError::Stopped { event_id: stop.event_id, problem })
+    Ok(RebuildError::Halted { event_id: halt.event_id, problem })
 }
 
 async fn report(instance: &Instance, record: &Record) -> Result<RebuildReport, StoreError> {

@@ -31,7 +31,7 @@ pub(crate) enum Step {
     Do(Action),
     /// Waits for the next read of the record, but at most this long.
     Wait(Duration),
-    /// Retries the event at which the projection has stopped.
+    /// Retries the event at which the projection has halted.
     Retry,
     /// Applies past events from the logs.
     CatchUp,
@@ -60,8 +60,8 @@ pub(crate) enum Action {
     /// Records that this instance reads the feed, which undoes a switch. Sets [`Facts::joined_feed`].
     JoinFeed,
     /// Sets [`Facts::retry_in`].
-    FindStop,
-    /// Does the work on the log that must continue during a stop.
+    FindHalt,
+    /// Does the work on the log that must continue during a halt.
     MaintainLog,
     /// Searches the logs for earlier events of the types that a projection has gained.
     FindUnhandled,
@@ -96,7 +96,7 @@ pub(crate) struct Facts {
     // These describe the start of the turn.
     pub(crate) was_connected: bool,
     pub(crate) was_standby: bool,
-    pub(crate) was_stopped: bool,
+    pub(crate) was_halted: bool,
     pub(crate) was_undecided: bool,
 
     // These are read with the record.
@@ -107,7 +107,7 @@ pub(crate) struct Facts {
     pub(crate) done: Vec<Action>,
     pub(crate) subscription: Option<i64>,
     pub(crate) has_feed_reader: bool,
-    /// If the projection has stopped, the time until this instance may attempt the event.
+    /// If the projection has halted, the time until this instance may attempt the event.
     pub(crate) retry_in: Option<Duration>,
     pub(crate) can_catch_up: bool,
 }
@@ -175,11 +175,11 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
     if record.is_on_feed() && !facts.reads_feed {
         return leave_feed(facts);
     }
-    // An instance releases the lease when the projection stops, so a standby can save a query until then.
-    let is_running = matches!(facts.lease, Lease::Taken(_)) && !facts.was_stopped;
-    facts.require_if(config.keeps_feed_order() && !is_running, Action::FindStop)?;
+    // An instance releases the lease when the projection halts, so a standby can save a query until then.
+    let is_running = matches!(facts.lease, Lease::Taken(_)) && !facts.was_halted;
+    facts.require_if(config.keeps_feed_order() && !is_running, Action::FindHalt)?;
     if let Some(delay) = facts.retry_in {
-        return retry_stop(facts, delay);
+        return retry_halt(facts, delay);
     }
     if config.is_serial() && !facts.claim_lease()? && !is_mutated(Mutation::NoLease) {
         return stand_by(config, record, facts);
@@ -218,8 +218,8 @@ fn leave_feed(facts: &Facts) -> Decision {
     facts.finish(ConsumerState::Waiting, IDLE)
 }
 
-/// Holds the lease of a stopped projection only for one attempt of its event.
-fn retry_stop(facts: &Facts, delay: Duration) -> Decision {
+/// Holds the lease of a halted projection only for one attempt of its event.
+fn retry_halt(facts: &Facts, delay: Duration) -> Decision {
     facts.require(Action::Disconnect)?;
     facts.require(Action::Report(ConsumerState::Standby))?;
     facts.require(Action::MaintainLog)?;
@@ -335,7 +335,7 @@ mod tests {
         case.facts.lease = Lease::Taken(SECOND);
         case.check("Report(Standby) Disconnect Wait(1s)");
         (case.facts.lease, case.facts.was_standby) = (Lease::Free, true);
-        case.check("FindStop ClaimLease Activate Connect UnprotectLog RescheduleParked Report(Running) Live");
+        case.check("FindHalt ClaimLease Activate Connect UnprotectLog RescheduleParked Report(Running) Live");
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
     #[test]
     fn lease_that_is_lost_during_the_turn_gives_no_work() {
         Case::new(true).check_with(
-            "FindStop ClaimLease Activate Report(Standby) Disconnect Wait(1s)",
+            "FindHalt ClaimLease Activate Report(Standby) Disconnect Wait(1s)",
             |action, case| {
                 if action == Action::Activate {
                     case.facts.lease = Lease::Taken(SECOND);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_projection_holds_the_lease_for_one_attempt() {
+    fn halted_projection_holds_the_lease_for_one_attempt() {
         for (lease, delay, is_paused, expected) in [
             (Lease::Free, Duration::ZERO, false, " ClaimLease Retry"),
             (Lease::Own, Duration::ZERO, false, " ReleaseLease Wait(20ms)"),
@@ -376,8 +376,8 @@ mod tests {
             (Lease::Taken(SECOND), Duration::ZERO, false, ""),
         ] {
             let mut case = Case::new(true);
-            case.facts = Facts { lease, is_paused, was_stopped: true, ..case.facts };
-            let expected = format!("FindStop Disconnect Report(Standby) MaintainLog{expected}");
+            case.facts = Facts { lease, is_paused, was_halted: true, ..case.facts };
+            let expected = format!("FindHalt Disconnect Report(Standby) MaintainLog{expected}");
             case.check_with(&expected, |_, case| case.facts.retry_in = Some(delay));
         }
     }

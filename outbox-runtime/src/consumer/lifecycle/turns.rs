@@ -22,7 +22,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     consumer::{
-        base::{config::OrderPolicy, error::ConsumerError, types::Halt},
+        base::{config::OrderPolicy, error::ConsumerError, types::Abort},
         delivery::{erasure::scrub_periodically, isolation, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
@@ -33,7 +33,7 @@ use crate::{
         },
         projection::{
             progress::{self, Progress},
-            stop::{self, Upkeep},
+            halt::{self, Upkeep},
         },
         scheduling::{driver::work, jobs::retry_parked, reader::Reader},
     },
@@ -43,7 +43,7 @@ use crate::{
             instances::ConsumerState,
             record::{BEGINNING, Record},
             registry::Entry,
-            stops::{self, Stop},
+            halts::{self, Halt},
         },
         outbox::subscriptions,
     },
@@ -72,8 +72,8 @@ pub(crate) enum TurnError {
 pub(crate) enum Role {
     /// Waits until the record changes or this timeout expires.
     Wait(Duration),
-    /// Retries the event at which the projection has stopped.
-    Retry(Record, Stop),
+    /// Retries the event at which the projection has halted.
+    Retry(Record, Halt),
     /// Applies past events from the logs.
     CatchUp(Record, Logs),
     /// Applies new events from the source.
@@ -124,7 +124,7 @@ async fn run_until_shutdown(
     let mut lifecycle = Lifecycle::new(processor);
     let entry = match instance.finish_within(limit, lifecycle.start(feed)).await {
         Some(Ok(entry)) if !instance.shutdown.is_cancelled() => entry,
-        Some(Err(Halt::Fatal(error))) => return Err(error),
+        Some(Err(Abort::Fatal(error))) => return Err(error),
         _ => return Ok(()),
     };
     reader.follow_server(entry.record.server);
@@ -174,7 +174,7 @@ pub(crate) struct TurnState {
 /// The data that the actions of one turn have loaded.
 struct Loaded {
     entry: Entry,
-    stop: Option<Stop>,
+    halt: Option<Halt>,
     logs: Logs,
 }
 
@@ -210,7 +210,7 @@ impl<'a> Lifecycle<'a> {
         self.findings
     }
 
-    pub(crate) fn start(&mut self, feed: Option<DatabaseConnection>) -> BoxFuture<'_, Result<Entry, Halt>> {
+    pub(crate) fn start(&mut self, feed: Option<DatabaseConnection>) -> BoxFuture<'_, Result<Entry, Abort>> {
         Box::pin(async move {
             let instance = self.instance;
             let has_effects = self.processor.has_effects();
@@ -218,7 +218,7 @@ impl<'a> Lifecycle<'a> {
             if feed.is_none()
                 && let Err(error) = copy::check_transport(true)
             {
-                return Err(Halt::Fatal(ConsumerError::InvalidConfig(error.to_string())));
+                return Err(Abort::Fatal(ConsumerError::InvalidConfig(error.to_string())));
             }
             startup::check_order(instance, feed.as_ref()).await?;
             with_retry(instance, || autocommit::check_flush(&instance.db)).await?;
@@ -298,8 +298,8 @@ impl<'a> Lifecycle<'a> {
         kept.facts.is_registered |= self.findings.is_registered;
         kept.facts.was_connected = before.source_connected;
         kept.facts.was_standby = before.is_standby();
-        kept.facts.was_stopped = before.stopped_at.is_some();
-        let mut loaded = Loaded { entry, stop: None, logs: Logs::default() };
+        kept.facts.was_halted = before.halted_at.is_some();
+        let mut loaded = Loaded { entry, halt: None, logs: Logs::default() };
         loop {
             kept.facts.lease = store.registry.lease(&loaded.entry);
             kept.facts.is_paused = loaded.entry.is_paused;
@@ -312,11 +312,11 @@ impl<'a> Lifecycle<'a> {
                 }
                 Step::Wait(limit) => return Ok(Role::Wait(limit)),
                 Step::Retry => {
-                    let Some(stop) = loaded.stop else { return Ok(Role::IDLE) };
-                    if stop.due_in != Some(Duration::ZERO) {
+                    let Some(halt) = loaded.halt else { return Ok(Role::IDLE) };
+                    if halt.due_in != Some(Duration::ZERO) {
                         store.parked.reschedule_failed(db).await?;
                     }
-                    return Ok(Role::Retry(loaded.entry.record, stop));
+                    return Ok(Role::Retry(loaded.entry.record, halt));
                 }
                 Step::CatchUp => return Ok(Role::CatchUp(loaded.entry.record, loaded.logs)),
                 Step::Live => return Ok(Role::Live(loaded.entry.record)),
@@ -330,14 +330,14 @@ impl<'a> Lifecycle<'a> {
         action: Action,
         reader: &mut Reader<'_>,
         TurnState { facts, upkeep }: &mut TurnState,
-        Loaded { entry, stop, logs }: &mut Loaded,
+        Loaded { entry, halt, logs }: &mut Loaded,
     ) -> Result<ControlFlow<()>, TurnError> {
         let instance @ Instance { name, db, config, store, status, shutdown, .. } = self.instance;
         match action {
             Action::Register => {
                 *entry = match startup::register(instance).await {
                     Ok(entry) => entry,
-                    Err(Halt::Fatal(error)) => return Err(error.into()),
+                    Err(Abort::Fatal(error)) => return Err(error.into()),
                     Err(_) => return Ok(ControlFlow::Break(())),
                 };
                 facts.is_registered = entry.record.is_supported();
@@ -368,14 +368,14 @@ impl<'a> Lifecycle<'a> {
                     (*entry, facts.joined_feed) = (joined, Some(producer_id));
                 }
             }
-            Action::FindStop => {
-                *stop = stops::first_failure(db, name).await?;
-                status.set_stopped_at(stop.as_ref().map(|stop| stop.event_id));
-                facts.retry_in = stop.as_ref().map(|stop| stop::next_attempt(instance, stop).unwrap_or(Duration::MAX));
+            Action::FindHalt => {
+                *halt = halts::first_failure(db, name).await?;
+                status.set_halted_at(halt.as_ref().map(|halt| halt.event_id));
+                facts.retry_in = halt.as_ref().map(|halt| halt::next_attempt(instance, halt).unwrap_or(Duration::MAX));
             }
             Action::MaintainLog => {
-                if let (Some(log), Some(stop)) = (&self.findings.feed, stop) {
-                    Box::pin(upkeep.run(instance, log, stop)).await.unwrap_or_else(|error| self.report(&error));
+                if let (Some(log), Some(halt)) = (&self.findings.feed, halt) {
+                    Box::pin(upkeep.run(instance, log, halt)).await.unwrap_or_else(|error| self.report(&error));
                 }
             }
             Action::FindUnhandled => {
@@ -494,9 +494,9 @@ impl<'a> Lifecycle<'a> {
     async fn take_turn(&self, reader: &mut Reader<'_>, role: Role) -> Result<Next, TurnError> {
         let record = match role {
             Role::Wait(limit) => return Ok(Next::Wait(limit)),
-            Role::Retry(record, stop) => {
+            Role::Retry(record, halt) => {
                 self.instance.begin_turn(&record, true);
-                retry_parked(self.processor, stop.ordering_key).await?;
+                retry_parked(self.processor, halt.ordering_key).await?;
                 return Ok(Next::Turn);
             }
             Role::CatchUp(record, logs) => return self.catch_up(&logs, &record).await.map(|()| Next::Turn),

@@ -1,4 +1,4 @@
-//! The work that only projections have: stops and the record of their progress.
+//! The work that only projections have: halts and the record of their progress.
 
 pub(crate) mod progress;
-pub(crate) mod stop;
+pub(crate) mod halt;

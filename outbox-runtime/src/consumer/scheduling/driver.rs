@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     consumer::{
-        base::{error::ConsumerError, types::Halt},
+        base::{error::ConsumerError, types::Abort},
         delivery::{indexer::Indexer, processor::Processor},
         instance::shared::Instance,
     },
@@ -188,10 +188,10 @@ impl Driver<'_, '_, '_> {
             Ok(end) => end,
             Err(Ok(panic)) => resume_unwind(panic),
             Err(Err(cancelled)) => {
-                JobEnd { halt: Some(Halt::Fatal(ConsumerError::Ended(cancelled))), ..JobEnd::default() }
+                JobEnd { abort: Some(Abort::Fatal(ConsumerError::Ended(cancelled))), ..JobEnd::default() }
             }
         };
-        if let Some(Halt::Fatal(error)) = end.halt.take_if(|halt| matches!(halt, Halt::Fatal(_))) {
+        if let Some(Abort::Fatal(error)) = end.abort.take_if(|abort| matches!(abort, Abort::Fatal(_))) {
             self.fail(error);
         }
         self.handle(Input::JobEnded(end));

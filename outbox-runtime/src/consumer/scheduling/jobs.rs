@@ -19,7 +19,7 @@ use crate::{
     consumer::{
         base::{
             error::ConsumerError,
-            types::{AggregateKey, Halt, Outcome, PriorAttempt, WorkItem},
+            types::{AggregateKey, Abort, Outcome, PriorAttempt, WorkItem},
         },
         delivery::{
             isolation::{self, Admission},
@@ -65,8 +65,8 @@ pub(crate) async fn retry_parked(processor: &Arc<Processor>, key: AggregateKey) 
     let Some(permit) = context.resources.permits.try_acquire() else { return Ok(false) };
     let before = instance.status.current().processed();
     let job = run(context, permit, Job::Single(key, Task::RetryParked));
-    match instance.finish_within(instance.config.shutdown_timeout, job).await.and_then(|end| end.halt) {
-        Some(Halt::Fatal(error)) => Err(error),
+    match instance.finish_within(instance.config.shutdown_timeout, job).await.and_then(|end| end.abort) {
+        Some(Abort::Fatal(error)) => Err(error),
         _ => Ok(instance.status.current().processed() > before),
     }
 }
@@ -76,10 +76,10 @@ pub(crate) fn run(context: Arc<JobContext>, permit: Permit, job: Job) -> BoxFutu
     match job {
         Job::Single(key, task) => Box::pin(async move {
             let mut end = JobEnd::default();
-            let halt = run_task(&context, &Arc::new(Mutex::new(permit)), key.clone(), task, &mut end).await.err();
+            let abort = run_task(&context, &Arc::new(Mutex::new(permit)), key.clone(), task, &mut end).await.err();
             end.is_blocked &= context.processor.instance().config.is_key_ordered(&key);
             let unprocessed = vec![AggregateBatch { key, deliveries: Vec::new() }];
-            JobEnd { unprocessed, halt, time_per_event: started_at.elapsed(), ..end }
+            JobEnd { unprocessed, abort, time_per_event: started_at.elapsed(), ..end }
         }),
         Job::Batch(batches) => Box::pin(async move {
             let _permit = permit;
@@ -107,7 +107,7 @@ async fn run_task(
     mut key: AggregateKey,
     task: Task,
     end: &mut JobEnd,
-) -> Result<(), Halt> {
+) -> Result<(), Abort> {
     let instance = context.processor.instance();
     let started_at = Instant::now();
     // The throttle has admitted the job's first attempt.
@@ -130,7 +130,7 @@ async fn run_task(
         if instance.config.keeps_feed_order()
             && matches!(outcome, Outcome::Parked { reason, .. } if reason.is_own_problem())
         {
-            return Err(Halt::Superseded);
+            return Err(Abort::Superseded);
         }
         if !outcome.has_more_due() {
             end.deferred_retry = is_postponed.then_some(key);
@@ -167,7 +167,7 @@ async fn process_supervised(
     context: &Arc<JobContext>,
     permit: &Arc<Mutex<Permit>>,
     item: &WorkItem,
-) -> Result<Outcome, Halt> {
+) -> Result<Outcome, Abort> {
     loop {
         // A blocked task cannot be dropped, so it must not own the permit.
         let context = Arc::clone(context);
@@ -180,8 +180,8 @@ async fn process_supervised(
     }
 }
 
-async fn suspend(permit: &Weak<Mutex<Permit>>, instance: &Instance, delay: Duration) -> Result<(), Halt> {
-    let permit = permit.upgrade().ok_or(Halt::Shutdown)?;
+async fn suspend(permit: &Weak<Mutex<Permit>>, instance: &Instance, delay: Duration) -> Result<(), Abort> {
+    let permit = permit.upgrade().ok_or(Abort::Shutdown)?;
     permit.lock().await.suspend(instance.sleep(delay)).await
 }
 
@@ -190,7 +190,7 @@ async fn process_until_committed(
     context: &JobContext,
     permit: &Weak<Mutex<Permit>>,
     item: &WorkItem,
-) -> Result<Outcome, Halt> {
+) -> Result<Outcome, Abort> {
     let JobContext { processor, resources: Resources { throttle, .. } } = context;
     let instance = processor.instance();
     let mut retry = Retry::new(instance).with_disconnect_probe();
@@ -218,7 +218,7 @@ async fn process_until_committed(
                 }
                 suspend(permit, instance, delay).await?;
             }
-            Err(halt) => break Err(halt),
+            Err(abort) => break Err(abort),
         }
     };
     admission.leave(result.as_ref().ok()).await;

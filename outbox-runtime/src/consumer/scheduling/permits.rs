@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::consumer::base::types::Halt;
+use crate::consumer::base::types::Abort;
 
 pub(crate) struct Permits {
     semaphore: Arc<Semaphore>,
@@ -67,7 +67,7 @@ pub(crate) struct Permit {
 
 impl Permit {
     /// Releases the permit, waits for `delay` and acquires a permit again.
-    pub(crate) async fn suspend(&mut self, delay: impl Future<Output = Result<(), Halt>>) -> Result<(), Halt> {
+    pub(crate) async fn suspend(&mut self, delay: impl Future<Output = Result<(), Abort>>) -> Result<(), Abort> {
         let _suspended = Arc::clone(&self.permits.suspended);
         self.held = None;
         self.permits.released.notify_one();
@@ -75,7 +75,7 @@ impl Permit {
             delay.await?;
             Ok(Arc::clone(&self.permits.semaphore).acquire_owned().await.ok())
         };
-        self.held = self.abandoned.run_until_cancelled(resuming).await.unwrap_or(Err(Halt::Abandoned))?;
+        self.held = self.abandoned.run_until_cancelled(resuming).await.unwrap_or(Err(Abort::Abandoned))?;
         Ok(())
     }
 }

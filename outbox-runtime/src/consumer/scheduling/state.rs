@@ -18,7 +18,7 @@ use crate::{
         base::{
             config::Config,
             memory::MemoryBudget,
-            types::{AggregateKey, Halt},
+            types::{AggregateKey, Abort},
         },
         delivery::batching::BatchLimits,
         instance::retry::UNRESPONSIVE_AFTER,
@@ -102,7 +102,7 @@ pub(crate) struct JobEnd {
     pub(crate) deferred_retry: Option<AggregateKey>,
     /// Whether the job has scheduled or completed a retry, so that another one may be due before the next poll.
     pub(crate) needs_poll: bool,
-    pub(crate) halt: Option<Halt>,
+    pub(crate) abort: Option<Abort>,
 }
 
 /// The result of [`Command::Poll`].
@@ -306,8 +306,8 @@ impl<'a> LoopState<'a> {
             }
             self.scheduler.finish(batch, end.is_blocked);
         }
-        match end.halt {
-            Some(Halt::Shutdown | Halt::Superseded | Halt::Fatal(_)) => self.end_turn(now),
+        match end.abort {
+            Some(Abort::Shutdown | Abort::Superseded | Abort::Fatal(_)) => self.end_turn(now),
             None if self.phase == Phase::Stalled => self.resume(),
             _ => {}
         }

@@ -13,7 +13,7 @@ use crate::{
         base::{
             error::ConsumerError,
             probe::{Faults, Intervention, Observations},
-            types::{Halt, Interest, Outcome, PriorAttempt, WorkItem},
+            types::{Abort, Interest, Outcome, PriorAttempt, WorkItem},
         },
         delivery::{erasure::scrub, processor::Processor},
         history::{catch_up, logs::Logs},
@@ -25,7 +25,7 @@ use crate::{
             rebuild::{self, RebuildError},
             turns::{Findings, Lifecycle, Role, TurnState},
         },
-        projection::{progress::find_unhandled, stop::Upkeep},
+        projection::{progress::find_unhandled, halt::Upkeep},
         scheduling::{filtering, reader::Reader, unhandled::is_filtered},
     },
     db::StoreError,
@@ -39,8 +39,8 @@ use crate::{
 pub(crate) enum Mode {
     Waiting,
     Paused,
-    /// Only retries, because the projection had stopped when the turn began.
-    Stopped,
+    /// Only retries, because the projection had halted when the turn began.
+    Halted,
     CatchingUp,
     Live,
 }
@@ -93,7 +93,7 @@ impl Stepper {
         let mut lifecycle = Lifecycle::new(&processor);
         let record = match lifecycle.start(feed).await {
             Ok(entry) => entry.record,
-            Err(Halt::Fatal(error)) => return Err(error),
+            Err(Abort::Fatal(error)) => return Err(error),
             // Only a shutdown ends the startup otherwise.
             Err(_) => return Err(ConsumerError::SourceClosed),
         };
@@ -159,8 +159,8 @@ impl Stepper {
                 }
                 Mode::Live
             }
-            Role::Wait(_) if status.current().stopped_at.is_none() => Mode::Waiting,
-            Role::Wait(_) | Role::Retry(..) => Mode::Stopped,
+            Role::Wait(_) if status.current().halted_at.is_none() => Mode::Waiting,
+            Role::Wait(_) | Role::Retry(..) => Mode::Halted,
         };
         self.record = store.registry.load(db).await?.record;
         instance.begin_turn(&self.record, self.mode != Mode::Live || feed.is_some());
@@ -226,7 +226,7 @@ impl Stepper {
                     stepping::expire_calls(db, name).await?;
                     PriorAttempt::None
                 }
-                (Err(Halt::Fatal(error)), _) => return Err(error.into()),
+                (Err(Abort::Fatal(error)), _) => return Err(error.into()),
                 _ => return Err("another instance or transaction is using its inbox; stop that first".into()),
             };
         };

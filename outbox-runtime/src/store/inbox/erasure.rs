@@ -44,7 +44,7 @@ pub struct Omission {
 pub enum ErasureState {
     /// The [`Erased`] event has not arrived.
     NotReceived,
-    /// The [`Erased`] event is parked, or a stopped or rebuilt projection has yet to reach it.
+    /// The [`Erased`] event is parked, or a halted or rebuilt projection has yet to reach it.
     Parked,
     /// An operator has skipped, discarded or dismissed the [`Erased`] event.
     Skipped,

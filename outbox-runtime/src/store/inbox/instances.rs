@@ -54,7 +54,7 @@ pub enum ConsumerState {
     Rebuilding,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
-    /// It needs a start, a table, a newer release or events that its logs lack, or its projection has stopped at an
+    /// It needs a start, a table, a newer release or events that its logs lack, or its projection has halted at an
     /// event. It logs the reason.
     Waiting,
     /// It is starting, or cannot use its database or source. See

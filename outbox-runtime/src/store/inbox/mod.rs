@@ -24,7 +24,7 @@ pub(crate) mod saga_buffer;
 pub(crate) mod sagas;
 mod scope;
 pub(crate) mod states;
-pub(crate) mod stops;
+pub(crate) mod halts;
 pub(crate) mod tables;
 
 use std::time::Duration;

@@ -61,7 +61,7 @@ pub enum ConsumerProgress {
     },
     /// The projection applies no further event until this one succeeds or is [repaired](crate::admin::repair).
     #[non_exhaustive]
-    Stopped {
+    Halted {
         /// The event's ID.
         event_id: Uuid,
         /// Why the event is parked.
@@ -101,8 +101,8 @@ impl fmt::Display for ConsumerProgress {
                 write!(f, "catching up: {read} of {total} events")?;
                 remaining.map_or(Ok(()), |time| write!(f, ", about {} left", humantime::format_duration(time)))
             }
-            Self::Stopped { event_id, reason, .. } => {
-                write!(f, "stopped at event {event_id}, which is parked as `{}`", reason.as_str())
+            Self::Halted { event_id, reason, .. } => {
+                write!(f, "halted at event {event_id}, which is parked as `{}`", reason.as_str())
             }
             Self::Live { lag: None } => f.write_str("live"),
             Self::Live { lag: Some(lag) } => {

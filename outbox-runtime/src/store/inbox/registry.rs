@@ -75,7 +75,7 @@ impl Entry {
         self.leased_until.is_some_and(|until| until + ROLL_CALL < self.now)
     }
 
-    /// Returns the progress, apart from a [stop](super::stops).
+    /// Returns the progress, apart from a [halt](super::halts).
     pub(crate) fn progress(&self) -> ConsumerProgress {
         let lag = self.applied_until.map(|time| (self.now - time).to_std().unwrap_or_default());
         self.record.progress(self.is_leased() && !self.is_paused, lag)

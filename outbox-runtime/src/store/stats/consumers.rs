@@ -15,7 +15,7 @@ use crate::{
         instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, ROLL_CALL},
         record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
-        stops,
+        halts,
     },
 };
 
@@ -161,9 +161,9 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
     }
     for entry in &entries {
         if let Some(consumer) = consumers.get_mut(&entry.name)
-            && let Some(stop) = stops::find(db, entry).await?
+            && let Some(halt) = halts::find(db, entry).await?
         {
-            consumer.progress = stop.progress();
+            consumer.progress = halt.progress();
         }
     }
     Ok(consumers.into_values().collect())

@@ -128,7 +128,7 @@ impl TestService {
     /// # Errors
     ///
     /// Returns [`TestError::Problems`] if an unexpected [problem](crate::testing::ProblemKind) remains, such as a
-    /// failing or quarantined event, a stopped projection or a stuck saga. Returns [`TestError::Cycle`] if one event
+    /// failing or quarantined event, a halted projection or a stuck saga. Returns [`TestError::Cycle`] if one event
     /// leads to more than 1,000 repetitions of a cycle while no time passes, or to 100 successive timers whose due
     /// times stand still or only follow real time.
     #[doc(alias("drain", "flush"))]

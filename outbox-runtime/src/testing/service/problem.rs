@@ -24,8 +24,8 @@ pub enum ProblemKind {
     Quarantined,
     /// An event waits for a missing predecessor or a newer release, or conflicts with another event.
     Parked,
-    /// A projection has stopped at an event.
-    Stopped,
+    /// A projection has halted at an event.
+    Halted,
     /// A saga instance cannot continue.
     Stuck,
     /// A consumer or projection needs a start, a table or a log.
@@ -40,7 +40,7 @@ impl fmt::Display for Problem {
             ProblemKind::Failing => "is still failing",
             ProblemKind::Quarantined => "has quarantined an event",
             ProblemKind::Parked => "has parked an event",
-            ProblemKind::Stopped => "has stopped",
+            ProblemKind::Halted => "has halted",
             ProblemKind::Stuck => "is stuck",
             ProblemKind::Waiting => "is waiting",
             ProblemKind::NeedsRebuild => "needs a rebuild",

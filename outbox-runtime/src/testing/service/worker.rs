@@ -132,12 +132,12 @@ impl Worker {
         Ok(self.load_parked().await?)
     }
 
-    /// Begins the next turn if a stop or a catch-up has ended.
+    /// Begins the next turn if a halt or a catch-up has ended.
     pub(super) async fn update_turn(&mut self, recorder: &mut Recorder) -> Result<(), TestError> {
-        if self.stepper.mode() == Mode::Stopped && !self.has_stopped() {
+        if self.stepper.mode() == Mode::Halted && !self.has_halted() {
             Box::pin(self.begin_turn(recorder)).await?;
         }
-        if self.stepper.mode() == Mode::CatchingUp && self.history.is_empty() && !self.has_stopped() {
+        if self.stepper.mode() == Mode::CatchingUp && self.history.is_empty() && !self.has_halted() {
             Box::pin(self.stepper.finish_catch_up()).await?;
             Box::pin(self.begin_turn(recorder)).await?;
         }
@@ -147,10 +147,10 @@ impl Worker {
     fn candidates(&self, index: usize, reorders: bool) -> Vec<Candidate<'_>> {
         let config = &self.instance().config;
         match self.stepper.mode() {
-            _ if self.has_stopped() || (config.keeps_feed_order() && self.due_retries().next().is_some()) => Vec::new(),
+            _ if self.has_halted() || (config.keeps_feed_order() && self.due_retries().next().is_some()) => Vec::new(),
             Mode::Live => self.live.candidates(index, config, reorders),
             Mode::CatchingUp => self.history.candidates(index, config, reorders),
-            Mode::Waiting | Mode::Paused | Mode::Stopped => Vec::new(),
+            Mode::Waiting | Mode::Paused | Mode::Halted => Vec::new(),
         }
     }
 
@@ -294,7 +294,7 @@ impl Worker {
         Ok(())
     }
 
-    fn has_stopped(&self) -> bool {
+    fn has_halted(&self) -> bool {
         self.instance().config.keeps_feed_order() && self.parked.iter().any(|row| reason_of(row).is_own_problem())
     }
 
@@ -309,7 +309,7 @@ impl Worker {
         for row in &self.parked {
             let kind = match reason_of(row) {
                 ParkReason::BehindParked => continue,
-                _ if self.has_stopped() => ProblemKind::Stopped,
+                _ if self.has_halted() => ProblemKind::Halted,
                 ParkReason::Failing | ParkReason::Unavailable => ProblemKind::Failing,
                 ParkReason::Quarantined => ProblemKind::Quarantined,
                 ParkReason::Gap | ParkReason::NewerVersion | ParkReason::SequenceConflict => ProblemKind::Parked,

@@ -80,7 +80,7 @@ async fn ignoring_a_refused_append_does_not_commit_its_row(db: TestDb) {
     }
     place(&db).await;
     let projection = Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);
-    assert_problem(settle(&db, [projection]).await, "totals", ProblemKind::Stopped, "order.placed");
+    assert_problem(settle(&db, [projection]).await, "totals", ProblemKind::Halted, "order.placed");
     assert_eq!((db.rows("orders").await, db.rows("outbox_events").await), (1, 1));
 }
 

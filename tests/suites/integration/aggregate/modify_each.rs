@@ -80,7 +80,7 @@ fn rejected_keys(progress: &Progress<i64>) -> Vec<i64> {
     progress.rejections.iter().map(|rejection| rejection.key).collect()
 }
 
-fn stopped_at(error: &ModifyEachError<i64>) -> Option<i64> {
+fn halted_at(error: &ModifyEachError<i64>) -> Option<i64> {
     let ModifyEachError::Stopped { progress, .. } = error else { panic!("{error:?}") };
     assert_eq!(progress.rejected, 0);
     progress.last_key
@@ -160,13 +160,13 @@ async fn stored_key_commits_with_its_page(db: TestDb) {
         error.to_string(),
         "`modify_each` on aggregate `tally` stopped; if `before_commit` stores the key, read it again before resuming"
     );
-    assert_eq!((stopped_at(&error), stored_key(&db).await), (Some(2), 2));
+    assert_eq!((halted_at(&error), stored_key(&db).await), (Some(2), 2));
     assert_eq!(totals(&db).await, [1, 1, 0, 0, 0]);
 
     let resume = || raise_all(&db).resume_after(Some(2)).before_commit(store_key);
     assert_eq!(resume().await.unwrap().accepted, 3);
     // A second replica has read the same key.
-    assert_eq!(stopped_at(&resume().await.unwrap_err()), Some(2));
+    assert_eq!(halted_at(&resume().await.unwrap_err()), Some(2));
     assert_eq!(totals(&db).await, [1; 5]);
     assert_eq!(db.stored("tallies").await, [5; 4]);
 
@@ -181,7 +181,7 @@ async fn unknown_commit_stops_the_call(db: TestDb) {
     let _fault = arm(FaultPoint::AfterCommit, Fault::Error, 1);
     let error = raise_all(&db).before_commit(store_key).await.unwrap_err();
     assert!(matches!(find_cause::<TxError>(&error), Some(TxError::Commit(_))), "{error:?}");
-    assert_eq!((stopped_at(&error), stored_key(&db).await), (None, 2));
+    assert_eq!((halted_at(&error), stored_key(&db).await), (None, 2));
     assert_eq!(totals(&db).await, [1, 1, 0]);
 }
 
@@ -281,14 +281,14 @@ async fn entity_hook_rejects_its_row(db: TestDb) {
 async fn failure_of_the_database_rejects_no_row(db: TestDb) {
     insert_tallies(&db, 3).await;
     db.run("ALTER TABLE outbox_sequences RENAME TO misplaced").await;
-    assert_eq!(stopped_at(&raise_all(&db).before_commit(store_key).await.unwrap_err()), None);
+    assert_eq!(halted_at(&raise_all(&db).before_commit(store_key).await.unwrap_err()), None);
     assert_eq!(stored_key(&db).await, 0);
 
     let closed = db.connect().await;
     closed.close_by_ref().await.unwrap();
     let call = Tally::modify_each(&closed, tally::Entity::find(), Tally::pay).resume_after(Some(1));
     let error = call.await.unwrap_err();
-    assert_eq!(stopped_at(&error), Some(1));
+    assert_eq!(halted_at(&error), Some(1));
     assert!(error.to_string().ends_with("continue with `resume_after(Some(1))`"), "{error}");
 }
 
@@ -358,7 +358,7 @@ async fn page_in_which_every_row_fails_stops_the_call_unless_it_is_small(db: Tes
     db.run(&format!("INSERT INTO tallies VALUES {}", rows.join(", "))).await;
     create_checkpoint(&db).await;
     let error = raise_all(&db).page_size(10).before_commit(store_key).await.unwrap_err();
-    assert_eq!((stopped_at(&error), stored_key(&db).await), (None, 0));
+    assert_eq!((halted_at(&error), stored_key(&db).await), (None, 0));
     let progress = raise_all(&db).page_size(9).before_commit(store_key).await.unwrap();
     assert_eq!((progress.rejected, stored_key(&db).await), (12, 12));
 }

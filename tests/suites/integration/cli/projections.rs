@@ -1,4 +1,4 @@
-//! Reports about projections that are stopped, lagging or waiting, and the remedies that they suggest.
+//! Reports about projections that are halted, lagging or waiting, and the remedies that they suggest.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -27,14 +27,14 @@ async fn decline(_: Ordered, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
     Err(permanent("declined"))
 }
 
-/// Starts `totals` and stops it at an order, behind which user 2 joins. Returns the instance and the order's event ID.
-pub async fn stop_totals(db: &TestDb) -> (Consumer, String) {
+/// Starts `totals` and halts it at an order, behind which user 2 joins. Returns the instance and the order's event ID.
+pub async fn halt_totals(db: &TestDb) -> (Consumer, String) {
     create_model(db).await;
     let projection = start(db, totals_then::<Ordered>(db, decline)).await;
     join(db, 1..=1).await;
     until_live(db).await;
     order(db, 1..=1).await;
-    let id = until(&mut projection.status(), |status| status.stopped_at.is_some()).await.stopped_at.unwrap();
+    let id = until(&mut projection.status(), |status| status.halted_at.is_some()).await.halted_at.unwrap();
     join(db, 2..=2).await;
     until_health(db, |health| health.state == ConsumerState::Waiting).await;
     (projection, id.to_string())
@@ -57,12 +57,12 @@ async fn finding(db: &TestDb, text: &str) -> Option<Finding> {
     findings.into_iter().find(|finding| finding.found.contains(text))
 }
 
-/// Stops `totals`, skips the event as a verification suggests, and returns the next verification's report.
+/// Halts `totals`, skips the event as a verification suggests, and returns the next verification's report.
 async fn skip_as_suggested(db: &TestDb) -> String {
-    let (projection, _) = Box::pin(stop_totals(db)).await;
-    let stopped = verify(db, "").await;
-    assert_eq!(stopped.code, ExitCode::from(5), "{stopped:?}");
-    follow(db, &stopped.stdout, "quarantine skip").await;
+    let (projection, _) = Box::pin(halt_totals(db)).await;
+    let halted = verify(db, "").await;
+    assert_eq!(halted.code, ExitCode::from(5), "{halted:?}");
+    follow(db, &halted.stdout, "quarantine skip").await;
     until_live(db).await;
     projection.stop().await.unwrap();
     let skipped = verify(db, "").await;
@@ -71,26 +71,26 @@ async fn skip_as_suggested(db: &TestDb) -> String {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn every_report_names_the_event_at_which_a_projection_is_stopped(db: TestDb) {
-    let (projection, id) = Box::pin(stop_totals(&db)).await;
+async fn every_report_names_the_event_at_which_a_projection_is_halted(db: TestDb) {
+    let (projection, id) = Box::pin(halt_totals(&db)).await;
     age(&db, "outbox_events", "recorded_at", 1, "1 = 1").await;
     for command in [&["status"][..], &["consumers", "list"], &["doctor"]] {
         let text = outbox(&db, command).await.stdout;
-        assert!(text.contains(&format!("stopped at event {id}")), "{text}");
+        assert!(text.contains(&format!("halted at event {id}")), "{text}");
         assert!(follow(&db, &text, "quarantine show").await.contains("declined"));
         for wrong in ["is not running", "subscriptions remove", "add instances", "concurrency"] {
             assert!(!text.contains(wrong), "{text}");
         }
     }
-    assert_eq!(finding(&db, "stopped at event").await.unwrap().severity, Severity::Problem);
+    assert_eq!(finding(&db, "halted at event").await.unwrap().severity, Severity::Problem);
     let list = outbox_ok(&db, &["consumers", "list", "--json"]).await.json();
     let status = outbox_ok(&db, &["status", "--json"]).await.json();
     for progress in [&list[0]["progress"], &status["consumers"][0]["progress"]] {
         let found = json!([progress["state"], progress["event_id"], progress["reason"]]);
-        assert_eq!(found, json!(["stopped", id, "quarantined"]));
+        assert_eq!(found, json!(["halted", id, "quarantined"]));
     }
     let gauges = sampled_gauges(&db).await;
-    assert!(gauges[&format!("outbox_projection_stopped_seconds{{consumer=totals,event_id={id}}}")] > 0.0);
+    assert!(gauges[&format!("outbox_projection_halted_seconds{{consumer=totals,event_id={id}}}")] > 0.0);
     assert!(gauges["outbox_projection_lag_seconds{consumer=totals}"].is_nan());
     projection.stop().await.unwrap();
 }

@@ -207,7 +207,7 @@ impl Pipeline {
                 assert_eq!(BTreeSet::from_iter(report.skipped), self.repaired(Repair::Skip));
                 assert_eq!(BTreeSet::from_iter(report.replaced), self.repaired(Repair::Replace));
             }
-            (Err(RebuildError::Stopped { event_id, .. }), Some(failing)) => assert_eq!(event_id, failing),
+            (Err(RebuildError::Halted { event_id, .. }), Some(failing)) => assert_eq!(event_id, failing),
             (result, failing) => panic!("the rebuild returned {result:?}, and the failing event is {failing:?}"),
         }
     }
@@ -224,14 +224,14 @@ impl Pipeline {
         }
     }
 
-    /// Waits until the feed has every event, and the projection has reached its end or has visibly stopped.
+    /// Waits until the feed has every event, and the projection has reached its end or has visibly halted.
     async fn converge(&self) {
         let deadline = Instant::now() + TIMEOUT;
         let expected = self.reference.rows(self.reference.applied);
-        let stop = self.next_event().filter(|_| !self.reference.running.is_empty());
+        let halt = self.next_event().filter(|_| !self.reference.running.is_empty());
         loop {
-            let is_settled = match stop {
-                Some(event_id) => journal::is_stopped_at(&self.db, event_id).await,
+            let is_settled = match halt {
+                Some(event_id) => journal::is_halted_at(&self.db, event_id).await,
                 None => true,
             };
             let rows = journal::rows(&self.db).await;
@@ -239,7 +239,7 @@ impl Pipeline {
             if is_settled && rows == expected && self.db.rows("outbox_pending").await == 0 {
                 return;
             }
-            assert!(Instant::now() < deadline, "expected {expected:?} and a stop at {stop:?}, got {rows:?}");
+            assert!(Instant::now() < deadline, "expected {expected:?} and a halt at {halt:?}, got {rows:?}");
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -47,7 +47,7 @@ pub enum Step {
     Rollback,
     Start(Release),
     Stop(Release),
-    /// Repairs the event that stops the projection. Also fixes the handler, unless the event is skipped.
+    /// Repairs the event that halts the projection. Also fixes the handler, unless the event is skipped.
     Repair(Repair),
     /// Rebuilds with the newest release that was ever started.
     Rebuild,

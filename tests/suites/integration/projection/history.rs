@@ -142,13 +142,13 @@ async fn assert_protected_until_read(db: &TestDb) {
 async fn abandoned_catch_up_protects_the_log(db: TestDb) {
     seed_old_log(&db).await;
     let instance = start(&db, failing(&db)).await;
-    until_stopped(&db, 2, Reason::Failing).await;
+    until_halted(&db, 2, Reason::Failing).await;
     within(instance.stop()).await.unwrap();
     assert_protected_until_read(&db).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn stopped_rebuild_protects_the_log_unlike_a_finished_or_refused_one(db: TestDb) {
+async fn halted_rebuild_protects_the_log_unlike_a_finished_or_refused_one(db: TestDb) {
     seed_old_log(&db).await;
     catch_up(&db, journal(&db)).await;
     within(journal(&db).rebuild()).await.unwrap();
@@ -157,7 +157,7 @@ async fn stopped_rebuild_protects_the_log_unlike_a_finished_or_refused_one(db: T
     assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
     assert_eq!(db.count(PROTECTIONS).await, 0);
     let result = within(failing(&db).rebuild()).await;
-    assert!(matches!(result, Err(RebuildError::Stopped { .. })), "{result:?}");
+    assert!(matches!(result, Err(RebuildError::Halted { .. })), "{result:?}");
     assert_protected_until_read(&db).await;
 }
 

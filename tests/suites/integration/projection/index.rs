@@ -27,7 +27,7 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
 use tokio::sync::watch;
 
-use super::journal::{concurrency, repair_event, until_current, until_stopped};
+use super::journal::{concurrency, repair_event, until_current, until_halted};
 
 type Writes = Vec<IndexWrite<i64, String>>;
 
@@ -197,7 +197,7 @@ async fn outage_is_reported_and_quarantines_nothing(db: TestDb) {
     let search = Search::new(Mode::Down);
     let instance = start(&db, search.projection(&db.conn).retries(fast_retries().max_attempts(1))).await;
     search.until_calls(5).await;
-    until_stopped(&db, 1, Reason::Unavailable).await;
+    until_halted(&db, 1, Reason::Unavailable).await;
     let advice = outbox(&db, &["doctor"]).await.stdout;
     assert!(advice.contains("restore the dependency") && !advice.contains("rebuild"), "{advice}");
     erase(&db, 1).await;
@@ -228,7 +228,7 @@ async fn timeout_is_an_outage(db: TestDb) {
     join(&db, 1..=1).await;
     let search = Search::new(Mode::Hanging);
     let _instance = start(&db, search.projection(&db.conn).handler_timeout(Duration::from_millis(500))).await;
-    until_stopped(&db, 1, Reason::Unavailable).await;
+    until_halted(&db, 1, Reason::Unavailable).await;
     search.set_mode(Mode::Up);
     search.assert_equals_table(&db).await;
 }
@@ -255,7 +255,7 @@ async fn rejected_document_quarantines_only_its_event(db: TestDb) {
     join(&db, 1..=60).await;
     let search = Search::new(Mode::Up);
     let _instance = start(&db, search.projection(&db.conn)).await;
-    let event = until_stopped(&db, 50, Reason::Quarantined).await;
+    let event = until_halted(&db, 50, Reason::Quarantined).await;
     assert_eq!(search.names().len(), 49);
     db.run("UPDATE people SET name = 'Ada' WHERE id = 50").await;
     repair_event(&db, event, Change::Retry).await;
@@ -401,7 +401,7 @@ async fn backlog_of_an_outage_uses_full_batches(db: TestDb) {
     join(&db, 1..=800).await;
     let search = Search::new(Mode::Down);
     let _instance = start(&db, search.projection(&db.conn)).await;
-    until_stopped(&db, 1, Reason::Unavailable).await;
+    until_halted(&db, 1, Reason::Unavailable).await;
     search.set_mode(Mode::Slow(Duration::from_millis(300)));
     let failed_calls = search.call_sizes().len();
     search.assert_equals_table(&db).await;
@@ -440,7 +440,7 @@ async fn erasure_deletes_a_rejected_document_and_writes_the_others(db: TestDb) {
     let marker = "SELECT CAST(event_id AS char(36)) FROM outbox_events WHERE event_type = 'outbox.erased'";
     let event = db.texts(marker).await.remove(0);
     until_progress(&db, |now| match now {
-        ConsumerProgress::Stopped { event_id, reason: Reason::Quarantined, .. } => event_id.to_string() == event,
+        ConsumerProgress::Halted { event_id, reason: Reason::Quarantined, .. } => event_id.to_string() == event,
         _ => false,
     })
     .await;

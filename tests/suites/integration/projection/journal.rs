@@ -46,12 +46,12 @@ pub async fn event_of(db: &TestDb, id: i64) -> Uuid {
     db.texts(&format!("SELECT CAST(event_id AS char(36)) FROM {events}")).await[0].parse().unwrap()
 }
 
-/// Waits until a projection is stopped at the first event with this aggregate ID, and returns the event's ID.
-pub async fn until_stopped(db: &TestDb, id: i64, expected: Reason) -> Uuid {
+/// Waits until a projection is halted at the first event with this aggregate ID, and returns the event's ID.
+pub async fn until_halted(db: &TestDb, id: i64, expected: Reason) -> Uuid {
     let event = event_of(db, id).await;
     let progress =
-        until_progress(db, |now| matches!(now, ConsumerProgress::Stopped { event_id, .. } if *event_id == event)).await;
-    assert!(matches!(&progress, ConsumerProgress::Stopped { reason, .. } if *reason == expected), "{progress}");
+        until_progress(db, |now| matches!(now, ConsumerProgress::Halted { event_id, .. } if *event_id == event)).await;
+    assert!(matches!(&progress, ConsumerProgress::Halted { reason, .. } if *reason == expected), "{progress}");
     event
 }
 

@@ -12,5 +12,5 @@ mod progress;
 mod rebuild;
 pub mod repairs;
 mod starts;
-mod stopping;
+mod halting;
 mod tables;

@@ -184,7 +184,7 @@ async fn rebuild_whose_handler_fails_on_old_events_names_the_first(db: TestDb) {
     let result = within(Box::pin(projection().rebuild())).await;
     assert_eq!((db.rows("journal").await, live.len()), (20, 220));
     let error = result.unwrap_err();
-    assert!(matches!(error, RebuildError::Stopped { event_id, .. } if event_id == failing[0]), "{error:?}");
+    assert!(matches!(error, RebuildError::Halted { event_id, .. } if event_id == failing[0]), "{error:?}");
     assert!(error.to_string().contains(&failing[0].to_string()), "{error}");
     assert!(!Projection::is_caught_up(&db.conn, NAME, HOUR).await.unwrap());
 

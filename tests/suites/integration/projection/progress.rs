@@ -69,7 +69,7 @@ async fn gap_holds_back_the_progress_but_not_later_events(db: TestDb) {
     assert_stays_behind(&db).await;
     assert_eq!(applied(&db).await, "2");
     let status = *instance.status().borrow();
-    assert!(status.stopped_at.is_none() && !status.caught_up, "{status:?}");
+    assert!(status.halted_at.is_none() && !status.caught_up, "{status:?}");
 
     let missing = event_of(&db, 1).await;
     db.run(&format!("INSERT INTO outbox_pending (lane, event_id) VALUES (0, '{missing}')")).await;

@@ -122,7 +122,7 @@ async fn instance_finishes_an_aborted_rebuild(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn event_that_times_out_stops_a_rebuild_and_the_next_one_applies_it(db: TestDb) {
+async fn event_that_times_out_halts_a_rebuild_and_the_next_one_applies_it(db: TestDb) {
     seed(&db, 1).await;
     catch_up(&db, totals(&db.conn)).await;
     let hanging = Projection::builder(db.conn.clone(), "totals")
@@ -130,7 +130,7 @@ async fn event_that_times_out_stops_a_rebuild_and_the_next_one_applies_it(db: Te
         .handler_timeout(Duration::from_millis(100))
         .on(async |_: Activity, _: Delivery, _: &Tx| pending().await);
     let error = within(hanging.rebuild()).await.unwrap_err();
-    assert!(matches!(error, RebuildError::Stopped { .. }), "{error:?}");
+    assert!(matches!(error, RebuildError::Halted { .. }), "{error:?}");
     assert!(last_errors(&db.conn, "1").await.concat().contains("`handler_timeout`"));
     within(totals(&db.conn).rebuild()).await.unwrap();
     assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((1, 1), 0));

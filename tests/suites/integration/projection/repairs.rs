@@ -1,4 +1,4 @@
-//! Repairs and erasures, in a stopped projection and in its rebuilds.
+//! Repairs and erasures, in a halted projection and in its rebuilds.
 
 use std::time::Duration;
 
@@ -65,9 +65,9 @@ async fn skip_and_replace(db: &TestDb) -> (Uuid, Uuid) {
     house_renters(db).await;
     let strict = streets(db, |street| matches!(street, "Ash" | "Birch").then(|| permanent("unknown street")));
     let instance = start(db, strict).await;
-    let skipped = until_stopped(db, 1, Reason::Quarantined).await;
+    let skipped = until_halted(db, 1, Reason::Quarantined).await;
     repair_event(db, skipped, Change::Skip).await;
-    let replaced = until_stopped(db, 2, Reason::Quarantined).await;
+    let replaced = until_halted(db, 2, Reason::Quarantined).await;
     // The first replacement fails too, so only the latest one may be repeated.
     repair_event(db, replaced, replace(&Housed { street: "Ash".into() })).await;
     db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
@@ -125,17 +125,17 @@ async fn repeated_replacement_restores_no_erased_data(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn running_instance_finishes_a_stopped_rebuild_after_the_repair(db: TestDb) {
+async fn running_instance_finishes_a_halted_rebuild_after_the_repair(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=3).await;
     let instance = start(&db, journal(&db)).await;
     caught_up(&instance).await;
     let result = within(failing_with(&db, || permanent("injected failure")).rebuild()).await;
-    let event = until_stopped(&db, 2, Reason::Quarantined).await;
-    assert!(matches!(result, Err(RebuildError::Stopped { event_id, .. }) if event_id == event), "{result:?}");
+    let event = until_halted(&db, 2, Reason::Quarantined).await;
+    assert!(matches!(result, Err(RebuildError::Halted { event_id, .. }) if event_id == event), "{result:?}");
     assert!(result.unwrap_err().to_string().contains(&event.to_string()));
     join(&db, 4..=4).await;
-    until(&mut instance.status(), |status| status.stopped_at == Some(event)).await;
+    until(&mut instance.status(), |status| status.halted_at == Some(event)).await;
     assert_eq!(applied(&db).await, "1");
 
     repair_event(&db, event, Change::Retry).await;
@@ -144,12 +144,12 @@ async fn running_instance_finishes_a_stopped_rebuild_after_the_repair(db: TestDb
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn stopped_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
+async fn halted_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
     house_renters(&db).await;
     // An I/O error is not caused by the content, so the erased event is not omitted.
     let broken = streets(&db, |street| (street != "Ash").then(|| std::io::Error::other("reset").into()));
     let instance = start(&db, broken).await;
-    let event = until_stopped(&db, 2, Reason::Failing).await;
+    let event = until_halted(&db, 2, Reason::Failing).await;
     let parked = async || repair::envelope(&db.conn, Target::Consumer("journal"), event).await.unwrap().unwrap();
     assert_eq!(parked().await.payload["street"], "Birch");
     erase(&db, "3").await;
@@ -173,7 +173,7 @@ async fn erasure_is_not_blocked_by_the_event_that_it_erases(db: TestDb) {
     house_renters(&db).await;
     let strict = streets(&db, |street| (!matches!(street, "Ash" | "Cedar")).then(|| permanent("unknown street")));
     let _instance = start(&db, strict).await;
-    let event = until_stopped(&db, 2, Reason::Quarantined).await;
+    let event = until_halted(&db, 2, Reason::Quarantined).await;
     erase(&db, "2").await;
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     until_current(&db).await;

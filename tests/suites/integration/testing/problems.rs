@@ -57,13 +57,13 @@ async fn quarantine_must_be_expected_by_every_call_until_it_is_repaired(kind: Ki
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn stopped_projection_continues_after_a_skip_that_its_rebuild_repeats(kind: Kind) {
+async fn halted_projection_continues_after_a_skip_that_its_rebuild_repeats(kind: Kind) {
     let db = database(kind).await;
     let app = deploy(&db, [report(&db).on(reject_second)]).await.unwrap();
     for id in 1..=3 {
         open(&db, id).await;
     }
-    let trace = assert_problem(app.settle().await, "report", ProblemKind::Stopped, "invalid total");
+    let trace = assert_problem(app.settle().await, "report", ProblemKind::Halted, "invalid total");
     app.expect_problem("report").settle().await.unwrap();
     assert_eq!(notes(&db).await, ["1"]);
     repair_last(&db, &trace, Change::Skip).await;
@@ -73,12 +73,12 @@ async fn stopped_projection_continues_after_a_skip_that_its_rebuild_repeats(kind
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn child_before_its_parent_stops_a_projection_until_a_retry_succeeds(db: TestDb) {
+async fn child_before_its_parent_halts_a_projection_until_a_retry_succeeds(db: TestDb) {
     create_model(&db).await;
     order(&db, 1..=1).await;
     join(&db, 1..=1).await;
     let app = deploy(&db, [totals_then(&db, require_user)]).await.unwrap();
-    assert_problem(app.settle().await, "totals", ProblemKind::Stopped, "buy.ordered (buy 1)");
+    assert_problem(app.settle().await, "totals", ProblemKind::Halted, "buy.ordered (buy 1)");
     assert_eq!(model(&db).await, (0, 0));
     db.run("INSERT INTO totals VALUES (1, 0)").await;
     app.advance(HOUR).await.unwrap();

@@ -82,7 +82,7 @@ async fn only_the_additional_copy_of_a_row_is_reported(kind: Kind) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn stopped_rebuild_fails_the_check_although_the_rows_are_equal(kind: Kind) {
+async fn halted_rebuild_fails_the_check_although_the_rows_are_equal(kind: Kind) {
     let db = database(kind).await;
     let projection = report(&db).on(async |_: Opened, delivery: Delivery, _: &Tx| {
         anyhow::ensure!(now() < delivery.occurred_at() + 365 * DAY, "the event is too old");

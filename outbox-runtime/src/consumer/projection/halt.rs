@@ -1,6 +1,6 @@
-//! Retries the parked event at which a projection has stopped.
+//! Retries the parked event at which a projection has halted.
 //!
-//! A stopped projection reads no source and holds no lease. When the event is due, an instance claims the lease for one
+//! A halted projection reads no source and holds no lease. When the event is due, an instance claims the lease for one
 //! attempt, and keeps it only if that succeeds. Each instance also gets one immediate attempt, so in a rollout the
 //! release that can apply the event takes over.
 
@@ -15,7 +15,7 @@ use crate::{
     db::{StoreError, Tx, read_committed},
     event::Envelope,
     store::{
-        inbox::{parse_key, stops::Stop},
+        inbox::{parse_key, halts::Halt},
         outbox::{feed::BatchId, history, feed_writer::FeedWriter},
         quarantined::Reason,
     },
@@ -25,7 +25,7 @@ use crate::{
 const ERASURE_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_BATCHES: usize = 16;
 
-/// The work on the log that must continue during a stop.
+/// The work on the log that must continue during a halt.
 #[derive(Default)]
 pub(crate) struct Upkeep {
     feed_writer: FeedWriter,
@@ -39,13 +39,13 @@ impl Upkeep {
         &mut self,
         instance: &Instance,
         log: &DatabaseConnection,
-        stop: &Stop,
+        halt: &Halt,
     ) -> Result<(), StoreError> {
-        if self.searched.is_none_or(|(id, at)| id != stop.event_id || at.elapsed() >= ERASURE_INTERVAL) {
-            self.searched = Some((stop.event_id, Instant::now()));
-            apply_erasures(instance, log, stop).await?;
+        if self.searched.is_none_or(|(id, at)| id != halt.event_id || at.elapsed() >= ERASURE_INTERVAL) {
+            self.searched = Some((halt.event_id, Instant::now()));
+            apply_erasures(instance, log, halt).await?;
         }
-        // The projection may be the feed's only reader. Its stop must not look like a failure to publish.
+        // The projection may be the feed's only reader. Its halt must not look like a failure to publish.
         for _ in 0..MAX_BATCHES {
             let poll = self.feed_writer.poll(log, self.last_batch, true).await?;
             self.last_batch = poll.last.id;
@@ -58,28 +58,28 @@ impl Upkeep {
 }
 
 /// Returns how long this instance must wait to attempt the event, or `None` if the event needs a repair.
-pub(crate) fn next_attempt(instance: &Instance, stop: &Stop) -> Option<Duration> {
-    let needs_upgrade = instance.last_failed().filter(|(id, _)| *id == stop.event_id).map(|(_, needs)| needs);
-    match (&stop.reason, needs_upgrade) {
+pub(crate) fn next_attempt(instance: &Instance, halt: &Halt) -> Option<Duration> {
+    let needs_upgrade = instance.last_failed().filter(|(id, _)| *id == halt.event_id).map(|(_, needs)| needs);
+    match (&halt.reason, needs_upgrade) {
         // An older release may have taken the retry of an event that has failed here, and set its own long delay.
         (Reason::Failing, None) | (Reason::NewerVersion, None | Some(false)) => Some(Duration::ZERO),
-        _ => stop.due_in,
+        _ => halt.due_in,
     }
 }
 
-/// Clears the inbox's copies if the event's aggregate has been erased. The marker would not arrive until the stop ends,
+/// Clears the inbox's copies if the event's aggregate has been erased. The marker would not arrive until the halt ends,
 /// and may be what ends it: the event becomes due if it can now be omitted.
 ///
 /// The marker's handler still runs at its place in the feed.
 pub(crate) async fn apply_erasures(
     instance: &Instance,
     log: &DatabaseConnection,
-    stop: &Stop,
+    halt: &Halt,
 ) -> Result<(), StoreError> {
-    let key = parse_key("consumer_parked", &stop.ordering_key)?;
-    for marker in history::erasures_after(log, key, stop.aggregate_sequence).await? {
+    let key = parse_key("consumer_parked", &halt.ordering_key)?;
+    for marker in history::erasures_after(log, key, halt.aggregate_sequence).await? {
         let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
-        if let Err(error) = Box::pin(apply_erasure(instance, &tx, stop, &marker)).await {
+        if let Err(error) = Box::pin(apply_erasure(instance, &tx, halt, &marker)).await {
             tx.abort().await;
             return Err(error);
         }
@@ -88,10 +88,10 @@ pub(crate) async fn apply_erasures(
     Ok(())
 }
 
-async fn apply_erasure(instance: &Instance, tx: &Tx, stop: &Stop, marker: &Envelope) -> Result<(), StoreError> {
+async fn apply_erasure(instance: &Instance, tx: &Tx, halt: &Halt, marker: &Envelope) -> Result<(), StoreError> {
     let store = &instance.store;
     if !store.erasures.is_recorded(tx, marker).await? && store.registry.share_generation(tx).await?.is_some() {
-        store.positions.lock(tx, &stop.ordering_key).await?;
+        store.positions.lock(tx, &halt.ordering_key).await?;
         store.erasures.apply(tx, marker).await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A default projection stops at an event that it cannot apply, and other setups must opt out of that.
+//! A default projection halts at an event that it cannot apply, and other setups must opt out of that.
 
 use std::time::Duration;
 
@@ -36,17 +36,17 @@ async fn no_event_overtakes_a_failure_in_a_batch_or_after_a_takeover(db: TestDb)
         let instance = start(&db, failing(&db).batch_size(batch_size).retries(fast_retries().max_attempts(1))).await;
         // Retries continue beyond `max_attempts`.
         until(&mut instance.status(), |status| status.failures >= 3).await;
-        until_stopped(&db, 2, Reason::Failing).await;
+        until_halted(&db, 2, Reason::Failing).await;
         within(instance.stop()).await.unwrap();
         assert_eq!(applied(&db).await, "1");
         assert_eq!(db.rows("consumer_parked").await, 1);
     }
-    assert_eq!(catch_up(&db, journal(&db)).await.stopped_at, None);
+    assert_eq!(catch_up(&db, journal(&db)).await.halted_at, None);
     assert_eq!(applied(&db).await, "1 2 3 4 5");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn failure_of_a_batch_handler_stops_a_catch_up(db: TestDb) {
+async fn failure_of_a_batch_handler_halts_a_catch_up(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=5).await;
     publish_to_feed(&db).await;
@@ -58,8 +58,8 @@ async fn failure_of_a_batch_handler_stops_a_catch_up(db: TestDb) {
         Ok(())
     });
     let instance = start(&db, in_bulk).await;
-    let event = until_stopped(&db, 2, Reason::Failing).await;
-    assert!(!until(&mut instance.status(), |status| status.stopped_at == Some(event)).await.caught_up);
+    let event = until_halted(&db, 2, Reason::Failing).await;
+    assert!(!until(&mut instance.status(), |status| status.halted_at == Some(event)).await.caught_up);
     within(instance.stop()).await.unwrap();
     assert_eq!(applied(&db).await, "1");
     catch_up(&db, journal(&db)).await;
@@ -67,27 +67,27 @@ async fn failure_of_a_batch_handler_stops_a_catch_up(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn unavailable_dependency_stops_a_projection(db: TestDb) {
+async fn unavailable_dependency_halts_a_projection(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=3).await;
     let instance = start(&db, failing_with(&db, || unavailable("injected outage"))).await;
-    let event = until_stopped(&db, 2, Reason::Unavailable).await;
-    until(&mut instance.status(), |status| status.stopped_at == Some(event)).await;
+    let event = until_halted(&db, 2, Reason::Unavailable).await;
+    until(&mut instance.status(), |status| status.halted_at == Some(event)).await;
     within(instance.stop()).await.unwrap();
     catch_up(&db, journal(&db)).await;
     assert_eq!(applied(&db).await, "1 2 3");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn undecodable_events_stop_a_projection_until_they_are_replaced(db: TestDb) {
+async fn undecodable_events_halt_a_projection_until_they_are_replaced(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=4).await;
     db.run("UPDATE outbox_events SET payload = '{}' WHERE aggregate_id = '2'").await;
     db.run("UPDATE outbox_events SET schema_version = 2 WHERE aggregate_id = '3'").await;
     let instance = start(&db, journal(&db).batch_size(64)).await;
     for (user, reason, prefix) in [(2, Reason::Quarantined, "1"), (3, Reason::NewerVersion, "1 2")] {
-        let event = until_stopped(&db, user, reason).await;
-        until(&mut instance.status(), |status| status.stopped_at == Some(event)).await;
+        let event = until_halted(&db, user, reason).await;
+        until(&mut instance.status(), |status| status.halted_at == Some(event)).await;
         assert_eq!(applied(&db).await, prefix);
         repair_event(&db, event, replace(&Joined { user })).await;
     }
@@ -96,7 +96,7 @@ async fn undecodable_events_stop_a_projection_until_they_are_replaced(db: TestDb
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn stop_is_reported_and_affects_neither_readiness_nor_other_readers(db: TestDb) {
+async fn halt_is_reported_and_affects_neither_readiness_nor_other_readers(db: TestDb) {
     make_ledger(&db.conn).await;
     create_model(&db).await;
     let service = Service::builder(db.conn.clone())
@@ -106,9 +106,9 @@ async fn stop_is_reported_and_affects_neither_readiness_nor_other_readers(db: Te
     let service = within(service.start()).await.unwrap();
     until_current(&db).await;
     join(&db, 1..=3).await;
-    let event = until_stopped(&db, 2, Reason::Quarantined).await;
+    let event = until_halted(&db, 2, Reason::Quarantined).await;
     let mut status = service.status().consumer("journal").unwrap();
-    until(&mut status, |status| status.stopped_at == Some(event)).await;
+    until(&mut status, |status| status.halted_at == Some(event)).await;
 
     join(&db, 4..=4).await;
     admin::wait_until_caught_up(&db.conn, "totals", TIMEOUT).await.unwrap();
@@ -116,14 +116,14 @@ async fn stop_is_reported_and_affects_neither_readiness_nor_other_readers(db: Te
     assert!(service.status().health().ready);
     assert!(!status.borrow().caught_up);
     let parked = Consumption::Parked(Some(Reason::Quarantined));
-    for (user, expected) in [(1, Consumption::Applied), (2, parked), (4, Consumption::Stopped(event))] {
+    for (user, expected) in [(1, Consumption::Applied), (2, parked), (4, Consumption::Halted(event))] {
         let wait = admin::wait_for_consumer(&db.conn, "journal", event_of(&db, user).await, HOUR);
         assert_eq!(within(Box::pin(wait)).await.unwrap(), expected);
     }
     let report =
         Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO).run().await.unwrap();
     assert_eq!(report.verdict(), Verdict::Unknown);
-    assert!(matches!(report.progress, Some(ConsumerProgress::Stopped { event_id, .. }) if event_id == event));
+    assert!(matches!(report.progress, Some(ConsumerProgress::Halted { event_id, .. }) if event_id == event));
     assert_eq!(db.rows("consumer_parked WHERE attempt_count = 1").await, 1, "a permanent error was retried");
     assert_eq!(applied(&db).await, "1");
 
@@ -148,7 +148,7 @@ async fn fixed_release_waits_for_neither_the_lease_nor_the_next_retry(db: TestDb
 }
 
 /// Deploys a handler for `E`, rolls it back, and deploys it again. `emit` appends such an event for user 2.
-async fn assert_rollback_stops<E: EventSet + Send + 'static>(db: &TestDb, emit: impl Future<Output = ()>) {
+async fn assert_rollback_halts<E: EventSet + Send + 'static>(db: &TestDb, emit: impl Future<Output = ()>) {
     make_ledger(&db.conn).await;
     let old_release = || without_handlers(db).lease(HOUR).on(record::<Joined>);
     let old = start(db, old_release()).await;
@@ -159,10 +159,10 @@ async fn assert_rollback_stops<E: EventSet + Send + 'static>(db: &TestDb, emit: 
     join(db, 1..=1).await;
     emit.await;
     join(db, 3..=4).await;
-    let event = until_stopped(db, 2, Reason::NewerVersion).await;
-    until(&mut old.status(), |status| status.stopped_at == Some(event)).await;
+    let event = until_halted(db, 2, Reason::NewerVersion).await;
+    until(&mut old.status(), |status| status.halted_at == Some(event)).await;
     let restarted = start(db, old_release()).await;
-    until(&mut restarted.status(), |status| status.stopped_at == Some(event)).await;
+    until(&mut restarted.status(), |status| status.halted_at == Some(event)).await;
     assert_eq!(applied(db).await, "1");
 
     let _new = start(db, old_release().on(record::<E>)).await;
@@ -171,24 +171,24 @@ async fn assert_rollback_stops<E: EventSet + Send + 'static>(db: &TestDb, emit: 
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn old_release_stops_at_a_type_that_a_new_one_has_added(db: TestDb) {
-    Box::pin(assert_rollback_stops::<Visited>(&db, visit(&db, 2..=2))).await;
+async fn old_release_halts_at_a_type_that_a_new_one_has_added(db: TestDb) {
+    Box::pin(assert_rollback_halts::<Visited>(&db, visit(&db, 2..=2))).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn old_release_stops_at_an_aggregate_that_a_new_one_has_added(db: TestDb) {
-    Box::pin(assert_rollback_stops::<Ordered>(&db, order(&db, 2..=2))).await;
+async fn old_release_halts_at_an_aggregate_that_a_new_one_has_added(db: TestDb) {
+    Box::pin(assert_rollback_halts::<Ordered>(&db, order(&db, 2..=2))).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn child_before_its_parent_stops_a_projection_unless_it_orders_by_aggregate(db: TestDb) {
+async fn child_before_its_parent_halts_a_projection_unless_it_orders_by_aggregate(db: TestDb) {
     create_model(&db).await;
     order(&db, 1..=1).await;
     let child = event_of(&db, 1).await;
     join(&db, 1..=1).await;
     let projection = || totals_then(&db, require_user).retries(fast_retries().max_attempts(10_000));
     let instance = start(&db, projection()).await;
-    until(&mut instance.status(), |status| status.failures >= 3 && status.stopped_at == Some(child)).await;
+    until(&mut instance.status(), |status| status.failures >= 3 && status.halted_at == Some(child)).await;
     within(instance.stop()).await.unwrap();
     assert_eq!(model(&db).await, (0, 0));
     catch_up(&db, projection().order_by_aggregate()).await;
@@ -224,7 +224,7 @@ async fn undoing_order_by_aggregate_needs_a_rebuild(db: TestDb) {
     join(&db, 1..=3).await;
     let instance = start(&db, failing(&db).order_by_aggregate()).await;
     let status = until(&mut instance.status(), |status| status.applied == 2 && status.quarantined == 1).await;
-    assert_eq!(status.stopped_at, None);
+    assert_eq!(status.halted_at, None);
     within(instance.stop()).await.unwrap();
     repair_event(&db, event_of(&db, 2).await, Change::Retry).await;
     catch_up(&db, journal(&db).order_by_aggregate()).await;

@@ -1,4 +1,4 @@
-//! Finds the parked event at which a projection has stopped.
+//! Finds the parked event at which a projection has halted.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
 
 /// A parked event that keeps a projection from continuing.
 #[derive(Debug, FromRow)]
-pub(crate) struct Stop {
+pub(crate) struct Halt {
     pub(crate) event_id: Uuid,
     pub(crate) event_type: Option<String>,
     pub(crate) ordering_key: String,
@@ -26,29 +26,29 @@ pub(crate) struct Stop {
     age: Duration,
 }
 
-impl Stop {
+impl Halt {
     pub(crate) fn progress(&self) -> ConsumerProgress {
         let is_erasure = self.event_type.as_deref() == Some(Erased::TYPE);
-        ConsumerProgress::Stopped { event_id: self.event_id, reason: self.reason.clone(), age: self.age, is_erasure }
+        ConsumerProgress::Halted { event_id: self.event_id, reason: self.reason.clone(), age: self.age, is_erasure }
     }
 }
 
-/// Returns `None` unless the consumer keeps the feed's order and has stopped.
-pub(crate) async fn find(db: &DatabaseConnection, entry: &Entry) -> Result<Option<Stop>, StoreError> {
+/// Returns `None` unless the consumer keeps the feed's order and has halted.
+pub(crate) async fn find(db: &DatabaseConnection, entry: &Entry) -> Result<Option<Halt>, StoreError> {
     if entry.record.keeps_feed_order() { first_failure(db, &entry.name).await } else { Ok(None) }
 }
 
 /// Returns the oldest event that is parked for a problem of its own.
-pub(crate) async fn first_failure(db: &DatabaseConnection, consumer: &str) -> Result<Option<Stop>, StoreError> {
+pub(crate) async fn first_failure(db: &DatabaseConnection, consumer: &str) -> Result<Option<Halt>, StoreError> {
     first(db, consumer, HAS_OWN_PROBLEM).await
 }
 
 /// Returns the oldest event that follows a gap.
-pub(crate) async fn first_gap(db: &DatabaseConnection, consumer: &str) -> Result<Option<Stop>, StoreError> {
+pub(crate) async fn first_gap(db: &DatabaseConnection, consumer: &str) -> Result<Option<Halt>, StoreError> {
     first(db, consumer, "consumer_name = $1 AND reason = 'gap'").await
 }
 
-async fn first(db: &DatabaseConnection, consumer: &str, filter: &str) -> Result<Option<Stop>, StoreError> {
+async fn first(db: &DatabaseConnection, consumer: &str, filter: &str) -> Result<Option<Halt>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let [due_in, since] = ["retry_at", "since"].map(|column| scope.dialect().millis_until(column));
     let sql = format!(
