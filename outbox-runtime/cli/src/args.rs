@@ -1028,7 +1028,7 @@ fn parse_retention(text: &str) -> Result<Retention, &'static str> {
 
 #[derive(derive_more::Debug, Args)]
 #[command(group(ArgGroup::new("action").requires("reason").requires("actor")))]
-#[command(group(ArgGroup::new("selection").requires("action").conflicts_with_all(["repair", "acknowledge"])))]
+#[command(group(ArgGroup::new("selection").requires("action").conflicts_with_all(["repair", "accept_loss"])))]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct VerifyArgs {
     /// Consumer to verify; --database-url is its database
@@ -1058,7 +1058,7 @@ pub(super) struct VerifyArgs {
     pub(super) dismiss: bool,
     /// Accept the loss of events that have left the log, and of expired evidence, or waive a projection's rebuild
     #[arg(long, group = "action")]
-    pub(super) acknowledge: bool,
+    pub(super) accept_loss: bool,
     /// Run or dismiss only events recorded at or after this time, such as 2026-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", group = "selection")]
     pub(super) since: Option<DateTime<Utc>>,

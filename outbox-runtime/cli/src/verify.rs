@@ -27,12 +27,12 @@ use super::{
 /// Longer than the connect timeout, whose error is more specific.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_LISTED_IDS: usize = 10;
-const WAIT_LONGER: &str = "Pending events may yet prove lost, and cannot be repaired or acknowledged until then. \
+const WAIT_LONGER: &str = "Pending events may yet prove lost, and cannot be repaired or accepted as lost until then. \
     Repeat the command with a longer --wait.";
 const UNCHECKED: &str = "The consumer began to read those aggregates partway through their history, and has not \
     applied their earliest events. If it needs that data, emit snapshot events.";
 const KEEP_DATA: &str = "\nA rebuild cannot restore data from expired events. To keep the data instead, correct it \
-    with snapshot events, or repeat any missed erasures with `erase --from`. Then use --acknowledge --reason TEXT";
+    with snapshot events, or repeat any missed erasures with `erase --from`. Then use --accept-loss --reason TEXT";
 
 /// `db` is the consumer's database.
 pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Output, CliError> {
@@ -82,7 +82,7 @@ fn action(args: &VerifyArgs) -> Option<NamedAction> {
         (args.repair, (Action::Repair, "repair", "Enqueued")),
         (args.run_unhandled, (Action::RunUnhandled, "run", "Enqueued")),
         (args.dismiss, (Action::Dismiss, "dismiss", "Dismissed")),
-        (args.acknowledge, (Action::Acknowledge, "acknowledge the loss of", "Acknowledged")),
+        (args.accept_loss, (Action::AcceptLoss, "accept the loss of", "Accepted")),
     ];
     actions.into_iter().find_map(|(is_set, action)| is_set.then_some(action))
 }
@@ -113,10 +113,10 @@ async fn resolve(
     let affected = report.affected(action);
     let warning = match action {
         Action::RunUnhandled => " out of order, with effects",
-        Action::Acknowledge => " without correcting any data",
+        Action::AcceptLoss => " without correcting any data",
         Action::Repair | Action::Dismiss => "",
     };
-    let cause = report.rebuild_reason().filter(|_| args.acknowledge);
+    let cause = report.rebuild_reason().filter(|_| args.accept_loss);
     let waiver = cause.map(|reason| format!("`{consumer}` without a rebuild, although {}", escape(reason)));
     let plan = match &waiver {
         Some(waiver) => format!("keep {waiver}"),
@@ -180,7 +180,7 @@ fn explain(state: EventState, report: &Report) -> &'static str {
              erasure. Then use --dismiss --reason TEXT"
         }
         EventState::Unrecoverable if report.is_index => {
-            "not in the log. First emit another event for each affected document, and then use --acknowledge \
+            "not in the log. First emit another event for each affected document, and then use --accept-loss \
              --reason TEXT, or fill a new index under a new name"
         }
         EventState::Missing if report.keeps_feed_order => "published, but never received. Rebuild the projection",
@@ -195,7 +195,7 @@ fn explain(state: EventState, report: &Report) -> &'static str {
         }
         EventState::Unrecoverable if report.is_projection => {
             "not in the log, so the projection's data lacks their changes. First emit snapshot events; see \"Closing a \
-             gap from the current state\" in the guide. Then use --acknowledge --reason TEXT, which corrects no data. \
+             gap from the current state\" in the guide. Then use --accept-loss --reason TEXT, which corrects no data. \
              After a producer's restore, rebuild with `accept_partial_history(true)` instead. That also deletes the \
              data of expired events"
         }
@@ -212,7 +212,7 @@ fn explain(state: EventState, report: &Report) -> &'static str {
         }
         EventState::Unrecoverable => {
             "not in the log, so the consumer's data lacks their changes. First emit snapshot events; see \"Closing a \
-             gap from the current state\" in the guide. Then use --acknowledge --reason TEXT, which corrects no data. \
+             gap from the current state\" in the guide. Then use --accept-loss --reason TEXT, which corrects no data. \
              After a producer's restore, use `outbox consumers reset-positions NAME --reason TEXT` instead"
         }
         EventState::Pending => {
@@ -221,7 +221,7 @@ fn explain(state: EventState, report: &Report) -> &'static str {
         }
         EventState::Unknown => {
             "no evidence remains of whether they were applied. First check the consumer's data, or correct it with \
-             snapshot events. Then use --acknowledge --reason TEXT"
+             snapshot events. Then use --accept-loss --reason TEXT"
         }
         _ => "",
     }

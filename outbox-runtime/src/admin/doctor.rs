@@ -867,7 +867,7 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     let rebuild = format!(
         "if none of its events have expired, {REBUILD}. Otherwise keep its data: correct it with snapshot events, or \
          repeat any missed erasures with `erase --from`. Then run \
-         `outbox verify --consumer {quoted} --acknowledge --reason TEXT`"
+         `outbox verify --consumer {quoted} --accept-loss --reason TEXT`"
     );
     let (severity, remedy) = match progress {
         ConsumerProgress::Halted { .. } => return Finding::for_halted_projection(name, progress),

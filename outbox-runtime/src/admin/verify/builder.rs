@@ -160,7 +160,7 @@ impl Verify {
             Err(AdminError::RebuildRequired)
         } else if action == Action::RunUnhandled && self.since.is_none() {
             Err(AdminError::StartRequired)
-        } else if action == Action::Acknowledge && found.expired > 0 && found.missing.len() + found.unhandled.len() > 0 {
+        } else if action == Action::AcceptLoss && found.expired > 0 && found.missing.len() + found.unhandled.len() > 0 {
             Err(AdminError::UnresolvedEvents)
         } else if self.outboxes.is_empty() {
             Err(AdminError::NoOutbox)

@@ -31,13 +31,13 @@ pub enum EventState {
     Unhandled,
     /// An operator has skipped it. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
     Skipped,
-    /// It is missing and has been deleted from the log; see [`Action::Acknowledge`]. Or a restored outbox lacks or has
+    /// It is missing and has been deleted from the log; see [`Action::AcceptLoss`]. Or a restored outbox lacks or has
     /// reused its number; see [`reset_positions`](crate::admin::unstable::reset_positions).
     Unrecoverable,
     /// It is unpublished, is parked, or may still arrive. A run examines 100,000 absent events further, and counts the
     /// others as pending.
     Pending,
-    /// The log or the inbox no longer shows whether it was applied; see [`Action::Acknowledge`].
+    /// The log or the inbox no longer shows whether it was applied; see [`Action::AcceptLoss`].
     Unknown,
 }
 
@@ -93,7 +93,7 @@ pub enum Action {
     ///
     /// If a projection needs a rebuild, this only withdraws the reported reason, which counts as one event. The next
     /// verification lists the events that the projection lacks.
-    Acknowledge,
+    AcceptLoss,
 }
 
 /// The findings that an [`Action`] can resolve.
@@ -206,8 +206,8 @@ impl Report {
             Action::Repair => found.missing.len() as u64,
             Action::RunUnhandled => found.unhandled.len() as u64,
             Action::Dismiss => (found.unhandled.len() + found.unlogged.len()) as u64,
-            Action::Acknowledge if self.rebuild_reason().is_some() => 1,
-            Action::Acknowledge => found.expired + found.gaps.iter().map(EventRange::count).sum::<u64>(),
+            Action::AcceptLoss if self.rebuild_reason().is_some() => 1,
+            Action::AcceptLoss => found.expired + found.gaps.iter().map(EventRange::count).sum::<u64>(),
         }
     }
 

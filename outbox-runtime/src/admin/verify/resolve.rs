@@ -38,7 +38,7 @@ pub(super) async fn apply(
         Action::Repair => "repair",
         Action::RunUnhandled => "run_unhandled",
         Action::Dismiss => "dismiss",
-        Action::Acknowledge => "acknowledge",
+        Action::AcceptLoss => "accept_loss",
     };
     // The entry comes first, so that an interruption cannot lose it.
     let detail = report.rebuild_reason().map_or_else(|| format!("events: {}", report.affected(action)), str::to_owned);
@@ -49,9 +49,9 @@ pub(super) async fn apply(
         Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
         Action::RunUnhandled => enqueue(subject, outboxes, &found.unhandled, true).await,
         Action::Dismiss => dismiss(subject, found, fields).await,
-        Action::Acknowledge => match report.rebuild_reason() {
+        Action::AcceptLoss => match report.rebuild_reason() {
             Some(reason) => waive_rebuild(subject, reason).await,
-            None => acknowledge(subject, found).await,
+            None => accept_loss(subject, found).await,
         },
     }
 }
@@ -96,12 +96,12 @@ async fn waive_rebuild(subject: &Subject, reason: &str) -> Result<u64, StoreErro
     Ok(1)
 }
 
-async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {
+async fn accept_loss(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {
     let Subject { db, name, .. } = subject;
-    let mut acknowledged = found.expired;
+    let mut accepted = found.expired;
     for gap in &found.gaps {
         if Box::pin(unhandled::pass(db, name, &gap.ordering_key, gap.first, gap.last)).await? {
-            acknowledged += gap.count();
+            accepted += gap.count();
         }
     }
     let registry = Registry::of(db, name)?;
@@ -115,5 +115,5 @@ async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, Store
     if found.expired > 0 {
         registry.update(db, &settle).await?;
     }
-    Ok(acknowledged)
+    Ok(accepted)
 }

@@ -274,7 +274,7 @@ fn check_history<'a>(
             let quoted = shell_word(&instance.name);
             return Err(RebuildError::IncompleteHistory(format!(
                 "{problem}. A rebuild deletes the current rows; to keep them, fill new tables under a new name, or \
-                 waive the rebuild with `outbox verify --consumer {quoted} --acknowledge --reason TEXT`"
+                 waive the rebuild with `outbox verify --consumer {quoted} --accept-loss --reason TEXT`"
             )));
         }
         if !instance.config.accept_partial_history {

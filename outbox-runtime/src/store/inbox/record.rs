@@ -216,7 +216,7 @@ pub(crate) struct Record {
     pub(crate) catch_up: CatchUp,
     /// Each handled type, and since when it is handled.
     pub(crate) event_types: BTreeMap<String, DateTime<Utc>>,
-    /// By type, the unhandled events whose inbox rows have expired, until an operator acknowledges them. The types
+    /// By type, the unhandled events whose inbox rows have expired, until an operator accepts their loss. The types
     /// beyond [`MAX_EXPIRED_TYPES`] share the key [`ANY_EVENT_TYPE`].
     pub(crate) expired_unhandled: BTreeMap<String, ExpiredEvents>,
     /// The types that a projection has gained, until its logs have been searched for their earlier events.
@@ -248,7 +248,7 @@ pub(crate) struct Record {
     /// When a service last began a periodic verification.
     pub(crate) verify_claimed_at: Option<DateTime<Utc>>,
     /// By `<producer ID>/<name>`, the outbox's time up to which events need no evidence, because a verification was
-    /// complete or an operator has acknowledged its result.
+    /// complete or an operator has accepted its result.
     pub(crate) settled: BTreeMap<String, DateTime<Utc>>,
     /// The unsettled losses that only the log shows, so that its cleanup cannot hide them.
     pub(crate) losses: Losses,

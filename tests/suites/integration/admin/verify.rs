@@ -63,8 +63,8 @@ async fn repair(db: &TestDb) -> (Report, u64) {
     resolve(&verification(db).outbox(db.conn.clone()), Action::Repair).await
 }
 
-async fn acknowledge(db: &TestDb) -> u64 {
-    resolve(&verification(db).outbox(db.conn.clone()), Action::Acknowledge).await.1
+async fn accept_loss(db: &TestDb) -> u64 {
+    resolve(&verification(db).outbox(db.conn.clone()), Action::AcceptLoss).await.1
 }
 
 fn ranges(report: &Report) -> Vec<String> {
@@ -152,7 +152,7 @@ async fn consumer_is_ahead_of_restored_producer(db: TestDb) {
     run_and_stop(billing(&db), &[reused]).await;
     assert_eq!(counts(&verify(&db).await), ["6 unrecoverable"]);
     // Only a reset of the positions resolves these.
-    assert_eq!(acknowledge(&db).await, 0);
+    assert_eq!(accept_loss(&db).await, 0);
     assert_report(&verify(&db).await, Verdict::Lost, &["6 unrecoverable"]);
 }
 
@@ -305,12 +305,12 @@ async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(d
     for _ in 0..2 {
         assert_eq!(verify(&db).await.verdict(), Verdict::Unknown);
     }
-    acknowledge(&db).await;
+    accept_loss(&db).await;
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn expired_loss_cannot_be_acknowledged_while_another_is_still_in_the_log(db: TestDb) {
+async fn expired_loss_cannot_be_accepted_while_another_is_still_in_the_log(db: TestDb) {
     let (_, live) = shop(&db, 1, 1).await;
     let start = StartFrom::At(Utc::now() - TimeDelta::hours(24));
     run_and_stop(billing(&db).start_from(start).join_mid_stream(true), &live).await;
@@ -321,7 +321,7 @@ async fn expired_loss_cannot_be_acknowledged_while_another_is_still_in_the_log(d
         publish(&db).await;
         let report = verify(&db).await;
         assert_eq!(report.count(EventState::Missing), 1);
-        let result = Box::pin(check.resolve(&report, Action::Acknowledge, AUDIT)).await;
+        let result = Box::pin(check.resolve(&report, Action::AcceptLoss, AUDIT)).await;
         if has_expired_loss {
             assert!(matches!(result, Err(AdminError::UnresolvedEvents)), "{result:?}");
         } else {
@@ -331,7 +331,7 @@ async fn expired_loss_cannot_be_acknowledged_while_another_is_still_in_the_log(d
         Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap();
         assert_eq!(verify(&db).await.verdict(), Verdict::Unknown);
     }
-    acknowledge(&db).await;
+    accept_loss(&db).await;
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
@@ -372,7 +372,7 @@ async fn resolved_loss_does_not_make_expired_history_unknown(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn handler_added_after_its_events_have_expired_is_unknown_until_acknowledged(db: TestDb) {
+async fn handler_added_after_its_events_have_expired_is_unknown_until_accepted(db: TestDb) {
     let (_, live) = shop(&db, 2, 11).await;
     let old = || Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()));
     run_and_stop(old(), &live).await;
@@ -384,7 +384,7 @@ async fn handler_added_after_its_events_have_expired_is_unknown_until_acknowledg
     let (report, queued) = resolve(&check, Action::RunUnhandled).await;
     assert_eq!((report.affected(Action::RunUnhandled), queued), (0, 0));
     assert_report(&verify(&db).await, Verdict::Unknown, &["20 unknown"]);
-    assert_eq!(acknowledge(&db).await, 20);
+    assert_eq!(accept_loss(&db).await, 20);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
@@ -437,13 +437,13 @@ async fn shared_sequence_is_verified_and_repaired_as_a_whole(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn expired_events_are_unrecoverable_until_acknowledged(db: TestDb) {
+async fn expired_events_are_unrecoverable_until_accepted(db: TestDb) {
     let (_, live) = shop(&db, 1, 4).await;
     run_and_stop(billing(&db), &numbered(&live, &[1])).await;
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence < 4").await;
     let (report, queued) = repair(&db).await;
     assert_eq!(ranges(&report), ["unrecoverable 2..=3", "missing 4..=4"]);
-    assert_eq!((queued, acknowledge(&db).await), (1, 2));
+    assert_eq!((queued, accept_loss(&db).await), (1, 2));
     run_parked(&db, billing(&db)).await;
     assert_eq!(db.rows("consumer_processed").await, 2);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
@@ -462,19 +462,19 @@ async fn position_of_unordered_consumer_proves_nothing(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn expired_evidence_is_unknown_until_acknowledged(db: TestDb) {
+async fn expired_evidence_is_unknown_until_accepted(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
     let consumer = || billing(&db).order(OrderPolicy::Ignore);
     run_and_stop(consumer(), &live).await;
     expire(&db, consumer()).await;
     let (report, queued) = repair(&db).await;
     assert_eq!((report.verdict(), report.count(EventState::Unknown), queued), (Verdict::Unknown, 3, 0));
-    acknowledge(&db).await;
+    accept_loss(&db).await;
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn acknowledging_expired_evidence_is_refused_while_an_event_is_missing(db: TestDb) {
+async fn accepting_expired_evidence_is_refused_while_an_event_is_missing(db: TestDb) {
     let (ids, live) = shop(&db, 1, 3).await;
     let consumer = || billing(&db).order(OrderPolicy::Ignore);
     run_and_stop(consumer(), &live).await;
@@ -482,13 +482,13 @@ async fn acknowledging_expired_evidence_is_refused_while_an_event_is_missing(db:
     raise(&db.conn, ids[0], 1).await;
     publish(&db).await;
     let report = verify(&db).await;
-    let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::Acknowledge, AUDIT).await;
+    let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::AcceptLoss, AUDIT).await;
     assert!(matches!(refused, Err(AdminError::UnresolvedEvents)), "{refused:?}");
     assert_report(&verify(&db).await, Verdict::Lost, &["1 missing", "3 unknown"]);
 
     assert_eq!(repair(&db).await.1, 1);
     run_parked(&db, consumer()).await;
-    assert_eq!(acknowledge(&db).await, 3);
+    assert_eq!(accept_loss(&db).await, 3);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
@@ -535,7 +535,7 @@ async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
     assert_eq!((report.sequences, report.other_producers.len()), (6_001, 0));
     assert_eq!(ranges(&report), ["unrecoverable 1..=1"; 2]);
     let keys: Vec<_> = report.ranges.iter().map(|range| range.ordering_key.as_str()).collect();
-    assert_eq!((keys, report.affected(Action::Acknowledge)), (vec!["notes/memo/z", "notes/memo/c2"], 1));
+    assert_eq!((keys, report.affected(Action::AcceptLoss)), (vec!["notes/memo/z", "notes/memo/c2"], 1));
     assert_eq!(one().run().await.unwrap().other_producers.len(), 1);
     assert!(matches!(one().outbox(db.conn.clone()).run().await, Err(AdminError::DuplicateProducer(_))));
 }

@@ -82,7 +82,7 @@ async fn every_suggested_command_has_valid_arguments(db: TestDb) {
     let code = code.replace("\\\n", "").replace("\" (shell_word(&consumer.name))", "NAME\"");
     let mut commands: BTreeSet<_> = suggestions(&code).into_iter().collect();
     // A verification suggests flags to add to its own command.
-    let flags = Regex::new(r#"--(?:repair|run-unhandled|dismiss|acknowledge)\b[^,"`]*"#).unwrap();
+    let flags = Regex::new(r#"--(?:repair|run-unhandled|dismiss|accept-loss)\b[^,"`]*"#).unwrap();
     let (_, rest) = code.split_once("fn explain(state: EventState,").unwrap();
     let remedies = flags.find_iter(rest.split_once("\nfn ").unwrap().0);
     commands.extend(remedies.map(|found| format!("verify --consumer NAME {}", found.as_str())));

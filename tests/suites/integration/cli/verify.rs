@@ -141,8 +141,8 @@ async fn unresponsive_outbox_gives_an_unknown_result(db: TestDb) {
 #[test]
 fn incomplete_and_conflicting_actions_are_refused() {
     for (flags, is_valid) in [
-        ("--acknowledge --reason ticket", true),
-        ("--acknowledge", false),
+        ("--accept-loss --reason ticket", true),
+        ("--accept-loss", false),
         ("--run-unhandled --reason ticket", false),
         ("--repair --dismiss --reason ticket", false),
         ("--repair --since 2000-01-01T00:00:00Z --reason ticket", false),

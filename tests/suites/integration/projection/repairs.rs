@@ -205,10 +205,10 @@ async fn late_erasure_handler_keeps_the_rows_of_expired_events(db: TestDb) {
     let instance = start(&db, new()).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::NeedsRebuild { .. })).await;
     let refusal = within(new().rebuild()).await.unwrap_err().to_string();
-    assert!(refusal.contains("permanently") && refusal.contains("--acknowledge"), "{refusal}");
+    assert!(refusal.contains("permanently") && refusal.contains("--accept-loss"), "{refusal}");
     let verify = Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO);
     let report = verify.run().await.unwrap();
-    assert_eq!(verify.resolve(&report, Action::Acknowledge, AUDIT).await.unwrap(), 1);
+    assert_eq!(verify.resolve(&report, Action::AcceptLoss, AUDIT).await.unwrap(), 1);
 
     // The waiver does not hide the missed erasure.
     let report = verify.run().await.unwrap();

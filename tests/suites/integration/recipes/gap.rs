@@ -117,7 +117,7 @@ impl Scenario {
     }
 
     async fn acknowledge(&self) {
-        let output = self.verify(&["--acknowledge", "--actor=ada", "--reason=snapshots", "--yes"]).await;
+        let output = self.verify(&["--accept-loss", "--actor=ada", "--reason=snapshots", "--yes"]).await;
         assert!(output.stdout.contains("without correcting any data"), "{output:?}");
     }
 
@@ -167,7 +167,7 @@ async fn lost_creation_and_second_gap_are_closed(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn idle_order_is_corrected_even_if_its_loss_was_acknowledged_first(db: TestDb) {
+async fn idle_order_is_corrected_even_if_its_loss_was_accepted_first(db: TestDb) {
     let mut scenario = Box::pin(Scenario::start(db, &[2, 3, 4, 5, 6])).await;
     scenario.expire_log().await;
     assert_eq!(scenario.consumer.rows("consumer_parked").await, 0);

@@ -155,7 +155,7 @@ async fn verification_privileges_are_sufficient() {
         let report = verify_as(&["outbox_consumer"]).await.run().await.unwrap();
         assert_report(&report, Verdict::Unknown, &["2 pending"]);
         let operator = verify_as(&["outbox_operator"]).await.assume_drained();
-        assert_eq!(resolve(&operator, Action::Acknowledge).await.1, 1);
+        assert_eq!(resolve(&operator, Action::AcceptLoss).await.1, 1);
         let combined = verify_as(&["outbox_operator", "outbox_consumer"]).await.assume_drained();
         assert_eq!(resolve(&combined, Action::Repair).await.1, 1);
     })
