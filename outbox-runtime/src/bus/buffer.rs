@@ -37,8 +37,8 @@ struct State {
     delivered: BTreeSet<i64>,
     /// Counts the calls of [`Buffer::reset`]. Positions of an earlier epoch may refer to other events.
     epoch: u64,
-    /// The term of the consumer's share for which the events were read.
-    term: Option<u64>,
+    /// The ID of the assignment for which the events were read.
+    assignment_id: Option<u64>,
     error: Option<SourceError>,
     /// Why the reader currently cannot add events.
     outage: Option<Arc<StoreError>>,
@@ -75,14 +75,14 @@ impl Buffer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the reader's permanent error, or else the next delivery of `term`, or else the current outage.
-    pub(crate) fn pop(self: &Arc<Self>, term: Option<u64>) -> Result<Option<Incoming>, SourceError> {
+    /// Returns the reader's permanent error, or else the next delivery of `assignment_id`, or else the current outage.
+    pub(crate) fn pop(self: &Arc<Self>, assignment_id: Option<u64>) -> Result<Option<Incoming>, SourceError> {
         let mut state = self.state();
         if let Some(error) = state.error.take() {
             return Err(error);
         }
         let had_room = state.has_room();
-        let next = if state.term == term { state.queued.pop_first() } else { None };
+        let next = if state.assignment_id == assignment_id { state.queued.pop_first() } else { None };
         let Some((position, entry)) = next else {
             return state.outage.clone().map(SourceError::unavailable).map_or(Ok(None), Err);
         };
@@ -121,10 +121,10 @@ impl Buffer {
     }
 
     /// Drops all events, and ignores the acknowledgements of those that the consumer has.
-    pub(crate) fn reset(&self, term: Option<u64>) {
+    pub(crate) fn reset(&self, assignment_id: Option<u64>) {
         let mut state = self.state();
         let outage = state.outage.take();
-        *state = State { epoch: state.epoch + 1, term, outage, is_closed: state.is_closed, ..State::default() };
+        *state = State { epoch: state.epoch + 1, assignment_id, outage, is_closed: state.is_closed, ..State::default() };
     }
 
     /// Starts or ends an outage.

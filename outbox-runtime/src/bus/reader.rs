@@ -190,7 +190,7 @@ impl Reader {
         if self.subscribers.is_empty() {
             return Ok(());
         }
-        self.follow_shares().await;
+        self.follow_assignments().await;
         if self.maintain_at <= Instant::now() {
             step(Box::pin(self.maintain())).await?;
         }
@@ -213,11 +213,11 @@ impl Reader {
         Ok(())
     }
 
-    /// Gives up the slots of the terms that have ended, and calls the roll for those that have begun.
-    async fn follow_shares(&mut self) {
+    /// Gives up the slots of the assignments that have ended, and calls the roll for those that have begun.
+    async fn follow_assignments(&mut self) {
         let now = Instant::now();
         for subscriber in &mut self.subscribers {
-            let Some(cursor) = subscriber.follow_share(now) else { continue };
+            let Some(cursor) = subscriber.follow_assignment(now) else { continue };
             self.store_at = now;
             let handover = async {
                 if cursor.slots != 0 {

@@ -71,8 +71,8 @@ impl Source for DatabaseSource {
         let guard = detached.clone().drop_guard();
         let subscriber =
             Subscriber::new(consumer.clone(), subscription.id, self.options.clone(), Arc::clone(&buffer), guard);
-        if let Some(share) = &consumer.share {
-            share.watch(Arc::clone(&self.reader.wakeup));
+        if let Some(assignment) = &consumer.assignment {
+            assignment.watch(Arc::clone(&self.reader.wakeup));
         }
         self.reader.add(&self.db, subscriber);
         let _ = consumer.subscription.set(subscription.clone());
@@ -98,7 +98,7 @@ impl Source for DatabaseSource {
         loop {
             // The reader stores its error before it detaches.
             let is_detached = detached.is_cancelled();
-            if let Some(incoming) = buffer.pop(consumer.term(Instant::now()))? {
+            if let Some(incoming) = buffer.pop(consumer.assignment_id(Instant::now()))? {
                 return Ok(Some(incoming));
             }
             if is_detached {

@@ -30,8 +30,8 @@ pub(crate) struct Subscriber {
     /// The next position to read in each of this instance's slots.
     positions: [Option<i64>; SLOTS],
     pub(crate) stored: Option<Cursor>,
-    /// The term of the consumer's share to which the positions belong.
-    term: Option<u64>,
+    /// The ID of the assignment to which the positions belong.
+    assignment_id: Option<u64>,
     /// Tells the source that the reader has finished with it.
     _attached: DropGuard,
 }
@@ -54,7 +54,7 @@ impl Subscriber {
             buffer,
             positions,
             stored: None,
-            term: None,
+            assignment_id: None,
             _attached: guard,
         }
     }
@@ -78,7 +78,7 @@ impl Subscriber {
         Cursor { subscription_id: self.subscription_id, instance_id: self.instance_id, slots, next_position }
     }
 
-    /// Takes this instance's share of a page that covers the feed from its position until before `end`.
+    /// Takes this instance's part of a page that covers the feed from its position until before `end`.
     pub(crate) fn receive(&mut self, entries: &[Entry], end: i64) {
         let is_new = |entry: &&Entry| matches!(self.positions.get(entry.slot), Some(Some(at)) if *at <= entry.position);
         self.buffer.extend(entries.iter().filter(is_new).cloned());
@@ -92,19 +92,19 @@ impl Subscriber {
         let mut instances = BTreeSet::from([self.instance_id]);
         instances.extend(progress.instances.iter().filter(|_| !self.consumer.is_exclusive));
         let rank = instances.range(..self.instance_id).count();
-        let is_own = |slot: usize| self.term.is_some() && slot % instances.len() == rank;
+        let is_own = |slot: usize| self.assignment_id.is_some() && slot % instances.len() == rank;
         for (slot, (position, stored)) in self.positions.iter_mut().zip(progress.slots).enumerate() {
             *position = position.or(Some(stored.min(end))).filter(|_| is_own(slot));
         }
         self.buffer.retain_slots(is_own);
     }
 
-    /// Starts over if a term of the consumer's share has begun or ended. Returns the last cursor in that case.
-    pub(crate) fn follow_share(&mut self, now: Instant) -> Option<Cursor> {
-        let term = self.consumer.term(now);
-        (term != self.term).then(|| {
+    /// Starts over if an assignment has begun or ended. Returns the last cursor in that case.
+    pub(crate) fn follow_assignment(&mut self, now: Instant) -> Option<Cursor> {
+        let assignment_id = self.consumer.assignment_id(now);
+        (assignment_id != self.assignment_id).then(|| {
             let last = self.cursor();
-            self.term = term;
+            self.assignment_id = assignment_id;
             self.reset();
             last
         })
@@ -112,12 +112,12 @@ impl Subscriber {
 
     /// Returns whether the instance divides the slots with others at present.
     pub(crate) fn is_member(&self) -> bool {
-        self.term.is_some() && !self.consumer.is_exclusive
+        self.assignment_id.is_some() && !self.consumer.is_exclusive
     }
 
     /// Returns to the stored cursors at the next [`rebalance`](Self::rebalance).
     pub(crate) fn reset(&mut self) {
-        self.buffer.reset(self.term);
+        self.buffer.reset(self.assignment_id);
         (self.positions, self.stored) = ([None; SLOTS], None);
     }
 }

@@ -761,7 +761,7 @@ impl CatchUp {
         if lag < self.lowest_lag.0 {
             self.lowest_lag = (lag, now);
         }
-        // A source can be silent despite a backlog, while it rejoins its group or other instances read their share.
+        // A source can be silent despite a backlog, while it rejoins its group or other instances read their assignment.
         let is_drained = lag == 0 || now - self.lowest_lag.1 >= MAX_CATCH_UP;
         let is_idle = now - self.idle_since >= QUIET_PERIOD && is_drained;
         self.is_complete |= is_idle || (has_waited && received >= self.target);

@@ -38,11 +38,11 @@ pub enum Mutation {
     /// Moves a cursor past the events that the consumer is still processing.
     CursorIgnoresDelivered,
     /// Keeps the slots of an instance that has stopped taking work.
-    LeaveKeepsShare,
+    LeaveKeepsAssignment,
     /// Keeps the suspended jobs of an instance that has stopped taking work.
     LeaveKeepsWaits,
-    /// Continues with the previous term's buffer when an instance takes work again.
-    JoinKeepsTerm,
+    /// Continues with the previous assignment's buffer when an instance takes work again.
+    JoinKeepsAssignmentId,
     /// Processes queued events however long ago they were read.
     NoBufferExpiry,
     /// Keeps working while every job hangs.
@@ -65,7 +65,7 @@ pub enum Mutation {
 
 #[cfg(test)]
 thread_local! {
-    /// Replaces the process-wide mutation in unit tests, which share a process.
+    /// Replaces the process-wide mutation in unit tests, which assignment a process.
     pub(crate) static THREAD_MUTATION: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
 }
 

@@ -405,11 +405,11 @@ fn removing_a_rule_violates_an_invariant() {
     let backlog = backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_stall;
     for (mutation, test, expected) in [
         (Mutation::CursorIgnoresDelivered, random, "cursor"),
-        (Mutation::LeaveKeepsShare, random, "share"),
+        (Mutation::LeaveKeepsAssignment, random, "assignment"),
         (Mutation::LeaveKeepsWaits, random, "waits"),
         (Mutation::NoBufferExpiry, backlog, "expired"),
         (Mutation::NoStall, peer_takes_over_from_a_stalled_or_frozen_instance, "delay"),
-        (Mutation::JoinKeepsTerm, backlog, "the driver would spin"),
+        (Mutation::JoinKeepsAssignmentId, backlog, "the driver would spin"),
         (Mutation::NoCatchUp, peer_continues_the_catch_up_of_a_killed_instance, "order"),
         (Mutation::NoLease, peer_takes_over_from_a_stalled_or_frozen_instance, "lease"),
         (Mutation::NoTakeover, peer_continues_the_catch_up_of_a_killed_instance, "delay"),

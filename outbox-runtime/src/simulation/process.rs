@@ -62,7 +62,7 @@ impl<'a> Process<'a> {
     pub(super) fn new(world: &'a World) -> Self {
         let wakeup = Arc::new(Notify::new());
         let presence = Presence::new(LEASE);
-        presence.share.watch(Arc::clone(&wakeup));
+        presence.assignment.watch(Arc::clone(&wakeup));
         Self {
             id: fastrand::i64(1..),
             reads_feed: world.reads_feed.get(),
@@ -131,7 +131,7 @@ impl<'a> Process<'a> {
             sleep(HEARTBEAT_INTERVAL).await;
             self.write_heartbeat(LEASE).await;
             let has_rested = self.resting_since.get().is_some_and(|since| now() - since > limit);
-            assert!(!has_rested || !self.world.database.borrow().has_slots(self.id), "share kept without taking work");
+            assert!(!has_rested || !self.world.database.borrow().has_slots(self.id), "assignment kept without taking work");
         }
     }
 
@@ -139,7 +139,7 @@ impl<'a> Process<'a> {
     pub(super) async fn read_feed(&self) {
         let consumer = ConsumerInfo {
             is_exclusive: self.world.config.is_serial(),
-            share: Some(Arc::clone(&self.presence.share)),
+            assignment: Some(Arc::clone(&self.presence.assignment)),
             ..ConsumerInfo::new("simulated")
         };
         let guard = CancellationToken::new().drop_guard();
@@ -148,7 +148,7 @@ impl<'a> Process<'a> {
         subscriber.instance_id = self.id;
         let mut heartbeat_at = now();
         while self.reads_feed && !self.buffer.is_closed() {
-            self.follow_share(&mut subscriber).await;
+            self.follow_assignment(&mut subscriber).await;
             if self.synchronize(&mut subscriber, &mut heartbeat_at).await.is_none() {
                 sleep(SECOND / 2).await;
             }
@@ -158,11 +158,11 @@ impl<'a> Process<'a> {
                 () = sleep_until(heartbeat_at.min(now() + SECOND / 4)) => {}
             }
         }
-        self.follow_share(&mut subscriber).await;
+        self.follow_assignment(&mut subscriber).await;
     }
 
-    async fn follow_share(&self, subscriber: &mut Subscriber) -> Option<()> {
-        let cursor = subscriber.follow_share(now())?;
+    async fn follow_assignment(&self, subscriber: &mut Subscriber) -> Option<()> {
+        let cursor = subscriber.follow_assignment(now())?;
         if cursor.slots != 0 {
             self.query(|db| db.store_cursor(cursor, Duration::ZERO)).await?;
             self.query(|db| db.expire_cursors(Duration::ZERO, |row| row.instance_id == self.id)).await?;

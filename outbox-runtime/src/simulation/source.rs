@@ -38,12 +38,12 @@ impl<'a> Source<'a> {
 
     pub(super) fn join(&self) {
         if self.origin == Origin::Feed {
-            self.process.presence.share.join();
+            self.process.presence.assignment.join();
         }
     }
 
     pub(super) fn leave(&self) {
-        self.process.presence.share.leave();
+        self.process.presence.assignment.leave();
         self.next.set(0);
     }
 
@@ -52,7 +52,7 @@ impl<'a> Source<'a> {
         let db = world.database.borrow();
         let offset = self.first_unacknowledged(self.next.get());
         let index = match self.origin {
-            Origin::Feed => return buffer.pop(presence.share.term(now())).unwrap(),
+            Origin::Feed => return buffer.pop(presence.assignment.id(now())).unwrap(),
             Origin::Logs => *self.history.get(offset)? as usize,
             Origin::Broker => db.broker_start.unwrap() + offset,
         };

@@ -59,7 +59,7 @@ pub(super) async fn run(process: &Process<'_>, record: &Record, origin: Origin) 
     let source = Source::new(process, record, origin);
     Turn { process, record, origin, source, resources: resources(&process.world.config) }.drive().await;
     process.world.database.borrow_mut().expire_calls(process.id);
-    process.presence.share.leave();
+    process.presence.assignment.leave();
     process.presence.set_withdrawn(process.shutdown.is_cancelled());
 }
 

@@ -11,7 +11,7 @@ mod error;
 mod factory;
 mod publisher;
 #[cfg(feature = "_database")]
-pub(crate) mod share;
+pub(crate) mod assignment;
 mod source;
 mod timeout;
 

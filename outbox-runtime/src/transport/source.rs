@@ -102,10 +102,10 @@ pub trait Source: Send {
     /// Returns [`SourceError::Unavailable`] if a retry may succeed, and [`SourceError::Fatal`] otherwise.
     fn next(&mut self) -> impl Future<Output = Result<Option<Incoming>, SourceError>> + Send;
 
-    /// Stores outstanding acknowledgements and hands the source's share of the events to other instances.
+    /// Stores outstanding acknowledgements and hands the source's assignment to other instances.
     ///
     /// A consumer calls this when it stops, and waits a few seconds at most. A projection also calls it to stand by,
-    /// and may then [`connect`](Self::connect) again. A source that keeps its share delays those events until then.
+    /// and may then [`connect`](Self::connect) again. A source that keeps its assignment delays those events until then.
     /// A stopping or stalled instance does not wait for its running handlers, and acknowledges their events afterwards.
     fn disconnect(&mut self) -> impl Future<Output = ()> + Send;
 }
@@ -178,7 +178,7 @@ pub struct ConsumerInfo {
     pub(crate) expects_broker: bool,
     /// `None` if the source is read without a consumer.
     #[cfg(feature = "_database")]
-    pub(crate) share: Option<Arc<super::share::Share>>,
+    pub(crate) assignment: Option<Arc<super::assignment::Assignment>>,
     /// Cancelled once all sources of the database transport in the consumer's service have connected.
     #[cfg(feature = "_database")]
     pub(crate) peers_connected: Option<tokio_util::sync::CancellationToken>,
@@ -240,16 +240,16 @@ impl ConsumerInfo {
             #[cfg(feature = "_database")]
             expects_broker: false,
             #[cfg(feature = "_database")]
-            share: None,
+            assignment: None,
             #[cfg(feature = "_database")]
             peers_connected: None,
         }
     }
 
-    /// Returns the current term of the consumer's share. A source without a consumer has one endless term.
+    /// Returns the ID of the current assignment. A source without a consumer has one endless assignment.
     #[cfg(feature = "_database")]
-    pub(crate) fn term(&self, now: tokio::time::Instant) -> Option<u64> {
-        self.share.as_ref().map_or(Some(0), |share| share.term(now))
+    pub(crate) fn assignment_id(&self, now: tokio::time::Instant) -> Option<u64> {
+        self.assignment.as_ref().map_or(Some(0), |assignment| assignment.id(now))
     }
 }
 

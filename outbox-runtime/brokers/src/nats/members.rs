@@ -29,12 +29,12 @@ const JOIN_DELAY: Duration = Duration::from_millis(100);
 
 /// An instance's rank among the live members of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Share {
+pub(super) struct Assignment {
     index: usize,
     members: usize,
 }
 
-impl Share {
+impl Assignment {
     pub(super) const ALL: Self = Self { index: 0, members: 1 };
 
     pub(super) fn contains(self, partition: usize) -> bool {
@@ -57,13 +57,13 @@ pub(super) async fn join(
     client: Client,
     subject: String,
     idle: IdleTicks,
-) -> Result<watch::Receiver<Share>, SubscribeError> {
+) -> Result<watch::Receiver<Assignment>, SubscribeError> {
     let heartbeats = client.subscribe(subject.clone()).await?;
-    let (sender, mut share) = watch::channel(Share::ALL);
+    let (sender, mut assignment) = watch::channel(Assignment::ALL);
     tokio::spawn(run(client, subject, heartbeats, sender, idle));
     sleep(JOIN_DELAY).await;
-    share.mark_unchanged();
-    Ok(share)
+    assignment.mark_unchanged();
+    Ok(assignment)
 }
 
 /// A message is `+` or `-` followed by the ID of a member that is alive or leaving.
@@ -71,7 +71,7 @@ async fn run(
     client: Client,
     subject: String,
     mut heartbeats: Subscriber,
-    share: watch::Sender<Share>,
+    assignment: watch::Sender<Assignment>,
     idle: IdleTicks,
 ) {
     let id = Uuid::now_v7();
@@ -88,7 +88,7 @@ async fn run(
         tokio::select! {
             // Read first, so that a pause of this process does not expire the others.
             biased;
-            () = share.closed() => return send('-').await,
+            () = assignment.closed() => return send('-').await,
             Some(message) = heartbeats.next() => {
                 let Some((sign, member)) = message.payload.split_first() else { continue };
                 let Some(member) = Uuid::try_parse_ascii(member).ok().filter(|member| *member != id) else { continue };
@@ -104,7 +104,7 @@ async fn run(
                 send('+').await;
             }
         }
-        let current = Share { index: others.range(..id).count(), members: others.len() + 1 };
-        share.send_if_modified(|share| std::mem::replace(share, current) != current);
+        let current = Assignment { index: others.range(..id).count(), members: others.len() + 1 };
+        assignment.send_if_modified(|assignment| std::mem::replace(assignment, current) != current);
     }
 }

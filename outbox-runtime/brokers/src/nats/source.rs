@@ -35,7 +35,7 @@ use tokio::{
 
 use super::{
     history::{History, MessageId, Progress},
-    members::{self, HEARTBEAT_INTERVAL, IdleTicks, Share},
+    members::{self, HEARTBEAT_INTERVAL, IdleTicks, Assignment},
     stream::LazyStream,
 };
 use crate::{
@@ -43,7 +43,7 @@ use crate::{
     resumable::ResumableFuture,
 };
 
-/// Receives events from a JetStream stream. The instances of a consumer form a [group](Self::group) and share the
+/// Receives events from a JetStream stream. The instances of a consumer form a [group](Self::group) and assignment the
 /// events.
 ///
 /// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. If an
@@ -114,24 +114,24 @@ struct Subscription {
     consumers: Vec<PullConsumer>,
     messages: Messages,
     /// Closed if this instance reads all consumers.
-    share: watch::Receiver<Share>,
+    assignment: watch::Receiver<Assignment>,
     max_bytes: usize,
     /// Ends with the subscription, because a JetStream consumer that was created again must start over.
     history: Arc<History>,
 }
 
 impl Subscription {
-    /// Releases the partitions that left the share, and starts reading those that joined it.
+    /// Releases the partitions that left the assignment, and starts reading those that joined it.
     ///
     /// The other partitions stay subscribed, because a message that is sent while unsubscribing waits for `ack_wait`.
     async fn rebalance(mut self) -> Result<Self, SourceError> {
-        let share = *self.share.borrow_and_update();
-        let (kept, revoked) = self.messages.into_iter().partition(|open| share.contains(open.partition));
+        let assignment = *self.assignment.borrow_and_update();
+        let (kept, revoked) = self.messages.into_iter().partition(|open| assignment.contains(open.partition));
         self.messages = kept;
         let prefetched = unsubscribe(revoked).await;
         nak_all(&self.client, prefetched).await;
         for (partition, consumer) in self.consumers.iter().enumerate() {
-            if share.contains(partition) && !self.messages.iter().any(|open| open.partition == partition) {
+            if assignment.contains(partition) && !self.messages.iter().any(|open| open.partition == partition) {
                 let pull = consumer.stream().max_messages_per_batch(200).max_bytes_per_batch(self.max_bytes);
                 let messages = pull.heartbeat(Duration::from_secs(15)).messages().await;
                 let messages = messages.map_err(SourceError::unavailable)?;
@@ -246,7 +246,7 @@ impl NatsSource {
         let deferred_naks = mem::replace(&mut self.deferred_naks, Arc::new(Mutex::new(Some(Vec::new()))));
         self.subscribing = ResumableFuture::default();
         Some(Handle::try_current().ok()?.spawn(async move {
-            let (messages, _membership) = subscription.map(|open| (open.messages, open.share)).unzip();
+            let (messages, _membership) = subscription.map(|open| (open.messages, open.assignment)).unzip();
             let prefetched = unsubscribe(messages.unwrap_or_default()).await;
             let dropped = deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
             let mut unprocessed = dropped.unwrap_or_default();
@@ -297,11 +297,11 @@ impl SubscriptionConfig {
             vec![config(group.to_string(), subject.clone(), PARTITIONS.into())]
         };
         let consumers = try_join_all(configs.into_iter().map(|config| open_consumer(opened, group, config))).await?;
-        let share = if is_divided {
+        let assignment = if is_divided {
             let joining = members::join(client.clone(), format!("_OUTBOX.members.{stream}.{group}"), self.idle.clone());
             joining.await.map_err(SourceError::unavailable)?
         } else {
-            watch::channel(Share::ALL).1
+            watch::channel(Assignment::ALL).1
         };
         // Creating a consumer also updates it, so another source that started at the same time may have replaced it.
         if let Some(first) = consumers.first().map(PullConsumer::cached_info) {
@@ -315,7 +315,7 @@ impl SubscriptionConfig {
             client: client.clone(),
             consumers,
             messages: SelectAll::new(),
-            share,
+            assignment,
             max_bytes,
             history: Arc::default(),
         }
@@ -419,12 +419,12 @@ impl Source for NatsSource {
         loop {
             self.config.idle.reset();
             self.ensure_subscribed().await?;
-            let Some(Subscription { messages, share, history, .. }) = &mut self.subscription else { continue };
+            let Some(Subscription { messages, assignment, history, .. }) = &mut self.subscription else { continue };
             // With more instances than partitions, some have nothing to read.
             let is_idle = messages.is_empty();
             let received = tokio::select! {
                 biased;
-                Ok(()) = share.changed() => {
+                Ok(()) = assignment.changed() => {
                     if let Some(subscription) = self.subscription.take() {
                         self.subscription = Some(self.subscribing.resume_or_start(|| subscription.rebalance()).await?);
                     }

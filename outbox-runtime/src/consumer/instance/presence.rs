@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use crate::{
     store::inbox::instances::{HEARTBEAT_TIMEOUT, ROLL_CALL},
-    transport::share::Share,
+    transport::assignment::Assignment,
 };
 
 #[derive(Debug)]
 pub(crate) struct Presence {
-    pub(crate) share: Arc<Share>,
+    pub(crate) assignment: Arc<Assignment>,
     lease: Duration,
     state: Mutex<State>,
 }
@@ -29,7 +29,7 @@ struct State {
 
 impl Presence {
     pub(crate) fn new(lease: Duration) -> Self {
-        Self { share: Arc::default(), lease, state: Mutex::default() }
+        Self { assignment: Arc::default(), lease, state: Mutex::default() }
     }
 
     /// Returns whether the instance is stopping or stalled, and therefore gives up its lease.
@@ -44,7 +44,7 @@ impl Presence {
     pub(crate) fn record_heartbeat(&self, now: Instant) {
         // A busy pool can delay a heartbeat for longer than the lease. If the slots moved then, their next owner would
         // repeat the running calls.
-        self.share.renew(now + self.lease.max(HEARTBEAT_TIMEOUT));
+        self.assignment.renew(now + self.lease.max(HEARTBEAT_TIMEOUT));
         let mut state = self.state();
         match state.written_at.replace(now) {
             None => state.steady_at = Some(now + self.lease.min(ROLL_CALL)),

@@ -442,7 +442,7 @@ impl<'a> Lifecycle<'a> {
                 && record.added_aggregates.is_empty(),
             is_exclusive: config.is_serial(),
             expects_broker: self.findings.feed.is_none(),
-            share: Some(Arc::clone(&self.instance.presence.share)),
+            assignment: Some(Arc::clone(&self.instance.presence.assignment)),
             peers_connected: config.peers_connected.clone(),
             read_ahead: config.read_ahead(),
             start_from: if is_now { StartFrom::Now } else { StartFrom::Beginning },

@@ -1,4 +1,4 @@
-//! Takes and gives up an instance's share of the events, in the way that its source allows.
+//! Takes and gives up an instance's assignment, in the way that its source allows.
 
 use std::future::pending;
 
@@ -41,12 +41,12 @@ impl<'a, 's> Intake<'a, 's> {
         self.origin
     }
 
-    /// Takes a share. A broker's source reconnects with the next read.
+    /// Takes an assignment. A broker's source reconnects with the next read.
     pub(crate) fn join(&mut self) {
         self.monitor.restart();
         self.instance.presence.set_withdrawn(false);
         if self.origin == Origin::Feed {
-            self.instance.presence.share.join();
+            self.instance.presence.assignment.join();
         }
     }
 
@@ -58,7 +58,7 @@ impl<'a, 's> Intake<'a, 's> {
         // A measurement that is no longer polled could keep a connection.
         self.monitor.restart();
         self.instance.presence.set_withdrawn(!keeps_lease);
-        self.instance.presence.share.leave();
+        self.instance.presence.assignment.leave();
         if let Some(reader) = self.reader.take_if(|_| self.origin == Origin::Broker) {
             self.disconnecting = Some(Box::pin(async move {
                 if is_stalled {
@@ -91,7 +91,7 @@ impl<'a, 's> Intake<'a, 's> {
     /// Ends the turn. Call this once its deliveries have been acknowledged or dropped.
     pub(crate) async fn finish(self) {
         let Instance { config, presence, shutdown, .. } = self.instance;
-        presence.share.leave();
+        presence.assignment.leave();
         presence.set_withdrawn(shutdown.is_cancelled());
         if let Some(disconnecting) = self.disconnecting {
             let _ = timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), disconnecting).await;

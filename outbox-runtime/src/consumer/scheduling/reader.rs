@@ -28,7 +28,7 @@ pub(crate) struct Reader<'s> {
     consumer: ConsumerInfo,
     status: StatusReporter,
     is_connected: bool,
-    /// Whether the source may hold a share of the events, even if connecting has not succeeded.
+    /// Whether the source may hold an assignment, even if connecting has not succeeded.
     has_joined: bool,
     /// `None` while it has to be determined.
     had_backlog: Option<bool>,

@@ -1,6 +1,6 @@
 //! The decisions of a turn's loop. Performs no I/O and reads no clock.
 //!
-//! An instance that is not taking work holds no share and no unstarted events. Its running jobs continue, and other
+//! An instance that is not taking work holds no assignment and no unstarted events. Its running jobs continue, and other
 //! instances wait for their locks and calls. [`Origin`] tells how far a source allows that rule.
 
 use std::{mem, sync::Arc, time::Duration};
@@ -28,7 +28,7 @@ use crate::{
     store::{MAX_BUFFER_AGE, inbox::record::Record},
 };
 
-/// How long running jobs get before the share is left. A later acknowledgement may be lost, which causes a duplicate.
+/// How long running jobs get before the assignment is left. A later acknowledgement may be lost, which causes a duplicate.
 const LEAVE_DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of source that a turn reads.
@@ -71,9 +71,9 @@ pub(crate) enum Input {
 }
 
 pub(crate) enum Command {
-    /// Takes a share of the events.
+    /// Takes an assignment.
     Join,
-    /// Gives up the share. A paused instance keeps its lease, because no other one could use it.
+    /// Gives up the assignment. A paused instance keeps its lease, because no other one could use it.
     Leave {
         keeps_lease: bool,
     },
@@ -128,7 +128,7 @@ pub(crate) struct Capacity {
     pub(crate) parallelism: usize,
 }
 
-/// A change to the share that has not become a command yet.
+/// A change to the assignment that has not become a command yet.
 #[derive(Clone, Copy)]
 enum Handover {
     Join,
@@ -322,7 +322,7 @@ impl<'a> LoopState<'a> {
         }
     }
 
-    /// Enters a phase in which the instance takes no work, and gives up its unstarted events and its share.
+    /// Enters a phase in which the instance takes no work, and gives up its unstarted events and its assignment.
     fn stop_working(&mut self, phase: Phase, now: Instant) {
         self.phase = match (self.origin, phase) {
             (Origin::Logs, Phase::Paused | Phase::Stalled) => Phase::Ending { deadline: None },

@@ -165,7 +165,7 @@ async fn check_database_bus(db: &TestDb, case: Case) {
         options.max_connections(4).acquire_timeout(Duration::from_secs(5)).sqlx_logging(false);
         (Box::pin(Database::connect(options)).await.unwrap(), Some(link))
     };
-    // A source that is closed during an outage keeps its share until its lease expires.
+    // A source that is closed during an outage keeps its assignment until its lease expires.
     let bus = DatabaseBus::new(pool.clone()).lease(Duration::from_secs(2));
     Box::pin(check(&ProxiedBus { publisher: LogPublisher(pool), bus, link }, case)).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! An event that kills its process is quarantined, and an instance that cannot take work gives up its share.
+//! An event that kills its process is quarantined, and an instance that cannot take work gives up its assignment.
 
 use std::{env, future::pending, time::Duration};
 
@@ -115,7 +115,7 @@ async fn event_that_succeeds_after_two_isolated_crashes_is_applied(db: TestDb) {
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
-async fn saturated_instance_gives_up_its_share_until_a_job_ends(db: TestDb) {
+async fn saturated_instance_gives_up_its_assignment_until_a_job_ends(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
     let (release, is_released) = watch::channel(false);

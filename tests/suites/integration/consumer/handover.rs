@@ -1,4 +1,4 @@
-//! An instance that stops or pauses gives up its share, and a joining one leaves running work alone.
+//! An instance that stops or pauses gives up its assignment, and a joining one leaves running work alone.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Lets a consumer's loop decide when its instance has slots of the feed.
 //!
-//! The slots are held for a *term*. Each term starts at the stored cursors with an empty buffer, so the loop can drop
-//! any delivery of an earlier term without reordering the events.
+//! The slots are held for an *assignment*. Each assignment starts at the stored cursors with an empty buffer, so the loop can drop
+//! any delivery of an earlier assignment without reordering the events.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,28 +11,28 @@ use crate::fault::{Mutation, is_mutated};
 
 /// Written by one instance of a consumer, and read by the database transport.
 #[derive(Debug, Default)]
-pub(crate) struct Share(Mutex<State>);
+pub(crate) struct Assignment(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    term: u64,
+    id: u64,
     is_held: bool,
     valid_until: Option<Instant>,
     reader: Arc<Notify>,
 }
 
-impl Share {
-    /// Starts a new term, which ends the current one.
+impl Assignment {
+    /// Starts a new assignment, which ends the current one.
     pub(crate) fn join(&self) {
         let mut state = self.state();
-        state.term += u64::from(!is_mutated(Mutation::JoinKeepsTerm));
+        state.id += u64::from(!is_mutated(Mutation::JoinKeepsAssignmentId));
         state.is_held = true;
         state.reader.notify_one();
     }
 
     pub(crate) fn leave(&self) {
         let mut state = self.state();
-        state.is_held &= is_mutated(Mutation::LeaveKeepsShare);
+        state.is_held &= is_mutated(Mutation::LeaveKeepsAssignment);
         state.reader.notify_one();
     }
 
@@ -42,13 +42,13 @@ impl Share {
         self.state().valid_until = Some(until);
     }
 
-    /// Returns the current term, or `None` if the instance must have no slots.
-    pub(crate) fn term(&self, now: Instant) -> Option<u64> {
+    /// Returns the ID of the current assignment, or `None` if the instance must have no slots.
+    pub(crate) fn id(&self, now: Instant) -> Option<u64> {
         let state = self.state();
-        (state.is_held && Some(now) < state.valid_until).then_some(state.term)
+        (state.is_held && Some(now) < state.valid_until).then_some(state.id)
     }
 
-    /// Wakes `reader` when a term starts or ends.
+    /// Wakes `reader` when an assignment starts or ends.
     pub(crate) fn watch(&self, reader: Arc<Notify>) {
         self.state().reader = reader;
     }
