@@ -213,7 +213,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Gives up the slots of the assignments that have ended, and calls the roll for those that have begun.
+    /// Gives up the slots of the assignments that have ended, and runs a liveness probe for those that have begun.
     async fn follow_assignments(&mut self) {
         let now = Instant::now();
         for subscriber in &mut self.subscribers {
@@ -226,7 +226,7 @@ impl Reader {
                     cursors::leave(&self.db, cursor.instance_id).await?;
                 }
                 if subscriber.is_member() {
-                    cursors::call_roll(&self.db, cursor.subscription_id, subscriber.options.lease / 4).await?;
+                    cursors::probe_liveness(&self.db, cursor.subscription_id, subscriber.options.lease / 4).await?;
                 }
                 Ok(())
             };

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     bus::{buffer::Buffer, options::Options, subscriber::Subscriber},
     consumer::{base::config::Config, instance::presence::Presence},
-    store::inbox::instances::{HEARTBEAT_INTERVAL, ROLL_CALL},
+    store::inbox::instances::{HEARTBEAT_INTERVAL, LIVENESS_PROBE},
     transport::ConsumerInfo,
 };
 
@@ -109,12 +109,12 @@ impl<'a> Process<'a> {
 
     pub(super) async fn register(&self) {
         while self.write_heartbeat(LEASE).await.is_none() {}
-        let call_roll = |db: &mut Database| {
+        let probe_liveness = |db: &mut Database| {
             for (_, peer) in db.instances.iter_mut().filter(|(id, _)| **id != self.id) {
-                peer.expires_at = peer.expires_at.min(now() + ROLL_CALL);
+                peer.expires_at = peer.expires_at.min(now() + LIVENESS_PROBE);
             }
         };
-        self.retry(call_roll).await;
+        self.retry(probe_liveness).await;
     }
 
     pub(super) async fn write_heartbeat(&self, ttl: Duration) -> Option<()> {

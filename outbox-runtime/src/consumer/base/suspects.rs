@@ -46,7 +46,7 @@ pub(crate) struct Suspects {
     version: u64,
 }
 
-/// Returns whether a peer's last act may have been a crash, before the roll call can show that. A crash loop with
+/// Returns whether a peer's last act may have been a crash, before the liveness probe can show that. A crash loop with
 /// immediate restarts would otherwise go unrecorded for seconds.
 pub(crate) fn may_have_crashed(peer: &Peer) -> bool {
     peer.has_crashed || peer.lifetime < STARTUP_TIME || peer.isolated_event.is_some() || !peer.running_events.is_empty()

@@ -29,7 +29,7 @@ use crate::{
         },
     },
     event::Envelope,
-    store::inbox::instances::{HEARTBEAT_INTERVAL, ROLL_CALL},
+    store::inbox::instances::{HEARTBEAT_INTERVAL, LIVENESS_PROBE},
     telemetry::quiet,
 };
 
@@ -45,11 +45,11 @@ pub(crate) fn detect(instance: &Instance) -> BoxFuture<'_, Result<(), Abort>> {
     })
 }
 
-/// Repeats the search after the roll call. Then removes finished events from the row until `stop` is cancelled.
+/// Repeats the search after the liveness probe. Then removes finished events from the row until `stop` is cancelled.
 pub(crate) fn maintain<'a>(instance: &'a Instance, stop: &'a CancellationToken) -> BoxFuture<'a, ()> {
     let Instance { name, db, store, .. } = instance;
     Box::pin(quiet(async move {
-        if timeout(ROLL_CALL, stop.cancelled()).await.is_err()
+        if timeout(LIVENESS_PROBE, stop.cancelled()).await.is_err()
             && let Ok(mut peers) = store.heartbeat.peers(db).await
         {
             peers.retain(|peer| peer.has_crashed);

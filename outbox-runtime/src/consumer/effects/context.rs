@@ -43,7 +43,7 @@ const CALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The evidence that a step needs before it takes over an unfinished call. The call's timeout always suffices.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Takeover {
-    /// The caller's heartbeat has expired, even if a roll call has shortened it. A wrong guess repeats no effect.
+    /// The caller's heartbeat has expired, even if a liveness probe has shortened it. A wrong guess repeats no effect.
     OnExpiry,
     /// The caller has stopped, or has sent no heartbeat for a whole lease.
     AfterLease,

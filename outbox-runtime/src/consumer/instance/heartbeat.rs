@@ -33,7 +33,7 @@ pub(crate) async fn register(instance: &Instance) -> Result<(), Abort> {
     let report = Heartbeat::new(instance).report(Instant::now());
     with_retry(instance, || store.heartbeat.write(db, &report)).await?;
     presence.record_heartbeat(Instant::now());
-    with_retry(instance, || Box::pin(store.heartbeat.call_roll(db))).await?;
+    with_retry(instance, || Box::pin(store.heartbeat.probe_liveness(db))).await?;
     with_retry(instance, || Box::pin(store.heartbeat.delete_old(db))).await
 }
 

@@ -8,7 +8,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    store::inbox::instances::{HEARTBEAT_TIMEOUT, ROLL_CALL},
+    store::inbox::instances::{HEARTBEAT_TIMEOUT, LIVENESS_PROBE},
     transport::assignment::Assignment,
 };
 
@@ -47,7 +47,7 @@ impl Presence {
         self.assignment.renew(now + self.lease.max(HEARTBEAT_TIMEOUT));
         let mut state = self.state();
         match state.written_at.replace(now) {
-            None => state.steady_at = Some(now + self.lease.min(ROLL_CALL)),
+            None => state.steady_at = Some(now + self.lease.min(LIVENESS_PROBE)),
             Some(previous) if now - previous >= self.lease / 2 => state.steady_at = Some(now + self.lease),
             Some(_) => {}
         }

@@ -16,7 +16,7 @@ pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time between two heartbeats.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the other instances have for their next heartbeat after an instance has started.
-pub(crate) const ROLL_CALL: Duration = Duration::from_secs(3);
+pub(crate) const LIVENESS_PROBE: Duration = Duration::from_secs(3);
 
 /// The first half of this process's instance IDs. An instance that was dropped here has not crashed the process.
 static PROCESS: LazyLock<u64> = LazyLock::new(|| Uuid::now_v7().as_u64_pair().1);
@@ -212,18 +212,18 @@ impl InstanceRow {
             .after("expires_at", Some(ttl))
     }
 
-    /// Makes the heartbeats of other instances expire after [`ROLL_CALL`], unless they are renewed. A process that was
+    /// Makes the heartbeats of other instances expire after [`LIVENESS_PROBE`], unless they are renewed. A process that was
     /// killed and restarted would otherwise wait for the whole lease of its predecessor.
     ///
     /// A rebuild is exempt, because its successor may have the handler that it is meant to correct.
-    pub(crate) async fn call_roll(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+    pub(crate) async fn probe_liveness(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let dialect = self.scope.dialect();
         let deadline = dialect.after("$3");
         let sql = format!(
             "UPDATE consumer_instances SET expires_at = {deadline}
              WHERE consumer_name = $1 AND instance_id <> $2 AND state <> 'rebuilding' AND expires_at > {deadline}"
         );
-        autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), millis(ROLL_CALL).into()]))
+        autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), millis(LIVENESS_PROBE).into()]))
             .await
             .map(drop)
     }

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    instances::{ConsumerState, InstanceRow, ROLL_CALL},
+    instances::{ConsumerState, InstanceRow, LIVENESS_PROBE},
     parked::HAS_OWN_PROBLEM,
     record::{ConsumerProgress, Record},
     scope::ConsumerScope,
@@ -72,7 +72,7 @@ impl Entry {
 
     /// Returns whether the heartbeat of the lease's holder has been expired for longer than a takeover needs.
     pub(crate) fn has_lapsed_lease(&self) -> bool {
-        self.leased_until.is_some_and(|until| until + ROLL_CALL < self.now)
+        self.leased_until.is_some_and(|until| until + LIVENESS_PROBE < self.now)
     }
 
     /// Returns the progress, apart from a [halt](super::halts).

@@ -147,7 +147,7 @@ pub(crate) async fn raise_floors(
 
 /// Makes the heartbeats of a subscription expire after `limit`, unless they are renewed. A process that was killed and
 /// restarted would otherwise leave half of the slots to its predecessor for a whole lease.
-pub(crate) async fn call_roll(
+pub(crate) async fn probe_liveness(
     db: &DatabaseConnection,
     subscription_id: i64,
     limit: Duration,

@@ -12,7 +12,7 @@ use super::{query::millis_since, verify::received_names};
 use crate::{
     db::{Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
-        instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, ROLL_CALL},
+        instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, LIVENESS_PROBE},
         record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
         halts,
@@ -214,7 +214,7 @@ fn add_instance(consumer: &mut ConsumerHealth, row: InstanceRow) {
         }
         return;
     }
-    let (state, problem) = if row.is_expired && silence >= ROLL_CALL {
+    let (state, problem) = if row.is_expired && silence >= LIVENESS_PROBE {
         (ConsumerState::NotReady, Some("its heartbeat has expired".to_owned()))
     } else {
         (state, problem)
