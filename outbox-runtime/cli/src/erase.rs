@@ -244,7 +244,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
             Some(ErasureState::Parked) => "parked",
             Some(ErasureState::Skipped) => "skipped",
             Some(ErasureState::Unconfirmed) => "unconfirmed",
-            Some(ErasureState::Scrubbing) => "scrubbing",
+            Some(ErasureState::Erasing) => "erasing",
             Some(ErasureState::Finished) => "finished",
             Some(_) => "unknown",
         };

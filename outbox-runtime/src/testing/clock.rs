@@ -28,7 +28,7 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 16] = [
     ("consumer_parked", &["retry_at", "since"]),
     ("consumer_effects", &["started_at", "ended_at"]),
     ("consumer_attempts", &["failed_at", "expires_at"]),
-    ("consumer_erasures", &["received_at", "scrub_at"]),
+    ("consumer_erasures", &["received_at", "next_pass_at"]),
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
     ("consumer_saga_buffer", &["deadline", "retry_at"]),
 ];

@@ -1,4 +1,4 @@
-//! Decides whether a failure omits an erased event, and repeats the scrub of an erasure to clear late writes.
+//! Decides whether a failure omits an erased event, and repeats the erasure pass to clear late writes.
 //!
 //! An erased event runs no effects by default, and is omitted if a handler rejects it, so that it cannot delay the
 //! erasure's marker.
@@ -26,7 +26,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_mins(1);
-/// Short, so that an instance that restarts often still scrubs.
+/// Short, so that an instance that restarts often still runs its passes.
 const FIRST_POLL: Duration = Duration::from_secs(1);
 
 /// A failure that the event's content may have caused.
@@ -95,8 +95,8 @@ fn driver_error(error: &(dyn Error + 'static)) -> Option<DbErr> {
         .then(|| found.clone())
 }
 
-/// Runs due scrubs and deletes expired attempts until `stop` is cancelled. Failures are logged and retried.
-pub(crate) fn scrub_periodically<'a>(instance: &'a Instance, stop: &'a CancellationToken) -> BoxFuture<'a, ()> {
+/// Runs due erasure passes and deletes expired attempts until `stop` is cancelled. Failures are logged and retried.
+pub(crate) fn run_erasure_passes<'a>(instance: &'a Instance, stop: &'a CancellationToken) -> BoxFuture<'a, ()> {
     let Instance { name, db, store, quota, .. } = instance;
     let warn = move |error: &StoreError| {
         tracing::warn!(consumer = &**name, error = chain(error), "failed to clear erased or expired data; retrying");
@@ -111,22 +111,22 @@ pub(crate) fn scrub_periodically<'a>(instance: &'a Instance, stop: &'a Cancellat
             drop(connection);
             for marker in due {
                 let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await else { return };
-                let _ = Box::pin(scrub(instance, marker)).await.inspect_err(warn);
+                let _ = Box::pin(run_erasure_pass(instance, marker)).await.inspect_err(warn);
             }
         }
     }))
 }
 
-pub(crate) async fn scrub(instance: &Instance, marker: Uuid) -> Result<(), StoreError> {
+pub(crate) async fn run_erasure_pass(instance: &Instance, marker: Uuid) -> Result<(), StoreError> {
     let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
-    if let Err(error) = Box::pin(lock_and_scrub(instance, &tx, marker)).await {
+    if let Err(error) = Box::pin(lock_and_run_pass(instance, &tx, marker)).await {
         tx.abort().await;
         return Err(error);
     }
     Ok(tx.finish().await?)
 }
 
-async fn lock_and_scrub(instance: &Instance, tx: &Tx, marker_id: Uuid) -> Result<(), StoreError> {
+async fn lock_and_run_pass(instance: &Instance, tx: &Tx, marker_id: Uuid) -> Result<(), StoreError> {
     let store = &instance.store;
     store.set_timeouts(tx).await?;
     if instance.config.is_projection && store.registry.share_generation(tx).await?.is_none() {

@@ -150,7 +150,7 @@ impl<'a> InboxTx<'a> {
                 WorkItem::Parked(key) => Box::pin(self.plan_parked(key, prior.failed())).await?,
             };
             // No lock was held since the attempt was planned, so another instance may have applied an erasure.
-            // Finding one schedules a scrub for what the attempt has stored.
+            // Finding one schedules an erasure pass for what the attempt has stored.
             if let Some(attempted) = prior.event().filter(|_| matches!(plan, Plan::Commit(_))) {
                 self.store.erasures.erased_copy(self.tx, attempted).await?;
             }

@@ -23,7 +23,7 @@ use crate::{
     backoff::Backoff,
     consumer::{
         base::{config::OrderPolicy, error::ConsumerError, types::Abort},
-        delivery::{erasure::scrub_periodically, isolation, processor::Processor},
+        delivery::{erasure::run_erasure_passes, isolation, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
             heartbeat::{self, Heartbeat},
@@ -140,7 +140,7 @@ async fn run_until_shutdown(
     let mut heartbeat = Heartbeat::new(instance);
     let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
     let deadlines = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
-    let upkeep = join(scrub_periodically(instance, &stop), isolation::maintain(instance, &stop));
+    let upkeep = join(run_erasure_passes(instance, &stop), isolation::maintain(instance, &stop));
     let maintenance = Box::pin(join3(
         instance.finish_within(heartbeat::SHUTDOWN_LIMIT, upkeep),
         OptionFuture::from(cleanup),

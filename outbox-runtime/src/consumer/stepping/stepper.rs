@@ -15,7 +15,7 @@ use crate::{
             probe::{Faults, Intervention, Observations},
             types::{Abort, Interest, Outcome, PriorAttempt, WorkItem},
         },
-        delivery::{erasure::scrub, processor::Processor},
+        delivery::{erasure::run_erasure_pass, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
             retry::{Next, Retry},
@@ -250,11 +250,11 @@ impl Stepper {
         }
     }
 
-    /// Runs the scrubs that are due. With `is_drained`, also records that a projection has caught up.
+    /// Runs the erasure passes that are due. With `is_drained`, also records that a projection has caught up.
     pub(crate) async fn maintain(&self, is_drained: bool) -> Result<(), StoreError> {
         let instance @ Instance { db, config, store, .. } = self.instance();
         for marker in store.erasures.due(db).await? {
-            Box::pin(scrub(instance, marker)).await?;
+            Box::pin(run_erasure_pass(instance, marker)).await?;
         }
         if is_drained && config.is_projection && self.mode == Mode::Live && !self.logs.is_empty() {
             let mut entry = store.registry.load(db).await?;

@@ -90,7 +90,7 @@ impl EffectJournal {
     }
 
     /// Records that another call is about to be made. Returns `false` if the step has succeeded or `previous_call_id`
-    /// is no longer its latest call. An erased step stores the new call's outcome until the next scrub.
+    /// is no longer its latest call. An erased step stores the new call's outcome until the next erasure pass.
     pub(crate) async fn restart(
         &self,
         db: &DatabaseConnection,

@@ -1,7 +1,7 @@
 //! Clears a consumer's copies of an erased aggregate's events.
 //!
 //! Each erasure is also kept in `consumer_erasures`, so that it applies to an original that arrives later. A
-//! running attempt can still store a response or an error, so the scrub is repeated at that row's `scrub_at`.
+//! running attempt can still store a response or an error, so the erasure pass is repeated at that row's `next_pass_at`.
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
@@ -19,7 +19,7 @@ use crate::{
     store::quarantine::error_group,
 };
 
-const SCRUB_DELAY_MILLIS: &str = "300000";
+const PASS_DELAY_MILLIS: &str = "300000";
 
 const OMISSIONS: &str = "SELECT event_id, event_type, only_effects, in_doubt FROM consumer_omissions";
 
@@ -51,7 +51,7 @@ pub enum ErasureState {
     /// The consumer handles [`Erased`] now, but may have passed the event before it had that handler.
     Unconfirmed,
     /// The [`Erased`] event is applied, and a final check for late writes is scheduled.
-    Scrubbing,
+    Erasing,
     /// The [`Erased`] event is applied, and the inbox is cleared.
     Finished,
 }
@@ -62,7 +62,7 @@ struct ProgressRow {
     marker: Result<Envelope, String>,
     aggregate_key: String,
     aggregate_sequence: i64,
-    is_scrubbing: bool,
+    is_erasing: bool,
     is_parked: bool,
     is_skipped: bool,
     received_at: DateTime<Utc>,
@@ -82,7 +82,7 @@ pub(crate) async fn progress(
     let erasures = Erasures::new(ConsumerScope::new(db, consumer)?);
     let event = "WHERE consumer_name = $1 AND event_id = $2";
     let sql = format!(
-        "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing, received_at,
+        "SELECT aggregate_key, aggregate_sequence, next_pass_at IS NOT NULL AS is_erasing, received_at,
            (SELECT processed_at FROM consumer_processed {event}) AS processed_at, envelope,
                 EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
            COALESCE((SELECT skipped FROM consumer_processed {event}),
@@ -103,8 +103,8 @@ pub(crate) async fn progress(
         ErasureState::Skipped
     } else if handled_since.is_some_and(|since| row.processed_at.unwrap_or(row.received_at) < since) {
         ErasureState::Unconfirmed
-    } else if row.is_scrubbing {
-        ErasureState::Scrubbing
+    } else if row.is_erasing {
+        ErasureState::Erasing
     } else {
         ErasureState::Finished
     };
@@ -136,7 +136,7 @@ impl Erasures {
     /// Records an [`Erased`] event, and clears what is stored for the earlier events of its aggregate. Requires the
     /// position lock. Can be repeated.
     pub(crate) async fn apply(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
-        Box::pin(self.scrub(tx, marker)).await.map(drop)
+        Box::pin(self.run_erasure_pass(tx, marker)).await.map(drop)
     }
 
     pub(crate) async fn is_recorded(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
@@ -152,9 +152,9 @@ impl Erasures {
         Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
 
-    /// Like [`apply`](Self::apply), but schedules no further scrub unless an earlier event is parked or making a call.
+    /// Like [`apply`](Self::apply), but schedules no further erasure pass unless an earlier event is parked or making a call.
     pub(crate) async fn repeat(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
-        let has_parked = Box::pin(self.scrub(tx, marker)).await?;
+        let has_parked = Box::pin(self.run_erasure_pass(tx, marker)).await?;
         let calls = format!(
             "SELECT 1 FROM consumer_effects
              WHERE {} AND aggregate_sequence < $3 AND state = 'started' AND busy_until > {} LIMIT 1",
@@ -168,7 +168,7 @@ impl Erasures {
     }
 
     /// Returns whether an earlier event is parked.
-    async fn scrub(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
+    async fn run_erasure_pass(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
         let erased = Erased::load(marker).unwrap_or_default();
         let is_new = !self.is_recorded(tx, marker).await?;
         self.record(tx, marker).await?;
@@ -195,7 +195,7 @@ impl Erasures {
         Ok(has_parked)
     }
 
-    /// Stores the marker unless it is known, and schedules its next scrub, which locks its row.
+    /// Stores the marker unless it is known, and schedules its next erasure pass, which locks its row.
     async fn record(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let row = self.scope.event_row("consumer_erasures", marker.context.event_id);
@@ -204,23 +204,23 @@ impl Erasures {
             .value("aggregate_sequence", marker.context.aggregate_sequence)
             .value("envelope", envelope::encode(marker)?)
             .expr("received_at", dialect.now())
-            .expr("scrub_at", &self.next_scrub())
-            .build(&dialect.upsert("consumer_name, event_id", &["scrub_at"]));
+            .expr("next_pass_at", &self.next_pass())
+            .build(&dialect.upsert("consumer_name, event_id", &["next_pass_at"]));
         tx.execute_raw(upsert).await.map(drop)
     }
 
-    /// Returns the IDs of the markers whose scrub is due.
+    /// Returns the IDs of the markers whose erasure pass is due.
     pub(crate) async fn due(&self, db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
         let now = self.scope.dialect().now();
-        let sql = format!("SELECT event_id FROM consumer_erasures WHERE consumer_name = $1 AND scrub_at <= {now}");
+        let sql = format!("SELECT event_id FROM consumer_erasures WHERE consumer_name = $1 AND next_pass_at <= {now}");
         autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
     }
 
-    /// Returns a marker if its scrub is due.
+    /// Returns a marker if its erasure pass is due.
     pub(crate) async fn due_marker(&self, tx: &Tx, event_id: Uuid) -> Result<Option<Envelope>, StoreError> {
         let sql = format!(
             "SELECT envelope FROM consumer_erasures
-             WHERE consumer_name = $1 AND event_id = $2 AND scrub_at <= {}",
+             WHERE consumer_name = $1 AND event_id = $2 AND next_pass_at <= {}",
             self.scope.dialect().now()
         );
         let row = tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?;
@@ -229,7 +229,7 @@ impl Erasures {
     }
 
     /// Returns an erased copy of `event` if it precedes a recorded erasure of its aggregate. In that case it also
-    /// schedules a scrub, because an attempt of the event can store responses and errors.
+    /// schedules an erasure pass, because an attempt of the event can store responses and errors.
     pub(crate) async fn erased_copy(&self, tx: &Tx, event: &Envelope) -> Result<Option<Envelope>, DbErr> {
         if event.context.is_foreign() || is_erasure(event) {
             return Ok(None);
@@ -240,8 +240,8 @@ impl Erasures {
             self.of_aggregate()
         );
         let Some(row) = tx.query_one_raw(self.aggregate_statement(sql, event, [])).await? else { return Ok(None) };
-        // Unlike a filter, `COALESCE` waits for a concurrent last scrub.
-        let time = format!("COALESCE(scrub_at, {})", self.next_scrub());
+        // Unlike a filter, `COALESCE` waits for a concurrent last erasure pass.
+        let time = format!("COALESCE(next_pass_at, {})", self.next_pass());
         self.schedule(tx, row.get("event_id")?, &time).await?;
         let erased = envelope::from_row(&row).ok().and_then(|marker| Erased::load(&marker).ok()).unwrap_or_default();
         let mut copy = event.clone();
@@ -305,13 +305,13 @@ impl Erasures {
         autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
     }
 
-    fn next_scrub(&self) -> String {
-        self.scope.dialect().after(SCRUB_DELAY_MILLIS)
+    fn next_pass(&self) -> String {
+        self.scope.dialect().after(PASS_DELAY_MILLIS)
     }
 
-    /// Sets a marker's `scrub_at` to an SQL expression, which locks its row.
+    /// Sets a marker's `next_pass_at` to an SQL expression, which locks its row.
     async fn schedule(&self, tx: &Tx, marker: Uuid, time: &str) -> Result<(), DbErr> {
-        let sql = format!("UPDATE consumer_erasures SET scrub_at = {time} WHERE consumer_name = $1 AND event_id = $2");
+        let sql = format!("UPDATE consumer_erasures SET next_pass_at = {time} WHERE consumer_name = $1 AND event_id = $2");
         tx.execute_raw(self.scope.event_statement(sql, marker, [])).await.map(drop)
     }
 

@@ -149,7 +149,7 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
             "consumer_erasures",
             "consumer_name, event_id, aggregate_key, aggregate_sequence, envelope, received_at",
         ),
-        "UPDATE consumer_erasures SET scrub_at = scrub_at".into(),
+        "UPDATE consumer_erasures SET next_pass_at = next_pass_at".into(),
         insert(
             "consumer_attempts",
             "consumer_name, event_id, slot, aggregate_key, aggregate_sequence, event_type, attempt_number, error, \

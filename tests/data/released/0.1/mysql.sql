@@ -504,10 +504,10 @@ CREATE TABLE consumer_erasures (
   envelope longtext NOT NULL,
   received_at datetime(6) NOT NULL,
   -- When the erasure next clears late writes. NULL once it has finished.
-  scrub_at datetime(6),
+  next_pass_at datetime(6),
   PRIMARY KEY (consumer_name, event_id),
   KEY consumer_erasures_aggregate (aggregate_key),
-  KEY consumer_erasures_scrub (consumer_name, scrub_at)
+  KEY consumer_erasures_next_pass (consumer_name, next_pass_at)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

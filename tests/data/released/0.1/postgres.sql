@@ -766,11 +766,11 @@ CREATE TABLE consumer_erasures (
   envelope jsonb NOT NULL,
   received_at timestamptz NOT NULL,
   -- When the erasure next clears late writes. NULL once it has finished.
-  scrub_at timestamptz,
+  next_pass_at timestamptz,
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
-CREATE INDEX consumer_erasures_scrub ON consumer_erasures (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
+CREATE INDEX consumer_erasures_next_pass ON consumer_erasures (consumer_name, next_pass_at) WHERE next_pass_at IS NOT NULL;
 
 -- The events of erased aggregates that a consumer has not fully applied.
 CREATE TABLE consumer_omissions (

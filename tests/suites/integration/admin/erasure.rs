@@ -130,7 +130,7 @@ impl Clinic {
     }
 
     /// Lets five minutes pass, and runs another instance until the secret is gone.
-    async fn assert_scrubbed(&self) {
+    async fn assert_cleared(&self) {
         outbox_runtime::__private::test_hooks::advance_clock(&self.db.conn, Duration::from_mins(5)).await.unwrap();
         let (broker, source) = Broker::new();
         let running = tokio::spawn(self.stuck().run(source));
@@ -860,7 +860,7 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn attempt_that_an_erasure_overtakes_is_scrubbed(kind: Kind) {
+async fn attempt_that_an_erasure_overtakes_is_cleared(kind: Kind) {
     for ward in [1, 2] {
         let clinic = Box::pin(Clinic::new(kind)).await;
         let events = Box::pin(original_and_marker(kind, ward)).await;
@@ -884,18 +884,18 @@ async fn attempt_that_an_erasure_overtakes_is_scrubbed(kind: Kind) {
         let overtaking = async {
             within(barrier.wait()).await;
             Box::pin(clinic.run(consumer(), marker, &[])).await;
-            // The end of the attempt must schedule a scrub even if the last one has passed.
-            clinic.db.run("UPDATE consumer_erasures SET scrub_at = NULL").await;
+            // The end of the attempt must schedule an erasure pass even if the last one has passed.
+            clinic.db.run("UPDATE consumer_erasures SET next_pass_at = NULL").await;
             within(barrier.wait()).await;
         };
         tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), overtaking);
-        Box::pin(clinic.assert_scrubbed()).await;
+        Box::pin(clinic.assert_cleared()).await;
         assert_eq!(clinic.steps().await, 2);
     }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn step_that_starts_after_an_erasure_is_scrubbed(kind: Kind) {
+async fn step_that_starts_after_an_erasure_is_cleared(kind: Kind) {
     let clinic = Box::pin(Clinic::new(kind)).await;
     let events = Box::pin(original_and_marker(kind, 1)).await;
     let (original, marker) = events.split_at(1);
@@ -922,7 +922,7 @@ async fn step_that_starts_after_an_erasure_is_scrubbed(kind: Kind) {
         // A crash at this point would leave the rows as they are.
         within(barrier.wait()).await;
         assert_eq!(clinic.steps().await, 2);
-        Box::pin(clinic.assert_scrubbed()).await;
+        Box::pin(clinic.assert_cleared()).await;
         within(barrier.wait()).await;
     };
     tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), Box::pin(overtaking));
@@ -930,7 +930,7 @@ async fn step_that_starts_after_an_erasure_is_scrubbed(kind: Kind) {
 
 /// The stalled instance repeats the step `bill`, and is the first to reach `mail`.
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn stalled_ordered_instance_is_scrubbed_after_the_marker_is_applied(kind: Kind) {
+async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: Kind) {
     for step in ["bill", "mail"] {
         let clinic = Box::pin(Clinic::new(kind)).await;
         let events = Box::pin(original_and_marker(kind, 1)).await;
@@ -960,7 +960,7 @@ async fn stalled_ordered_instance_is_scrubbed_after_the_marker_is_applied(kind: 
             // A crash at this point would leave the row as it is.
             within(barrier.wait()).await;
             assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'").await, 1);
-            Box::pin(clinic.assert_scrubbed()).await;
+            Box::pin(clinic.assert_cleared()).await;
             within(barrier.wait()).await;
         };
         tokio::join!(Box::pin(clinic.run(stalled, &events[..1], &[])), Box::pin(overtaking));
@@ -978,8 +978,8 @@ async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_mark
         });
     Box::pin(clinic.run(consumer, &[marker, original], &[])).await;
     assert_eq!(clinic.steps().await, 1);
-    Box::pin(clinic.assert_scrubbed()).await;
-    assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_erasures").await, 0);
+    Box::pin(clinic.assert_cleared()).await;
+    assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM consumer_erasures").await, 0);
 }
 
 /// In ward 1, a step fails. In ward 2, the handler does.
@@ -1007,8 +1007,8 @@ async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_aft
         let quarantined = format!("1 quarantined {attempts}");
         Box::pin(clinic.run(consumer, &[marker, original], &[quarantined.as_str()])).await;
         assert_eq!(clinic.steps().await, 2);
-        Box::pin(clinic.assert_scrubbed()).await;
-        assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_erasures").await, 1);
+        Box::pin(clinic.assert_cleared()).await;
+        assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM consumer_erasures").await, 1);
     }
 }
 
@@ -1051,20 +1051,20 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
         tokio::join!(Box::pin(clinic.run(consumer(), marker, &[])), Box::pin(starting_the_step));
         // A crash at this point would leave the row as it is.
         within(step.wait()).await;
-        Box::pin(clinic.assert_scrubbed()).await;
+        Box::pin(clinic.assert_cleared()).await;
         within(step.wait()).await;
     };
     tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), Box::pin(overtaking));
 }
 
 #[databases(postgres, mariadb)]
-async fn step_that_starts_while_the_marker_is_uncommitted_is_scrubbed(kind: Kind) {
+async fn step_that_starts_while_the_marker_is_uncommitted_is_cleared(kind: Kind) {
     // SQLite allows one writer at a time.
     Box::pin(overtake_a_step(kind, |consumer| consumer, &[])).await;
 }
 
 #[databases(postgres, mariadb)]
-async fn step_that_a_joining_marker_overtakes_is_scrubbed(kind: Kind) {
+async fn step_that_a_joining_marker_overtakes_is_cleared(kind: Kind) {
     let joining = |consumer: ConsumerBuilder| consumer.order(OrderPolicy::Ordered).join_mid_stream(true);
     Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
 }

@@ -183,7 +183,7 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     let events = publish(&db, 4).await;
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer().run(source));
-    for (event, state) in events.iter().zip(["not_received", "not_received", "not_received", "scrubbing"]) {
+    for (event, state) in events.iter().zip(["not_received", "not_received", "not_received", "erasing"]) {
         broker.settle(event).await;
         assert_eq!(outbox_unfinished(&db, &command).await.json()["erasures"][0]["consumers"][0]["state"], state);
     }
@@ -193,7 +193,7 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     advance_clock(&inbox.conn, HOUR).await.unwrap();
     let (broker, source) = Broker::new();
     let running = tokio::spawn(consumer().run(source));
-    inbox.until("SELECT count(scrub_at) FROM consumer_erasures", 0).await;
+    inbox.until("SELECT count(next_pass_at) FROM consumer_erasures", 0).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 
@@ -228,7 +228,7 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     outbox_ok(&db, &erase_command(&["donor", "1"])).await;
     let events = publish(&db, 4).await;
     run_and_stop(old(), &events).await;
-    assert_eq!(states().await, ["scrubbing"]);
+    assert_eq!(states().await, ["erasing"]);
     run_and_stop(new(), &events).await;
     assert_eq!(states().await, ["unconfirmed"]);
     let asks_to_repeat =
@@ -237,11 +237,11 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
 
     outbox_ok(&db, &erase_command(&["donor", "1"])).await;
     run_and_stop(new(), &publish(&db, 1).await).await;
-    assert_eq!(states().await, ["unconfirmed", "scrubbing"]);
+    assert_eq!(states().await, ["unconfirmed", "erasing"]);
     assert!(!asks_to_repeat().await);
     // The report outlives the inbox's retention.
     db.run("DELETE FROM consumer_processed").await;
-    assert_eq!(states().await, ["unconfirmed", "scrubbing"]);
+    assert_eq!(states().await, ["unconfirmed", "erasing"]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -281,5 +281,5 @@ async fn verification_finds_erasures_whose_handler_has_not_run(db: TestDb) {
     assert_eq!(run("verify --wait 0s").await["verdict"], "complete");
     let report = outbox_unfinished(&db, &["erasures", "donor", "1", "--json"]).await.json();
     let states = [0, 1, 2].map(|index| report["erasures"][index]["consumers"][0]["state"].clone());
-    assert_eq!(states, ["skipped", "scrubbing", "scrubbing"]);
+    assert_eq!(states, ["skipped", "erasing", "erasing"]);
 }

@@ -27,9 +27,9 @@ async fn idle_consumer_runs_one_statement_per_second() {
     let statements = tap.take();
     let elapsed = started.elapsed();
     // These two queries run once a minute.
-    let (scrubs, statements): (Vec<_>, Vec<_>) =
-        statements.into_iter().partition(|sql| sql.contains("scrub_at <=") || sql.contains("SELECT expires_at"));
-    assert!(scrubs.len() <= 2, "{scrubs:#?}");
+    let (passes, statements): (Vec<_>, Vec<_>) =
+        statements.into_iter().partition(|sql| sql.contains("next_pass_at <=") || sql.contains("SELECT expires_at"));
+    assert!(passes.len() <= 2, "{passes:#?}");
     let limit = usize::try_from(elapsed.as_secs()).unwrap() + 3;
     assert!((1..=limit).contains(&statements.len()), "{elapsed:?}: {statements:#?}");
     assert!(tokio::time::timeout(Duration::ZERO, status.changed()).await.is_err());

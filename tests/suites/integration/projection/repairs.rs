@@ -165,7 +165,7 @@ async fn halted_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
     let rows = applied(&db).await;
     assert!(!rows.contains("Birch") && !rows.contains("Cedar"), "{rows}");
     assert_eq!(db.rows("ledger").await, 3);
-    assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Scrubbing));
+    assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Erasing));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -179,7 +179,7 @@ async fn erasure_is_not_blocked_by_the_event_that_it_erases(db: TestDb) {
     until_current(&db).await;
     assert_eq!(applied(&db).await, "Ash Cedar");
     let progress = erasure_of(&db, "2").await;
-    assert_eq!(progress.state, Some(ErasureState::Scrubbing));
+    assert_eq!(progress.state, Some(ErasureState::Erasing));
     assert_eq!(progress.omissions.iter().map(|omission| omission.event_id).collect::<Vec<_>>(), [event]);
 }
 
