@@ -278,7 +278,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Projection {{ $labels.consumer }} in {{ $labels.database }} is halted at event {{ $labels.event_id }}
-          description: "To see the error, run: outbox quarantine show {{ $labels.event_id }} --consumer {{ $labels.consumer }} --reveal"
+          description: "To see the error, run: outbox parked show {{ $labels.event_id }} --consumer {{ $labels.consumer }} --reveal"
           runbook_url: http://localhost:3000/runbooks.html#outboxprojectionhalted
 
       # The lag is normally a few seconds, even without events. This threshold is the one that `outbox doctor` uses.

@@ -12,7 +12,7 @@ use crate::{
     notify::signal,
     store::{
         outbox::firing::{self, DueTimer, IfLocked, Sequence},
-        quarantine::redacted_error,
+        parked::redacted_error,
     },
     telemetry::{chain, quiet},
 };

@@ -212,7 +212,7 @@ pub(super) enum DatabaseCommand {
     Timers(TimersCommand),
     /// Inspect and repair events that could not be published or consumed
     #[command(subcommand)]
-    Quarantine(QuarantineCommand),
+    Parked(ParkedCommand),
     /// Inspect and control consumers
     #[command(subcommand)]
     Consumers(ConsumersCommand),
@@ -540,13 +540,13 @@ pub(super) struct FilterArgs {
     /// Filter by event type
     #[arg(long, value_name = "TYPE")]
     event_type: Option<String>,
-    /// Filter by why the events are quarantined; a repair of a consumer's events defaults to `quarantined`
+    /// Filter by why the events are parked; a repair of a consumer's events defaults to `quarantined`
     #[arg(long, value_parser = parse_cause)]
     cause: Option<Reason>,
     /// Filter by a part of the error message
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     error: Option<String>,
-    /// Filter by an error group that `quarantine groups` has listed
+    /// Filter by an error group that `parked groups` has listed
     #[arg(long, value_name = "GROUP")]
     error_group: Option<String>,
 }
@@ -652,9 +652,9 @@ pub(super) struct ConsumerArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum QuarantineCommand {
-    /// Count quarantined events by cause, type and error
-    #[command(after_help = example("quarantine groups --consumer billing"))]
+pub(super) enum ParkedCommand {
+    /// Count parked events by cause, type and error
+    #[command(after_help = example("parked groups --consumer billing"))]
     Groups {
         #[command(flatten)]
         target: TargetArgs,
@@ -667,8 +667,8 @@ pub(super) enum QuarantineCommand {
         #[arg(long)]
         reveal: bool,
     },
-    /// List quarantined events, or a consumer's parked events
-    #[command(after_help = example("quarantine list --consumer billing --event-type order.placed"))]
+    /// List the outbox's quarantined events, or a consumer's parked events
+    #[command(after_help = example("parked list --consumer billing --event-type order.placed"))]
     List {
         #[command(flatten)]
         target: TargetArgs,
@@ -681,7 +681,7 @@ pub(super) enum QuarantineCommand {
         reveal: bool,
     },
     /// Show an event's error and payload
-    #[command(after_help = example(r#"quarantine show "$EVENT_ID" --consumer billing"#))]
+    #[command(after_help = example(r#"parked show "$EVENT_ID" --consumer billing"#))]
     Show {
         /// ID of the event
         event_id: Uuid,
@@ -691,7 +691,7 @@ pub(super) enum QuarantineCommand {
         display: DisplayArgs,
     },
     /// Retry one event, or all quarantined events
-    #[command(after_help = example("quarantine retry --all --consumer billing --error timeout"))]
+    #[command(after_help = example("parked retry --all --consumer billing --error timeout"))]
     #[command(arg = ignored_yes())]
     Retry {
         /// ID of the event
@@ -715,7 +715,7 @@ pub(super) enum QuarantineCommand {
     },
     /// Replace an event's payload and retry it
     #[command(after_help = example(
-        r#"quarantine replace "$EVENT_ID" --payload fixed.json --schemas schemas --reason typo"#
+        r#"parked replace "$EVENT_ID" --payload fixed.json --schemas schemas --reason typo"#
     ))]
     Replace {
         /// ID of the event
@@ -733,7 +733,7 @@ pub(super) enum QuarantineCommand {
         args: RepairArgs,
     },
     /// Skip one event, or all quarantined events; consumers get a marker in place of each
-    #[command(after_help = example(r#"quarantine skip "$EVENT_ID" --consumer billing --reason "test order""#))]
+    #[command(after_help = example(r#"parked skip "$EVENT_ID" --consumer billing --reason "test order""#))]
     Skip {
         /// ID of the event
         #[arg(required_unless_present = "all", conflicts_with_all = BULK_OPTIONS)]
@@ -750,7 +750,7 @@ pub(super) enum QuarantineCommand {
     },
     /// Let a consumer apply an event although earlier events are missing
     #[command(after_help = example(
-        r#"quarantine accept-gap "$EVENT_ID" --consumer billing --reason "events expired""#
+        r#"parked accept-gap "$EVENT_ID" --consumer billing --reason "events expired""#
     ))]
     AcceptGap {
         /// ID of the first event after the gap
@@ -762,7 +762,7 @@ pub(super) enum QuarantineCommand {
         args: RepairArgs,
     },
     /// Remove a parked event whose sequence is wrong, without moving the consumer's position
-    #[command(after_help = example(r#"quarantine discard "$EVENT_ID" --consumer billing --reason "wrong sequence""#))]
+    #[command(after_help = example(r#"parked discard "$EVENT_ID" --consumer billing --reason "wrong sequence""#))]
     Discard {
         /// ID of the event
         event_id: Uuid,
@@ -774,7 +774,7 @@ pub(super) enum QuarantineCommand {
     },
 }
 
-impl QuarantineCommand {
+impl ParkedCommand {
     pub(super) fn target(&self) -> Target<'_> {
         match self {
             Self::Groups { target, .. }

@@ -257,7 +257,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
             let quoted = shell_word(&found.consumer);
             lines.push(format!(
                 "  outbox.erased is parked, or waits behind the event at which a projection is halted; run \
-                 `outbox quarantine list --consumer {quoted}` on that database"
+                 `outbox parked list --consumer {quoted}` on that database"
             ));
         }
         if matches!(found.state, Some(ErasureState::Unconfirmed | ErasureState::Skipped)) {

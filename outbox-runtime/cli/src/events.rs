@@ -160,7 +160,7 @@ fn describe(report: &DecodeReport) -> Output {
     if failed > 0 {
         text.push_str(
             "\n\nInspect them with `outbox events show EVENT_ID`, `outbox timers list --aggregate-id ID` or\n\
-             `outbox quarantine show EVENT_ID --consumer NAME`.\n\
+             `outbox parked show EVENT_ID --consumer NAME`.\n\
              Then fix the event type or its upcaster, and check again.",
         );
     }

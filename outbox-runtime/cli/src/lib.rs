@@ -46,7 +46,7 @@ mod output;
 mod owner;
 mod producer;
 mod prompt;
-mod quarantine;
+mod parked;
 mod relay;
 mod replay;
 mod retire;

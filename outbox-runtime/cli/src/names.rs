@@ -80,18 +80,18 @@ pub(super) async fn check_aggregate_type(
     check("aggregate type", name, &known)
 }
 
-/// Accepts a type that is linked into this program, or that has an event in the log or in the quarantine of `target`.
+/// Accepts a type that is linked into this program, or that has an event in the log or parked in `target`.
 pub(super) async fn check_event_type(
     db: &DatabaseConnection,
     target: Target<'_>,
     name: Option<&str>,
 ) -> Result<(), CliError> {
     let Some(name) = name.filter(|name| EventDescriptor::find(name).is_none()) else { return Ok(()) };
-    let mut quarantined = RepairFilter::default();
-    quarantined.event_type = Some(name);
+    let mut parked = RepairFilter::default();
+    parked.event_type = Some(name);
     let mut logged = EventFilter::default();
     logged.event_type = Some(name);
-    if !repair::search(db, target, &quarantined, None, 1).await?.is_empty()
+    if !repair::search(db, target, &parked, None, 1).await?.is_empty()
         || (target == Target::Outbox && !admin::unstable::events::list(db, &logged, 1).await?.is_empty())
     {
         return Ok(());
@@ -100,23 +100,23 @@ pub(super) async fn check_event_type(
         Target::Outbox => format!("the log has no events of type `{name}`; see `outbox events list`"),
         Target::Consumer(consumer) => format!(
             "consumer `{consumer}` has parked no events of type `{name}`; see \
-             `outbox quarantine groups --consumer {quoted}`",
+             `outbox parked groups --consumer {quoted}`",
             quoted = shell_word(consumer)
         ),
     }
     .into())
 }
 
-/// Accepts a tenant that has an event in the quarantine of `target`, or an aggregate that this database has recorded.
+/// Accepts a tenant that has an event parked in `target`, or an aggregate that this database has recorded.
 pub(super) async fn check_known_tenant(
     db: &DatabaseConnection,
     target: Target<'_>,
     tenant: Option<&str>,
 ) -> Result<(), CliError> {
     let Some(name) = tenant else { return Ok(()) };
-    let mut quarantined = RepairFilter::default();
-    quarantined.tenant = tenant;
-    if !repair::search(db, target, &quarantined, None, 1).await?.is_empty() {
+    let mut parked = RepairFilter::default();
+    parked.tenant = tenant;
+    if !repair::search(db, target, &parked, None, 1).await?.is_empty() {
         return Ok(());
     }
     for schema in admin::unstable::installed_schemas(db).await? {

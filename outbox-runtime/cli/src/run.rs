@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     args::{
-        Cli, Command, ConsumersCommand, DatabaseCommand, EventsCommand, LogFormat, QuarantineCommand, SagaCommand,
+        Cli, Command, ConsumersCommand, DatabaseCommand, EventsCommand, LogFormat, ParkedCommand, SagaCommand,
         SchemaCommand, TimersCommand,
     },
     asyncapi, cleanup, consumers, copy,
@@ -27,7 +27,7 @@ use super::{
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events, migrate, names,
     output::{Output, escape, sanitize},
-    owner, producer, quarantine, relay, replay, retire, saga, status, subscriptions, timers, top, verify,
+    owner, producer, parked, relay, replay, retire, saga, status, subscriptions, timers, top, verify,
 };
 
 /// The number of databases that `status` and `doctor` examine at a time.
@@ -306,7 +306,7 @@ async fn execute_on(
         DatabaseCommand::Events(command) => events::run(db, command, err).await?,
         DatabaseCommand::Timers(command) => Box::pin(timers::run(db, command, cli.log_format)).await?,
         DatabaseCommand::Consumers(command) => Box::pin(consumers::run(db, command)).await?,
-        DatabaseCommand::Quarantine(command) => Box::pin(quarantine::run(db, command)).await?,
+        DatabaseCommand::Parked(command) => Box::pin(parked::run(db, command)).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
         DatabaseCommand::Retire(command) => Box::pin(retire::run(db, command)).await?,
@@ -328,12 +328,12 @@ async fn execute_on(
 fn revealed_subject(command: &DatabaseCommand) -> Option<String> {
     match command {
         DatabaseCommand::Events(EventsCommand::Show { event_id, display })
-        | DatabaseCommand::Quarantine(QuarantineCommand::Show { event_id, display, .. }) => {
+        | DatabaseCommand::Parked(ParkedCommand::Show { event_id, display, .. }) => {
             display.reveal.then(|| format!("event {event_id}"))
         }
-        DatabaseCommand::Quarantine(
-            QuarantineCommand::Groups { reveal, .. } | QuarantineCommand::List { reveal, .. },
-        ) => reveal.then(|| "the errors of quarantined events".to_owned()),
+        DatabaseCommand::Parked(
+            ParkedCommand::Groups { reveal, .. } | ParkedCommand::List { reveal, .. },
+        ) => reveal.then(|| "the errors of parked events".to_owned()),
         DatabaseCommand::Timers(TimersCommand::List { reveal, .. }) => {
             reveal.then(|| "the errors of timers".to_owned())
         }
@@ -363,12 +363,12 @@ fn log_reveal(subject: &str, as_json: bool, err: &mut (dyn Write + Send)) {
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
-        Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, ProducerId, Quarantine, Relay, Replay, ResetOwner,
+        Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, ProducerId, Parked, Relay, Replay, ResetOwner,
         Retire, Saga, Status, Subscriptions, Timers, Top, Verify,
     };
 
     Ok(match command {
-        Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
+        Parked(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
         Verify(args) if args.outboxes.is_empty() => vec![Schema::Inbox, Schema::Outbox],
         DatabaseCommand::Consumers(ConsumersCommand::ResetPositions { outboxes, .. }) if outboxes.is_empty() => {
             vec![Schema::Inbox, Schema::Outbox]
@@ -377,7 +377,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
         Status | Top { .. } | Events(EventsCommand::Check { .. }) | DatabaseCommand::MarkCopy { .. } => {
             admin::unstable::installed_schemas(db).await?
         }
-        Quarantine(_)
+        Parked(_)
         | Events(_)
         | Timers(_)
         | Relay(_)
@@ -405,7 +405,7 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
     // The error is not conclusive, because MySQL reports a missing table to restricted roles as a missing privilege.
     let installed = admin::unstable::installed_schemas(db).await.unwrap_or_default();
     let message = match (schema, installed.as_slice()) {
-        (Schema::Outbox, [Schema::Inbox]) if matches!(command, DatabaseCommand::Quarantine(_)) => {
+        (Schema::Outbox, [Schema::Inbox]) if matches!(command, DatabaseCommand::Parked(_)) => {
             let known = names::format_list(&admin::unstable::consumers(db).await?);
             format!("found only inbox tables in this database; pass --consumer NAME; known consumers: {known}")
         }

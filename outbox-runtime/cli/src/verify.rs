@@ -217,7 +217,7 @@ fn explain(state: EventState, report: &Report) -> &'static str {
         }
         EventState::Pending => {
             "unpublished, parked, quarantined or possibly in transit. Check `outbox doctor` and \
-             `outbox quarantine list --consumer NAME`, and verify again"
+             `outbox parked list --consumer NAME`, and verify again"
         }
         EventState::Unknown => {
             "no evidence remains of whether they were applied. First check the consumer's data, or correct it with \

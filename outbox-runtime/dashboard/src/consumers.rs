@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{
     html::{
-        badge, duration, empty, event_count, instance_name, message, number, quarantined_event_url, submit, table,
+        badge, duration, empty, event_count, instance_name, message, number, parked_event_url, submit, table,
         time, url,
     },
     page::{Context, PageError, PageResult},
@@ -66,7 +66,7 @@ pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
             (state_badge(consumer.state))
             @if let Some(time) = consumer.stopped_for { " for " (duration(time)) }
             @if let Some(event_id) = halted_at(consumer) {
-                div { a href=(quarantined_event_url(&consumer.name, event_id)) { (consumer.progress.to_string()) } }
+                div { a href=(parked_event_url(&consumer.name, event_id)) { (consumer.progress.to_string()) } }
             } @else if consumer.is_projection || !is_live {
                 div.muted { (consumer.progress.to_string()) }
             }
@@ -119,7 +119,7 @@ pub(super) async fn show(
         @if let Some((age, error)) = &consumer.last_error {
             p { "Last error, " (duration(*age)) " ago: " (stored_error(&context, error)) }
         }
-        p { a href=(url("quarantine", &[("consumer", consumer.name.as_str())])) { "Show parked events" } }
+        p { a href=(url("parked", &[("consumer", consumer.name.as_str())])) { "Show parked events" } }
         h2 { "Instances" }
         @if consumer.instances.is_empty() { (empty("No instance is running", "Events wait until one starts.")) }
         @else { (table(&["Instance", "State", "Started"], &instances)) }

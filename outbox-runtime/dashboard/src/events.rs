@@ -19,7 +19,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, state_badge, tenant_suffix, time, url},
+    html::{PAGE_SIZE, empty, event_url, parked_event_url, state_badge, tenant_suffix, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     trail::{ORIGIN_HEADERS, Trail, event_table, origin},
@@ -118,7 +118,7 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         return Ok(Redirect::to(&event_url(id)).into_response());
     }
     if !context.has(Schema::Outbox).await? {
-        let body = empty("This database has no outbox", "Events that its consumers have parked are under Quarantine.");
+        let body = empty("This database has no outbox", "Events that its consumers have parked are under Parked.");
         return Ok(context.page("events", "Events", &body));
     }
     let mut filter = EventFilter::default();
@@ -148,7 +148,7 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         @if selects_failures {
             p.notice.note {
                 "This state only applies to publishing to a broker. Events that a consumer cannot apply are in the "
-                a href="quarantine" { "quarantine" } "."
+                a href="parked" { "list of parked events" } "."
             }
         }
         @if lacks_tenant {
@@ -187,7 +187,7 @@ pub(super) async fn show(
     let db = &context.db;
     let visibility = Visibility::new(&context, reveal, id)?;
     let mut parked_by = Vec::new();
-    let mut quarantined = Vec::new();
+    let mut parked_heads = Vec::new();
     if context.has(Schema::Inbox).await? {
         for consumer in admin::unstable::consumers(db).await? {
             let target = Target::Consumer(&consumer);
@@ -196,14 +196,14 @@ pub(super) async fn show(
             // The event may instead wait for an earlier one.
             let candidates =
                 if let Some(own) = own { vec![own] } else { repair::list(db, target, None, PAGE_SIZE).await? };
-            quarantined.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id, stuck.reason)));
+            parked_heads.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id, stuck.reason)));
         }
     }
     let found = if context.has(Schema::Outbox).await? { Box::pin(events::find(db, id)).await? } else { None };
     let trail = Box::pin(Trail::find(&context, id, visibility)).await?;
     let Some((event, stored)) = found else {
         if let Some((consumer, _)) = parked_by.first() {
-            return Ok(Redirect::to(&quarantined_event_url(consumer, id)).into_response());
+            return Ok(Redirect::to(&parked_event_url(consumer, id)).into_response());
         }
         let missing =
             format!("Event {id} is not in this database. It was never committed here, or cleanup has deleted it.");
@@ -220,12 +220,12 @@ pub(super) async fn show(
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
     let body = html! {
         @if matches!(event.state, EventState::Quarantined | EventState::Retrying) {
-            p.notice.problem { "The relay could not publish this event. " a href=(quarantined_event_url("", id)) { "Repair it" } }
+            p.notice.problem { "The relay could not publish this event. " a href=(parked_event_url("", id)) { "Repair it" } }
         }
         @for (consumer, reason) in &parked_by {
             p.notice.problem {
                 "Consumer " code { (consumer) } " has parked this event (" (reason) "). "
-                a href=(quarantined_event_url(consumer, id)) { "Repair it" }
+                a href=(parked_event_url(consumer, id)) { "Repair it" }
             }
         }
         dl {
@@ -250,7 +250,7 @@ pub(super) async fn show(
         }
         (trail.render())
         h2 { "Timeline" }
-        (timeline_list(&timeline, id, &quarantined))
+        (timeline_list(&timeline, id, &parked_heads))
     };
     Ok(context.page("events", &event.event_type, &body))
 }
@@ -265,13 +265,13 @@ fn raw_event(stored: &EventDetails, version: i32, payload: &serde_json::Value) -
     event
 }
 
-/// `quarantined` lists consumers with events that they cannot apply.
-fn timeline_list(events: &[LoggedEvent], current: Uuid, quarantined: &[(String, Uuid, Reason)]) -> Markup {
+/// `parked_heads` lists consumers with events that they cannot apply.
+fn timeline_list(events: &[LoggedEvent], current: Uuid, parked_heads: &[(String, Uuid, Reason)]) -> Markup {
     let is_held = |event: &&LoggedEvent| matches!(event.state, EventState::Retrying | EventState::Quarantined);
     let blocker = events.iter().find(is_held);
     let find = |id: &Uuid| events.iter().find(|event| event.event_id == *id);
     let parked: Vec<_> =
-        quarantined.iter().filter_map(|(consumer, id, reason)| Some((consumer, find(id)?, reason))).collect();
+        parked_heads.iter().filter_map(|(consumer, id, reason)| Some((consumer, find(id)?, reason))).collect();
     html! {
         ol.timeline {
             @for event in events {
@@ -282,7 +282,7 @@ fn timeline_list(events: &[LoggedEvent], current: Uuid, quarantined: &[(String, 
                         span { "parked behind " a href=(event_url(blocker.event_id)) { "#" (blocker.aggregate_sequence) } }
                     }
                     @for (consumer, head, reason) in parked.iter().filter(|(_, head, _)| head.aggregate_sequence <= event.aggregate_sequence) {
-                        a.badge.problem href=(quarantined_event_url(consumer, head.event_id)) {
+                        a.badge.problem href=(parked_event_url(consumer, head.event_id)) {
                             @if head.event_id == event.event_id { (reason) } @else { "parked behind #" (head.aggregate_sequence) }
                             " in " (consumer)
                         }

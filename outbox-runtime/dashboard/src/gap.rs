@@ -8,7 +8,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         self, AdminError, Schema,
-        repair::{self, QuarantinedEvent, Target},
+        repair::{self, ParkedEvent, Target},
     },
     event::OrderingKey,
     replay::{Replay, Selection},
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::{
     consumers,
-    html::{number, quarantined_event_url},
+    html::{number, parked_event_url},
     page::{Context, PageError, PageResult, chain},
 };
 
@@ -29,7 +29,7 @@ const MAX_DURATION: Duration = Duration::from_secs(7);
 
 /// The events that are missing before a parked event.
 pub(super) struct Gap<'a> {
-    event: &'a QuarantinedEvent,
+    event: &'a ParkedEvent,
     consumer: &'a str,
     key: OrderingKey<'a>,
     /// The number of missing events in the log, or `None` if their outbox is in another database.
@@ -43,7 +43,7 @@ impl<'a> Gap<'a> {
     pub(super) async fn find(
         context: &Context,
         consumer: &'a str,
-        event: &'a QuarantinedEvent,
+        event: &'a ParkedEvent,
         envelope: Option<&'a Envelope>,
     ) -> Result<Option<Self>, PageError> {
         let Some(envelope) = envelope.filter(|_| event.missing_events() > 0) else { return Ok(None) };
@@ -154,9 +154,9 @@ pub(super) async fn redeliver(
     let body = html! {
         p.notice.(tone) role="status" { @if let Some(sent) = sent { "Events sent: " (number(sent)) ". " } (problem) }
         p {
-            @if problem.is_empty() { a href="quarantine" { "Back to the quarantine" } }
-            @else { a href=(quarantined_event_url(&consumer, id)) { "Back to the event" } }
+            @if problem.is_empty() { a href="parked" { "Back to the parked events" } }
+            @else { a href=(parked_event_url(&consumer, id)) { "Back to the event" } }
         }
     };
-    Ok(context.page("quarantine", "Redelivery", &body))
+    Ok(context.page("parked", "Redelivery", &body))
 }

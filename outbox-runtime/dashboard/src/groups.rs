@@ -1,4 +1,4 @@
-//! The list of quarantined events, and repairs of whole groups.
+//! The list of parked events, and repairs of whole groups.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use chrono::{DateTime, Utc};
 use maud::{Markup, html};
 use outbox_runtime::admin::{
     self, Schema,
-    repair::{self, Audit, Count, Group, QuarantinedEvent, Reason, RepairFilter, SkipReport},
+    repair::{self, Audit, Count, Group, ParkedEvent, Reason, RepairFilter, SkipReport},
 };
 use serde::Deserialize;
 use tokio::{sync::RwLock, time::timeout};
@@ -20,12 +20,12 @@ use uuid::Uuid;
 
 use super::{
     html::{
-        PAGE_SIZE, empty, event_count, message, number, quarantined_event_url, short_id, submit, table, target,
+        PAGE_SIZE, empty, event_count, message, number, parked_event_url, short_id, submit, table, target,
         tenant_suffix, time, url,
     },
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
-    quarantine::{Outcome, SECTION, describe, describe_gap, is_retryable, reason_badge},
+    parked::{Outcome, SECTION, describe, describe_gap, is_retryable, reason_badge},
 };
 
 /// The number of groups shown for each consumer and for the relay.
@@ -122,7 +122,7 @@ pub(super) async fn list(
     let reason = search.reason();
     let filter = search.filter(&context, reason.as_ref())?;
     // A search discloses the errors that it matches.
-    let visibility = Visibility::new(&context, search.reveal || !search.error.is_empty(), "quarantine errors")?;
+    let visibility = Visibility::new(&context, search.reveal || !search.error.is_empty(), "errors of parked events")?;
     let mut sources = Vec::new();
     if context.has(Schema::Outbox).await? {
         sources.push(String::new());
@@ -161,11 +161,11 @@ pub(super) async fn list(
         @if sections.is_empty() && search.is_filtered() {
             (empty("No matching events", "Check the spelling of the event type and the case of the error."))
         } @else if sections.is_empty() {
-            (empty("Nothing is quarantined", "Events appear here when a relay cannot publish them or a consumer cannot apply them."))
+            (empty("Nothing to repair", "Events appear here when a relay cannot publish them or a consumer cannot apply them."))
         }
         @for section in sections { (section) }
     };
-    Ok(context.page(SECTION, "Quarantine", &body))
+    Ok(context.page(SECTION, "Parked", &body))
 }
 
 fn section(
@@ -173,13 +173,13 @@ fn section(
     search: &Search,
     consumer: &str,
     groups: &[Group],
-    listed: &[QuarantinedEvent],
+    listed: &[ParkedEvent],
     visibility: Visibility,
 ) -> Markup {
     let rows = html! {
         @for event in listed {
             tr {
-                td { a href=(quarantined_event_url(consumer, event.event_id)) { (short_id(event.event_id)) } }
+                td { a href=(parked_event_url(consumer, event.event_id)) { (short_id(event.event_id)) } }
                 td { (event.event_type) }
                 td { (event.aggregate_type) " " (event.aggregate_id) (tenant_suffix(&event.sequence_id, &event.aggregate_id)) " #" (event.aggregate_sequence) }
                 td {
@@ -284,7 +284,7 @@ pub(super) async fn repair(
     // A skip can outlast its request, and with it the limit on concurrent requests.
     let locked = timeout(LOCK_WAIT, last_skip.write_owned()).await;
     let mut last_skip = locked.map_err(|_| PageError::Conflict("Another group is being skipped.".into()))?;
-    let in_progress = (StatusCode::ACCEPTED, context.page(SECTION, "Quarantine", &skip_in_progress())).into_response();
+    let in_progress = (StatusCode::ACCEPTED, context.page(SECTION, "Parked", &skip_in_progress())).into_response();
     let actor = audit.actor.to_owned();
     let reason = audit.reason.to_owned();
     let task = tokio::spawn(async move {
@@ -308,7 +308,7 @@ pub(super) async fn repair(
 fn skip_in_progress() -> Markup {
     html! {
         p.notice.note role="status" {
-            "A group is being skipped in the background. The quarantine page will list any failures. "
+            "A group is being skipped in the background. The list of parked events will list any failures. "
             a href=(SECTION) { "Refresh" }
         }
     }
@@ -323,7 +323,7 @@ struct Report {
 
 fn respond(context: &Context, Report { outcome, repaired, failures }: Report) -> Response {
     let Some(failures) = failures else { return outcome.redirect(repaired) };
-    context.page(SECTION, "Quarantine", &html! { (failures) p { a href=(SECTION) { "Back to the quarantine" } } })
+    context.page(SECTION, "Parked", &html! { (failures) p { a href=(SECTION) { "Back to the parked events" } } })
 }
 
 async fn apply(context: &Context, search: &Search, form: &GroupForm, audit: Audit<'_>) -> Result<Report, PageError> {
@@ -335,7 +335,7 @@ async fn apply(context: &Context, search: &Search, form: &GroupForm, audit: Audi
     let as_of = DateTime::from_timestamp_micros(form.as_of);
     let as_of = as_of.ok_or_else(|| PageError::Invalid("The time of the count is invalid.".into()))?;
     context.require(target).await?;
-    if repair::count_quarantined(db, target, &filter).await?.events == 0 {
+    if repair::count_parked(db, target, &filter).await?.events == 0 {
         return Err(PageError::Conflict("The group has no events left.".into()));
     }
     let (outcome, repaired, errors) = if form.action == Action::Retry {
@@ -356,7 +356,7 @@ async fn apply(context: &Context, search: &Search, form: &GroupForm, audit: Audi
 fn failures(consumer: &str, outcome: Outcome, repaired: u64, total: u64, errors: &[(Uuid, String)]) -> Markup {
     let rows = html! {
         @for (id, error) in errors {
-            tr { td { a href=(quarantined_event_url(consumer, *id)) { (short_id(*id)) } } td { (message(error)) } }
+            tr { td { a href=(parked_event_url(consumer, *id)) { (short_id(*id)) } } td { (message(error)) } }
         }
     };
     let events = format!("{} of {}", number(repaired), event_count(total));

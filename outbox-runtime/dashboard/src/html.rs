@@ -26,8 +26,8 @@ pub(super) fn target(consumer: &str) -> Target<'_> {
     if consumer.is_empty() { Target::Outbox } else { Target::Consumer(consumer) }
 }
 
-pub(super) fn quarantined_event_url(consumer: &str, event_id: Uuid) -> String {
-    url("quarantined-event", &[("consumer", consumer), ("id", &event_id.to_string())])
+pub(super) fn parked_event_url(consumer: &str, event_id: Uuid) -> String {
+    url("parked-event", &[("consumer", consumer), ("id", &event_id.to_string())])
 }
 
 pub(super) fn event_url(event_id: Uuid) -> String {

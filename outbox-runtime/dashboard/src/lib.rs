@@ -1,4 +1,4 @@
-//! A web dashboard that shows quarantined events and repairs them.
+//! A web dashboard that shows parked events and repairs them.
 //!
 //! The pages are rendered on the server, use no JavaScript and load nothing from other hosts. All data comes from the
 //! [`admin`](outbox_runtime::admin) API. Mount the dashboard in a program that links your event types, so that it can
@@ -41,7 +41,7 @@ mod html;
 mod overview;
 mod page;
 mod payload;
-mod quarantine;
+mod parked;
 mod sagas;
 mod server;
 mod shards;

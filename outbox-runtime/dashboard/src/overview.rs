@@ -20,7 +20,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     consumers as health,
-    html::{badge, duration, empty, event_count, message, number, quarantined_event_url, table, time, url},
+    html::{badge, duration, empty, event_count, message, number, parked_event_url, table, time, url},
     page::{Context, PageResult},
     payload::{Visibility, library_message},
 };
@@ -143,7 +143,7 @@ fn issue(context: &Context, finding: &Finding, visibility: Visibility) -> Markup
     let (tone, label) =
         if finding.severity == Severity::Problem { ("problem", "Problem") } else { ("warning", "Warning") };
     let link = match finding.subject {
-        "quarantine" | "consumers" => Some(("quarantine", "Open the quarantine")),
+        "quarantine" | "consumers" => Some(("parked", "Open the parked events")),
         "broker" | "transport" => Some(("events?state=unpublished", "Show unpublished events")),
         "sagas" => Some(("sagas?phase=stuck", "Show stuck sagas")),
         "subscriptions" => Some(("subscriptions", "Show the subscriptions")),
@@ -157,7 +157,7 @@ fn issue(context: &Context, finding: &Finding, visibility: Visibility) -> Markup
             p { strong { (label) ": " } (library_message(context, &finding.found, visibility)) }
             p {
                 @if let Some((consumer, id)) = &finding.parked_event {
-                    a href=(quarantined_event_url(consumer, *id)) { "Open the event" } " · "
+                    a href=(parked_event_url(consumer, *id)) { "Open the event" } " · "
                 } @else if let Some((href, text)) = link { a href=(href) { (text) } " · " }
                 span.muted { (message(&finding.remedy)) }
             }
@@ -179,7 +179,7 @@ fn summary(status: &Status, subscriptions: &[SubscriptionInfo]) -> Markup {
     let quarantined = backlog.quarantined + in_consumers(&[Reason::Quarantined, Reason::SequenceConflict]);
     let retried_by_consumers = in_consumers(&[Reason::Failing, Reason::Unavailable]);
     let retrying_url =
-        if retried_by_consumers == 0 && backlog.retrying() > 0 { "events?state=retrying" } else { "quarantine" };
+        if retried_by_consumers == 0 && backlog.retrying() > 0 { "events?state=retrying" } else { "parked" };
     let largest_backlog = subscriptions.iter().map(|subscription| subscription.backlog).max().unwrap_or(0);
     let oldest_unread = subscriptions.iter().filter_map(|subscription| subscription.oldest).max();
     let pending = format!("{}{}", if backlog.is_estimated { "≈ " } else { "" }, number(backlog.pending));
@@ -195,8 +195,8 @@ fn summary(status: &Status, subscriptions: &[SubscriptionInfo]) -> Markup {
                 (tile("Oldest pending", backlog.oldest.map_or("–".into(), duration), "events?state=unpublished", false))
             }
             (count("Retrying", backlog.retrying() + retried_by_consumers, retrying_url))
-            (count("Quarantined", quarantined, "quarantine"))
-            (count("Parked by consumers", status.parked.iter().map(|parked| parked.events).sum(), "quarantine"))
+            (count("Quarantined", quarantined, "parked"))
+            (count("Parked by consumers", status.parked.iter().map(|parked| parked.events).sum(), "parked"))
             (count("Stuck sagas", status.sagas.iter().map(|saga| saga.stuck).sum(), "sagas?phase=stuck"))
         }
     }
@@ -273,7 +273,7 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
                     td { a href=(url("consumer", &[("name", name)])) { (health::names(consumer)) } }
                     (health::summary(consumer))
                 } @else {
-                    td { a href=(url("quarantine", &[("consumer", name)])) { (name) } }
+                    td { a href=(url("parked", &[("consumer", name)])) { (name) } }
                     td.muted colspan=(health::SUMMARY.len()) { "Not expected to run" }
                 }
                 td {

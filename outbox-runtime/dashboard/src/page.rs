@@ -23,7 +23,7 @@ use super::access::Access;
 const SECTIONS: [(&str, &str); 8] = [
     ("overview", "Overview"),
     ("events", "Events"),
-    ("quarantine", "Quarantine"),
+    ("parked", "Parked"),
     ("timers", "Timers"),
     ("sagas", "Sagas"),
     ("subscriptions", "Subscriptions"),

@@ -30,7 +30,7 @@ use super::{
     database::{Database, TIMEOUT},
     events, gap, groups, overview,
     page::{Context, Input, PageError},
-    quarantine, sagas,
+    parked, sagas,
     shards::{self, Shards},
     subscriptions, timers,
 };
@@ -121,9 +121,9 @@ impl Dashboard {
             .route("/event", get(events::show))
             .route("/timers", get(timers::list))
             .route("/timer", get(timers::show).post(timers::change))
-            .route("/quarantine", get(groups::list).post(groups::repair).with_state(groups::LastSkip::default()))
-            .route("/quarantined-event", get(quarantine::show))
-            .route("/repair", post(quarantine::repair))
+            .route("/parked", get(groups::list).post(groups::repair).with_state(groups::LastSkip::default()))
+            .route("/parked-event", get(parked::show))
+            .route("/repair", post(parked::repair))
             .route("/redeliver", post(gap::redeliver))
             .route("/sagas", get(sagas::list))
             .route("/saga", get(sagas::show).post(sagas::repair))

@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::{
     html::{
-        PAGE_SIZE, badge, event_url, instance_name, quarantined_event_url, short_id, state_badge, table, tenant_suffix,
+        PAGE_SIZE, badge, event_url, instance_name, parked_event_url, short_id, state_badge, table, tenant_suffix,
         time, url,
     },
     page::{Context, PageError},
@@ -133,11 +133,11 @@ impl Trail {
             Consumption::Expired => badge("note", "passed, record expired"),
             Consumption::Parked(None) => badge("warning", "parked behind an earlier event"),
             Consumption::Parked(Some(reason)) => {
-                html! { a.badge.problem href=(quarantined_event_url(consumer, self.id)) { (reason) } }
+                html! { a.badge.problem href=(parked_event_url(consumer, self.id)) { (reason) } }
             }
             Consumption::Halted(blocker) => html! {
                 (badge("warning", "no record")) " The projection is halted at "
-                a href=(quarantined_event_url(consumer, *blocker)) { code { (blocker) } } "."
+                a href=(parked_event_url(consumer, *blocker)) { code { (blocker) } } "."
             },
             _ => {
                 html! { (badge("note", "no record")) span.muted { " Not received, or older than the inbox's retention." } }
@@ -186,7 +186,7 @@ fn consumer_badge(consumer: &str, id: Uuid, state: &Consumption) -> Markup {
         Consumption::Skipped => ("warning", "skipped"),
         Consumption::Parked(None) => ("warning", "parked"),
         Consumption::Parked(Some(reason)) => {
-            return html! { a.badge.problem href=(quarantined_event_url(consumer, id)) { (consumer) ": " (reason) } };
+            return html! { a.badge.problem href=(parked_event_url(consumer, id)) { (consumer) ": " (reason) } };
         }
         _ => ("note", "no record"),
     };

@@ -103,9 +103,9 @@ impl Finding {
     pub fn for_halted_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
         let ConsumerProgress::Halted { event_id, reason, age, is_erasure } = progress else { return None };
         let quoted = shell_word(name);
-        let show = format!("`outbox quarantine show {event_id} --consumer {quoted} --reveal`");
-        let retry = format!("`outbox quarantine retry {event_id} --consumer {quoted}`");
-        let skip = format!("`outbox quarantine skip {event_id} --consumer {quoted} --reason TEXT`");
+        let show = format!("`outbox parked show {event_id} --consumer {quoted} --reveal`");
+        let retry = format!("`outbox parked retry {event_id} --consumer {quoted}`");
+        let skip = format!("`outbox parked skip {event_id} --consumer {quoted} --reason TEXT`");
         let alternative = if *is_erasure {
             "Skipping this erasure can leave personal data in the read model until you erase the ID again".to_owned()
         } else {
@@ -685,7 +685,7 @@ fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding> {
             "the outbox has {} that no relay could publish",
             count(status.backlog.quarantined, "quarantined event")
         );
-        findings.push(finding("quarantine", Severity::Problem, found, "run `outbox quarantine list`"));
+        findings.push(finding("quarantine", Severity::Problem, found, "run `outbox parked list`"));
     }
     findings
 }
@@ -847,7 +847,7 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     let age = format_age(parked.oldest);
     let found = format!("consumer `{consumer}` {condition}; the oldest has waited for {age}");
     let quoted = shell_word(consumer);
-    let mut remedy = format!("run `outbox quarantine list --consumer {quoted}`");
+    let mut remedy = format!("run `outbox parked list --consumer {quoted}`");
     if matches!(reason, Reason::Gap) {
         remedy = format!(
             "if they do not arrive, replay them or run `outbox verify --consumer {quoted} --repair --reason TEXT`. \
@@ -904,7 +904,7 @@ fn check_projection_lag(consumer: &ConsumerHealth) -> Option<Finding> {
     let quoted = shell_word(name);
     let found = format!("projection `{name}` may lack the events of the last {}", format_age(lag));
     let remedy = format!(
-        "find parked events with `outbox quarantine list --consumer {quoted}`, and unpublished ones with \
+        "find parked events with `outbox parked list --consumer {quoted}`, and unpublished ones with \
          `outbox status` on the producer's database. If there are none and the projection is running, speed up its \
          handlers or use batches"
     );

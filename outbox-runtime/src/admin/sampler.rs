@@ -16,7 +16,7 @@ use crate::{
             instances::ConsumerState,
             record::{ConsumerProgress, Verdict},
         },
-        quarantined::Reason,
+        parked_event::Reason,
         stats::{consumers::ConsumerHealth, database, overview, slots::SlotState},
     },
     telemetry::{metrics as names, quiet},

@@ -29,7 +29,7 @@ use crate::{
             feed::{self, BatchId},
             firing,
         },
-        quarantined::Reason,
+        parked_event::Reason,
         stats::{
             progress::{self, FeedProgress, Queue},
             verify::now,

@@ -48,7 +48,7 @@ use crate::{
             sagas::{Registration, SagaInstance, Sagas},
         },
         outbox::append::{NewEvent, append},
-        quarantine::redacted_error,
+        parked::redacted_error,
     },
     telemetry::{chain, metrics, propagation, quiet, shell_word},
 };
@@ -581,7 +581,7 @@ impl SagaRunner {
     ) -> Result<Option<Deadline>, DbErr> {
         let parked = self.store.parked_events(tx, &self.consumer, types, BATCH + 1).await?;
         if parked.len() > usize::from(BATCH) {
-            let reason = "too many events are parked to search them for this key; see `outbox quarantine list`";
+            let reason = "too many events are parked to search them for this key; see `outbox parked list`";
             return Ok(Some(Deadline::Failed(reason.to_owned())));
         }
         let found = parked.iter().flatten().find(|event| !is_foreign(event, headers) && self.may_have_key(event, key));
@@ -667,7 +667,7 @@ enum Deadline {
 impl Deadline {
     fn parked(event_id: Uuid) -> Self {
         Self::Failed(format!(
-            "event {event_id} is parked and may belong to this instance; see `outbox quarantine list`"
+            "event {event_id} is parked and may belong to this instance; see `outbox parked list`"
         ))
     }
 }

@@ -20,7 +20,7 @@ use crate::{
             firing,
             recurring::{RecurringTimer, StoredOccurrence},
         },
-        quarantine::redacted_error,
+        parked::redacted_error,
         stats::verify,
     },
     telemetry::{chain, propagation, quiet},

@@ -45,7 +45,7 @@ use crate::{
             payloads::Page,
             pending::PendingRow,
         },
-        quarantine::redacted_error,
+        parked::redacted_error,
     },
     telemetry::{self, metrics},
     transport::PublishError,
@@ -293,7 +293,7 @@ impl RelayState {
         if self.logged_corrupt.insert(event_id) {
             tracing::error!(
                 %event_id, problem,
-                "corrupt event cannot be published; run `outbox quarantine skip EVENT_ID --reason TEXT`"
+                "corrupt event cannot be published; run `outbox parked skip EVENT_ID --reason TEXT`"
             );
         }
         self.status.last_error = Some(format!("event {event_id} cannot be published: {problem}").into());

@@ -34,7 +34,7 @@ use crate::{
             history::{self, LogRow, Range},
             replays,
         },
-        quarantine::redacted_error,
+        parked::redacted_error,
     },
     telemetry,
     transport::{BoxPublisher, PublishError, Publisher, publish_with_timeout},

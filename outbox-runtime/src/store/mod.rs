@@ -8,8 +8,8 @@ pub(crate) mod migrations;
 pub(crate) mod outbox;
 pub(crate) mod payload_scan;
 pub(crate) mod preview;
-pub(crate) mod quarantine;
-pub(crate) mod quarantined;
+pub(crate) mod parked;
+pub(crate) mod parked_event;
 pub(crate) mod stats;
 #[cfg(feature = "testing")]
 pub(crate) mod stepping;

@@ -58,7 +58,7 @@ pub async fn serve(db: &DatabaseConnection) -> Result<()> {
     let server = Dashboard::new(db.clone(), |_| Access::repair("demo").with_reveal()).bind_local(0).await?;
     println!("\n5. Repair an event. A refund has a negative amount, and blocks the two refunds after it");
     println!("dashboard: {}", server.url());
-    println!("Open the quarantine, select the event and correct its payload. Press Ctrl-C to stop.");
+    println!("Open the parked events, select the event and correct its payload. Press Ctrl-C to stop.");
     tokio::select! {
         result = server.run() => result?,
         result = service.run_until(async { drop(tokio::signal::ctrl_c().await) }) => result?,

@@ -13,7 +13,7 @@ use crate::{
             repair::{ParkedRepair, ParkedRow},
         },
         outbox::repair::SKIP_MARKER_VERSION,
-        quarantined::Reason,
+        parked_event::Reason,
     },
 };
 

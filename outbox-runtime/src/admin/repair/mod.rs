@@ -1,6 +1,6 @@
 //! Repairs of events that a relay could not publish or a consumer could not apply.
 //!
-//! A quarantined event blocks only the later events of its own aggregate, which follow in order once it is repaired. A
+//! A parked event blocks only the later events of its own aggregate, which follow in order once it is repaired. A
 //! repair keeps the event's ID and sequence. It is stored in the database and does not wait for a relay or consumer.
 //!
 //! - [`Target::Outbox`]: a relay picks up the repair immediately if it runs in the same process, and otherwise within
@@ -35,8 +35,8 @@ pub use self::types::SkipReport;
 pub use self::types::{Audit, Change, Replacement, Target};
 use super::error::AdminError;
 #[doc(hidden)]
-pub use crate::store::quarantined::{Count, Group};
-pub use crate::store::quarantined::{QuarantinedEvent, Reason, RepairFilter};
+pub use crate::store::parked_event::{Count, Group};
+pub use crate::store::parked_event::{ParkedEvent, Reason, RepairFilter};
 use crate::{
     db::autocommit,
     event::Envelope,
@@ -44,13 +44,13 @@ use crate::{
     store::{
         self,
         outbox::names,
-        quarantine::{self, Selection},
+        parked::{self, Selection},
     },
 };
 
 const MAX_REPORTED_ERRORS: usize = 100;
 
-/// Returns up to `limit` quarantined events with IDs greater than `after`, ordered by ID. Reads no payloads.
+/// Returns up to `limit` parked events with IDs greater than `after`, ordered by ID. Reads no payloads.
 ///
 /// These are the quarantined events of the outbox or the parked events of a consumer. Events that are only blocked by
 /// an earlier event are omitted.
@@ -62,7 +62,7 @@ pub async fn list(
     target: Target<'_>,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<QuarantinedEvent>, AdminError> {
+) -> Result<Vec<ParkedEvent>, AdminError> {
     search(db, target, &RepairFilter::default(), after, limit).await
 }
 
@@ -76,9 +76,9 @@ pub async fn search(
     filter: &RepairFilter<'_>,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<QuarantinedEvent>, AdminError> {
+) -> Result<Vec<ParkedEvent>, AdminError> {
     let selection = Selection { after, ..select(db, target, filter).await? };
-    Ok(quarantine::list(db, &selection, limit).await?)
+    Ok(parked::list(db, &selection, limit).await?)
 }
 
 /// Groups all events that match `filter`, and returns the `limit` largest groups. Reads no payloads.
@@ -92,10 +92,10 @@ pub async fn groups(
     filter: &RepairFilter<'_>,
     limit: u32,
 ) -> Result<Vec<Group>, AdminError> {
-    Ok(quarantine::groups(db, &select(db, target, filter).await?, limit).await?)
+    Ok(parked::groups(db, &select(db, target, filter).await?, limit).await?)
 }
 
-/// Returns the event if it is quarantined.
+/// Returns the event if it is parked, unless it only waits behind an earlier one.
 ///
 /// Unlike [`list`], this includes outbox events that are still being retried, because they can be repaired too, and
 /// pending events whose log row is corrupt, which can be skipped.
@@ -106,9 +106,9 @@ pub async fn find(
     db: &DatabaseConnection,
     target: Target<'_>,
     event_id: Uuid,
-) -> Result<Option<QuarantinedEvent>, AdminError> {
+) -> Result<Option<ParkedEvent>, AdminError> {
     let selection = Selection { event_id: Some(event_id), ..select(db, target, &RepairFilter::default()).await? };
-    let mut row = quarantine::list(db, &selection, 1).await?.pop();
+    let mut row = parked::list(db, &selection, 1).await?.pop();
     if row.is_none() && target == Target::Outbox {
         row = Box::pin(store::outbox::repair::find_corrupt(db, event_id)).await?;
     }
@@ -117,7 +117,7 @@ pub async fn find(
 
 /// Returns the payload and version of an event that [`find`] returns, with any earlier repair applied.
 ///
-/// Returns `None` if the event is not quarantined, is missing from the log or is corrupt. A very large payload is
+/// Returns `None` if the event is not parked with a [`Reason`], is missing from the log or is corrupt. A very large payload is
 /// not parsed. For the outbox, the context has only the event's ID, aggregate and sequence.
 ///
 /// # Errors
@@ -145,9 +145,9 @@ pub async fn envelope(
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # fn main() {}
 /// use order::OrderPlaced;
-/// use outbox_runtime::admin::{AdminError, repair::{Audit, Change, EventRepair, Replacement, QuarantinedEvent, Target}};
+/// use outbox_runtime::admin::{AdminError, repair::{Audit, Change, EventRepair, Replacement, ParkedEvent, Target}};
 ///
-/// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &QuarantinedEvent) -> Result<(), AdminError> {
+/// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &ParkedEvent) -> Result<(), AdminError> {
 ///     let change = Change::Replace(Replacement::from_event(&OrderPlaced { total_cents: 0 })?);
 ///     let audit = Audit::new("ada", "the total was negative");
 ///     let repair = EventRepair::new(Target::Outbox, event.event_id, change);
@@ -170,7 +170,7 @@ impl<'a> EventRepair<'a> {
         Self { target, event_id, change, revision: None }
     }
 
-    /// Requires the [`revision`](QuarantinedEvent::revision) that you have read, so that a repeated request or an
+    /// Requires the [`revision`](ParkedEvent::revision) that you have read, so that a repeated request or an
     /// outdated page cannot overwrite another repair. By default, any revision is repaired.
     pub fn expect_revision(self, revision: i64) -> Self {
         Self { revision: Some(revision), ..self }
@@ -181,7 +181,7 @@ impl<'a> EventRepair<'a> {
     /// # Errors
     /// In addition to the errors listed for each [`Change`], returns:
     ///
-    /// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the change needs a quarantined event,
+    /// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the change needs a parked event,
     /// - [`AdminError::Changed`] if the revision differs,
     /// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
     /// - [`AdminError::Store`] if a database operation fails.
@@ -215,7 +215,7 @@ pub async fn check(
     }
 }
 
-/// Returns the sequence number and ID of up to `limit` events that `consumer` has parked behind a quarantined event.
+/// Returns the sequence number and ID of up to `limit` events that `consumer` has parked behind another event.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if a query fails.
@@ -254,7 +254,7 @@ pub async fn retry_all(
     Ok(count)
 }
 
-/// [Skips](Change::Skip) the events that [`count_quarantined`] or [`groups`] has counted for the same filter.
+/// [Skips](Change::Skip) the events that [`count_parked`] or [`groups`] has counted for the same filter.
 ///
 /// Events that have failed or been repaired since the count are left out. Each event has its own transaction and audit
 /// entry, so cancelling this future keeps the earlier skips.
@@ -272,7 +272,7 @@ pub async fn skip_all(
 ) -> Result<SkipReport, AdminError> {
     audit.validate_for(db)?;
     let selection = Selection { changed_until: Some(counted.as_of), ..select_for_repair(db, target, filter).await? };
-    let events = quarantine::revisions(db, &selection).await?;
+    let events = parked::revisions(db, &selection).await?;
     // A failure can commit after the count although its timestamp is earlier.
     if events.len() as u64 > counted.events {
         return Err(AdminError::CountChanged);
@@ -300,13 +300,13 @@ pub async fn skip_all(
 /// # Errors
 /// Returns [`AdminError::Store`] if a query fails.
 #[doc(hidden)]
-pub async fn count_quarantined(
+pub async fn count_parked(
     db: &DatabaseConnection,
     target: Target<'_>,
     filter: &RepairFilter<'_>,
 ) -> Result<Count, AdminError> {
     let selection = select_for_repair(db, target, filter).await?;
-    Ok(quarantine::count(db, &selection).await?)
+    Ok(parked::count(db, &selection).await?)
 }
 
 async fn select<'a>(

@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// The side on which an event is quarantined.
+/// The side on which an event is parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     /// Events that a relay could not publish.
@@ -81,7 +81,7 @@ pub enum Change {
     Skip,
     /// Makes a consumer apply the event without waiting for the missing events before it. If those arrive later, they
     /// are parked as [`Reason::SequenceConflict`](super::Reason::SequenceConflict). Check
-    /// [`missing_events`](super::QuarantinedEvent::missing_events) first.
+    /// [`missing_events`](super::ParkedEvent::missing_events) first.
     ///
     /// Fails with [`AdminError::NoGap`] for the outbox or if no event is missing, and with [`AdminError::NotParked`]
     /// if an earlier event of the aggregate is parked.
@@ -101,7 +101,7 @@ pub enum Change {
 pub(super) struct Request<'a> {
     pub(super) event_id: Uuid,
     pub(super) audit: Audit<'a>,
-    /// The required [`revision`](super::QuarantinedEvent::revision), if any.
+    /// The required [`revision`](super::ParkedEvent::revision), if any.
     pub(super) revision: Option<i64>,
 }
 

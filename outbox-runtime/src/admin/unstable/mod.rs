@@ -19,7 +19,7 @@ pub use crate::{
     event::headers::{tenant_of, tenant_prefix},
     store::{
         inbox::attempts::{Attempt, attempts},
-        quarantine::redacted_error,
+        parked::redacted_error,
         stats::{
             activity::{AuditEntry, Throughput},
             backlog::{Backlog, measure as backlog},

@@ -21,7 +21,7 @@ use crate::{
         inbox::{
             ParkReason, effects::EffectState, instances::ConsumerState, record::ConsumerProgress, registry::Entry,
         },
-        quarantine::redacted_error,
+        parked::redacted_error,
     },
     telemetry::{Health, chain, metrics},
     transport::Lag,

@@ -14,7 +14,7 @@ use crate::{
     event::{BoxError, DecodeError, Envelope, OrderingKey},
     store::{
         inbox::{ParkReason, ParkedEntry},
-        quarantine::handler_error,
+        parked::handler_error,
     },
     telemetry::chain,
 };

@@ -38,7 +38,7 @@ use crate::{
             tables::{self, Conflict, Contents, Table},
         },
         outbox::subscriptions,
-        quarantine::redacted_error,
+        parked::redacted_error,
         stats::coverage,
     },
     telemetry::shell_word,

@@ -17,7 +17,7 @@ use crate::{
     store::{
         inbox::{parse_key, halts::Halt},
         outbox::{feed::BatchId, history, feed_writer::FeedWriter},
-        quarantined::Reason,
+        parked_event::Reason,
     },
 };
 

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     db::{Decode as _, FromRow, Row as _, StoreError, Tx, autocommit},
     event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy, is_erasure, is_shared_sequence},
-    store::quarantine::error_group,
+    store::parked::error_group,
 };
 
 const PASS_DELAY_MILLIS: &str = "300000";

@@ -9,7 +9,7 @@ use super::{parked::HAS_OWN_PROBLEM, record::ConsumerProgress, registry::Entry, 
 use crate::{
     db::{FromRow, StoreError, autocommit},
     event::{Erased, Payload as _},
-    store::quarantined::Reason,
+    store::parked_event::Reason,
 };
 
 /// A parked event that keeps a projection from continuing.

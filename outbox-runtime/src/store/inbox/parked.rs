@@ -16,7 +16,7 @@ use crate::{
         read_committed,
     },
     event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, reply_to},
-    store::quarantine::error_group,
+    store::parked::error_group,
 };
 
 /// Why an event is parked.

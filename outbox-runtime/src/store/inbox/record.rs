@@ -23,7 +23,7 @@ use crate::{
     fault::{Mutation, is_mutated},
     store::{
         outbox::{route::Route, segments::Segment},
-        quarantined::Reason,
+        parked_event::Reason,
     },
 };
 

@@ -35,7 +35,7 @@ use crate::{
     },
     event::{ERASED_TEXT, Envelope, EventContext, Headers, SKIPPED_EVENT, is_reserved},
     fault::{FaultPoint, reach},
-    store::quarantine::error_group,
+    store::parked::error_group,
 };
 
 /// Identifies a sequence of events that must be published in order. Renaming an aggregate does not change its key.

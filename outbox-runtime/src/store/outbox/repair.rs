@@ -15,8 +15,8 @@ use crate::{
     event::Envelope,
     store::{
         preview,
-        quarantine::{Selection, TRACKED_TYPE},
-        quarantined::QuarantinedEvent,
+        parked::{Selection, TRACKED_TYPE},
+        parked_event::ParkedEvent,
     },
 };
 
@@ -48,7 +48,7 @@ pub(crate) async fn repaired_ids(db: &DatabaseConnection) -> Result<Vec<Uuid>, S
 pub(crate) async fn find_corrupt(
     db: &DatabaseConnection,
     event_id: Uuid,
-) -> Result<Option<QuarantinedEvent>, StoreError> {
+) -> Result<Option<ParkedEvent>, StoreError> {
     let Some(problem) = Box::pin(pending::corruption(db, event_id)).await? else { return Ok(None) };
     let dialect = Dialect::of(db)?;
     let sql = format!(
@@ -59,7 +59,7 @@ pub(crate) async fn find_corrupt(
          FROM outbox_events WHERE event_id = $1"
     );
     let event = autocommit::fetch_optional(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
-    Ok(event.map(|event: QuarantinedEvent| QuarantinedEvent { error: Some(problem), ..event }))
+    Ok(event.map(|event: ParkedEvent| ParkedEvent { error: Some(problem), ..event }))
 }
 
 /// Resets the event's attempt count and makes it due, if it is quarantined or being retried.

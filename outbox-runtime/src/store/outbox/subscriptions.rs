@@ -151,7 +151,7 @@ async fn find_relay(db: &DatabaseConnection) -> Result<Option<String>, StoreErro
         return Ok(Some(format!("relay `{relay}` publishes this outbox to a broker; stop all relays")));
     }
     if autocommit::query_one(db, &dialect.statement("SELECT 1 FROM outbox_holds LIMIT 1", [])).await?.is_some() {
-        let problem = "a relay has parked events of this outbox; repair those in `outbox quarantine list`, and run the \
+        let problem = "a relay has parked events of this outbox; repair those in `outbox parked list`, and run the \
                        relay until none are held";
         return Ok(Some(problem.into()));
     }

@@ -7,7 +7,7 @@ use sea_orm::DatabaseConnection;
 use super::query::{fetch, fetch_one, millis_since, skip_if_empty};
 use crate::{
     db::{Dialect, FromRow, StoreError},
-    store::quarantined::Reason,
+    store::parked_event::Reason,
 };
 
 /// The maximum number of rows in each of the two samples of [`parked_groups`].

@@ -270,7 +270,7 @@ async fn verification_finds_erasures_whose_handler_has_not_run(db: TestDb) {
     assert_eq!(run("verify --wait 0s").await["events"], json!({ "pending": 1 }));
 
     run_and_stop(broken, &events[5..]).await;
-    change("quarantine skip --all").await;
+    change("parked skip --all").await;
     run_parked(&db, new()).await;
     assert_eq!(run("verify --wait 0s").await["events"], json!({ "unhandled": 2, "skipped": 1 }));
 

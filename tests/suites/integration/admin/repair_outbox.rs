@@ -219,7 +219,7 @@ async fn retry_all_publishes_quarantined_events_in_order(db: TestDb) {
     filter.event_type = Some(&group.event_type);
     filter.reason = Some(&group.reason);
     filter.error_group = Some(&group.error_group);
-    assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), group.count);
+    assert_eq!(repair::count_parked(&db.conn, Target::Outbox, &filter).await.unwrap(), group.count);
     let mut none = RepairFilter::default();
     none.event_type = Some("order.placed");
     assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, RETRY).await.unwrap(), 0);

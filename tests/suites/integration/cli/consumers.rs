@@ -43,16 +43,16 @@ async fn quarantined_consumer_event_is_listed_and_replaced(db: TestDb) {
 
     let output = outbox_ok(&db, &["status"]).await;
     assert!(output.stdout.contains("billing") && output.stdout.contains("quarantined"), "{output:?}");
-    let list = outbox_ok(&db, &["quarantine", "list", "--consumer", "billing", "--json"]).await.json();
+    let list = outbox_ok(&db, &["parked", "list", "--consumer", "billing", "--json"]).await.json();
     assert!(list[0]["error"].as_str().unwrap().contains("too little"), "{list}");
     let id = bad.context.event_id.to_string();
     // Even a dry run detects that there is no gap to accept.
-    let accept = ["quarantine", "accept-gap", &id, "--consumer", "billing", "--dry-run"];
+    let accept = ["parked", "accept-gap", &id, "--consumer", "billing", "--dry-run"];
     let failed = outbox(&db, &[&accept[..], &AUDIT].concat()).await;
     assert!(failed.code == ExitCode::FAILURE && failed.stderr.contains("missing"), "{failed:?}");
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
-    let replace = ["quarantine", "replace", &id, "--consumer", "billing", "--payload", path];
+    let replace = ["parked", "replace", &id, "--consumer", "billing", "--payload", path];
     std::fs::write(path, r#"{"amount": "many"}"#).unwrap();
     let failed = outbox(&db, &[&replace[..], &AUDIT].concat()).await;
     assert!(failed.stderr.contains("does not match") && failed.stderr.contains("amount"), "{failed:?}");
@@ -77,22 +77,22 @@ async fn gap_is_reported_and_accepted(db: TestDb) {
     let doctor = outbox(&db, &["doctor"]).await;
     assert!(doctor.stdout.contains("`billing` cannot apply 1 event until earlier"), "{doctor:?}");
     let id = early.context.event_id.to_string();
-    let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer", "billing"]).await;
+    let shown = outbox_ok(&db, &["parked", "show", &id, "--consumer", "billing"]).await;
     assert!(
         shown.stdout.contains("reason      gap") && shown.stdout.contains("sequence 2 of its aggregate is missing"),
         "{shown:?}"
     );
-    let accept = [&["quarantine", "accept-gap", &id, "--consumer", "billing"][..], &AUDIT].concat();
+    let accept = [&["parked", "accept-gap", &id, "--consumer", "billing"][..], &AUDIT].concat();
     outbox_ok(&db, &[&accept[..], &["--dry-run"]].concat()).await;
-    let retried = outbox(&db, &["quarantine", "retry", &id, "--consumer", "billing"]).await;
+    let retried = outbox(&db, &["parked", "retry", &id, "--consumer", "billing"]).await;
     assert!(retried.stderr.contains(&format!("cannot retry event {id}: sequence 2")), "{retried:?}");
-    let skipped = outbox(&db, &[&["quarantine", "skip", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
+    let skipped = outbox(&db, &[&["parked", "skip", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
     assert!(skipped.stderr.contains(&format!("cannot remove event {id}: sequence 2")), "{skipped:?}");
-    let misspelt = outbox(&db, &["quarantine", "show", &id, "--consumer", "biling"]).await;
+    let misspelt = outbox(&db, &["parked", "show", &id, "--consumer", "biling"]).await;
     assert!(misspelt.stderr.contains("known consumers: billing"), "{misspelt:?}");
-    let list = outbox_ok(&db, &["quarantine", "list"]).await;
-    assert!(list.stdout.contains("1 parked event; run `outbox quarantine list --consumer billing`"), "{list:?}");
-    let shown = outbox(&db, &["quarantine", "show", &id]).await;
+    let list = outbox_ok(&db, &["parked", "list"]).await;
+    assert!(list.stdout.contains("1 parked event; run `outbox parked list --consumer billing`"), "{list:?}");
+    let shown = outbox(&db, &["parked", "show", &id]).await;
     assert!(shown.stderr.contains("--consumer with one of: billing"), "{shown:?}");
     let accepted = outbox_ok(&db, &accept).await;
     assert!(accepted.stdout.contains("gap of 1 missing event."), "{accepted:?}");
@@ -102,10 +102,10 @@ async fn gap_is_reported_and_accepted(db: TestDb) {
     let wild = event("a", i64::MAX);
     broker.settle(&wild).await;
     let id = wild.context.event_id.to_string();
-    let accept = ["quarantine", "accept-gap", &id, "--consumer", "billing", "--dry-run"];
+    let accept = ["parked", "accept-gap", &id, "--consumer", "billing", "--dry-run"];
     let preview = outbox_ok(&db, &[&accept[..], &AUDIT].concat()).await;
     assert!(preview.stdout.contains("9223372036854775803 missing events"), "{preview:?}");
-    outbox_ok(&db, &[&["quarantine", "discard", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
+    outbox_ok(&db, &[&["parked", "discard", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
     assert_eq!((db.rows("consumer_parked").await, last_sequence(&db.conn, "a").await), (0, Some(3)));
 }
 
@@ -152,7 +152,7 @@ async fn newer_event_version_is_listed_until_consumer_is_upgraded(db: TestDb) {
     let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
     let running = tokio::spawn(old.run(source));
     broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
-    let list = outbox_ok(&db, &["quarantine", "list", "--consumer", "billing"]).await;
+    let list = outbox_ok(&db, &["parked", "list", "--consumer", "billing"]).await;
     assert!(list.stdout.contains("newer version"), "{list:?}");
     running.abort();
 
@@ -161,7 +161,7 @@ async fn newer_event_version_is_listed_until_consumer_is_upgraded(db: TestDb) {
     let (_broker, source) = Broker::new();
     tokio::spawn(new.run(source));
     until(&mut status, |status| status.applied == 1).await;
-    let list = outbox_ok(&db, &["quarantine", "list", "--consumer", "billing"]).await;
+    let list = outbox_ok(&db, &["parked", "list", "--consumer", "billing"]).await;
     assert_eq!(list.stdout.trim(), "Consumer `billing` has no events awaiting repair.");
 }
 
@@ -227,7 +227,7 @@ async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
     let id = bad.context.event_id;
     let mut skip = tokio::process::Command::new("python3")
         .args(["-c", CONFIRM_LATER, env!("CARGO_BIN_EXE_outbox-cli"), "--database-url", &db.url])
-        .args(["quarantine", "skip", &id.to_string(), "--consumer", "billing"])
+        .args(["parked", "skip", &id.to_string(), "--consumer", "billing"])
         .args(&AUDIT[..4])
         .stdin(std::process::Stdio::piped())
         .stdout(std::process::Stdio::piped())

@@ -81,11 +81,11 @@ fn commands_with_a_reason_or_dry_run_accept_yes() {
 async fn man_pages_and_completions_are_generated() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(run_cli(&["man", dir.path().to_str().unwrap()]).await.0, ExitCode::SUCCESS);
-    let page = std::fs::read_to_string(dir.path().join("outbox-quarantine-skip.1")).unwrap();
+    let page = std::fs::read_to_string(dir.path().join("outbox-parked-skip.1")).unwrap();
     assert!(page.contains("consumers get a marker"), "{page}");
     for shell in ["bash", "zsh", "fish"] {
         let (code, script) = run_cli(&["completions", shell]).await;
-        assert!(code == ExitCode::SUCCESS && script.contains("quarantine"), "{script}");
+        assert!(code == ExitCode::SUCCESS && script.contains("parked"), "{script}");
     }
 }
 

@@ -21,7 +21,7 @@ fn argument() -> impl Strategy<Value = String> {
         "events",
         "list",
         "show",
-        "quarantine",
+        "parked",
         "retry",
         "replace",
         "skip",
@@ -90,10 +90,10 @@ async fn assert_no_sql_injection(db: &TestDb) {
         for args in [
             &["events", "list", "--aggregate-type", text][..],
             &["events", "list", "--aggregate-type", "order", "--aggregate-id", text, "--unpublished"],
-            &["quarantine", "list", "--consumer", text],
-            &["quarantine", "retry", "--all", "--aggregate-type", text],
-            &["quarantine", "retry", "--all", "--error-group", text],
-            &["quarantine", "retry", "--all", "--consumer", text],
+            &["parked", "list", "--consumer", text],
+            &["parked", "retry", "--all", "--aggregate-type", text],
+            &["parked", "retry", "--all", "--error-group", text],
+            &["parked", "retry", "--all", "--consumer", text],
             &["replay", "--to", "bus", "--dry-run", "--aggregate-type", text],
         ] {
             let output = outbox(db, &[args, &["--json"]].concat()).await;
@@ -101,7 +101,7 @@ async fn assert_no_sql_injection(db: &TestDb) {
             let json = output.json();
             assert!(json == json!([]) || json["events"] == 0, "{args:?}: {json}");
         }
-        for command in [&["events", "list"][..], &["quarantine", "groups"], &["quarantine", "retry", "--all"]] {
+        for command in [&["events", "list"][..], &["parked", "groups"], &["parked", "retry", "--all"]] {
             let output = outbox(db, &[command, &["--event-type", text]].concat()).await;
             assert_eq!(output.code, ExitCode::FAILURE, "{command:?}: {output:?}");
             assert!(output.stderr.contains("the log has no events of type"), "{command:?}: {output:?}");

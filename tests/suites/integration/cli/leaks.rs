@@ -44,7 +44,7 @@ async fn standalone(args: &[&str]) -> (Option<i32>, String) {
 async fn handler_errors_are_hidden_until_revealed(db: TestDb) {
     let ids = quarantine(&db, &[("a", "declined"), ("b", "expired")]).await;
     for command in [&["groups"][..], &["list"], &["list", "--json"], &["show", ids[0].as_str()]] {
-        let args = [&["quarantine"][..], command, &["--consumer", "billing"]].concat();
+        let args = [&["parked"][..], command, &["--consumer", "billing"]].concat();
         let hidden = outbox_ok(&db, &args).await;
         let (_, unlinked) = standalone(&[&args[..], &["--database-url", db.url.as_str()]].concat()).await;
         for text in [hidden.stdout, unlinked] {
@@ -53,7 +53,7 @@ async fn handler_errors_are_hidden_until_revealed(db: TestDb) {
         let shown = outbox_ok(&db, &[&args[..], &["--reveal"]].concat()).await;
         assert!(shown.stdout.contains(&format!("declined {CARD}")) && shown.stderr.contains("reveal"), "{shown:?}");
     }
-    let groups = outbox_ok(&db, &["quarantine", "groups", "--consumer", "billing", "--json"]).await.json();
+    let groups = outbox_ok(&db, &["parked", "groups", "--consumer", "billing", "--json"]).await.json();
     assert_ne!(groups[0]["error"], groups[1]["error"]);
     assert!(groups[0]["error"].as_str().unwrap().contains(groups[0]["error_group"].as_str().unwrap()), "{groups}");
 }
@@ -63,7 +63,7 @@ async fn handler_error_cannot_pass_for_a_library_error() {
     let db = TestDb::new(Kind::Sqlite).await;
     let notes = [("a", "received sequence"), ("b", "unknown event type `"), ("c", "`x` version 1 is newer than the")];
     quarantine(&db, &notes).await;
-    let listed = outbox_ok(&db, &["quarantine", "list", "--consumer", "billing", "--json"]).await;
+    let listed = outbox_ok(&db, &["parked", "list", "--consumer", "billing", "--json"]).await;
     assert!(!listed.stdout.contains(CARD), "{listed:?}");
 }
 
@@ -75,12 +75,12 @@ async fn stored_text_cannot_control_the_terminal() {
     let skip = ["skip", id.as_str(), "--actor", "ada", "--reason", "test"];
     let dry_run = [&skip[..], &["--dry-run"]].concat();
     for command in [&["list"][..], &["groups", "--reveal"], &["show", id.as_str(), "--reveal"], &skip, &dry_run[..]] {
-        let output = outbox(&db, &[&["quarantine"][..], command, &["--consumer", "billing"]].concat()).await;
+        let output = outbox(&db, &[&["parked"][..], command, &["--consumer", "billing"]].concat()).await;
         let text = output.stdout + &output.stderr;
         assert!(text.contains(r"\u001b]0;x\u0007\u001b[2J\nforged\u009b\u202e"), "{text}");
         assert!(!text.contains(['\u{1b}', '\u{7}', '\u{9b}', '\u{202e}']) && !text.contains("\nforged"), "{text}");
     }
-    let listed = outbox_ok(&db, &["quarantine", "list", "--consumer", "billing", "--json"]).await;
+    let listed = outbox_ok(&db, &["parked", "list", "--consumer", "billing", "--json"]).await;
     assert!(listed.stdout.is_ascii(), "{listed:?}");
     assert_eq!(listed.json()[0]["aggregate_id"], HOSTILE);
 }

@@ -110,7 +110,7 @@ async fn renamed_consumer_is_controlled_by_its_alias(db: TestDb) {
     broker.settle(&early).await;
     consumer.stop().await.unwrap();
 
-    let parked = outbox_ok(&db, &["quarantine", "list", "--consumer", "invoicing"]).await;
+    let parked = outbox_ok(&db, &["parked", "list", "--consumer", "invoicing"]).await;
     assert!(parked.stdout.contains(&early.context.event_id.to_string()), "{parked:?}");
     for line in ["pause invoicing --yes", "drop-type invoicing order.raised --yes"] {
         let output = control(&db, line).await.json();

@@ -54,15 +54,15 @@ async fn consume(db: &TestDb, name: &'static str, events: &[Envelope]) {
 }
 
 /// Returns the quarantine commands for which `--consumer` is optional.
-fn quarantine_commands() -> [String; 7] {
+fn parked_commands() -> [String; 7] {
     [
-        "quarantine list".to_owned(),
-        "quarantine retry --all".to_owned(),
-        "quarantine retry --all --dry-run".to_owned(),
-        format!("quarantine show {ID}"),
-        format!("quarantine retry {ID}"),
-        format!("quarantine replace {ID} --payload new.json {AUDIT}"),
-        format!("quarantine skip {ID} {AUDIT}"),
+        "parked list".to_owned(),
+        "parked retry --all".to_owned(),
+        "parked retry --all --dry-run".to_owned(),
+        format!("parked show {ID}"),
+        format!("parked retry {ID}"),
+        format!("parked replace {ID} --payload new.json {AUDIT}"),
+        format!("parked skip {ID} {AUDIT}"),
     ]
 }
 
@@ -70,13 +70,13 @@ fn quarantine_commands() -> [String; 7] {
 async fn inbox_only_database_suggests_consumer_flag(kind: Kind) {
     let db = TestDb::empty(kind).await;
     run_json(&db, "migrate --part inbox").await;
-    assert_fails(&db, "quarantine list", USAGE, "known consumers: none").await;
+    assert_fails(&db, "parked list", USAGE, "known consumers: none").await;
     consume(&db, "shipping", &[]).await;
     consume(&db, "billing", &[]).await;
-    for command in quarantine_commands() {
+    for command in parked_commands() {
         assert_fails(&db, &command, USAGE, "pass --consumer NAME; known consumers: billing, shipping").await;
     }
-    assert_eq!(run_json(&db, "quarantine list --consumer billing").await, json!([]));
+    assert_eq!(run_json(&db, "parked list --consumer billing").await, json!([]));
     assert_fails(&db, "events list", USAGE, "connect to the producer's database").await;
 }
 
@@ -84,7 +84,7 @@ async fn inbox_only_database_suggests_consumer_flag(kind: Kind) {
 async fn outbox_only_database_rejects_consumer_flag(kind: Kind) {
     let db = TestDb::empty(kind).await;
     run_json(&db, "migrate --part outbox").await;
-    assert_fails(&db, "quarantine list --consumer billing", USAGE, "requires the consumer's database").await;
+    assert_fails(&db, "parked list --consumer billing", USAGE, "requires the consumer's database").await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -92,11 +92,11 @@ async fn misspelt_consumer_fails_but_idle_consumer_succeeds(db: TestDb) {
     consume(&db, "billing", &[]).await;
     consume(&db, "shipping", &[]).await;
     let message = "unknown consumer `biling`; known consumers: billing, shipping";
-    for command in quarantine_commands().into_iter().chain([format!("quarantine accept-gap {ID} {AUDIT}")]) {
+    for command in parked_commands().into_iter().chain([format!("parked accept-gap {ID} {AUDIT}")]) {
         assert_fails(&db, &format!("{command} --consumer biling"), FAILURE, message).await;
     }
-    assert_eq!(run_json(&db, "quarantine list --consumer billing").await, json!([]));
-    assert_eq!(run_json(&db, "quarantine retry --all --consumer billing").await["events"], 0);
+    assert_eq!(run_json(&db, "parked list --consumer billing").await, json!([]));
+    assert_eq!(run_json(&db, "parked retry --all --consumer billing").await["events"], 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -104,7 +104,7 @@ async fn misspelt_aggregate_type_fails_but_type_without_events_succeeds(db: Test
     fixtures::create_tables(&db).await;
     save_orders(&db, 2, 2).await;
     let commands =
-        ["events list", "quarantine retry --all", "quarantine retry --all --dry-run", "replay --to bus --dry-run"];
+        ["events list", "parked retry --all", "parked retry --all --dry-run", "replay --to bus --dry-run"];
     let message = "unknown aggregate type `odrer`; known aggregate types: order\n";
     for command in commands.into_iter().chain(["replay --all-consumers --to bus --yes"]) {
         assert_fails(&db, &format!("{command} --aggregate-type odrer"), FAILURE, message).await;
@@ -126,7 +126,7 @@ async fn consumer_retry_accepts_only_known_aggregate_types(db: TestDb) {
     let mut parked = event("b", 2);
     parked.context.aggregate_type = "wallet".into();
     consume(&db, "billing", &[event("a", 1), parked]).await;
-    let retry = "quarantine retry --all --consumer billing --aggregate-type";
+    let retry = "parked retry --all --consumer billing --aggregate-type";
     assert_fails(&db, &format!("{retry} legder"), FAILURE, "known aggregate types: ledger, order, wallet").await;
     for name in ["ledger", "order", "wallet"] {
         assert_eq!(run_json(&db, &format!("{retry} {name}")).await["events"], 0);
@@ -141,7 +141,7 @@ async fn renamed_aggregate_keeps_both_names_after_its_events_expire(db: TestDb) 
     db.run("INSERT INTO outbox_aggregates (aggregate_type, sequence_name) VALUES ('sales_order', 'order')").await;
     db.run("DELETE FROM outbox_pending").await;
     db.run("DELETE FROM outbox_events").await;
-    for command in ["events list", "quarantine list", "quarantine list --consumer billing"] {
+    for command in ["events list", "parked list", "parked list --consumer billing"] {
         for name in ["order", "sales_order"] {
             assert_eq!(run_json(&db, &format!("{command} --aggregate-type {name}")).await, json!([]));
         }
@@ -160,14 +160,14 @@ async fn unlinked_event_is_replaced_using_locked_schemas(db: TestDb) {
     let relay = fast_relay(&db.conn, rejecting).retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     relay.stop().await.unwrap();
-    let listed = run_json(&db, "quarantine list").await;
+    let listed = run_json(&db, "parked list").await;
     let id = listed[0]["event_id"].as_str().unwrap();
 
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("new.json");
     let valid = json!({ "days": 30, "total": { "minor": 5 } });
     fs::write(&file, valid.to_string()).unwrap();
-    let replace = format!("quarantine replace {id} --payload '{}' {AUDIT}", file.display());
+    let replace = format!("parked replace {id} --payload '{}' {AUDIT}", file.display());
     assert_fails(&db, &replace, USAGE, "pass --schemas DIR").await;
     let wrong_directory = format!("{replace} --schemas '{}'", dir.path().display());
     assert_fails(&db, &wrong_directory, FAILURE, "failed to read lock file").await;
@@ -193,10 +193,10 @@ async fn unlinked_event_is_replaced_using_locked_schemas(db: TestDb) {
     assert_fails(&db, &replace, FAILURE, "of version 4 with a version 3 payload").await;
     db.run("UPDATE outbox_events SET schema_version = 1").await;
     run_json(&db, &format!("{replace} --dry-run")).await;
-    assert_eq!(run_json(&db, "quarantine list").await, listed);
+    assert_eq!(run_json(&db, "parked list").await, listed);
 
     run_json(&db, &replace).await;
-    let shown = run_json(&db, &format!("quarantine show {id} --reveal")).await;
+    let shown = run_json(&db, &format!("parked show {id} --reveal")).await;
     assert_eq!((&shown["schema_version"], &shown["payload"]), (&json!(3), &valid));
 }
 
@@ -210,8 +210,8 @@ async fn parked_event_is_replaced_using_locked_schemas(db: TestDb) {
     fs::write(dir.path().join("ledger.added.json"), schemas.to_string()).unwrap();
     fs::write(dir.path().join("new.json"), r#"{"cents": 7}"#).unwrap();
     let files = format!("--payload '{0}/new.json' --schemas '{0}'", dir.path().display());
-    run_json(&db, &format!("quarantine replace {id} --consumer billing {files} {AUDIT}")).await;
-    let shown = run_json(&db, &format!("quarantine show {id} --consumer billing --reveal")).await;
+    run_json(&db, &format!("parked replace {id} --consumer billing {files} {AUDIT}")).await;
+    let shown = run_json(&db, &format!("parked show {id} --consumer billing --reveal")).await;
     assert_eq!((&shown["schema_version"], &shown["payload"]), (&json!(10), &json!({ "cents": 7 })));
 }
 

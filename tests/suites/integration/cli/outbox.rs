@@ -52,8 +52,8 @@ async fn poison_event_is_reported_and_skipped(db: TestDb) {
     assert!(status.stdout.contains("1 quarantined"), "{status:?}");
     let doctor = outbox(&db, &["doctor"]).await;
     assert_eq!(doctor.code, ExitCode::from(3));
-    assert!(doctor.stdout.contains("outbox quarantine list"), "{doctor:?}");
-    let list = outbox_ok(&db, &["quarantine", "list", "--json"]).await.json();
+    assert!(doctor.stdout.contains("outbox parked list"), "{doctor:?}");
+    let list = outbox_ok(&db, &["parked", "list", "--json"]).await.json();
     assert!(list[0]["error"].as_str().unwrap().ends_with("the broker says 422"), "{list}");
     let id = list[0]["event_id"].as_str().unwrap().to_owned();
     let waiting = outbox_ok(&db, &["events", "list", "--unpublished", "--json"]).await.json();
@@ -75,13 +75,13 @@ async fn poison_event_is_reported_and_skipped(db: TestDb) {
     assert_eq!((&sent["events"], &sent["held"][0]["from_sequence"]), (&2.into(), &1.into()), "{sent}");
 
     // Without confirmation, nothing changes.
-    let skip = ["quarantine", "skip", &id, "--actor", "ada", "--reason", "sent by hand"];
+    let skip = ["parked", "skip", &id, "--actor", "ada", "--reason", "sent by hand"];
     let unconfirmed = outbox(&db, &skip).await;
     assert_eq!(unconfirmed.code, ExitCode::from(4), "{unconfirmed:?}");
     let dry_run = outbox_ok(&db, &[&skip[..], &["--dry-run"]].concat()).await;
     assert!(dry_run.stdout.contains("would be skipped"), "{dry_run:?}");
     assert_eq!(db.rows("outbox_repairs").await, 0);
-    let retried = outbox_ok(&db, &["quarantine", "retry", "--all", "--dry-run", "--json"]).await.json();
+    let retried = outbox_ok(&db, &["parked", "retry", "--all", "--dry-run", "--json"]).await.json();
     assert_eq!(retried["events"], 1);
 
     outbox_ok(&db, &[&skip[..], &["--yes"]].concat()).await;
@@ -107,10 +107,10 @@ async fn event_awaiting_retry_can_be_skipped(db: TestDb) {
     let relay = fast_relay(&db.conn, rejecting).retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     relay.stop().await.unwrap();
-    let id = outbox_ok(&db, &["quarantine", "list", "--json"]).await.json()[0]["event_id"].as_str().unwrap().to_owned();
-    outbox_ok(&db, &["quarantine", "retry", &id]).await;
-    assert_eq!(outbox_ok(&db, &["quarantine", "list", "--json"]).await.json(), serde_json::json!([]));
-    outbox_ok(&db, &["quarantine", "skip", &id, "--actor", "ada", "--reason", "it will fail again", "--yes"]).await;
+    let id = outbox_ok(&db, &["parked", "list", "--json"]).await.json()[0]["event_id"].as_str().unwrap().to_owned();
+    outbox_ok(&db, &["parked", "retry", &id]).await;
+    assert_eq!(outbox_ok(&db, &["parked", "list", "--json"]).await.json(), serde_json::json!([]));
+    outbox_ok(&db, &["parked", "skip", &id, "--actor", "ada", "--reason", "it will fail again", "--yes"]).await;
     let recorder = Recorder::new();
     let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
     recorder.wait_for(2).await;
@@ -434,7 +434,7 @@ fn debug_output_omits_passwords() {
 
 #[test]
 fn retry_requires_either_an_event_id_or_all() {
-    let parses = |args: &[&str]| cli::Cli::try_parse_from(["outbox", "quarantine", "retry"].iter().chain(args)).is_ok();
+    let parses = |args: &[&str]| cli::Cli::try_parse_from(["outbox", "parked", "retry"].iter().chain(args)).is_ok();
     let id = "01a28724-b7e8-703b-8da1-aec946b7bcb9";
     assert!(parses(&[id]));
     assert!(parses(&["--all", "--consumer", "billing", "--aggregate-type", "order"]));

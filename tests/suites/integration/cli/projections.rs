@@ -62,7 +62,7 @@ async fn skip_as_suggested(db: &TestDb) -> String {
     let (projection, _) = Box::pin(halt_totals(db)).await;
     let halted = verify(db, "").await;
     assert_eq!(halted.code, ExitCode::from(5), "{halted:?}");
-    follow(db, &halted.stdout, "quarantine skip").await;
+    follow(db, &halted.stdout, "parked skip").await;
     until_live(db).await;
     projection.stop().await.unwrap();
     let skipped = verify(db, "").await;
@@ -77,7 +77,7 @@ async fn every_report_names_the_event_at_which_a_projection_is_halted(db: TestDb
     for command in [&["status"][..], &["consumers", "list"], &["doctor"]] {
         let text = outbox(&db, command).await.stdout;
         assert!(text.contains(&format!("halted at event {id}")), "{text}");
-        assert!(follow(&db, &text, "quarantine show").await.contains("declined"));
+        assert!(follow(&db, &text, "parked show").await.contains("declined"));
         for wrong in ["is not running", "subscriptions remove", "add instances", "concurrency"] {
             assert!(!text.contains(wrong), "{text}");
         }

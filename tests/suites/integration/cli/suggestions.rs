@@ -138,8 +138,8 @@ async fn doctor_remedies_list_a_dead_letter_and_end_a_pause(db: TestDb) {
     outbox_ok(&db, &["consumers", "pause", "billing", "--actor=ada", "--reason=test", "-y"]).await;
     let report = outbox(&db, &["doctor"]).await.stdout;
 
-    assert!(follow(&db, &report, "quarantine list").await.contains(&id));
-    outbox_ok(&db, &["quarantine", "retry", &id, "--consumer", "billing", "-y"]).await;
+    assert!(follow(&db, &report, "parked list").await.contains(&id));
+    outbox_ok(&db, &["parked", "retry", &id, "--consumer", "billing", "-y"]).await;
     follow(&db, &report, "consumers resume").await;
     assert_eq!(admin::consumer_health(&db.conn).await.unwrap()[0].paused_for, None);
 }
@@ -150,9 +150,9 @@ async fn suggestions_quote_names_for_the_shell(db: TestDb) {
     park(&db, name, &[event("a", 1)]).await;
     outbox_ok(&db, &["consumers", "pause", name, "--actor=ada", "--reason=test", "-y"]).await;
     let report = outbox(&db, &["doctor"]).await.stdout;
-    let list = outbox_ok(&db, &["quarantine", "list"]).await.stdout;
+    let list = outbox_ok(&db, &["parked", "list"]).await.stdout;
     for message in [&report, &list] {
-        assert!(follow(&db, message, "quarantine list").await.contains("ledger.added"));
+        assert!(follow(&db, message, "parked list").await.contains("ledger.added"));
     }
     follow(&db, &report, "consumers resume").await;
 }
@@ -169,8 +169,8 @@ async fn suggested_command_accepts_a_gap(db: TestDb) {
     broker.settle(&early).await;
 
     let id = early.context.event_id.to_string();
-    let refused = outbox(&db, &["quarantine", "retry", &id, "--consumer", "billing"]).await;
-    follow(&db, &refused.stderr, "quarantine accept-gap").await;
+    let refused = outbox(&db, &["parked", "retry", &id, "--consumer", "billing"]).await;
+    follow(&db, &refused.stderr, "parked accept-gap").await;
     until(&mut status, |status| status.applied == 2).await;
 }
 
@@ -179,16 +179,16 @@ async fn dead_letters_are_reported_before_the_empty_outbox(db: TestDb) {
     park(&db, "billing", &[event("a", 1), event("b", 1), event("b", 2)]).await;
     park(&db, "shipping", &[event("a", 1)]).await;
     for subcommand in ["list", "groups"] {
-        let text = outbox_ok(&db, &["quarantine", subcommand]).await.stdout;
+        let text = outbox_ok(&db, &["parked", subcommand]).await.stdout;
         let expected = format!(
             "Consumer `billing` has 2 quarantined events and 1 other parked event; \
-             run `outbox quarantine {subcommand} --consumer billing`.\n\
-             Consumer `shipping` has 1 quarantined event; run `outbox quarantine {subcommand} --consumer shipping`.\n\
+             run `outbox parked {subcommand} --consumer billing`.\n\
+             Consumer `shipping` has 1 quarantined event; run `outbox parked {subcommand} --consumer shipping`.\n\
              No quarantined events in the outbox.\n"
         );
         assert_eq!(text, expected);
-        assert!(follow(&db, &text, "quarantine").await.contains("ledger.added"));
-        assert_eq!(outbox_ok(&db, &["quarantine", subcommand, "--json"]).await.json(), json!([]));
+        assert!(follow(&db, &text, "parked").await.contains("ledger.added"));
+        assert_eq!(outbox_ok(&db, &["parked", subcommand, "--json"]).await.json(), json!([]));
     }
 }
 
@@ -196,8 +196,8 @@ async fn dead_letters_are_reported_before_the_empty_outbox(db: TestDb) {
 async fn bulk_repair_without_a_consumer_points_to_its_dead_letters(db: TestDb) {
     park(&db, "billing", &[event("a", 1)]).await;
     for action in ["skip", "retry"] {
-        let text = outbox_ok(&db, &["quarantine", action, "--all", "--actor=ada", "--reason=test"]).await.stdout;
-        assert!(follow(&db, &text, "quarantine list").await.contains("ledger.added"));
+        let text = outbox_ok(&db, &["parked", action, "--all", "--actor=ada", "--reason=test"]).await.stdout;
+        assert!(follow(&db, &text, "parked list").await.contains("ledger.added"));
     }
 }
 
@@ -207,7 +207,7 @@ async fn revealed_errors_include_their_cause(db: TestDb) {
     let error = format!("{}HTTP 503", "context: ".repeat(20));
     db.run(&format!("UPDATE consumer_parked SET last_error = '{error}'")).await;
     for subcommand in ["list", "groups"] {
-        let text = outbox_ok(&db, &["quarantine", subcommand, "--consumer=billing", "--reveal"]).await.stdout;
+        let text = outbox_ok(&db, &["parked", subcommand, "--consumer=billing", "--reveal"]).await.stdout;
         assert!(text.contains(&error), "{text}");
     }
 }

@@ -162,16 +162,16 @@ async fn quarantine_in_billing(db: &TestDb, events: &[Envelope]) {
 /// Lists and repairs the five events of `admit_patients`, which are quarantined in `target`.
 async fn repair_by_tenant(db: &TestDb, target: &str, cause: &str) {
     for tenant in TENANTS {
-        let found = listed(db, &format!("quarantine list {target} --tenant {tenant}"), "sequence_id").await;
+        let found = listed(db, &format!("parked list {target} --tenant {tenant}"), "sequence_id").await;
         assert_eq!(found, json!([sequence_id(tenant)]));
     }
-    let ids = listed(db, &format!("quarantine list {target} --tenant acme"), "event_id").await;
-    let planned = run(db, &format!("quarantine retry {target} {} --dry-run", ids[0].as_str().unwrap())).await;
+    let ids = listed(db, &format!("parked list {target} --tenant acme"), "event_id").await;
+    let planned = run(db, &format!("parked retry {target} {} --dry-run", ids[0].as_str().unwrap())).await;
     assert!(planned.stdout.contains("patient 1 of tenant acme"), "{planned:?}");
 
-    run(db, &format!("quarantine retry --all {target} --tenant acme --actor ada")).await;
-    run(db, &format!("quarantine skip --all {target} --tenant patient --actor ada --reason test --yes")).await;
-    let left = listed(db, &format!("quarantine list {target} --cause {cause}"), "sequence_id").await;
+    run(db, &format!("parked retry --all {target} --tenant acme --actor ada")).await;
+    run(db, &format!("parked skip --all {target} --tenant patient --actor ada --reason test --yes")).await;
+    let left = listed(db, &format!("parked list {target} --cause {cause}"), "sequence_id").await;
     assert_eq!(left, json!(["ACME/1", "acme~1~0é/1", "2"]));
 
     // The tenant remains known without quarantined events. A consumer may have no access to the producer's sequences.
@@ -179,12 +179,12 @@ async fn repair_by_tenant(db: &TestDb, target: &str, cause: &str) {
         db.run("DELETE FROM outbox_sequences").await;
     }
     assert_eq!(
-        listed(db, &format!("quarantine list {target} --tenant patient --cause {cause}"), "event_id").await,
+        listed(db, &format!("parked list {target} --tenant patient --cause {cause}"), "event_id").await,
         json!([])
     );
     for action in ["list", "groups", "retry --all --actor ada", "skip --all --actor ada --reason test --yes"] {
         for tenant in ["acm", "Acme"] {
-            let command = format!("quarantine {action} {target} --tenant {tenant}");
+            let command = format!("parked {action} {target} --tenant {tenant}");
             let output = outbox(db, &command.split_whitespace().collect::<Vec<_>>()).await;
             assert!(output.code == ExitCode::FAILURE && output.stderr.contains("unknown tenant"), "{output:?}");
         }

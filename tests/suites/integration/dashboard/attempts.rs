@@ -83,11 +83,11 @@ async fn history_is_redacted_and_labels_are_escaped(db: TestDb) {
         db.run(&format!("UPDATE {table} SET instance_label = '<web> 1.4\u{1b}'")).await;
     }
     let site = Site::start(&db.conn).await;
-    let parked = format!("quarantined-event?consumer=billing&id={id}");
+    let parked = format!("parked-event?consumer=billing&id={id}");
     for path in [parked.as_str(), "consumer?name=billing"] {
         site.get("reader", path).await.assert(200, "&lt;web&gt; 1.4");
     }
-    let show = ["quarantine", "show", id.as_str(), "--consumer", "billing", "--json", "--reveal"];
+    let show = ["parked", "show", id.as_str(), "--consumer", "billing", "--json", "--reveal"];
     for args in [&show[..5], &show[..6], &["consumers", "list"][..], &["consumers", "list", "--json"][..]] {
         let text = outbox_ok(&db, args).await.stdout;
         assert!(text.contains("<web> 1.4") && !text.contains('\u{1b}') && !text.contains(SECRET), "{text}");
@@ -113,7 +113,7 @@ async fn attempts_expire_after_seven_days(db: TestDb) {
     tokio::time::timeout(Duration::from_mins(2), deletion).await.unwrap();
     let site = Site::start(&db.conn).await;
     for (id, is_kept) in ids.iter().zip([false, true]) {
-        let page = site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await;
+        let page = site.get("reader", &format!("parked-event?consumer=billing&id={id}")).await;
         assert_eq!((page.status, page.body.contains("Failed attempts")), (200, is_kept), "{page:?}");
         assert_eq!(page.body.contains("expire after seven days"), !is_kept, "{page:?}");
     }
@@ -145,7 +145,7 @@ async fn last_five_attempts_survive_manual_retries(db: TestDb) {
     };
     let mut all = times().await;
     for _ in 0..6 {
-        outbox_ok(&db, &["quarantine", "retry", &id, "--consumer=billing", "--actor=ada"]).await;
+        outbox_ok(&db, &["parked", "retry", &id, "--consumer=billing", "--actor=ada"]).await;
         db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
         let kept = times().await;
         all.push(*kept.last().unwrap());

@@ -111,10 +111,10 @@ def repair_quarantined_event(url):
     capture("overview-refreshing")
     follow("Stop refreshing")
     assert shows("Start refreshing")
-    assert shows("Open the quarantine") and shows("Quarantined\n1")
+    assert shows("Open the parked events") and shows("Quarantined\n1")
     capture("overview")
-    follow("Open the quarantine")
-    capture("quarantine")
+    follow("Open the parked events")
+    capture("parked")
     follow("1 event")
     select("summary").send_keys(Keys.ENTER)
     assert shows("These events will never be processed")
@@ -122,7 +122,7 @@ def repair_quarantined_event(url):
     press_enter(select("tbody a"))
     assert shows("[redacted: error group") and shows("#2") and shows("#3") and not shows("DE02")
     assert shows(LABEL)
-    capture("quarantined-event")
+    capture("parked-event")
     follow("Edit payload")
     assert shows("the amount must be positive")
     select("#replace [name=reason]").send_keys("The sign was wrong")
@@ -134,7 +134,7 @@ def repair_quarantined_event(url):
     # The overview counts the blocked events too.
     wait_for(f"{url}/overview?paused=true", "Parked by consumers\n0", "Processed by refunds\n3 events")
     for link, name, text in [
-        ("Quarantine", "empty-state", "Nothing is quarantined"),
+        ("Parked", "empty-state", "Nothing to repair"),
         ("Timers", "timers", "No timers"),
         ("Sagas", "sagas", "No matching sagas"),
         ("Subscriptions", "subscriptions", "refunds"),
@@ -169,7 +169,7 @@ def redeliver_trimmed_message(url, last_refund):
     assert shows("The broker has dropped unread messages")
     capture("consumer-trimmed")
     follow("Show parked events")
-    capture("quarantine-gap")
+    capture("parked-gap")
     press_enter(select("tbody a"))
     assert shows("Sequence 2 has not arrived") and shows("still in the log: 1 of 1")
     capture("gap")
@@ -230,7 +230,7 @@ def add_dead_letters(template, count, **columns):
 
 
 def repair_groups(url, first_refund):
-    page = f"{url}/quarantine?consumer=ledger"
+    page = f"{url}/parked?consumer=ledger"
 
     def skip_all(count, reason):
         browser.get(page)

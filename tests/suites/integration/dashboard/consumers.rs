@@ -79,7 +79,7 @@ async fn halted_projection_links_to_its_event_and_continues_after_a_skip() {
     let site = Site::start(&db.conn).await;
     let later =
         db.texts("SELECT event_id FROM outbox_events WHERE event_type = 'user.joined' AND aggregate_id = '2'").await;
-    let link = format!("quarantined-event?consumer=totals&id={}", id.replace('-', "%2D"));
+    let link = format!("parked-event?consumer=totals&id={}", id.replace('-', "%2D"));
     for path in ["overview", "consumer?name=totals", &format!("event?id={}", later[0])] {
         site.get("reader", path).await.assert(200, &link.replace('&', "&amp;"));
     }

@@ -95,7 +95,7 @@ async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
         billing.broker.settle(event).await;
     }
     let [id, foreign] = [&events[3], &foreign].map(|event| event.context.event_id.to_string());
-    let path = |id: &str| format!("quarantined-event?consumer=billing&id={id}");
+    let path = |id: &str| format!("parked-event?consumer=billing&id={id}");
 
     let page = Site::start(&db.conn).await.get("operator", &path(&id)).await;
     page.assert(200, "--sequences 2 3");
@@ -157,7 +157,7 @@ async fn replay_command_of_a_gap_selects_its_tenant() {
     event.context.sequence_id = Some("acme/a".to_owned());
     event.context.headers.insert(outbox_runtime::event::TENANT_HEADER.to_owned(), "acme".to_owned());
     billing.broker.settle(&event).await;
-    let path = format!("quarantined-event?consumer=billing&id={}", event.context.event_id);
+    let path = format!("parked-event?consumer=billing&id={}", event.context.event_id);
     let page = Site::start(&db.conn).await.get("operator", &path).await;
     page.assert(200, "--aggregate-id='a' --tenant='acme' --sequences 1 1");
 }

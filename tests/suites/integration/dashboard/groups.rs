@@ -1,4 +1,4 @@
-//! Groups of quarantined events, and the memory that their pages need.
+//! Groups of parked events, and the memory that their pages need.
 
 use std::process::ExitCode;
 
@@ -45,7 +45,7 @@ async fn fail(db: &TestDb, cards: std::ops::Range<i64>, cents: i64) {
 async fn quarantined(db: &TestDb, error: &str) -> u64 {
     let mut filter = RepairFilter::default();
     filter.error = Some(error);
-    repair::count_quarantined(&db.conn, BILLING, &filter).await.unwrap().events
+    repair::count_parked(&db.conn, BILLING, &filter).await.unwrap().events
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -53,14 +53,14 @@ async fn groups_cover_all_pages_and_are_repaired_in_one_action(db: TestDb) {
     fail(&db, 400..455, 503).await;
     fail(&db, 500..503, 402).await;
     let site = Site::start(&db.conn).await;
-    let page = site.get("operator", "quarantine").await;
+    let page = site.get("operator", "parked").await;
     assert_eq!(page.body.matches("<article").count(), 2, "{page:?}");
     for filter in ["error=HTTP+402", "error=HTTP+402&cause=quarantined&event_type=card.charged"] {
-        let filtered = site.get("admin", &format!("quarantine?{filter}")).await;
+        let filtered = site.get("admin", &format!("parked?{filter}")).await;
         assert!(filtered.body.contains("Retry all 3") && !filtered.body.contains("Retry all 55"), "{filtered:?}");
     }
-    site.get("admin", "quarantine?cause=gap").await.assert(200, "No matching events");
-    site.get("operator", "quarantine?error=HTTP").await.assert(403, "reveal permission");
+    site.get("admin", "parked?cause=gap").await.assert(200, "No matching events");
+    site.get("operator", "parked?error=HTTP").await.assert(403, "reveal permission");
 
     // The operator has not seen this event.
     fail(&db, 600..601, 402).await;
@@ -79,7 +79,7 @@ async fn groups_cover_all_pages_and_are_repaired_in_one_action(db: TestDb) {
     let (path, mut fields) = group_form(&page, "Retry all 55");
     fields.push(("reason", "it is back"));
     let retried = Page::fetch(site.form("operator", &path, &fields)).await;
-    assert_eq!(retried.headers["location"], "quarantine?repaired=55&outcome=scheduled");
+    assert_eq!(retried.headers["location"], "parked?repaired=55&outcome=scheduled");
     let notice = site.get("reader", retried.headers["location"].to_str().unwrap()).await;
     notice.assert(200, "Scheduled 55 events for retry.");
     notice.assert(200, "fails again");
@@ -91,16 +91,16 @@ async fn bulk_skip_refuses_uncounted_events_and_reports_failures(db: TestDb) {
     fail(&db, 1..4, 503).await;
     fail(&db, 4..6, 402).await;
     let all = RepairFilter::default();
-    let counted = repair::count_quarantined(&db.conn, BILLING, &all).await.unwrap();
+    let counted = repair::count_parked(&db.conn, BILLING, &all).await.unwrap();
     // One event committed after the count, with an earlier timestamp.
     let result = repair::skip_all(&db.conn, BILLING, &all, Count { events: 4, ..counted }, RETRY).await;
     assert!(matches!(result, Err(AdminError::CountChanged)), "{result:?}");
 
-    let groups = outbox_ok(&db, &["quarantine", "groups", "--consumer", "billing", "--json"]).await.json();
+    let groups = outbox_ok(&db, &["parked", "groups", "--consumer", "billing", "--json"]).await.json();
     assert_eq!((&groups[0]["events"], &groups[1]["events"]), (&json!(3), &json!(2)), "{groups}");
     // This event now follows a gap, so it cannot be skipped.
     db.run("UPDATE consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'").await;
-    let skip = ["quarantine", "skip", "--all", "--consumer", "billing", "--actor", "ada", "--reason", "x", "--yes"];
+    let skip = ["parked", "skip", "--all", "--consumer", "billing", "--actor", "ada", "--reason", "x", "--yes"];
     let misspelt = outbox(&db, &[&skip[..], &["--event-type", "card.chraged"]].concat()).await;
     assert!(misspelt.stderr.contains("no events of type `card.chraged`"), "{misspelt:?}");
     let group = groups[0]["error_group"].as_str().unwrap();
@@ -111,17 +111,17 @@ async fn bulk_skip_refuses_uncounted_events_and_reports_failures(db: TestDb) {
 }
 
 #[tokio::test]
-async fn failures_of_a_bulk_skip_stay_on_the_quarantine_page() {
+async fn failures_of_a_bulk_skip_stay_on_the_parked_page() {
     let db = TestDb::new(Kind::Sqlite).await;
     fail(&db, 1..4, 503).await;
     // This event now follows a gap, so it cannot be skipped.
     db.run("UPDATE consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'").await;
     let site = Site::start(&db.conn).await;
-    let page = site.get("operator", "quarantine").await;
+    let page = site.get("operator", "parked").await;
     let (path, mut fields) = group_form(&page, "Skip all 3");
     fields.extend([("reason", "declined"), ("confirm", "true")]);
     let response = Page::fetch(site.form("operator", &path, &fields)).await;
-    for page in [response, site.get("reader", "quarantine").await] {
+    for page in [response, site.get("reader", "parked").await] {
         page.assert(200, "Skipped 2 of 3 events");
         page.assert(200, "is missing");
     }
@@ -155,12 +155,12 @@ async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
     let text = admin::unstable::events::unparsed(&stored.payload).unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(text).unwrap(), large.payload);
     let site = Site::start(&db.conn).await;
-    let path = format!("quarantined-event?consumer=billing&id={id}");
+    let path = format!("parked-event?consumer=billing&id={id}");
     let page = site.get("operator", &path).await;
     assert!(page.body.contains("too large to redact") && !page.body.contains(SECRET), "{page:?}");
     let page = site.get("admin", &format!("{path}&reveal=true")).await;
     assert!(page.body.contains("<pre") && !page.body.contains("<textarea"), "{page:?}");
-    let shown = outbox_ok(&db, &["quarantine", "show", &id.to_string(), "--consumer", "billing"]).await;
+    let shown = outbox_ok(&db, &["parked", "show", &id.to_string(), "--consumer", "billing"]).await;
     assert!(!shown.stdout.contains(SECRET));
 }
 
@@ -169,7 +169,7 @@ async fn event_with_the_nil_id_is_listed() {
     let db = TestDb::new(Kind::Sqlite).await;
     fail(&db, 1..2, 503).await;
     db.run(&format!("UPDATE consumer_parked SET event_id = '{}'", uuid::Uuid::nil())).await;
-    assert_eq!(quarantined_events(&db).await.len(), 1);
+    assert_eq!(parked_events(&db).await.len(), 1);
 }
 
 #[tokio::test]

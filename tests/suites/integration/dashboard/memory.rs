@@ -73,13 +73,13 @@ async fn check_dashboard(db: &TestDb, id: &str) {
         let peak: u64 = status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse().unwrap();
         assert!(peak < LIMIT_KIB, "the dashboard used {peak} KiB after {action}");
     };
-    let event = format!("quarantined-event?consumer=billing&id={id}");
+    let event = format!("parked-event?consumer=billing&id={id}");
     let revealed = format!("{event}&reveal=true");
-    for path in PAGES.into_iter().chain([event.as_str(), revealed.as_str(), "quarantine?error=script"]) {
+    for path in PAGES.into_iter().chain([event.as_str(), revealed.as_str(), "parked?error=script"]) {
         site.get("", path).await.assert(200, "");
         check(path);
     }
-    let page = site.get("", "quarantine?error_group=web&event_type=card.charged").await;
+    let page = site.get("", "parked?error_group=web&event_type=card.charged").await;
     let (path, mut fields) = group_form(&page, "Skip all 10");
     fields.extend([("reason", "too large"), ("confirm", "true")]);
     Page::fetch(site.form("", &path, &fields)).await;
@@ -91,15 +91,15 @@ async fn check_dashboard(db: &TestDb, id: &str) {
 async fn pages_and_commands_stay_under_200_mib(db: TestDb) {
     let id = park_large_messages(&db).await;
     check_dashboard(&db, &id).await;
-    let show = format!("quarantine show {id} --consumer billing --reveal");
+    let show = format!("parked show {id} --consumer billing --reveal");
     for (arguments, expected) in [
         ("status", "billing"),
         ("doctor", "billing"),
-        ("quarantine groups --consumer billing", "980"),
-        ("quarantine list --consumer billing --limit 1000 --json", id.as_str()),
+        ("parked groups --consumer billing", "980"),
+        ("parked list --consumer billing --limit 1000 --json", id.as_str()),
         (show.as_str(), SECRET),
-        ("quarantine skip --all --consumer billing --error-group cli --actor ada --reason x --yes", "Skipped 10 of"),
-        ("quarantine retry --all --consumer billing --actor ada", "980 "),
+        ("parked skip --all --consumer billing --error-group cli --actor ada --reason x --yes", "Skipped 10 of"),
+        ("parked retry --all --consumer billing --actor ada", "980 "),
     ] {
         check_command(&db, arguments, expected).await;
     }

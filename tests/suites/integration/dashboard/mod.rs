@@ -29,7 +29,7 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 use tokio::{net::TcpListener, sync::watch};
 
-const PAGES: [&str; 8] = ["overview", "events", "quarantine", "timers", "sagas", "subscriptions", "catalogue", "audit"];
+const PAGES: [&str; 8] = ["overview", "events", "parked", "timers", "sagas", "subscriptions", "catalogue", "audit"];
 const SECRET: &str = "4111-secret";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -147,9 +147,9 @@ impl Site {
         request.header("content-type", "application/x-www-form-urlencoded").body(body)
     }
 
-    /// Opens the page of a quarantined event, and returns a request that submits one of its forms.
+    /// Opens the page of a parked event, and returns a request that submits one of its forms.
     async fn repair(&self, user: &str, consumer: &str, id: &str, fields: &[(&str, &str)]) -> RequestBuilder {
-        let page = self.get("admin", &format!("quarantined-event?consumer={consumer}&id={id}")).await;
+        let page = self.get("admin", &format!("parked-event?consumer={consumer}&id={id}")).await;
         let hidden = [("consumer", consumer), ("id", id), ("revision", page.input("revision"))];
         self.form(user, "repair", &[&hidden, fields].concat())
     }
@@ -163,6 +163,6 @@ async fn audit_log(db: &TestDb) -> Vec<String> {
     entries.iter().rev().map(|entry| format!("{} {} {}", entry.actor, entry.kind, entry.reason)).collect()
 }
 
-async fn quarantined_events(db: &TestDb) -> Vec<repair::QuarantinedEvent> {
+async fn parked_events(db: &TestDb) -> Vec<repair::ParkedEvent> {
     repair::list(&db.conn, repair::Target::Consumer("billing"), None, 100).await.unwrap()
 }

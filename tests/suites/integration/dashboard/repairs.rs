@@ -18,13 +18,13 @@ async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(
     let site = Site::start(&db.conn).await;
     let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
-    site.get("reader", "overview").await.assert(200, "Open the quarantine");
-    site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await.assert(200, "#2");
+    site.get("reader", "overview").await.assert(200, "Open the parked events");
+    site.get("reader", &format!("parked-event?consumer=billing&id={id}")).await.assert(200, "#2");
     let submit = async |user, action, reason, confirm, payload: &str| {
         let fields = [("action", action), ("reason", reason), ("confirm", confirm), ("payload", payload)];
         Page::fetch(site.repair(user, "billing", &id, &fields).await).await
     };
-    let before = quarantined_events(&db).await;
+    let before = parked_events(&db).await;
     let valid = json!({ "cents": 1, "number": "", "note": "" }).to_string();
     for action in ["skip", "replace", "accept_gap"] {
         submit("admin", action, "typo", "false", &valid).await.assert(422, "confirm this repair");
@@ -38,13 +38,13 @@ async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(
     assert!(alert.contains("cents"), "{alert}");
     page.assert(422, "lots&quot;");
     page.assert(422, "value=\"typo\"");
-    assert_eq!((quarantined_events(&db).await, audit_log(&db).await), (before, vec![]));
+    assert_eq!((parked_events(&db).await, audit_log(&db).await), (before, vec![]));
 
     submit("admin", "replace", "typo", "true", &valid).await.assert(303, "");
     until(&mut billing.status, |status| status.applied == 2).await;
     assert_eq!(audit_log(&db).await, ["admin replace typo"]);
     site.get("reader", "audit").await.assert(200, "typo");
-    site.get("reader", "quarantine").await.assert(200, "Nothing is quarantined");
+    site.get("reader", "parked").await.assert(200, "Nothing to repair");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -71,7 +71,7 @@ async fn events_with_the_same_error_are_retried_together_and_gaps_are_accepted(d
     let after_gap = charge("c", 3, 1);
     billing.broker.settle(&after_gap).await;
     billing.stop().await;
-    let page = site.get("operator", "quarantine").await;
+    let page = site.get("operator", "parked").await;
     page.assert(200, "Retry all 2");
     page.assert(200, "Sequence 1 has not arrived");
     let (path, mut fields) = super::groups::group_form(&page, "Retry all 2");
@@ -84,7 +84,7 @@ async fn events_with_the_same_error_are_retried_together_and_gaps_are_accepted(d
     let id = after_gap.context.event_id.to_string();
     Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
     assert_eq!(audit_log(&db).await, ["operator retry_all fixed", "operator accept_gap lost"]);
-    site.get("reader", "quarantine").await.assert(200, "will apply the event shortly");
+    site.get("reader", "parked").await.assert(200, "will apply the event shortly");
     until(&mut Billing::start(&db).status, |status| (status.applied, status.quarantined) == (1, 2)).await;
 }
 
@@ -234,7 +234,7 @@ async fn wild_sequence_is_discarded(db: TestDb) {
     let wild = charge("a", i64::MAX, 1);
     billing.broker.settle(&wild).await;
     let id = wild.context.event_id.to_string();
-    let page = site.get("operator", &format!("quarantined-event?consumer=billing&id={id}")).await;
+    let page = site.get("operator", &format!("parked-event?consumer=billing&id={id}")).await;
     page.assert(200, "Events given up: 9223372036854775806.");
     let fields = [("action", "discard"), ("reason", "corrupt"), ("confirm", "true")];
     Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
@@ -275,7 +275,7 @@ async fn missing_schema_responds_with_404() {
     let id = uuid::Uuid::now_v7().to_string();
     site.get("reader", "overview").await.assert(404, "");
     for consumer in ["", "billing"] {
-        site.get("reader", &format!("quarantined-event?consumer={consumer}&id={id}")).await.assert(404, "");
+        site.get("reader", &format!("parked-event?consumer={consumer}&id={id}")).await.assert(404, "");
         let hidden = [("consumer", consumer), ("id", &id), ("revision", "0")];
         Page::fetch(site.form("operator", "repair", &[hidden, SKIP].concat())).await.assert(404, "");
     }

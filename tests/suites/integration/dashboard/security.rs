@@ -19,15 +19,15 @@ async fn unauthorized_requests_are_rejected_and_change_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
     let site = Site::start(&db.conn).await;
     let id = Billing::start(&db).poison("a").await;
-    let before = quarantined_events(&db).await;
+    let before = parked_events(&db).await;
     for user in ["anonymous", "blank"] {
-        for path in PAGES.into_iter().chain(["event", "quarantined-event", "saga", "timer", "style.css"]) {
+        for path in PAGES.into_iter().chain(["event", "parked-event", "saga", "timer", "style.css"]) {
             site.get(user, path).await.assert(403, "");
         }
     }
     for user in ["anonymous", "reader"] {
         Page::fetch(site.repair(user, "billing", &id, &SKIP).await).await.assert(403, "");
-        for path in ["quarantine", "saga"] {
+        for path in ["parked", "saga"] {
             Page::fetch(site.form(user, path, &SKIP)).await.assert(403, "");
         }
     }
@@ -37,9 +37,9 @@ async fn unauthorized_requests_are_rejected_and_change_nothing() {
         Page::fetch(site.repair("admin", "billing", &id, &SKIP).await.header(header, value)).await.assert(403, "");
     }
     site.get("admin", &format!("repair?consumer=billing&id={id}&action=skip")).await.assert(405, "");
-    assert_eq!((quarantined_events(&db).await, audit_log(&db).await), (before, vec![]));
+    assert_eq!((parked_events(&db).await, audit_log(&db).await), (before, vec![]));
 
-    let page = site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await;
+    let page = site.get("reader", &format!("parked-event?consumer=billing&id={id}")).await;
     assert!(!page.body.contains("<form") && page.headers["cache-control"] == "no-store", "{page:?}");
     assert!(page.headers["content-security-policy"].to_str().unwrap().starts_with("default-src 'none'"));
     let same_origin = site.repair("operator", "billing", &id, &SKIP).await.header("sec-fetch-site", "same-origin");
@@ -65,9 +65,9 @@ async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db:
     .unwrap();
     let logged = db.texts("SELECT CAST(event_id AS text) FROM outbox_events").await.remove(0);
     let details = [
-        format!("quarantined-event?consumer=billing&id={id}"),
+        format!("parked-event?consumer=billing&id={id}"),
         format!("event?id={logged}"),
-        format!("quarantined-event?consumer=billing&id={}", mistyped.context.event_id),
+        format!("parked-event?consumer=billing&id={}", mistyped.context.event_id),
     ];
     let search = "events?event_type=%22%3E%3Cscript%3E";
     for path in PAGES.into_iter().chain(details.iter().map(String::as_str)).chain([search]) {
@@ -78,9 +78,9 @@ async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db:
             assert!(!page.body.contains("411155559999"), "{path}: {page:?}");
         }
     }
-    site.get("admin", "quarantine").await.assert(200, "[redacted: error group ");
-    site.get("admin", "quarantine?reveal=true").await.assert(200, "&lt;script&gt;error");
-    site.get("operator", "quarantine?reveal=true").await.assert(403, "");
+    site.get("admin", "parked").await.assert(200, "[redacted: error group ");
+    site.get("admin", "parked?reveal=true").await.assert(200, "&lt;script&gt;error");
+    site.get("operator", "parked?reveal=true").await.assert(403, "");
     site.get("reader", "events").await.assert(200, "&lt;script&gt;id");
     assert!(!site.get("admin", &details[1]).await.body.contains(SECRET));
     for path in &details[..2] {
@@ -100,10 +100,10 @@ async fn pages_render_without_data_and_reject_invalid_input(db: TestDb) {
     let index = Page::fetch(site.client.get(&site.base).header("x-user", "reader")).await;
     assert_eq!(index.headers["location"], "./outbox/overview");
     let id = uuid::Uuid::now_v7();
-    for path in [format!("event?id={id}"), format!("quarantined-event?id={id}"), "saga?name=a&key=b".into()] {
+    for path in [format!("event?id={id}"), format!("parked-event?id={id}"), "saga?name=a&key=b".into()] {
         site.get("reader", &path).await.assert(404, "");
     }
-    site.get("reader", "quarantine?consumer=typo").await.assert(404, "no consumer named typo");
+    site.get("reader", "parked?consumer=typo").await.assert(404, "no consumer named typo");
     for path in ["events?id=7", "events?from=yesterday", "events?aggregate_id=%00"] {
         site.get("reader", path).await.assert(422, "");
     }
@@ -151,7 +151,7 @@ async fn many_tabs_run_two_queries_which_time_out_on_the_server() {
 async fn standalone_command_is_local_secret_and_read_only_by_default() {
     let db = TestDb::new(Kind::Sqlite).await;
     let id = Billing::start(&db).poison("a").await;
-    let revision = quarantined_events(&db).await[0].revision.to_string();
+    let revision = parked_events(&db).await[0].revision.to_string();
     for (options, status) in [(&[][..], 403), (&["--allow-repairs", "--actor", "ada"], 303)] {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_outbox-cli"));
         command.args(["--database-url", &db.url, "dashboard", "--json", "--port", "0"]).args(options);
@@ -163,7 +163,7 @@ async fn standalone_command_is_local_secret_and_read_only_by_default() {
         site.get("", "overview").await.assert(200, "billing");
         site.get("", "../overview").await.assert(403, "");
         // The command links no event types, so it cannot know which fields are safe to show.
-        let path = format!("quarantined-event?consumer=billing&id={id}");
+        let path = format!("parked-event?consumer=billing&id={id}");
         assert!(!site.get("", &path).await.body.contains(SECRET));
         site.get("", &format!("{path}&reveal=true")).await.assert(403, "");
         let hidden = [("consumer", "billing"), ("id", &id), ("revision", &revision)];

@@ -35,7 +35,7 @@ async fn unavailable_database_does_not_hide_the_others(db: TestDb) {
     site.get("admin", "db-eu-1-/overview").await.assert(200, "eu/1");
     site.get("admin", "db-eu-1/style.css").await.assert(200, "");
 
-    let page = site.get("admin", &format!("db-eu-1/quarantined-event?consumer=billing&id={id}")).await;
+    let page = site.get("admin", &format!("db-eu-1/parked-event?consumer=billing&id={id}")).await;
     let hidden = [("consumer", "billing"), ("id", id.as_str()), ("revision", page.input("revision"))];
     site.form("admin", "db-eu-1/repair", &[hidden, SKIP].concat()).send().await.unwrap();
     assert_eq!((audit_log(&db).await.len(), audit_log(&other).await.len()), (1, 0));

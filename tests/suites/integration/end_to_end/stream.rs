@@ -121,7 +121,7 @@ async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
     assert_eq!((&*stuck[0].aggregate_type, &*stuck[0].aggregate_id), ("wallet", "2"));
     let mut filter = RepairFilter::default();
     filter.aggregate_type = Some("wallet");
-    assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap().events, 1);
+    assert_eq!(repair::count_parked(&db.conn, Target::Outbox, &filter).await.unwrap().events, 1);
     assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'parked'").await, 2);
 
     is_broken.store(false, Ordering::SeqCst);

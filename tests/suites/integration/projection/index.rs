@@ -449,7 +449,7 @@ async fn erasure_deletes_a_rejected_document_and_writes_the_others(db: TestDb) {
     assert!(errors[0].contains("1 of 9 documents rejected and deleted instead, starting with [2]"), "{errors:?}");
 
     let advice = outbox(&db, &["doctor"]).await.stdout;
-    assert!(advice.contains("erase the ID again") && !advice.contains("quarantine skip"), "{advice}");
+    assert!(advice.contains("erase the ID again") && !advice.contains("parked skip"), "{advice}");
     let skip = ["quarantine", "skip", &event, "--consumer=journal", "--actor=ada", "--reason=invalid", "--yes"];
     assert!(outbox_ok(&db, &skip).await.stdout.contains("erase the ID again"));
     until_current(&db).await;

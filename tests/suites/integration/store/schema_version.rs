@@ -116,12 +116,12 @@ async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
     let shared = ["status", "top --count 1", "migrate", "migrate --dry-run"];
     let outbox_only = vec![
         "events list",
-        "quarantine list",
-        "quarantine retry --all",
+        "parked list",
+        "parked retry --all",
         "replay --to bus --all-consumers --dry-run",
         "cleanup --older-than 1d --yes",
     ];
-    let inbox_only = vec!["quarantine list --consumer billing", "quarantine retry --all --consumer billing"];
+    let inbox_only = vec!["parked list --consumer billing", "parked retry --all --consumer billing"];
     let cases = [("outbox", &outbox_only, &inbox_only), ("inbox", &inbox_only, &outbox_only)];
     for (schema, affected, unaffected) in cases {
         for version in OTHER_VERSIONS {

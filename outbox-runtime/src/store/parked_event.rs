@@ -1,4 +1,4 @@
-//! The descriptions of quarantined events that [`quarantine`](super::quarantine) lists and counts.
+//! The descriptions of parked events that [`parked`](super::parked) lists and counts.
 
 use std::fmt;
 
@@ -8,18 +8,18 @@ use uuid::Uuid;
 
 use crate::db::{Column, FromRow};
 
-/// Selects quarantined events. The default matches all of them.
+/// Selects parked events. The default matches all of them.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct RepairFilter<'a> {
-    /// Matches [`QuarantinedEvent::aggregate_type`]. In the outbox, this selects a whole shared sequence.
+    /// Matches [`ParkedEvent::aggregate_type`]. In the outbox, this selects a whole shared sequence.
     pub aggregate_type: Option<&'a str>,
     /// Matches the events of this [tenant](crate::aggregate::with_tenant), except in a shared sequence, which belongs
     /// to all tenants.
     pub tenant: Option<&'a str>,
-    /// Matches [`QuarantinedEvent::event_type`].
+    /// Matches [`ParkedEvent::event_type`].
     pub event_type: Option<&'a str>,
-    /// Matches [`QuarantinedEvent::reason`].
+    /// Matches [`ParkedEvent::reason`].
     pub reason: Option<&'a Reason>,
     /// Matches events whose error contains this text, including its case.
     pub error: Option<&'a str>,
@@ -45,9 +45,9 @@ pub struct Count {
 #[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Group {
-    /// Why the events are quarantined.
+    /// Why the events are parked.
     pub reason: Reason,
-    /// See [`QuarantinedEvent::event_type`].
+    /// See [`ParkedEvent::event_type`].
     #[row("type_name")]
     pub event_type: String,
     /// Identifies the kind of error. `none` for events without an error.
@@ -71,7 +71,7 @@ pub struct Group {
 #[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 #[doc(alias("dead letter", "DLQ"))]
-pub struct QuarantinedEvent {
+pub struct ParkedEvent {
     /// Unique ID of the event.
     pub event_id: Uuid,
     /// The name under which the aggregate's sequence is tracked.
@@ -86,7 +86,7 @@ pub struct QuarantinedEvent {
     /// Wire name of the event. Empty if the event is missing from the log or its name is invalid.
     #[row("type_name")]
     pub event_type: String,
-    /// Why the event is quarantined.
+    /// Why the event is parked.
     pub reason: Reason,
     /// The number of attempts since the last repair.
     #[row("attempt_count")]
@@ -103,7 +103,7 @@ pub struct QuarantinedEvent {
     pub revision: i64,
 }
 
-impl QuarantinedEvent {
+impl ParkedEvent {
     /// Returns the number of events that [accepting the gap](crate::admin::repair::Change::AcceptGap) would give up. Always 0 for the outbox.
     pub fn missing_events(&self) -> u64 {
         if matches!(self.reason, Reason::Rejected | Reason::ReplacementRejected) {
@@ -114,7 +114,7 @@ impl QuarantinedEvent {
     }
 }
 
-/// Why an event is quarantined. The first two variants apply to the outbox, the others to consumers.
+/// Why an event is parked. The first two variants apply to the outbox, the others to consumers.
 #[derive(Clone, Debug, PartialEq, Eq, strum::AsRefStr)]
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]

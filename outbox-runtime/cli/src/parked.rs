@@ -1,4 +1,4 @@
-//! `outbox quarantine`.
+//! `outbox parked`.
 
 use std::{collections::BTreeSet, fmt::Write as _, io, path::Path};
 
@@ -6,7 +6,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         self, AdminError,
-        repair::{self, Audit, Change, EventRepair, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
+        repair::{self, Audit, Change, EventRepair, ParkedEvent, Reason, RepairFilter, Replacement, Target},
         unstable::{ParkedCount, redacted_error, shell_word, tenant_of},
     },
     event::{Erased, EventDescriptor, Payload as _},
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    args::{DisplayArgs, PageArgs, QuarantineCommand, RepairArgs},
+    args::{DisplayArgs, PageArgs, ParkedCommand, RepairArgs},
     consumers,
     error::{CliError, EXIT_FAILURE, error_chain},
     locked_schema, names,
@@ -26,36 +26,36 @@ use super::{
 
 const REVEAL_HINT: &str = "\n\nSome errors may quote redacted fields. Add --reveal to show them.";
 
-pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
+pub(super) async fn run(db: &DatabaseConnection, command: &ParkedCommand) -> Result<Output, CliError> {
     let consumer = match command.target() {
         Target::Consumer(name) => Some(names::check_consumer(db, name).await?),
         Target::Outbox => None,
     };
     let target = consumer.as_deref().map_or(Target::Outbox, Target::Consumer);
     match command {
-        QuarantineCommand::Groups { filter, limit, reveal, .. } => {
+        ParkedCommand::Groups { filter, limit, reveal, .. } => {
             groups(db, target, &filter.filter(), *limit, *reveal).await
         }
-        QuarantineCommand::List { filter, page, reveal, .. } => {
+        ParkedCommand::List { filter, page, reveal, .. } => {
             list(db, target, &filter.filter(), *page, *reveal).await
         }
-        QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
-        QuarantineCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
+        ParkedCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
+        ParkedCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
             retry(db, target, *id, Audit::new(actor, reason), mode.dry_run).await
         }
-        QuarantineCommand::Retry { all: true, filter, actor, reason, mode, .. } => {
+        ParkedCommand::Retry { all: true, filter, actor, reason, mode, .. } => {
             retry_all(db, target, &filter.filter(), Audit::new(actor, reason), mode.dry_run).await
         }
-        QuarantineCommand::Replace { event_id, payload, schemas, args, .. } => {
+        ParkedCommand::Replace { event_id, payload, schemas, args, .. } => {
             replace(db, target, *event_id, payload, schemas.as_deref(), args).await
         }
-        QuarantineCommand::Skip { event_id: Some(id), args, .. } => skip(db, target, *id, args).await,
-        QuarantineCommand::Skip { all: true, filter, args, .. } => skip_all(db, target, &filter.filter(), args).await,
-        QuarantineCommand::Retry { .. } | QuarantineCommand::Skip { .. } => {
+        ParkedCommand::Skip { event_id: Some(id), args, .. } => skip(db, target, *id, args).await,
+        ParkedCommand::Skip { all: true, filter, args, .. } => skip_all(db, target, &filter.filter(), args).await,
+        ParkedCommand::Retry { .. } | ParkedCommand::Skip { .. } => {
             Err(CliError::Usage("specify an event ID or --all".into()))
         }
-        QuarantineCommand::AcceptGap { event_id, args, .. } => accept_gap(db, target, *event_id, args).await,
-        QuarantineCommand::Discard { event_id, args, .. } => discard(db, target, *event_id, args).await,
+        ParkedCommand::AcceptGap { event_id, args, .. } => accept_gap(db, target, *event_id, args).await,
+        ParkedCommand::Discard { event_id, args, .. } => discard(db, target, *event_id, args).await,
     }
 }
 
@@ -122,7 +122,7 @@ fn describe_parked(consumer: &str, parked: &[ParkedCount], subcommand: &str) -> 
     };
     let name = escape(consumer);
     let quoted = shell_word(&name);
-    format!("Consumer `{name}` has {events}; run `outbox quarantine {subcommand} --consumer {quoted}`.")
+    format!("Consumer `{name}` has {events}; run `outbox parked {subcommand} --consumer {quoted}`.")
 }
 
 /// Redacts errors, each paired with its event type. Returns whether any was hidden.
@@ -279,7 +279,7 @@ async fn retry(
         let quoted = shell_word(consumer);
         let remedy = format!(
             "resend with `outbox verify --consumer {quoted} --repair --reason TEXT`, or run \
-             `outbox quarantine accept-gap {event_id} --consumer {quoted} --reason TEXT`; for a projection, \
+             `outbox parked accept-gap {event_id} --consumer {quoted} --reason TEXT`; for a projection, \
              rebuild it instead"
         );
         return Err(format!("cannot retry event {event_id}: {cause}; {remedy}").into());
@@ -301,7 +301,7 @@ async fn retry_all(
 ) -> Result<Output, CliError> {
     check_names(db, target, filter).await?;
     let (count, verb) = if dry_run {
-        (repair::count_quarantined(db, target, filter).await?.events, "would")
+        (repair::count_parked(db, target, filter).await?.events, "would")
     } else {
         (repair::retry_all(db, target, filter, audit).await?, "will")
     };
@@ -317,7 +317,7 @@ async fn skip_all(
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
     check_names(db, target, filter).await?;
-    let counted = repair::count_quarantined(db, target, filter).await?;
+    let counted = repair::count_parked(db, target, filter).await?;
     let events = plural(counted.events, "event", "events");
     let dry_run = args.mode.dry_run;
     if dry_run || counted.events == 0 {
@@ -458,7 +458,7 @@ async fn discard(
     Ok(report(&event, "discard", "discarded", args.mode.dry_run))
 }
 
-async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<QuarantinedEvent, CliError> {
+async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<ParkedEvent, CliError> {
     if let Some(event) = repair::find(db, target, event_id).await? {
         return Ok(event);
     }
@@ -492,24 +492,24 @@ fn read_payload(file: &Path) -> Result<Value, CliError> {
     serde_json::from_str(&text).map_err(|error| CliError::from(format!("invalid JSON in {}: {error}", file.display())))
 }
 
-fn report(event: &QuarantinedEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
+fn report(event: &ParkedEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
     let verb = if dry_run { "would be" } else { "was" };
     let text = format!("Event {} {verb} {outcome}.", escape(&describe(event)));
     Output::new(text, json!({ "event_id": event.event_id, "action": action, "dry_run": dry_run }))
 }
 
-fn describe(event: &QuarantinedEvent) -> String {
-    let QuarantinedEvent { event_id, event_type, aggregate_sequence, .. } = event;
+fn describe(event: &ParkedEvent) -> String {
+    let ParkedEvent { event_id, event_type, aggregate_sequence, .. } = event;
     format!("{event_id} (`{event_type}`, sequence {aggregate_sequence} of {})", aggregate(event))
 }
 
-fn aggregate(event: &QuarantinedEvent) -> String {
+fn aggregate(event: &ParkedEvent) -> String {
     let tenant = tenant_of(&event.sequence_id, &event.aggregate_id);
     format_aggregate(&event.aggregate_type, &event.aggregate_id, tenant.as_deref())
 }
 
 /// Returns the event's last error, or else a description of the condition that it is waiting for.
-fn explain(event: &QuarantinedEvent) -> Option<String> {
+fn explain(event: &ParkedEvent) -> Option<String> {
     event.error.clone().or_else(|| match event.reason {
         Reason::Gap if event.last_applied_sequence.unwrap_or(0) == 0 => Some(format!(
             "{}; if the consumer needs no earlier events, set `ConsumerBuilder::join_mid_stream`",
@@ -526,7 +526,7 @@ fn explain(event: &QuarantinedEvent) -> Option<String> {
     })
 }
 
-fn describe_gap(event: &QuarantinedEvent) -> String {
+fn describe_gap(event: &ParkedEvent) -> String {
     let first = event.last_applied_sequence.unwrap_or(0).saturating_add(1);
     match event.missing_events() {
         // The gap has closed, but the consumer has not retried the event yet.
@@ -536,7 +536,7 @@ fn describe_gap(event: &QuarantinedEvent) -> String {
     }
 }
 
-fn to_json(event: &QuarantinedEvent) -> Value {
+fn to_json(event: &ParkedEvent) -> Value {
     json!({
         "event_id": event.event_id,
         "event_type": event.event_type,

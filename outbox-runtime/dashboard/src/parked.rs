@@ -11,7 +11,7 @@ use outbox_runtime::{
     Envelope,
     admin::{
         AdminError,
-        repair::{self, Change, EventRepair, QuarantinedEvent, Reason, Replacement},
+        repair::{self, Change, EventRepair, ParkedEvent, Reason, Replacement},
         unstable::{catalogue, events::unparsed},
     },
     event::EventDescriptor,
@@ -22,13 +22,13 @@ use uuid::Uuid;
 use super::{
     consumers,
     gap::Gap,
-    html::{badge, event_url, message, quarantined_event_url, submit, target, tenant_suffix, time},
+    html::{badge, event_url, message, parked_event_url, submit, target, tenant_suffix, time},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     trail,
 };
 
-pub(super) const SECTION: &str = "quarantine";
+pub(super) const SECTION: &str = "parked";
 const MAX_BLOCKED: u32 = 20;
 
 pub(super) fn is_retryable(reason: &Reason) -> bool {
@@ -53,18 +53,18 @@ pub(super) fn describe(reason: &Reason) -> &'static str {
     }
 }
 
-pub(super) fn describe_gap(event: &QuarantinedEvent) -> String {
+pub(super) fn describe_gap(event: &ParkedEvent) -> String {
     if event.missing_events() == 0 {
         return "The consumer will apply the event shortly.".into();
     }
     format!("Sequence {} has not arrived.", event.last_applied_sequence.unwrap_or(0).saturating_add(1))
 }
 
-/// Explains why an event is quarantined. The stored error may be hidden, so a decoding error is reproduced here
+/// Explains why an event is parked. The stored error may be hidden, so a decoding error is reproduced here
 /// instead.
 fn explanation(
     context: &Context,
-    event: &QuarantinedEvent,
+    event: &ParkedEvent,
     envelope: Option<&Envelope>,
     visibility: Visibility,
 ) -> Markup {
@@ -125,7 +125,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let visibility = Visibility::new(&context, *reveal, id)?;
     context.require(target(consumer)).await?;
     let Some(event) = repair::find(&context.db, target(consumer), *id).await? else {
-        let message = format!("Event {id} is not quarantined. It was processed, or is parked behind an earlier event.");
+        let message = format!("Event {id} cannot be repaired. It was processed, or is parked behind an earlier event.");
         return Err(PageError::NotFound(message));
     };
     render(&context, consumer, &event, visibility, None).await
@@ -202,31 +202,31 @@ async fn apply(context: &Context, form: &RepairForm) -> PageResult {
 }
 
 /// Returns the version that an edited payload must have: the stored one, unless this program is too old to check it.
-fn editable_version(event: &QuarantinedEvent, envelope: &Envelope) -> Option<u16> {
+fn editable_version(event: &ParkedEvent, envelope: &Envelope) -> Option<u16> {
     let latest = EventDescriptor::find(&envelope.event_type)?.latest_version;
     // Only a consumer that is not upgraded can use an older version. Others would upcast it again.
     (envelope.schema_version <= latest || event.reason == Reason::NewerVersion)
         .then(|| envelope.schema_version.clamp(1, latest))
 }
 
-fn replacement(event: &QuarantinedEvent, envelope: Option<&Envelope>, text: &str) -> Result<Replacement, String> {
+fn replacement(event: &ParkedEvent, envelope: Option<&Envelope>, text: &str) -> Result<Replacement, String> {
     let envelope = envelope.ok_or("The stored event is missing or corrupt.")?;
     let version =
         editable_version(event, envelope).ok_or("This program cannot validate the event's type and version.")?;
     if unparsed(&text.into()).is_some() {
         let message = "The payload is too large for the dashboard. Use \
-            `outbox quarantine replace EVENT_ID --payload FILE --reason TEXT`, with `--consumer` for a parked event.";
+            `outbox parked replace EVENT_ID --payload FILE --reason TEXT`, with `--consumer` for a parked event.";
         return Err(message.into());
     }
     let payload = serde_json::from_str(text).map_err(|error| format!("The payload is not valid JSON: {error}"))?;
     Replacement::from_json(&envelope.event_type, version, &payload).map_err(|error| error.to_string())
 }
 
-/// Renders a quarantined event. `rejected` is a submitted form, whose input is kept, and the problem with it.
+/// Renders a parked event. `rejected` is a submitted form, whose input is kept, and the problem with it.
 async fn render(
     context: &Context,
     consumer: &str,
-    event: &QuarantinedEvent,
+    event: &ParkedEvent,
     visibility: Visibility,
     rejected: Option<(&RepairForm, &str)>,
 ) -> PageResult {
@@ -248,7 +248,7 @@ async fn render(
         @if let Some((_, problem)) = rejected { p.notice.problem role="alert" { (message(problem)) } }
         dl {
             dt { "ID" } dd { code { (id) } }
-            dt { "Quarantined in" } dd { @if consumer.is_empty() { "the relay" } @else { "consumer " code { (consumer) } } }
+            dt { "Parked in" } dd { @if consumer.is_empty() { "the relay" } @else { "consumer " code { (consumer) } } }
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } (tenant_suffix(&event.sequence_id, &event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
             dt { "Since" } dd { (time(event.since)) ", attempts: " (event.attempts) }
             dt { "Cause" } dd { (reason_badge(&event.reason)) (explanation(context, event, envelope, visibility)) }
@@ -265,7 +265,7 @@ async fn render(
             p.muted { "No failed attempts are recorded. They expire after seven days." }
         }
         (attempts)
-        h2 { "Payload" (visibility.link(context, &quarantined_event_url(consumer, id))) }
+        h2 { "Payload" (visibility.link(context, &parked_event_url(consumer, id))) }
         @if let Some(envelope) = envelope { (payload::panels("Stored", envelope, visibility)) }
         @else { p.muted { "The stored event is missing or corrupt." } }
         @if context.access.may_repair() {
@@ -280,7 +280,7 @@ async fn render(
 fn forms(
     context: &Context,
     consumer: &str,
-    event: &QuarantinedEvent,
+    event: &ParkedEvent,
     envelope: Option<&Envelope>,
     visibility: Visibility,
     input: Option<&RepairForm>,
@@ -322,7 +322,7 @@ fn forms(
                             (help("This program cannot validate the event. Mount the dashboard in a program that links its type."))
                         } @else if context.access.may_reveal() {
                             (help("Corrects the payload and retries the event. The editor shows redacted fields."))
-                            a.button href={ (quarantined_event_url(consumer, event.event_id)) "&reveal=true#replace" } { "Edit payload" }
+                            a.button href={ (parked_event_url(consumer, event.event_id)) "&reveal=true#replace" } { "Edit payload" }
                         } @else {
                             (help("Editing a payload requires the reveal permission."))
                         }

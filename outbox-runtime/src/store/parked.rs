@@ -11,7 +11,7 @@ use sea_orm::{DatabaseConnection, QueryResult, Value};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::quarantined::{Count, Group, QuarantinedEvent, Reason, RepairFilter};
+use super::parked_event::{Count, Group, ParkedEvent, Reason, RepairFilter};
 use crate::{
     db::{
         Dialect, FromRow, Params, StoreError,
@@ -130,10 +130,10 @@ fn is_library_error(error: &str) -> bool {
     STARTS.iter().any(|start| error.starts_with(*start))
         || DECODING.iter().any(|start| problem.starts_with(*start))
         || (error.starts_with("event ")
-            && error.ends_with(" is parked and may belong to this instance; see `outbox quarantine list`"))
+            && error.ends_with(" is parked and may belong to this instance; see `outbox parked list`"))
 }
 
-/// SQL for [`QuarantinedEvent::aggregate_type`] in the outbox.
+/// SQL for [`ParkedEvent::aggregate_type`] in the outbox.
 pub(super) const TRACKED_TYPE: &str =
     "CASE WHEN sequence_name LIKE 'outbox.shared.%' THEN aggregate_type ELSE sequence_name END";
 
@@ -225,7 +225,7 @@ pub(crate) async fn list(
     db: &DatabaseConnection,
     selection: &Selection<'_>,
     limit: u32,
-) -> Result<Vec<QuarantinedEvent>, StoreError> {
+) -> Result<Vec<ParkedEvent>, StoreError> {
     let own = if selection.consumer.is_some() {
         "substr(aggregate_type, 1, 255) AS tracked_type, ordering_key AS sequence_id,
          (SELECT p.last_sequence FROM consumer_positions p
@@ -238,7 +238,7 @@ pub(crate) async fn list(
          COALESCE(event_type, '') AS type_name, substr(last_error, 1, 2000) AS last_error, {own}, {} AS revision",
         selection.revision()
     );
-    let mut rows: Vec<QuarantinedEvent> =
+    let mut rows: Vec<ParkedEvent> =
         selection.query(db, &columns, &format!("ORDER BY event_id LIMIT {limit}")).await?;
     if selection.consumer.is_some() {
         // An inbox stores the sequence's ID only as a part of the ordering key.
