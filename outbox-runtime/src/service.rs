@@ -37,7 +37,7 @@ use crate::{
     store::{
         migrations::{check_outbox, has_outbox, pin_schemas},
         outbox::{
-            firing, feed_writer, producer,
+            feed_writer, firing, producer,
             subscriptions::{self, feed_state},
         },
         stats::database,

@@ -36,9 +36,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ParkedCommand) -> Res
         ParkedCommand::Groups { filter, limit, reveal, .. } => {
             groups(db, target, &filter.filter(), *limit, *reveal).await
         }
-        ParkedCommand::List { filter, page, reveal, .. } => {
-            list(db, target, &filter.filter(), *page, *reveal).await
-        }
+        ParkedCommand::List { filter, page, reveal, .. } => list(db, target, &filter.filter(), *page, *reveal).await,
         ParkedCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
         ParkedCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
             retry(db, target, *id, Audit::new(actor, reason), mode.dry_run).await

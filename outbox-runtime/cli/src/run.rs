@@ -27,7 +27,7 @@ use super::{
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events, migrate, names,
     output::{Output, escape, sanitize},
-    owner, producer, parked, relay, replay, retire, saga, status, subscriptions, timers, top, verify,
+    owner, parked, producer, relay, replay, retire, saga, status, subscriptions, timers, top, verify,
 };
 
 /// The number of databases that `status` and `doctor` examine at a time.
@@ -331,9 +331,9 @@ fn revealed_subject(command: &DatabaseCommand) -> Option<String> {
         | DatabaseCommand::Parked(ParkedCommand::Show { event_id, display, .. }) => {
             display.reveal.then(|| format!("event {event_id}"))
         }
-        DatabaseCommand::Parked(
-            ParkedCommand::Groups { reveal, .. } | ParkedCommand::List { reveal, .. },
-        ) => reveal.then(|| "the errors of parked events".to_owned()),
+        DatabaseCommand::Parked(ParkedCommand::Groups { reveal, .. } | ParkedCommand::List { reveal, .. }) => {
+            reveal.then(|| "the errors of parked events".to_owned())
+        }
         DatabaseCommand::Timers(TimersCommand::List { reveal, .. }) => {
             reveal.then(|| "the errors of timers".to_owned())
         }
@@ -363,7 +363,7 @@ fn log_reveal(subject: &str, as_json: bool, err: &mut (dyn Write + Send)) {
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
-        Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, ProducerId, Parked, Relay, Replay, ResetOwner,
+        Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, Parked, ProducerId, Relay, Replay, ResetOwner,
         Retire, Saga, Status, Subscriptions, Timers, Top, Verify,
     };
 

@@ -12,8 +12,8 @@ use super::{
     prompt::confirm,
 };
 
-const AFTER_SWITCH: &str = "A consumer that has finished switching to the broker loses no events. If you switch it back to \
-    the feed after the removal, it waits if any of its events have expired.";
+const AFTER_SWITCH: &str = "A consumer that has finished switching to the broker loses no events. If you switch it \
+    back to the feed after the removal, it waits if any of its events have expired.";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand) -> Result<Output, CliError> {
     let subscriptions = admin::subscriptions(db).await?;

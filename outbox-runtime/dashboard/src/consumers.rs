@@ -16,8 +16,7 @@ use uuid::Uuid;
 
 use super::{
     html::{
-        badge, duration, empty, event_count, instance_name, message, number, parked_event_url, submit, table,
-        time, url,
+        badge, duration, empty, event_count, instance_name, message, number, parked_event_url, submit, table, time, url,
     },
     page::{Context, PageError, PageResult},
     payload::stored_error,

@@ -220,7 +220,9 @@ pub(super) async fn show(
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
     let body = html! {
         @if matches!(event.state, EventState::Quarantined | EventState::Retrying) {
-            p.notice.problem { "The relay could not publish this event. " a href=(parked_event_url("", id)) { "Repair it" } }
+            p.notice.problem {
+                "The relay could not publish this event. " a href=(parked_event_url("", id)) { "Repair it" }
+            }
         }
         @for (consumer, reason) in &parked_by {
             p.notice.problem {

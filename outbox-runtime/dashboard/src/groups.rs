@@ -24,8 +24,8 @@ use super::{
         tenant_suffix, time, url,
     },
     page::{Context, PageError, PageResult},
-    payload::{self, Visibility},
     parked::{Outcome, SECTION, describe, describe_gap, is_retryable, reason_badge},
+    payload::{self, Visibility},
 };
 
 /// The number of groups shown for each consumer and for the relay.
@@ -161,7 +161,10 @@ pub(super) async fn list(
         @if sections.is_empty() && search.is_filtered() {
             (empty("No matching events", "Check the spelling of the event type and the case of the error."))
         } @else if sections.is_empty() {
-            (empty("Nothing to repair", "Events appear here when a relay cannot publish them or a consumer cannot apply them."))
+            (empty(
+                "Nothing to repair",
+                "Events appear here when a relay cannot publish them or a consumer cannot apply them.",
+            ))
         }
         @for section in sections { (section) }
     };

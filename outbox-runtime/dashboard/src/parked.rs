@@ -62,12 +62,7 @@ pub(super) fn describe_gap(event: &ParkedEvent) -> String {
 
 /// Explains why an event is parked. The stored error may be hidden, so a decoding error is reproduced here
 /// instead.
-fn explanation(
-    context: &Context,
-    event: &ParkedEvent,
-    envelope: Option<&Envelope>,
-    visibility: Visibility,
-) -> Markup {
+fn explanation(context: &Context, event: &ParkedEvent, envelope: Option<&Envelope>, visibility: Visibility) -> Markup {
     let decodable = envelope.filter(|envelope| !context.access.may_reveal() && unparsed(&envelope.payload).is_none());
     let decode_error = decodable.and_then(|envelope| catalogue::upcast(envelope).err());
     html! {
@@ -238,8 +233,7 @@ async fn render(
         (blocked, trail::attempts(context, consumer, id, visibility).await?)
     };
     let health = if consumer.is_empty() { Vec::new() } else { Box::pin(consumers::list(context)).await? };
-    let halts_projection =
-        health.iter().any(|found| found.name == consumer && consumers::halted_at(found) == Some(id));
+    let halts_projection = health.iter().any(|found| found.name == consumer && consumers::halted_at(found) == Some(id));
     let envelope = repair::envelope(&context.db, target(consumer), id).await?;
     let envelope = envelope.as_ref();
     let gap =
@@ -322,7 +316,9 @@ fn forms(
                             (help("This program cannot validate the event. Mount the dashboard in a program that links its type."))
                         } @else if context.access.may_reveal() {
                             (help("Corrects the payload and retries the event. The editor shows redacted fields."))
-                            a.button href={ (parked_event_url(consumer, event.event_id)) "&reveal=true#replace" } { "Edit payload" }
+                            a.button href={ (parked_event_url(consumer, event.event_id)) "&reveal=true#replace" } {
+                                "Edit payload"
+                            }
                         } @else {
                             (help("Editing a payload requires the reveal permission."))
                         }

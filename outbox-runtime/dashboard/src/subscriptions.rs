@@ -41,7 +41,9 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                 }
                 td {
                     @if is_waiting(&subscription.consumer) { (consumers::state_badge(ConsumerState::Waiting)) }
-                    @else if subscription.instances == 0 && has_switched(&subscription.consumer) { (badge("warning", "switched to a broker")) }
+                    @else if subscription.instances == 0 && has_switched(&subscription.consumer) {
+                        (badge("warning", "switched to a broker"))
+                    }
                     @else if subscription.instances == 0 { (badge("warning", "stopped")) }
                     @else { (badge("good", "running")) }
                 }

@@ -12,9 +12,10 @@ use crate::{
     db::{ConnectionRef, StoreError, with_timeout},
     store::{
         inbox::{
+            halts,
             lookup::{self, Recorded},
             record::Stage,
-            registry, halts,
+            registry,
         },
         outbox::log::LoggedEvent,
         stats::verify,
@@ -100,9 +101,9 @@ pub async fn consumptions(
 /// An event that is older than the inbox's retention is [expired](Consumption::Expired) if the consumer is ordered and
 /// `db` can still read the event from the log. Otherwise nothing shows that it was passed, and the wait times out.
 ///
-/// An event of an aggregate that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) leaves no record.
-/// It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If the
-/// log is in another database or is not readable, the wait times out.
+/// An event of an aggregate that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) leaves no
+/// record. It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If
+/// the log is in another database or is not readable, the wait times out.
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails, or outlasts both the timeout and five seconds.

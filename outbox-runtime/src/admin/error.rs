@@ -225,10 +225,8 @@ pub enum AdminError {
     /// Discarding the event would leave a gap in a projection, after which events would be applied out of order.
     #[error("cannot discard event {0}: the projection would lose its order; skip the event instead")]
     SkipRequired(Uuid),
-    /// Accepting the loss of expired evidence would also excuse the report's other events, once their evidence has expired.
-    #[error(
-        "cannot accept the loss of expired evidence while other events are recoverable; repair, run or dismiss them first"
-    )]
+    /// Accepting expired evidence would also excuse the report's other events, once their evidence has expired.
+    #[error("cannot accept expired evidence while other events are recoverable; repair, run or dismiss them first")]
     UnresolvedEvents,
     /// A verification's report belongs to another consumer, or the projection has been reset or taken over since.
     #[error("cannot resolve a report that is outdated or belongs to another consumer; verify again")]

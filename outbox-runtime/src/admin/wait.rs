@@ -19,10 +19,9 @@ use crate::{
     db::{ConnectionRef, StoreError, with_timeout},
     store::{
         inbox::{
-            lookup,
+            halts, lookup,
             record::{ConsumerProgress, Record},
             registry::{self, Entry},
-            halts,
         },
         migrations::has_outbox,
         outbox::{
@@ -257,7 +256,9 @@ impl<'a> Wait<'a> {
     }
 
     async fn after_publishing(&self, entry: &Entry, queue: Queue) -> Result<Option<Goal>, StoreError> {
-        let Some(published) = self.feed(entry).await?.filter(|feed| feed.queue.has_passed(queue)) else { return Ok(None) };
+        let Some(published) = self.feed(entry).await?.filter(|feed| feed.queue.has_passed(queue)) else {
+            return Ok(None);
+        };
         // A crash of the database can lose the batch between these two queries.
         let last = feed::last(self.outbox).await?.filter(|last| last.end >= published.end_position);
         Ok(last.map(|last| Goal::Acknowledged { batch: last.id, end: last.end }))

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use super::{
     children::{
-        reparenting,
         plan::Plan,
         relation::Table,
+        reparenting,
         write::{write, written_rows},
     },
     entity::ActiveRow,

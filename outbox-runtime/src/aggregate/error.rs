@@ -137,10 +137,10 @@ pub enum SaveError {
     /// A child was removed from one parent and added to another, which would delete and insert its row. The rows that
     /// refer to it would be lost, so the transaction cannot commit.
     ///
-    /// A child can be reparented between the parents within one aggregate, unless its primary key includes its foreign key.
+    /// A child can be reparented within one aggregate, unless its primary key includes its foreign key.
     #[error(
-        "cannot save aggregate `{aggregate}`: reparenting a row of `{table}` would delete it and the rows that refer to it; \
-         update its foreign key with SeaORM instead of changing the lists, or make it an aggregate of its own"
+        "cannot save aggregate `{aggregate}`: reparenting a row of `{table}` would delete it and the rows that refer \
+         to it; update its foreign key with SeaORM instead of changing the lists, or make it an aggregate of its own"
     )]
     #[non_exhaustive]
     ChildReparented {

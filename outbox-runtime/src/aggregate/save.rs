@@ -276,8 +276,13 @@ fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>)
     Ok(change)
 }
 
-/// Fails if `changes` complete the reparenting of a child. Returns their keys, which later saves in `db` are compared with.
-fn check_reparenting(aggregate: &'static str, changes: &[Change], db: ConnectionKind<'_>) -> Result<ChildKeys, SaveError> {
+/// Fails if `changes` complete the reparenting of a child. Returns their keys, which later saves in `db` are compared
+/// with.
+fn check_reparenting(
+    aggregate: &'static str,
+    changes: &[Change],
+    db: ConnectionKind<'_>,
+) -> Result<ChildKeys, SaveError> {
     let mut keys = ChildKeys::default();
     for change in changes {
         change.collect_child_keys(&mut keys);

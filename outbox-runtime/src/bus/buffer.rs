@@ -124,7 +124,8 @@ impl Buffer {
     pub(crate) fn reset(&self, assignment_id: Option<u64>) {
         let mut state = self.state();
         let outage = state.outage.take();
-        *state = State { epoch: state.epoch + 1, assignment_id, outage, is_closed: state.is_closed, ..State::default() };
+        *state =
+            State { epoch: state.epoch + 1, assignment_id, outage, is_closed: state.is_closed, ..State::default() };
     }
 
     /// Starts or ends an outage.

@@ -16,10 +16,10 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 
 /// A durable transport that needs no server besides the outbox's database.
 ///
-/// The IDs of committed events are published to a *feed*, which all consumers share. Each consumer has a subscription that
-/// stores its position in the feed, and reads the payloads from the log. Consumers therefore run in any process, with any
-/// number of instances and at their own pace. They also do the publishing, so they need no relay. Events stay pending while
-/// no consumer or relay runs.
+/// The IDs of committed events are published to a *feed*, which all consumers share. Each consumer has a subscription
+/// that stores its position in the feed, and reads the payloads from the log. Consumers therefore run in any process,
+/// with any number of instances and at their own pace. They also do the publishing, so they need no relay. Events stay
+/// pending while no consumer or relay runs.
 ///
 /// Use one bus per process and clone it. Its sources then share their queries. A commit in the same process wakes them
 /// immediately.

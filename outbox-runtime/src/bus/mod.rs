@@ -1,7 +1,7 @@
 //! The database transport. Its public types are exported from `transport`, which cannot depend on a database.
 //!
-//! The clones of a bus share one background task, the `reader`. It publishes pending events to the feed, reads each `page`
-//! once for all sources, and stores their cursors. A `buffer` connects it to each source.
+//! The clones of a bus share one background task, the `reader`. It publishes pending events to the feed, reads each
+//! `page` once for all sources, and stores their cursors. A `buffer` connects it to each source.
 
 pub(crate) mod buffer;
 mod error;

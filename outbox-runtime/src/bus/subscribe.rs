@@ -8,7 +8,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{history, history::SCAN_TIMEOUT, feed_writer, subscriptions},
+        outbox::{feed_writer, history, history::SCAN_TIMEOUT, subscriptions},
     },
     transport::{ConsumerInfo, Subscription},
 };
@@ -30,7 +30,7 @@ pub(crate) async fn subscribe(
         result => result?,
     }
     let is_new = subscriptions::find(db, name).await?.is_none();
-    // Read first, because events publish once a subscription exists.
+    // Read first, because events are published once a subscription exists.
     let is_first = is_new && !Box::pin(history::has_published(db)).await?;
     if is_new {
         Box::pin(create(db, consumer)).await?;

@@ -200,7 +200,12 @@ impl SagaRunner {
                     let event_id = event.context.event_id;
                     let consumer = &*self.consumer;
                     tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
-                    metrics::count(&status.database(), metrics::SAGA_UNHANDLED, &[("saga", saga), ("reason", reason)], 1);
+                    metrics::count(
+                        &status.database(),
+                        metrics::SAGA_UNHANDLED,
+                        &[("saga", saga), ("reason", reason)],
+                        1,
+                    );
                     Ok(Handling::Skipped)
                 }
                 Err(Failure::Decode(DecodeError::OlderVersion { .. })) if self.skips_older_versions => {
@@ -666,9 +671,7 @@ enum Deadline {
 
 impl Deadline {
     fn parked(event_id: Uuid) -> Self {
-        Self::Failed(format!(
-            "event {event_id} is parked and may belong to this instance; see `outbox parked list`"
-        ))
+        Self::Failed(format!("event {event_id} is parked and may belong to this instance; see `outbox parked list`"))
     }
 }
 
@@ -761,7 +764,8 @@ impl CatchUp {
         if lag < self.lowest_lag.0 {
             self.lowest_lag = (lag, now);
         }
-        // A source can be silent despite a backlog, while it rejoins its group or other instances read their assignment.
+        // A source can be silent despite a backlog, while it rejoins its group or other instances read their
+        // assignment.
         let is_drained = lag == 0 || now - self.lowest_lag.1 >= MAX_CATCH_UP;
         let is_idle = now - self.idle_since >= QUIET_PERIOD && is_drained;
         self.is_complete |= is_idle || (has_waited && received >= self.target);

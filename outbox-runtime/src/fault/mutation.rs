@@ -65,7 +65,7 @@ pub enum Mutation {
 
 #[cfg(test)]
 thread_local! {
-    /// Replaces the process-wide mutation in unit tests, which assignment a process.
+    /// Replaces the process-wide mutation in unit tests, which share a process.
     pub(crate) static THREAD_MUTATION: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
 }
 

@@ -1,4 +1,5 @@
-//! Publishes events to the feed before a relay writes their pending rows, so that it never depends on the feed's readers.
+//! Publishes events to the feed before a relay writes their pending rows, so that it never depends on the feed's
+//! readers.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},

@@ -21,8 +21,8 @@
 //! which is each aggregate's sequence order unless the database clock has stepped back.
 //!
 //! A replay never overtakes the relay. It waits until pending events have been published, so a relay must be running.
-//! If an event is quarantined or has been failing for five minutes while others succeed, the replay excludes the rest of
-//! its aggregate and lists it in [`ReplayReport::held`].
+//! If an event is quarantined or has been failing for five minutes while others succeed, the replay excludes the rest
+//! of its aggregate and lists it in [`ReplayReport::held`].
 //!
 //! A replay only reads the database, so it does not delay cleanup. If cleanup deletes selected events before they are
 //! sent, the replay fails with [`ReplayError::HistoryGap`].

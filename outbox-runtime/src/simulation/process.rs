@@ -131,7 +131,10 @@ impl<'a> Process<'a> {
             sleep(HEARTBEAT_INTERVAL).await;
             self.write_heartbeat(LEASE).await;
             let has_rested = self.resting_since.get().is_some_and(|since| now() - since > limit);
-            assert!(!has_rested || !self.world.database.borrow().has_slots(self.id), "assignment kept without taking work");
+            assert!(
+                !has_rested || !self.world.database.borrow().has_slots(self.id),
+                "assignment kept without taking work"
+            );
         }
     }
 

@@ -6,10 +6,10 @@ pub(crate) mod copy;
 pub(crate) mod inbox;
 pub(crate) mod migrations;
 pub(crate) mod outbox;
-pub(crate) mod payload_scan;
-pub(crate) mod preview;
 pub(crate) mod parked;
 pub(crate) mod parked_event;
+pub(crate) mod payload_scan;
+pub(crate) mod preview;
 pub(crate) mod stats;
 #[cfg(feature = "testing")]
 pub(crate) mod stepping;

@@ -238,8 +238,7 @@ pub(crate) async fn list(
          COALESCE(event_type, '') AS type_name, substr(last_error, 1, 2000) AS last_error, {own}, {} AS revision",
         selection.revision()
     );
-    let mut rows: Vec<ParkedEvent> =
-        selection.query(db, &columns, &format!("ORDER BY event_id LIMIT {limit}")).await?;
+    let mut rows: Vec<ParkedEvent> = selection.query(db, &columns, &format!("ORDER BY event_id LIMIT {limit}")).await?;
     if selection.consumer.is_some() {
         // An inbox stores the sequence's ID only as a part of the ordering key.
         for row in &mut rows {

@@ -1,7 +1,7 @@
 //! Lets a consumer's loop decide when its instance has slots of the feed.
 //!
-//! The slots are held for an *assignment*. Each assignment starts at the stored cursors with an empty buffer, so the loop can drop
-//! any delivery of an earlier assignment without reordering the events.
+//! The slots are held for an *assignment*. Each assignment starts at the stored cursors with an empty buffer, so the
+//! loop can drop any delivery of an earlier assignment without reordering the events.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -4,14 +4,14 @@
 // The `transport` feature compiles this module without a database, so its code may import only `event`.
 
 #[cfg(feature = "_database")]
+pub(crate) mod assignment;
+#[cfg(feature = "_database")]
 mod boxed;
 mod decode;
 mod destination;
 mod error;
 mod factory;
 mod publisher;
-#[cfg(feature = "_database")]
-pub(crate) mod assignment;
 mod source;
 mod timeout;
 

@@ -105,8 +105,9 @@ pub trait Source: Send {
     /// Stores outstanding acknowledgements and hands the source's assignment to other instances.
     ///
     /// A consumer calls this when it stops, and waits a few seconds at most. A projection also calls it to stand by,
-    /// and may then [`connect`](Self::connect) again. A source that keeps its assignment delays those events until then.
-    /// A stopping or stalled instance does not wait for its running handlers, and acknowledges their events afterwards.
+    /// and may then [`connect`](Self::connect) again. A source that keeps its assignment delays those events until
+    /// then. A stopping or stalled instance does not wait for its running handlers, and acknowledges their events
+    /// afterwards.
     fn disconnect(&mut self) -> impl Future<Output = ()> + Send;
 }
 

@@ -35,7 +35,7 @@ use tokio::{
 
 use super::{
     history::{History, MessageId, Progress},
-    members::{self, HEARTBEAT_INTERVAL, IdleTicks, Assignment},
+    members::{self, Assignment, HEARTBEAT_INTERVAL, IdleTicks},
     stream::LazyStream,
 };
 use crate::{
@@ -43,7 +43,7 @@ use crate::{
     resumable::ResumableFuture,
 };
 
-/// Receives events from a JetStream stream. The instances of a consumer form a [group](Self::group) and assignment the
+/// Receives events from a JetStream stream. The instances of a consumer form a [group](Self::group) and share the
 /// events.
 ///
 /// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. If an

@@ -117,8 +117,8 @@ pub async fn find(
 
 /// Returns the payload and version of an event that [`find`] returns, with any earlier repair applied.
 ///
-/// Returns `None` if the event is not parked with a [`Reason`], is missing from the log or is corrupt. A very large payload is
-/// not parsed. For the outbox, the context has only the event's ID, aggregate and sequence.
+/// Returns `None` if the event is not parked with a [`Reason`], is missing from the log or is corrupt. A very large
+/// payload is not parsed. For the outbox, the context has only the event's ID, aggregate and sequence.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if a query fails.

@@ -8,12 +8,11 @@ use sea_orm::DatabaseConnection;
 use super::{
     barrier::Barrier,
     classify::Reader,
-    unhandled,
     report::{Action, EventState, MAX_CANDIDATES, Report},
     resolve,
     scan::Scan,
     sides::{Origin, Prefix, Subject},
-    wait,
+    unhandled, wait,
 };
 use crate::{
     admin::{error::AdminError, repair::Audit},
@@ -75,7 +74,8 @@ impl Verify {
     ///
     /// By default, all types are verified. But a topic that the consumer does not read looks like one that was lost
     /// completely, so add the types if the outbox has several destinations or [`Report::unread_types`] lists some.
-    /// Aggregates that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) are never verified or listed.
+    /// Aggregates that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) are never verified or
+    /// listed.
     pub fn aggregate_type(mut self, name: impl Into<String>) -> Self {
         self.aggregate_types.insert(name.into());
         self

@@ -18,11 +18,11 @@
 mod barrier;
 mod builder;
 mod classify;
-mod unhandled;
 mod report;
 mod resolve;
 mod scan;
 mod sides;
+mod unhandled;
 mod wait;
 
 pub use builder::Verify;

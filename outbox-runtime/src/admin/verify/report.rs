@@ -26,8 +26,8 @@ const MAX_RANGES: usize = 1_000;
 pub enum EventState {
     /// The consumer has read past its publication without receiving it. See [`Action::Repair`].
     Missing,
-    /// The consumer now handles its type, but had no handler, filtered out its aggregate, or joined the aggregate at a later
-    /// event. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
+    /// The consumer now handles its type, but had no handler, filtered out its aggregate, or joined the aggregate at a
+    /// later event. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
     Unhandled,
     /// An operator has skipped it. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
     Skipped,

@@ -12,9 +12,9 @@ use crate::{
     db::{Dialect, StoreError, autocommit},
     store::{
         inbox::{
-            unhandled,
             registry::{Entry, Registry},
             repair::audit_statement,
+            unhandled,
         },
         outbox::history,
         stats::verify::Located,
@@ -86,7 +86,8 @@ async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Res
     let mut events = found.unlogged.clone();
     events.extend(found.unhandled.iter().map(|event| (event.event_id, event.recorded_at)));
     let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
-    Box::pin(unhandled::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection().then_some(audit))).await
+    Box::pin(unhandled::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection().then_some(audit)))
+        .await
 }
 
 async fn waive_rebuild(subject: &Subject, reason: &str) -> Result<u64, StoreError> {

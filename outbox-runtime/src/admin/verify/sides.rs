@@ -11,9 +11,9 @@ use crate::{
     db::StoreError,
     store::{
         inbox::{
+            halts,
             record::{ConsumerProgress, Record, Stage},
             registry::{self, Entry, Registry},
-            halts,
         },
         migrations::Schema,
         outbox::{names, producer, subscriptions::feed_state},

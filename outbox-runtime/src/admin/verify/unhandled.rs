@@ -12,8 +12,8 @@ use crate::{
     db::StoreError,
     store::{
         inbox::{
-            unhandled::{self, UnhandledRow},
             registry::Registry,
+            unhandled::{self, UnhandledRow},
         },
         stats::verify as store,
     },

@@ -6,11 +6,11 @@
 
 pub(super) mod fields;
 mod insert;
-pub(super) mod reparenting;
 pub(super) mod plan;
 mod position;
 #[cfg(feature = "testing")]
 pub(super) mod preview;
 pub(super) mod relation;
+pub(super) mod reparenting;
 pub(super) mod statements;
 pub(super) mod write;

@@ -72,7 +72,7 @@ pub(in crate::aggregate) struct Plan {
     /// Grouped by parent, in the order of each list.
     pub(super) current: Vec<Current>,
     pub(super) removed: Vec<Old>,
-    /// Removed rows that are deleted last, because a row below them must first be reparented to a new parent.
+    /// Removed rows that are deleted last, because a row below them must first be reparented.
     pub(super) emptied: Vec<Old>,
     pub(super) nested: Vec<Plan>,
 }
@@ -257,8 +257,9 @@ fn restore_unset(relation: &Relation, row: &mut Record, old: &Old, parent: &Pare
 fn set_positions(relation: &Relation, list: &mut [Current], lowest: Option<i128>) -> Result<(), WriteError> {
     let Some(column) = relation.position else { return Ok(()) };
     restore_positions(relation, column, list)?;
-    let is_assigned =
-        list.iter().any(|child| child.old_in_same_parent().is_some_and(|old| old.row.get(column) != child.row.get(column)));
+    let is_assigned = list
+        .iter()
+        .any(|child| child.old_in_same_parent().is_some_and(|old| old.row.get(column) != child.row.get(column)));
     let loaded_order: Option<Vec<_>> = list.iter().map(|child| Some(child.old_in_same_parent()?.index)).collect();
     // Existing rows may have equal or missing positions, and still load in this order.
     if !is_assigned && loaded_order.is_some_and(|order| order.is_sorted()) {

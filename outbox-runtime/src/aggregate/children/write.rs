@@ -71,7 +71,8 @@ async fn delete(relation: &Relation, rows: &[Old], tx: ConnectionRef<'_>) -> Res
     Ok(())
 }
 
-/// Reparents the rows of removed parents, at spare positions. Their updates follow later, and show the reparenting to hooks.
+/// Reparents the rows of removed parents, at spare positions. Their updates follow later, and show the reparenting to
+/// hooks.
 async fn evacuate(
     plan: &mut Plan,
     parents: &[Current],

@@ -46,7 +46,8 @@ impl Failure {
             | SaveError::TimerName { .. }
             | SaveError::Moved { .. }
             | SaveError::Key { .. } => true,
-            // This includes `ChildReparented`, because separate transactions would store both halves of the reparenting.
+            // This includes `ChildReparented`, because separate transactions would store both halves of the
+            // reparenting.
             _ => false,
         };
         if is_row { Self::Row(Arc::new(error)) } else { Self::Fatal(error.into()) }

@@ -489,8 +489,9 @@ impl ConsumerBuilder {
     ///
     /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
     /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
-    /// restored. If a replay delivers them later, they are [dropped](ConsumerStatus::before_start). If they arrive live,
-    /// they are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the [order policy](Self::order).
+    /// restored. If a replay delivers them later, they are [dropped](ConsumerStatus::before_start). If they arrive
+    /// live, they are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the
+    /// [order policy](Self::order).
     ///
     /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
     /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
@@ -720,8 +721,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Sets whether to park an event whose type is in none of the event sets. It then blocks its aggregate until an
     /// instance that handles the type is deployed. Use this if the consumer must handle every event from its source.
     ///
-    /// Defaults to `false`, which skips the event and counts it in [`ConsumerStatus::unhandled`]. A handler that is added
-    /// later receives it only through a [verification](crate::admin::verify).
+    /// Defaults to `false`, which skips the event and counts it in [`ConsumerStatus::unhandled`]. A handler that is
+    /// added later receives it only through a [verification](crate::admin::verify).
     ///
     /// The event is always parked if another release of the consumer has handled its type, as in a rollout or after a
     /// rollback, until the type is [dropped](Self::drop_event_type). This does not cover the types of a manual

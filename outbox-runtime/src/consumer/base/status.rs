@@ -486,7 +486,9 @@ impl StatusReporter {
     fn log(&self, outcome: &Outcome) {
         match outcome {
             Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_deref()),
-            Outcome::Unhandled { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
+            Outcome::Unhandled {
+                info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, ..
+            } => {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "no handler for event type or version; skipping event"

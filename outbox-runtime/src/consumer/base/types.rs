@@ -188,7 +188,9 @@ impl Outcome {
 
     pub(crate) fn has_more_due(&self) -> bool {
         match self {
-            Self::Applied { more_due, .. } | Self::Unhandled { more_due, .. } | Self::Duplicate { more_due } => *more_due,
+            Self::Applied { more_due, .. } | Self::Unhandled { more_due, .. } | Self::Duplicate { more_due } => {
+                *more_due
+            }
             _ => false,
         }
     }

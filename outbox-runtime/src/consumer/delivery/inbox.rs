@@ -22,7 +22,7 @@ use crate::{
             config::OrderPolicy,
             memory::Reservation,
             types::{
-                AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Abort, Outcome,
+                Abort, AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Outcome,
                 PriorAttempt, WorkItem, key_of,
             },
         },
@@ -35,7 +35,8 @@ use crate::{
     event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{
-        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange, unhandled_type,
+        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange,
+        unhandled_type,
     },
     telemetry::chain,
 };
@@ -277,7 +278,7 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Keeps a projection from being reset or taken over until the transaction ends, and fails if it has been.
-    /// Only a retry may proceed while the projection has halted.
+    /// Only a retry may proceed while the projection is halted.
     async fn check_generation(self, is_retry: bool) -> Result<(), AttemptError> {
         if !self.instance.config.is_projection {
             return Ok(());

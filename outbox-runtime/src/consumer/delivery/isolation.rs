@@ -21,7 +21,7 @@ use crate::{
     consumer::{
         base::{
             suspects::{Precaution, may_have_crashed},
-            types::{AttemptInfo, FailedAttempt, Failure, Abort, Outcome, PriorAttempt, WorkItem},
+            types::{Abort, AttemptInfo, FailedAttempt, Failure, Outcome, PriorAttempt, WorkItem},
         },
         instance::{
             retry::{SUSPECT_DELAY, Setback, try_with_retry, with_retry},

@@ -42,7 +42,7 @@ use crate::{
             outcome::{EffectOutcome, EffectOutcomes},
             suspects::Precaution,
             types::{
-                AttemptError, AttemptInfo, CompletedEffects, Continuity, FailedAttempt, Failure, Abort, Handling,
+                Abort, AttemptError, AttemptInfo, CompletedEffects, Continuity, FailedAttempt, Failure, Handling,
                 Interest, Outcome, PriorAttempt, WorkItem,
             },
         },
@@ -541,7 +541,8 @@ impl Processor {
             return None;
         }
         let precaution = self.instance.suspects().precaution(&event.context)?;
-        (self.interest(event) != Interest::Unhandled && !GATE.is_isolating(event.context.event_id)).then_some(precaution)
+        (self.interest(event) != Interest::Unhandled && !GATE.is_isolating(event.context.event_id))
+            .then_some(precaution)
     }
 
     pub(crate) fn interest(&self, event: &Envelope) -> Interest {
@@ -686,7 +687,10 @@ impl Processor {
         for events in groups {
             prefixes.push(self.batchable_prefix(tx, events, &mut record, &mut unhandled).await?);
         }
-        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes, &unhandled).await.map_err(|_| BatchError::Failed)?;
+        InboxTx::new(&self.instance, tx)
+            .record_batch(&mut prefixes, &unhandled)
+            .await
+            .map_err(|_| BatchError::Failed)?;
         if prefixes.iter().all(Vec::is_empty) {
             return Err(BatchError::Failed);
         }
@@ -784,8 +788,8 @@ impl Processor {
         Err(BatchError::Failed)
     }
 
-    /// Returns the leading events whose special cases a batch supports, and adds the ones without a handler to `unhandled`.
-    /// Reads `record` when it is first needed.
+    /// Returns the leading events whose special cases a batch supports, and adds the ones without a handler to
+    /// `unhandled`. Reads `record` when it is first needed.
     async fn batchable_prefix(
         &self,
         tx: &Tx,

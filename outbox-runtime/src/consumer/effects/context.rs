@@ -21,7 +21,7 @@ use crate::{
     consumer::{
         base::{
             error::HandlerError,
-            types::{AttemptError, Abort, key_of},
+            types::{Abort, AttemptError, key_of},
         },
         instance::{
             retry::{rejection_backoff, try_with_retry},
@@ -278,7 +278,10 @@ impl EffectContext {
                 continue;
             }
             self.instance.status.record_write_error(&key_of(&self.event), &error);
-            self.instance.sleep(delays.next()).await.map_err(|abort| self.interrupt(step, AttemptError::Abort(abort)))?;
+            self.instance
+                .sleep(delays.next())
+                .await
+                .map_err(|abort| self.interrupt(step, AttemptError::Abort(abort)))?;
         }
     }
 

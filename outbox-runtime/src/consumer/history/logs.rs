@@ -34,8 +34,8 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    /// Identifies the configured logs, and adds that of the database transport unless it is among them. After a switch to
-    /// a broker, the consumer keeps that log if it is in its own database.
+    /// Identifies the configured logs, and adds that of the database transport unless it is among them. After a switch
+    /// to a broker, the consumer keeps that log if it is in its own database.
     pub(crate) async fn open(
         instance: &Instance,
         record: &Record,

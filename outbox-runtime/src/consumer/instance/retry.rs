@@ -25,7 +25,7 @@ use crate::{
         error::ConsumerError,
         status::OutageGuard,
         suspects::Precaution,
-        types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Abort, PriorAttempt},
+        types::{Abort, AttemptError, AttemptInfo, FailedAttempt, Failure, PriorAttempt},
     },
     db::{self, ConnectionPermit, PROBE, StoreError},
     store::inbox::{ParkReason, ParkState},

@@ -1,7 +1,7 @@
 //! The turns that an instance or a rebuild takes. `step` decides, and `turns` executes.
 
 pub(crate) mod beginning;
-pub(crate) mod switching;
 pub(crate) mod rebuild;
 pub(crate) mod step;
+pub(crate) mod switching;
 pub(crate) mod turns;

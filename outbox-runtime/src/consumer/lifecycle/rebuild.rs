@@ -30,11 +30,11 @@ use crate::{
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
+            halts::{self, Halt},
             instances::ConsumerState,
             parse_key,
             record::{Record, Stage},
             registry::{self, Entry},
-            halts::{self, Halt},
             tables::{self, Conflict, Contents, Table},
         },
         outbox::subscriptions,

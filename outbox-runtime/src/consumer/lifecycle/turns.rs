@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     beginning::Beginning,
-    switching,
     step::{Action, Facts, MIN_POLL_INTERVAL, Step, next_step},
+    switching,
 };
 use crate::{
     backoff::Backoff,
@@ -32,18 +32,18 @@ use crate::{
             startup::{self, OlderEvents},
         },
         projection::{
-            progress::{self, Progress},
             halt::{self, Upkeep},
+            progress::{self, Progress},
         },
         scheduling::{driver::work, jobs::retry_parked, reader::Reader},
     },
     db::{StoreError, autocommit, copy, failover::reconnect_if_read_only, is_outage, with_deadlines},
     store::{
         inbox::{
+            halts::{self, Halt},
             instances::ConsumerState,
             record::{BEGINNING, Record},
             registry::Entry,
-            halts::{self, Halt},
         },
         outbox::subscriptions,
     },

@@ -15,8 +15,8 @@ use crate::{
     db::{StoreError, Tx, read_committed},
     event::Envelope,
     store::{
-        inbox::{parse_key, halts::Halt},
-        outbox::{feed::BatchId, history, feed_writer::FeedWriter},
+        inbox::{halts::Halt, parse_key},
+        outbox::{feed::BatchId, feed_writer::FeedWriter, history},
         parked_event::Reason,
     },
 };

@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::{
+    filtering,
     intake::Intake,
     jobs::{self, JobContext},
-    filtering,
     poller::Poller,
     reader::Reader,
     scheduler::UnackedDelivery,

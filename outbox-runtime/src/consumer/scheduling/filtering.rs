@@ -21,8 +21,8 @@ use crate::{
 pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> Option<Box<Record>> {
     let instance @ Instance { name, db, store, status, .. } = processor.instance();
     let query = async {
-        // A release dates its new types before it commits them. A projection that filtered out an event in between would not
-        // notice that it needs a rebuild.
+        // A release dates its new types before it commits them. A projection that filtered out an event in between
+        // would not notice that it needs a rebuild.
         let entry = if instance.config.is_projection {
             store.registry.load_settled(db).await
         } else {

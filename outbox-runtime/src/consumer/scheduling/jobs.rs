@@ -19,7 +19,7 @@ use crate::{
     consumer::{
         base::{
             error::ConsumerError,
-            types::{AggregateKey, Abort, Outcome, PriorAttempt, WorkItem},
+            types::{Abort, AggregateKey, Outcome, PriorAttempt, WorkItem},
         },
         delivery::{
             isolation::{self, Admission},

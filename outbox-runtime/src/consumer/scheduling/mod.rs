@@ -4,10 +4,10 @@
 //! runs its commands through `intake`, `jobs`, `poller` and `filtering`.
 
 pub(crate) mod driver;
+pub(crate) mod filtering;
 pub(crate) mod intake;
 pub(crate) mod jobs;
 pub(crate) mod lag;
-pub(crate) mod filtering;
 pub(crate) mod permits;
 pub(crate) mod poller;
 pub(crate) mod reader;

@@ -1,7 +1,7 @@
 //! The decisions of a turn's loop. Performs no I/O and reads no clock.
 //!
-//! An instance that is not taking work holds no assignment and no unstarted events. Its running jobs continue, and other
-//! instances wait for their locks and calls. [`Origin`] tells how far a source allows that rule.
+//! An instance that is not taking work holds no assignment and no unstarted events. Its running jobs continue, and
+//! other instances wait for their locks and calls. [`Origin`] tells how far a source allows that rule.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
         base::{
             config::Config,
             memory::MemoryBudget,
-            types::{AggregateKey, Abort},
+            types::{Abort, AggregateKey},
         },
         delivery::batching::BatchLimits,
         instance::retry::UNRESPONSIVE_AFTER,
@@ -28,7 +28,8 @@ use crate::{
     store::{MAX_BUFFER_AGE, inbox::record::Record},
 };
 
-/// How long running jobs get before the assignment is left. A later acknowledgement may be lost, which causes a duplicate.
+/// How long running jobs get before the assignment is left. A later acknowledgement may be lost, which causes a
+/// duplicate.
 const LEAVE_DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of source that a turn reads.

@@ -102,7 +102,8 @@ impl Unhandled {
             return self.batched.push(delivery);
         }
         let key = event.context.ordering_key();
-        for earlier in self.batched.extract_if(.., |other| is_unhandled || other.event().context.ordering_key() == key) {
+        for earlier in self.batched.extract_if(.., |other| is_unhandled || other.event().context.ordering_key() == key)
+        {
             scheduler.push_delivery(earlier);
         }
         scheduler.push_delivery(delivery);

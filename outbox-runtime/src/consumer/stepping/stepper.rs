@@ -25,7 +25,7 @@ use crate::{
             rebuild::{self, RebuildError},
             turns::{Findings, Lifecycle, Role, TurnState},
         },
-        projection::{progress::find_unhandled, halt::Upkeep},
+        projection::{halt::Upkeep, progress::find_unhandled},
         scheduling::{filtering, reader::Reader, unhandled::is_filtered},
     },
     db::StoreError,

@@ -34,8 +34,8 @@ const NOT_ERASURE: &str =
 /// How far a producer's clock may be ahead, so that an event appears to be newer than its inbox row.
 const CLOCK_MARGIN_MS: i64 = 60_000;
 
-/// Reads up to `limit` expired rows after `cursor`, and records their expiry in the registry. Unhandled events stay while
-/// their type has a handler.
+/// Reads up to `limit` expired rows after `cursor`, and records their expiry in the registry. Unhandled events stay
+/// while their type has a handler.
 pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
     retention_ms: i64,

@@ -100,7 +100,8 @@ impl Batches {
         let times = params.bind(dialect.list(ranges.iter().map(|range| range.latest_micros)));
         let events = || ranges.iter().flat_map(|range| range.events.iter().map(|event| (event, &range.key)));
         let event_ids = params.bind(dialect.list(events().map(|((id, _), _)| *id)));
-        let unhandled_types = params.bind(dialect.list(events().map(|((_, unhandled_type), _)| unhandled_type.clone())));
+        let unhandled_types =
+            params.bind(dialect.list(events().map(|((_, unhandled_type), _)| unhandled_type.clone())));
         let event_keys = params.bind(dialect.list(events().map(|(_, key)| key.clone())));
         let timeouts = self.scope.timeouts_on(&params.bind(server));
         let parked = parked_for(dialect, "r.key");
@@ -135,7 +136,8 @@ impl Batches {
              ), recorded AS (
                INSERT INTO consumer_processed (consumer_name, event_id, unhandled_type)
                SELECT $1, e.event_id, NULLIF(e.unhandled_type, '')
-               FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[]), (SELECT {unhandled_types}::text[]))
+               FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[]),
+                 (SELECT {unhandled_types}::text[]))
                  AS e (event_id, key, unhandled_type)
                WHERE (e.key IN (SELECT ordering_key FROM advanced)) IS TRUE ORDER BY e.event_id
              )

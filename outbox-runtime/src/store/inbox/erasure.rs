@@ -1,7 +1,8 @@
 //! Clears a consumer's copies of an erased aggregate's events.
 //!
 //! Each erasure is also kept in `consumer_erasures`, so that it applies to an original that arrives later. A
-//! running attempt can still store a response or an error, so the erasure pass is repeated at that row's `next_pass_at`.
+//! running attempt can still store a response or an error, so the erasure pass is repeated at that row's
+//! `next_pass_at`.
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
@@ -152,7 +153,8 @@ impl Erasures {
         Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
 
-    /// Like [`apply`](Self::apply), but schedules no further erasure pass unless an earlier event is parked or making a call.
+    /// Like [`apply`](Self::apply), but schedules no further erasure pass unless an earlier event is parked or making a
+    /// call.
     pub(crate) async fn repeat(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
         let has_parked = Box::pin(self.run_erasure_pass(tx, marker)).await?;
         let calls = format!(
@@ -311,7 +313,8 @@ impl Erasures {
 
     /// Sets a marker's `next_pass_at` to an SQL expression, which locks its row.
     async fn schedule(&self, tx: &Tx, marker: Uuid, time: &str) -> Result<(), DbErr> {
-        let sql = format!("UPDATE consumer_erasures SET next_pass_at = {time} WHERE consumer_name = $1 AND event_id = $2");
+        let sql =
+            format!("UPDATE consumer_erasures SET next_pass_at = {time} WHERE consumer_name = $1 AND event_id = $2");
         tx.execute_raw(self.scope.event_statement(sql, marker, [])).await.map(drop)
     }
 

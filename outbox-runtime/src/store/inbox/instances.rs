@@ -212,8 +212,8 @@ impl InstanceRow {
             .after("expires_at", Some(ttl))
     }
 
-    /// Makes the heartbeats of other instances expire after [`LIVENESS_PROBE`], unless they are renewed. A process that was
-    /// killed and restarted would otherwise wait for the whole lease of its predecessor.
+    /// Makes the heartbeats of other instances expire after [`LIVENESS_PROBE`], unless they are renewed. A process that
+    /// was killed and restarted would otherwise wait for the whole lease of its predecessor.
     ///
     /// A rebuild is exempt, because its successor may have the handler that it is meant to correct.
     pub(crate) async fn probe_liveness(&self, db: &DatabaseConnection) -> Result<(), StoreError> {

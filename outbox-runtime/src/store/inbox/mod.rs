@@ -10,9 +10,9 @@ pub(crate) mod batch;
 pub(crate) mod effects;
 pub(super) mod envelope;
 pub(crate) mod erasure;
+pub(crate) mod halts;
 pub(crate) mod instances;
 pub(crate) mod lookup;
-pub(crate) mod unhandled;
 mod parked;
 mod positions;
 mod processed;
@@ -24,8 +24,8 @@ pub(crate) mod saga_buffer;
 pub(crate) mod sagas;
 mod scope;
 pub(crate) mod states;
-pub(crate) mod halts;
 pub(crate) mod tables;
+pub(crate) mod unhandled;
 
 use std::time::Duration;
 

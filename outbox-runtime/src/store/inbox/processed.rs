@@ -76,7 +76,8 @@ impl ProcessedEvents {
 
     /// Marks a skipped event as unhandled. It must still be parked, because that row keeps its original type.
     pub(crate) async fn mark_skipped(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_processed SET unhandled_type = (SELECT NULLIF(q.event_type, '') FROM consumer_parked q
+        let sql =
+            "UPDATE consumer_processed SET unhandled_type = (SELECT NULLIF(q.event_type, '') FROM consumer_parked q
                      WHERE q.consumer_name = $1 AND q.event_id = $2
                        AND (q.event_type NOT LIKE 'outbox.%' OR q.event_type = 'outbox.erased'))
                    WHERE consumer_name = $1 AND event_id = $2";

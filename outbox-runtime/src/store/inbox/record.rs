@@ -136,7 +136,8 @@ pub(crate) struct CatchUp {
     pub(crate) measured_at: Option<DateTime<Utc>>,
     /// Whether the subscription has every event that is needed, so that retention cannot remove one.
     pub(crate) is_covered: bool,
-    /// Whether it follows a switch or the loss of a subscription, so that the consumer may have processed events already.
+    /// Whether it follows a switch or the loss of a subscription, so that the consumer may have processed events
+    /// already.
     pub(crate) is_repeated: bool,
     pub(crate) read: u64,
     pub(crate) total: u64,
@@ -356,7 +357,8 @@ impl Record {
         [event_type, ANY_EVENT_TYPE].into_iter().filter_map(|name| self.event_types.get(name)).min().copied()
     }
 
-    /// Counts the inbox row of an unhandled event as expired, unless its type has a handler. Call this in cleanup's order.
+    /// Counts the inbox row of an unhandled event as expired, unless its type has a handler. Call this in cleanup's
+    /// order.
     pub(crate) fn expire_unhandled(&mut self, event_type: &str, processed_at: DateTime<Utc>, tiebreaker: (Uuid, i64)) {
         if self.handles(event_type) {
             return;
@@ -516,8 +518,8 @@ impl Record {
         self.input.former_subscription() == Some(subscription) && self.stage == Stage::Live
     }
 
-    /// Switches to a broker, and adds the `unread` events of the subscription to a catch-up. If they are unknown, it reads
-    /// the whole log again.
+    /// Switches to a broker, and adds the `unread` events of the subscription to a catch-up. If they are unknown, it
+    /// reads the whole log again.
     pub(crate) fn leave_feed(
         &mut self,
         logs: impl Iterator<Item = String>,

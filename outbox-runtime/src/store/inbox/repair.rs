@@ -21,7 +21,7 @@ use crate::{
         read_committed,
     },
     event::{ANY_EVENT_TYPE, Envelope},
-    store::{preview, parked::Selection, parked_event::Reason},
+    store::{parked::Selection, parked_event::Reason, preview},
 };
 
 /// Returns the query for the event `$2`, unless it is only blocked by an earlier one.

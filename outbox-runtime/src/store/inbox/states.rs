@@ -154,8 +154,9 @@ impl fmt::Display for WaitReason {
                 write!(f, "it needs the log of producer `{producer_id}` to switch to a broker; pass it to `outbox`")
             }
             Self::SwitchNeedsRelay => f.write_str(
-                "it cannot switch to a broker, because no relay publishes its outbox; add `publish_to` to that service. \
-                 If it needs no further events of that outbox, run `outbox subscriptions remove NAME --reason TEXT`",
+                "it cannot switch to a broker, because no relay publishes its outbox; add `publish_to` to that \
+                 service. If it needs no further events of that outbox, run \
+                 `outbox subscriptions remove NAME --reason TEXT`",
             ),
             Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
         }

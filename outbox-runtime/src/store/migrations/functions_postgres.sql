@@ -199,7 +199,8 @@ BEGIN
   INTO batch FROM (
     SELECT p.* FROM unnest(last.unseen) gap, LATERAL (
       SELECT ctid, event_id, position FROM outbox_pending
-      WHERE lane >= 0 AND NOT in_feed AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
+      WHERE lane >= 0 AND NOT in_feed AND position >= lower(gap)
+        AND position < coalesce(upper(gap), 9223372036854775807)
       ORDER BY position LIMIT max_events) p
     WHERE EXISTS (SELECT FROM outbox_subscriptions) OR EXISTS (SELECT FROM outbox_fanout)
     ORDER BY p.position LIMIT max_events) p;

@@ -24,7 +24,8 @@ CREATE TABLE consumer_processed (
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at);
-CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type) WHERE unhandled_type IS NOT NULL;
+CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type)
+  WHERE unhandled_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 CREATE TABLE consumer_positions (
@@ -173,7 +174,8 @@ CREATE TABLE consumer_erasures (
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
-CREATE INDEX consumer_erasures_next_pass ON consumer_erasures (consumer_name, next_pass_at) WHERE next_pass_at IS NOT NULL;
+CREATE INDEX consumer_erasures_next_pass ON consumer_erasures (consumer_name, next_pass_at)
+  WHERE next_pass_at IS NOT NULL;
 
 -- The events of erased aggregates that a consumer has not fully applied.
 CREATE TABLE consumer_omissions (

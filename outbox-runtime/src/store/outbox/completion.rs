@@ -45,7 +45,8 @@ impl LeasedEvent {
 /// With `retention_ms`, which is 0 if the relay deletes nothing, records the publications that are later than
 /// [`LATE_AFTER_MS`] or half the longest retention of all live relays.
 ///
-/// With `has_fanout`, a row that is not in the feed stays, and is published again. That happens if the database has lost its batch.
+/// With `has_fanout`, a row that is not in the feed stays, and is published again. That happens if the database has
+/// lost its batch.
 ///
 /// For `has_large_backlog`, see [`LARGE_BACKLOG`](super::pending::LARGE_BACKLOG).
 pub(crate) async fn complete(

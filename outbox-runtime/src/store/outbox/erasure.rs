@@ -25,7 +25,7 @@ use crate::{
         ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, cleared_fields,
         erase_headers, erase_original, is_shared_sequence, with_tenant_prefix,
     },
-    store::{preview::as_text, parked::error_group},
+    store::{parked::error_group, preview::as_text},
 };
 
 const PAGE_ROWS: usize = 100;

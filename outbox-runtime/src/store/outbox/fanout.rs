@@ -1,7 +1,8 @@
 //! The setting with which both the feed and a relay deliver every event.
 //!
-//! A feed writer checks it in its own statement. A relay reads it after claiming lanes, and each change ends all leases, so the
-//! relay's fenced statements need no check. A change therefore waits for those statements, but never for a save.
+//! A feed writer checks it in its own statement. A relay reads it after claiming lanes, and each change ends all
+//! leases, so the relay's fenced statements need no check. A change therefore waits for those statements, but never for
+//! a save.
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;
@@ -86,7 +87,8 @@ async fn insert(db: &DatabaseConnection) -> Result<(), StoreError> {
     if users.consumer.is_none() {
         segments::start_beside_relay(&tx).await?;
     }
-    // Feed writers delete rows until the commit. The time is therefore corrected afterwards, and stays too late after a crash.
+    // Feed writers delete rows until the commit. The time is therefore corrected afterwards, and stays too late after a
+    // crash.
     let since = if users.consumer.is_some() || users.was_feed_alone { dialect.after("10000") } else { "NULL".into() };
     tx.execute_raw(dialect.statement(format!("INSERT INTO outbox_fanout (relay_since) VALUES ({since})"), [])).await?;
     tx.commit().await.map_err(TxError::from_commit)?;

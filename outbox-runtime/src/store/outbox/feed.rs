@@ -176,8 +176,10 @@ async fn trim_page(db: &DatabaseConnection, position: i64) -> Result<bool, Store
     // as the last one, so its successor must be old too.
     let sql = format!(
         "SELECT first_position FROM (
-             SELECT first_position, published_at FROM outbox_feed WHERE first_position < $1 ORDER BY 1 LIMIT {MAX_EVENTS}) f
-         WHERE published_at < {} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions) ORDER BY 1",
+             SELECT first_position, published_at FROM outbox_feed WHERE first_position < $1
+             ORDER BY 1 LIMIT {MAX_EVENTS}) f
+         WHERE published_at < {} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions)
+         ORDER BY 1",
         dialect.ago("60000")
     );
     let keys: Vec<i64> = autocommit::fetch_all(db, &dialect.statement(sql, [position.into()])).await?;

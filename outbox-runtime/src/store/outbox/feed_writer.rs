@@ -3,9 +3,9 @@
 //! A save draws its queue position while it holds its sequence's lock. The lowest visible positions therefore include
 //! every pending predecessor. An uncommitted save is not waited for, and joins a later batch.
 //!
-//! PostgreSQL publishes in one call of `outbox_publish_to_feed`. The other databases append and then dequeue, without a transaction,
-//! and the next call repeats the second step if it did not happen. Dequeuing deletes the rows, or sets `in_feed` if
-//! a relay needs them too.
+//! PostgreSQL publishes in one call of `outbox_publish_to_feed`. The other databases append and then dequeue, without a
+//! transaction, and the next call repeats the second step if it did not happen. Dequeuing deletes the rows, or sets
+//! `in_feed` if a relay needs them too.
 
 use std::{
     collections::HashSet,
@@ -71,7 +71,8 @@ impl FeedWriter {
             )
         } else {
             format!(
-                "$1 AND (EXISTS (SELECT 1 FROM outbox_subscriptions) OR {HAS_FANOUT}) AS has_more, 1 = 0 AS has_published
+                "$1 AND (EXISTS (SELECT 1 FROM outbox_subscriptions) OR {HAS_FANOUT}) AS has_more,
+                   1 = 0 AS has_published
                  FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1"
             )
         };
@@ -179,7 +180,8 @@ async fn dequeue(
         let sql = delete_by_id_sql(dialect, "outbox_pending", &format!("NOT t.in_feed AND {condition}"));
         (sql, dialect.list(rows.iter().map(|(id, _)| *id)))
     } else if dialect == Dialect::MySql {
-        // Through the primary key, this would wait for a row that another feed writer has marked and a relay has locked.
+        // Through the primary key, this would wait for a row that another feed writer has marked and a relay has
+        // locked.
         let sql = format!(
             "UPDATE JSON_TABLE($1, '$[*]' COLUMNS (position bigint PATH '$')) j
              STRAIGHT_JOIN outbox_pending p FORCE INDEX (outbox_pending_in_feed)

@@ -14,9 +14,9 @@ use crate::{
     },
     event::Envelope,
     store::{
-        preview,
         parked::{Selection, TRACKED_TYPE},
         parked_event::ParkedEvent,
+        preview,
     },
 };
 
@@ -45,10 +45,7 @@ pub(crate) async fn repaired_ids(db: &DatabaseConnection) -> Result<Vec<Uuid>, S
 }
 
 /// Returns the event if it is pending and cannot be decoded. The relay never holds it.
-pub(crate) async fn find_corrupt(
-    db: &DatabaseConnection,
-    event_id: Uuid,
-) -> Result<Option<ParkedEvent>, StoreError> {
+pub(crate) async fn find_corrupt(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<ParkedEvent>, StoreError> {
     let Some(problem) = Box::pin(pending::corruption(db, event_id)).await? else { return Ok(None) };
     let dialect = Dialect::of(db)?;
     let sql = format!(

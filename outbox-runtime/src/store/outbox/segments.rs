@@ -79,7 +79,8 @@ pub(super) async fn start_if_unused(db: &DatabaseConnection) -> Result<(), Store
             autocommit::fetch_optional::<(Uuid, DateTime<Utc>)>(db, &history::newest_published(dialect)).await?
         && !feed::originals(db, end - TAIL, end).await?.iter().any(|(_, id)| *id == newest)
     {
-        // If the feed has grown, another caller has recorded the start, and `until` may be the time of an event in the feed.
+        // If the feed has grown, another caller has recorded the start, and `until` may be the time of an event in the
+        // feed.
         let sql = format!("{INSERT} SELECT $1, $2 FROM outbox_meta WHERE {END} = $1 {}", dialect.count_new());
         autocommit::insert_new(db, &dialect.statement(sql, [end.into(), dialect.timestamp(until)])).await?;
     }

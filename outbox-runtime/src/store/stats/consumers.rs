@@ -12,10 +12,10 @@ use super::{query::millis_since, verify::received_names};
 use crate::{
     db::{Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
+        halts,
         instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, LIVENESS_PROBE},
         record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
-        halts,
     },
 };
 

@@ -25,7 +25,11 @@ impl Queue {
         let column = |order, function| match (route, dialect) {
             // The only index by position lists the `in_feed` rows separately.
             (Route::Relay, Dialect::Postgres) => {
-                format!("{function}({}, {})", end(&Route::Feed.queue(dialect), order), end(rows_in_feed(dialect), order))
+                format!(
+                    "{function}({}, {})",
+                    end(&Route::Feed.queue(dialect), order),
+                    end(rows_in_feed(dialect), order)
+                )
             }
             _ => end(&route.queue(dialect), order),
         };

@@ -14,8 +14,8 @@ use crate::{
         outbox::{
             cursors, fanout,
             feed::{self, Batch, MAX_EVENTS},
-            history,
             feed_writer::FeedWriter,
+            history,
             route::Route,
             subscriptions,
         },
@@ -55,7 +55,8 @@ impl Outbox {
             || (self.duties.contains(&Duty::Debezium) && !self.duties.contains(&Duty::Feed) && self.last.is_none())
     }
 
-    /// Takes over the relay's backlog. Beside the feed, a relay publishes events to the feed even if no consumer reads them.
+    /// Takes over the relay's backlog. Beside the feed, a relay publishes events to the feed even if no consumer reads
+    /// them.
     pub(super) async fn start_relay(&mut self) -> Result<(), StoreError> {
         if self.duties.contains(&Duty::Fanout) {
             Box::pin(fanout::enable(&self.db)).await?;
@@ -84,7 +85,8 @@ impl Outbox {
         Ok(true)
     }
 
-    /// Publishes the observed events to the broker, and returns them. Call [`publish_to_feed`](Self::publish_to_feed) first.
+    /// Publishes the observed events to the broker, and returns them. Call [`publish_to_feed`](Self::publish_to_feed)
+    /// first.
     pub(super) async fn publish(&mut self) -> Result<Vec<Message>, StoreError> {
         let messages = mem::take(&mut self.unpublished);
         if !self.is_relayed() {

@@ -543,7 +543,8 @@ BEGIN
   INTO batch FROM (
     SELECT p.* FROM unnest(last.unseen) gap, LATERAL (
       SELECT ctid, event_id, position FROM outbox_pending
-      WHERE lane >= 0 AND NOT in_feed AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
+      WHERE lane >= 0 AND NOT in_feed AND position >= lower(gap)
+        AND position < coalesce(upper(gap), 9223372036854775807)
       ORDER BY position LIMIT max_events) p
     WHERE EXISTS (SELECT FROM outbox_subscriptions) OR EXISTS (SELECT FROM outbox_fanout)
     ORDER BY p.position LIMIT max_events) p;
@@ -620,7 +621,8 @@ CREATE TABLE consumer_processed (
 -- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
 -- makes this index inapplicable to lookups by event ID.
 CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at) WHERE processed_at IS NOT NULL;
-CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type) WHERE unhandled_type IS NOT NULL;
+CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type)
+  WHERE unhandled_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 -- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.
@@ -770,7 +772,8 @@ CREATE TABLE consumer_erasures (
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
-CREATE INDEX consumer_erasures_next_pass ON consumer_erasures (consumer_name, next_pass_at) WHERE next_pass_at IS NOT NULL;
+CREATE INDEX consumer_erasures_next_pass ON consumer_erasures (consumer_name, next_pass_at)
+  WHERE next_pass_at IS NOT NULL;
 
 -- The events of erased aggregates that a consumer has not fully applied.
 CREATE TABLE consumer_omissions (

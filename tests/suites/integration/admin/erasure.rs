@@ -22,7 +22,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Failed, Kind, RETRY, TestDb,
-    bus::{bus, connect, publish_to_feed, next, run_relay, subscribe},
+    bus::{bus, connect, next, publish_to_feed, run_relay, subscribe},
     cli::{outbox, outbox_ok},
     consumer::{Broker, fast_retries, parked},
     fixtures::patient::{

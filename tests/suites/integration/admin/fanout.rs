@@ -18,8 +18,8 @@ use outbox_runtime::{
 use outbox_test_support::{
     TestDb,
     bus::{
-        bus, consumer, create_tables, publish_to_feed, open, raise, record, register, run_relay, subscribe, until_applied,
-        within,
+        bus, consumer, create_tables, open, publish_to_feed, raise, record, register, run_relay, subscribe,
+        until_applied, within,
     },
     cli::{outbox, outbox_ok},
     consumer::{Added, Broker, event, run_and_stop, run_parked},

@@ -17,7 +17,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     bus::{
-        Calls, append, bus, connect, consumer, create_tables, envelope, instances, publish_to_feed, next, open, raise,
+        Calls, append, bus, connect, consumer, create_tables, envelope, instances, next, open, publish_to_feed, raise,
         receive, record, register, unread, until_applied, until_empty, until_instances, until_read, within,
     },
     fixtures::tally::TallyEvent,

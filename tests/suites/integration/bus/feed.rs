@@ -14,9 +14,9 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     bus::{
-        append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, publish_to_feed, next,
-        open, raise, receive, record, register, subscribe, unread, until_applied, until_divided, until_empty,
-        until_instances, until_read, within,
+        append, bus, connect, consumer, create_tables, enable_fanout, envelope, instances, messages, next, open,
+        publish_to_feed, raise, receive, record, register, subscribe, unread, until_applied, until_divided,
+        until_empty, until_instances, until_read, within,
     },
     database_server::DatabaseServer,
     fixtures::tally::{Tally, TallyEvent},
@@ -147,7 +147,8 @@ async fn relaxed_flushing_is_refused_at_startup(kind: Kind) {
     within(start()).await.unwrap().stop().await.unwrap();
 }
 
-/// Queues and publishes 100,000 events. A feed writer that visited their live or dead rows would access about 1,000 pages.
+/// Queues and publishes 100,000 events. A feed writer that visited their live or dead rows would access about 1,000
+/// pages.
 async fn assert_cost_of_batches_is_flat(db: &TestDb, kept_rows: i64) {
     // One connection, which caches its plans while the queue is almost empty.
     let mut feed_writer = db.share();

@@ -14,7 +14,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, connect, consumer, create_tables, messages, publish_to_feed, open, raise, subscribe, within},
+    bus::{bus, connect, consumer, create_tables, messages, open, publish_to_feed, raise, subscribe, within},
     publisher::Recorder,
     relay::{fast_relay, hold_for_an_hour, long_lease_relay},
     retention::age,

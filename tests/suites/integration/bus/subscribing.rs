@@ -10,8 +10,8 @@ use outbox_runtime::{
 use outbox_test_support::{
     TestDb,
     bus::{
-        Calls, append, bus, connect, consumer, create_tables, envelope, instances, publish_to_feed, next, open, publish_all,
-        raise, receive, subscribe, until_applied, until_instances, until_read,
+        Calls, append, bus, connect, consumer, create_tables, envelope, instances, next, open, publish_all,
+        publish_to_feed, raise, receive, subscribe, until_applied, until_instances, until_read,
     },
     fixtures::tally::Tally,
     publisher::Recorder,

@@ -13,7 +13,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, consumer, create_tables, enable_fanout, publish_to_feed, open, raise, record, register, until_read},
+    bus::{bus, consumer, create_tables, enable_fanout, open, publish_to_feed, raise, record, register, until_read},
     consumer::{AUDIT, fast_retries},
     fixtures::{
         chore::{Chore, ChoreDue, due, interval},

@@ -53,7 +53,7 @@ async fn consume(db: &TestDb, name: &'static str, events: &[Envelope]) {
     within(running).await.unwrap().unwrap();
 }
 
-/// Returns the quarantine commands for which `--consumer` is optional.
+/// Returns the `parked` commands for which `--consumer` is optional.
 fn parked_commands() -> [String; 7] {
     [
         "parked list".to_owned(),
@@ -103,8 +103,7 @@ async fn misspelt_consumer_fails_but_idle_consumer_succeeds(db: TestDb) {
 async fn misspelt_aggregate_type_fails_but_type_without_events_succeeds(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 2, 2).await;
-    let commands =
-        ["events list", "parked retry --all", "parked retry --all --dry-run", "replay --to bus --dry-run"];
+    let commands = ["events list", "parked retry --all", "parked retry --all --dry-run", "replay --to bus --dry-run"];
     let message = "unknown aggregate type `odrer`; known aggregate types: order\n";
     for command in commands.into_iter().chain(["replay --all-consumers --to bus --yes"]) {
         assert_fails(&db, &format!("{command} --aggregate-type odrer"), FAILURE, message).await;

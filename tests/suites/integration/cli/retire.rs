@@ -9,7 +9,7 @@ use outbox_test_support::{
 };
 
 use super::suggestions::follow;
-use crate::admin::fanout::{switch_to_broker, roll_back_relay};
+use crate::admin::fanout::{roll_back_relay, switch_to_broker};
 
 async fn retire(db: &TestDb, arguments: &str) -> CliOutput {
     let line = format!("retire {arguments} --actor=ada --reason=unused");

@@ -101,7 +101,8 @@ async fn unhandled_events_are_selected_by_id(db: TestDb) {
     let (ids, live) = shop(&db, 1, 4).await;
     run_and_stop(billing(&db), &live).await;
     let [applied, dismissed, run, kept] = [0, 1, 2, 3].map(|index| live[index].context.event_id);
-    db.run(&format!("UPDATE consumer_processed SET unhandled_type = 'order.raised' WHERE event_id <> '{applied}'")).await;
+    db.run(&format!("UPDATE consumer_processed SET unhandled_type = 'order.raised' WHERE event_id <> '{applied}'"))
+        .await;
     let refused = verify(&db, &format!("--run-unhandled --event {kept} --event {applied} --yes")).await;
     assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains(&applied.to_string()), "{refused:?}");
 

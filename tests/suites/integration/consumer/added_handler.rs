@@ -134,7 +134,8 @@ async fn second_handler_or_effects_closure_for_a_type_is_refused(db: TestDb) {
 }
 
 async fn unhandled_types(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT unhandled_type FROM consumer_processed WHERE unhandled_type IS NOT NULL ORDER BY unhandled_type").await
+    db.texts("SELECT unhandled_type FROM consumer_processed WHERE unhandled_type IS NOT NULL ORDER BY unhandled_type")
+        .await
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -9,7 +9,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, consumer, create_tables, publish_to_feed, open, record, register, until_applied, until_instances},
+    bus::{bus, consumer, create_tables, open, publish_to_feed, record, register, until_applied, until_instances},
     child::Child,
     consumer::{fast_retries, last_errors},
     fixtures::tally::TallyEvent,

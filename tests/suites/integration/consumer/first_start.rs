@@ -3,7 +3,7 @@
 use outbox_runtime::{Consumer, consumer::ConsumerState, transport::StartFrom};
 use outbox_test_support::{
     TestDb,
-    bus::{create_tables, publish_to_feed, open, record},
+    bus::{create_tables, open, publish_to_feed, record},
     consumer::{
         Broker,
         shop::{book, booked, bookings, publish, raise, shop},

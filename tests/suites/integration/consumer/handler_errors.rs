@@ -176,7 +176,10 @@ async fn unknown_type_can_be_parked_until_upgrade(db: TestDb) {
     assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);
     assert!(last_errors(&db.conn, "a").await[0].contains("ledger.closed"));
     let snapshot = *status.borrow();
-    assert_eq!((snapshot.parked_for_upgrade, snapshot.unhandled, snapshot.failures, snapshot.quarantined), (1, 1, 0, 0));
+    assert_eq!(
+        (snapshot.parked_for_upgrade, snapshot.unhandled, snapshot.failures, snapshot.quarantined),
+        (1, 1, 0, 0)
+    );
     drop(broker);
     within(run).await.expect("task panicked").expect("consumer failed");
 

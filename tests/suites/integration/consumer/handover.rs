@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{Delivery, Projection, Tx, admin, consumer::ConsumerState};
 use outbox_test_support::{
     TestDb,
-    bus::{bus, create_tables, envelope, publish_to_feed, open, record, register, until_applied, until_instances},
+    bus::{bus, create_tables, envelope, open, publish_to_feed, record, register, until_applied, until_instances},
     consumer::{AUDIT, Broker, shop::Gate, until, until_health},
     fixtures::tally::TallyEvent,
     wait::within,

@@ -92,7 +92,10 @@ impl Scenario {
                     | Self::Point(AfterSubscription | DuringFeedWrite | BeforeCursor)
             ),
             Backends::MariaDatabase => {
-                matches!(self, Self::Kills | Self::Network | Self::Point(DuringCatchUp | DuringFeedWrite | BeforeCursor))
+                matches!(
+                    self,
+                    Self::Kills | Self::Network | Self::Point(DuringCatchUp | DuringFeedWrite | BeforeCursor)
+                )
             }
             Backends::SqliteFeedNats => {
                 self.affects_fanout() && !matches!(self, Self::Frozen | Self::Database | Self::Network)

@@ -42,7 +42,11 @@ const FIXED_CASES: [Case; 12] = [
     Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::DuringMigration), batching: false },
     Case { backends: Backends::MariaDatabase, scenario: Scenario::Point(FaultPoint::DuringFeedWrite), batching: false },
     Case { backends: Backends::PostgresFeedKafka, scenario: Scenario::Point(FaultPoint::DuringHold), batching: false },
-    Case { backends: Backends::MariaFeedRedis, scenario: Scenario::Point(FaultPoint::DuringFeedWrite), batching: false },
+    Case {
+        backends: Backends::MariaFeedRedis,
+        scenario: Scenario::Point(FaultPoint::DuringFeedWrite),
+        batching: false,
+    },
 ];
 
 #[allow(clippy::print_stdout, reason = "the report")]

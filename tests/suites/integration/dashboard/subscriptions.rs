@@ -4,7 +4,7 @@ use outbox_test_support::{Kind, TestDb};
 
 use super::{Page, Site, audit_log};
 use crate::{
-    admin::fanout::{switch_to_broker, roll_back_relay},
+    admin::fanout::{roll_back_relay, switch_to_broker},
     cli::subscriptions::start_billing,
 };
 

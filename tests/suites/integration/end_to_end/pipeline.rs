@@ -660,7 +660,8 @@ impl Pipeline {
 
     /// Returns a consumer's name for each event of the feed after its stored position.
     ///
-    /// Beside a relay, this includes events that the feed lacks, because the model does not predict when a relay adds them.
+    /// Beside a relay, this includes events that the feed lacks, because the model does not predict when a relay adds
+    /// them.
     async fn unread(&self) -> Vec<String> {
         let sql = "SELECT s.consumer_name || ' ' || CAST(f.head - s.next_position + p.not_in_feed AS text) \
                    FROM outbox_subscriptions s, (SELECT max(next_position) AS head FROM outbox_feed) f, \

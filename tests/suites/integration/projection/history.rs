@@ -10,7 +10,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, connect, enable_fanout, publish_to_feed, publish_all, receive, subscribe, until_read},
+    bus::{bus, connect, enable_fanout, publish_all, publish_to_feed, receive, subscribe, until_read},
     consumer::{AUDIT, make_ledger, shop::Gate},
     cost::cost,
     mysql_series,

@@ -2,15 +2,15 @@
 
 mod catch_up;
 mod completeness;
+mod halting;
 mod history;
 mod index;
 mod instances;
 pub mod journal;
-mod switching;
 mod pricing;
 mod progress;
 mod rebuild;
 pub mod repairs;
 mod starts;
-mod halting;
+mod switching;
 mod tables;

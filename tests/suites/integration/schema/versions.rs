@@ -181,7 +181,7 @@ pub mod moved {
     }
 }
 
-/// Changes `in_feed` without declaring the removal of `city` or of the flattened enum's fields.
+/// Changes `moved` without declaring the removal of `city` or of the flattened enum's fields.
 pub mod undeclared_removals {
     use super::{moved::Method, *};
     event!(

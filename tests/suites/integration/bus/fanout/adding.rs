@@ -12,7 +12,8 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     bus::{
-        bus, enable_fanout, messages, publish_to_feed, publish_all, start_relay, subscribe, until_empty, until_read, within,
+        bus, enable_fanout, messages, publish_all, publish_to_feed, start_relay, subscribe, until_empty, until_read,
+        within,
     },
     consumer::{AUDIT, make_ledger},
     projection::{

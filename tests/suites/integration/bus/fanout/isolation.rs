@@ -57,7 +57,11 @@ async fn feed_continues_while_a_relay_is_frozen_in_a_hold(db: TestDb) {
     let _frozen = within(relay.start()).await.unwrap();
     within(fault.reached()).await;
     // The server eventually aborts the transaction, so delivery alone would not show that no feed writer has waited.
-    assert_eq!(db.rows("outbox_pending WHERE NOT in_feed").await, 0, "the relay has locked rows that are not in the feed");
+    assert_eq!(
+        db.rows("outbox_pending WHERE NOT in_feed").await,
+        0,
+        "the relay has locked rows that are not in the feed"
+    );
 
     join(&db, 1..=1).await;
     let mut source = connect(&bus(&db), "billing").await;

@@ -9,7 +9,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{enable_fanout, publish_to_feed, publish_all, until_read, within},
+    bus::{enable_fanout, publish_all, publish_to_feed, until_read, within},
     consumer::make_ledger,
     projection::{
         catch_up,

@@ -10,8 +10,8 @@ use outbox_runtime::{
 use outbox_test_support::{
     TestDb,
     bus::{
-        bus, connect, enable_fanout, messages, publish_to_feed, publish_all, receive, subscribe, until_empty, until_read,
-        within,
+        bus, connect, enable_fanout, messages, publish_all, publish_to_feed, receive, subscribe, until_empty,
+        until_read, within,
     },
     consumer::{AUDIT, make_ledger},
     projection::{
@@ -142,7 +142,8 @@ async fn feed_is_retired_once_it_has_no_subscription_and_can_return(db: TestDb) 
     assert_eq!(applied(&db).await, "1 2 3 4");
 }
 
-/// After either retirement, the queue can have `in_feed` rows without the setting. Only those of a retired relay are waste.
+/// After either retirement, the queue can have `in_feed` rows without the setting. Only those of a retired relay are
+/// waste.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_survives_the_retirement_and_return_of_the_feed(db: TestDb) {
     enable_fanout(&db).await;
