@@ -67,7 +67,10 @@ async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
     broker.settle(&event("a", 1)).await;
     let newer = event_of("ledger.added", 2, "b", 1);
     broker.settle(&newer).await;
-    let health = until_health(&db, |health| health.last_progress.is_some() && health.last_error.is_some()).await;
+    let health = until_health(&db, |health| {
+        health.state == ConsumerState::Running && health.last_progress.is_some() && health.last_error.is_some()
+    })
+    .await;
     assert_eq!((health.state, health.lag, health.has_lost_messages), (ConsumerState::Running, Some(2_000), true));
     assert!(health.last_error.unwrap().1.contains(&newer.context.event_id.to_string()));
     let warnings = findings(&db, Severity::Warning).await.concat();
