@@ -86,6 +86,10 @@ pub struct ConsumerStatus {
     /// A consumer has finished its catch-up. A projection has applied every event that was committed before this
     /// instance started, and has not stopped. For its current lag, call
     /// [`Projection::is_caught_up`](crate::Projection::is_caught_up).
+    ///
+    /// A consumer's subscription can still have a backlog, so applications use
+    /// [`wait_until_caught_up`](crate::admin::wait_until_caught_up) instead.
+    #[doc(hidden)]
     pub caught_up: bool,
     /// The parked event at which the projection has halted. The instance is then [waiting](ConsumerState::Waiting).
     pub halted_at: Option<Uuid>,
@@ -422,8 +426,10 @@ impl StatusReporter {
             status.lag = status.lag.filter(|_| state == ConsumerState::Running);
             *status != before
         });
-        let problem = waiting.as_ref().or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
-        if mem::replace(&mut self.observed().problem, problem.cloned()).as_ref() != problem && problem.is_some() {
+        let problem = waiting
+            .or_else(|| record.needs_rebuild.first().map(ToString::to_string))
+            .or_else(|| record.missing_log.as_ref().map(ToString::to_string));
+        if mem::replace(&mut self.observed().problem, problem.clone()) != problem && problem.is_some() {
             tracing::warn!(consumer, "{progress}");
         } else if is_changed && self.current().halted_at.is_none() {
             tracing::info!(consumer, %state, "{progress}");

@@ -12,7 +12,7 @@ use crate::{
     store::{
         inbox::{
             record::{BEGINNING, Record},
-            states::{ExpiryRemedy, WaitReason},
+            states::{ExpiryRemedy, RebuildReason, WaitReason},
         },
         migrations::Schema,
         outbox::{
@@ -143,17 +143,16 @@ impl Logs {
         for (id, db) in &self.all {
             let read_at = record.catch_up.finished_at.unwrap_or(record.created_at);
             if !record.catch_up.logs.contains_key(id) && history::exists(db, "producer_id", id, read_at).await? {
-                record.needs_rebuild.insert(id.clone(), format!("it has not read the earlier events of `{id}`"));
+                record.require_rebuild(RebuildReason::AddedLog { producer_id: id.clone() });
             }
             let expired = history::expired(db, BEGINNING).await?;
-            for (name, since) in &record.event_types {
+            for (name, since) in &record.event_types.clone() {
                 if added.contains(name)
                     && (name == ANY_EVENT_TYPE
                         || (expired.contains_key(name) && !record.accepts_partial_history)
                         || history::exists(db, "event_type", name, *since).await?)
                 {
-                    let reason = format!("`{name}` has events from before its handler was added");
-                    record.needs_rebuild.insert(name.clone(), reason);
+                    record.require_rebuild(RebuildReason::AddedType { event_type: name.clone() });
                 }
             }
         }

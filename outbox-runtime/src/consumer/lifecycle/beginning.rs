@@ -7,12 +7,9 @@ use crate::{
     fault::{Mutation, is_mutated},
     store::inbox::{
         record::{BEGINNING, Record, Stage},
-        states::{Input, WaitReason},
+        states::{Input, MissingLog, WaitReason},
     },
 };
-
-const HAS_NO_LOG: &str =
-    "it has read only what its broker retained; pass each producer's database to `outbox` and rebuild it";
 
 /// The facts about a source that has connected.
 #[derive(Default)]
@@ -58,7 +55,7 @@ impl Beginning {
         if self.logs.is_empty() || (is_first && is_complete && !record.is_projection()) {
             (record.stage, record.waiting) = (Stage::Live, None);
             if record.is_projection() {
-                record.unknown = Some(HAS_NO_LOG.to_owned());
+                record.missing_log = Some(MissingLog::All);
                 record.join_mid_stream();
             }
         } else {
@@ -79,7 +76,7 @@ pub(crate) fn restart(config: &Config, logs: impl Iterator<Item = String>, recor
         tables: config.tables.iter().map(|table| (table.to_string(), false)).collect(),
         kind: config.kind(),
         repairs_forgotten_at: config.forgets_repairs.then_some(now).or(old.repairs_forgotten_at),
-        unknown: None,
+        missing_log: None,
         table_conflict: None,
         lost_messages_at: None,
         verification: None,

@@ -14,7 +14,7 @@ use crate::{
     consumer::{base::config::Config, history::logs::Logs, instance::shared::Instance},
     db::StoreError,
     store::{
-        inbox::{record::Record, registry::Entry},
+        inbox::{record::Record, registry::Entry, states::MissingLog},
         outbox::subscriptions,
         stats::{
             progress::{self, Queue},
@@ -146,15 +146,14 @@ impl<'a> Progress<'a> {
     async fn check_producers(&mut self, entry: &Entry) -> Result<(), StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         let record = &entry.record;
-        if record.unknown.is_some() || record.accepts_partial_history {
+        if record.missing_log.is_some() || record.accepts_partial_history {
             return Ok(());
         }
         for id in &status.producers() - &self.producers {
             if !record.catch_up.logs.contains_key(&id) && !self.logs.has_producer(&id, entry.now).await? {
-                let reason = format!("it has no log of producer `{id}`; pass that to `outbox` and rebuild it");
                 let change = |stored: &mut Entry| {
                     if stored.record.is_same_turn(record) {
-                        stored.record.unknown = Some(reason.clone());
+                        stored.record.missing_log = Some(MissingLog::Producer { producer_id: id.clone() });
                     }
                 };
                 return store.registry.update(db, &change).await.map(drop);

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::states::{FormerFeed, Input, Kind, Order, TableConflict, WaitReason};
+use super::states::{FormerFeed, Input, Kind, MissingLog, Order, RebuildReason, TableConflict, WaitReason};
 use crate::{
     event::{ANY_EVENT_TYPE, Envelope, OrderingKey, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
@@ -32,9 +32,6 @@ pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
 
 /// Stands for every sequence name in [`Record::added_aggregates`].
 pub(crate) const ANY_AGGREGATE: &str = "*";
-
-/// The key in [`Record::needs_rebuild`] for a lost order. No event type or producer ID contains a space.
-const FEED_ORDER: &str = "feed order";
 
 /// Limits [`Record::expired_unhandled`], because a foreign producer can send any number of types.
 const MAX_EXPIRED_TYPES: usize = 500;
@@ -240,9 +237,8 @@ pub(crate) struct Record {
     // The reasons of the corresponding variants of `ConsumerProgress`.
     pub(crate) waiting: Option<WaitReason>,
     pub(crate) table_conflict: Option<TableConflict>,
-    pub(crate) unknown: Option<String>,
-    /// By cause, such as the event type or producer ID whose earlier events are missing.
-    pub(crate) needs_rebuild: BTreeMap<String, String>,
+    pub(crate) missing_log: Option<MissingLog>,
+    pub(crate) needs_rebuild: Vec<RebuildReason>,
     /// When a projection found that its broker had dropped unread messages, until a verification is complete.
     pub(crate) lost_messages_at: Option<DateTime<Utc>>,
     pub(crate) verification: Option<Verification>,
@@ -305,9 +301,9 @@ impl Record {
     /// Records the kind of a release. Only a rebuild restores the feed's order.
     pub(crate) fn set_kind(&mut self, kind: Kind) {
         if kind.order() == Some(Order::Aggregate) {
-            self.needs_rebuild.remove(FEED_ORDER);
+            self.withdraw_rebuild(&RebuildReason::LostOrder);
         } else if self.kind.order() == Some(Order::Aggregate) && self.stage != Stage::New {
-            self.needs_rebuild.insert(FEED_ORDER.to_owned(), "it has run with `order_by_aggregate`".to_owned());
+            self.require_rebuild(RebuildReason::LostOrder);
         }
         self.kind = kind;
     }
@@ -317,22 +313,32 @@ impl Record {
         for name in declared {
             self.tables.entry(name.clone()).or_insert(unfilled.contains(name));
         }
-        for (name, is_wrong) in &self.tables {
-            let cause = table_cause(name);
-            if *is_wrong && declared.contains(name) {
-                self.needs_rebuild.insert(cause.clone(), format!("{cause} was added later, or has had another owner"));
+        for (table, is_wrong) in self.tables.clone() {
+            if is_wrong && declared.contains(&table) {
+                self.require_rebuild(RebuildReason::AddedTable { table });
             } else {
-                self.needs_rebuild.remove(&cause);
+                self.withdraw_rebuild(&RebuildReason::AddedTable { table });
             }
         }
     }
 
-    /// Withdraws one reason for a rebuild, because an operator has chosen to keep the tables.
-    pub(crate) fn waive_rebuild(&mut self, reason: &str) {
-        for (name, is_wrong) in &mut self.tables {
-            *is_wrong &= self.needs_rebuild.get(&table_cause(name)).is_none_or(|stored| stored != reason);
+    pub(crate) fn require_rebuild(&mut self, reason: RebuildReason) {
+        if !self.needs_rebuild.contains(&reason) {
+            self.needs_rebuild.push(reason);
         }
-        self.needs_rebuild.retain(|_, stored| stored.as_str() != reason);
+    }
+
+    fn withdraw_rebuild(&mut self, reason: &RebuildReason) {
+        self.needs_rebuild.retain(|stored| stored != reason);
+    }
+
+    /// Withdraws the reason for a rebuild that an operator was `shown`, who has chosen to keep the tables.
+    pub(crate) fn waive_rebuild(&mut self, shown: &str) {
+        for reason in self.needs_rebuild.extract_if(.., |reason| reason.to_string() == shown) {
+            if let RebuildReason::AddedTable { table } = reason {
+                self.tables.insert(table, false);
+            }
+        }
     }
 
     /// Returns the cutoff for the repairs that a catch-up or rebuild repeats.
@@ -445,7 +451,7 @@ impl Record {
     /// Returns whether the type was stored.
     pub(crate) fn drop_event_type(&mut self, event_type: &str) -> bool {
         self.added_types.remove(event_type);
-        self.needs_rebuild.remove(event_type);
+        self.withdraw_rebuild(&RebuildReason::AddedType { event_type: event_type.to_owned() });
         self.event_types.remove(event_type).is_some()
     }
 
@@ -605,9 +611,9 @@ impl Record {
             let seconds = |micros| total.saturating_sub(read).saturating_mul(micros).div_ceil(1_000_000);
             let remaining = micros_per_event.filter(|_| is_leased && total > 0).map(seconds).map(Duration::from_secs);
             ConsumerProgress::CatchingUp { read, total, remaining }
-        } else if let Some(reason) = self.needs_rebuild.values().next().cloned() {
+        } else if let Some(reason) = self.needs_rebuild.first().map(ToString::to_string) {
             ConsumerProgress::NeedsRebuild { reason }
-        } else if let Some(reason) = self.unknown.clone() {
+        } else if let Some(reason) = self.missing_log.as_ref().map(ToString::to_string) {
             ConsumerProgress::Unknown { reason }
         } else if self.lost_messages_at.is_some() {
             ConsumerProgress::Unknown {
@@ -638,11 +644,6 @@ fn copy_unknown_fields(stored: Value, known: &Value, new: &mut Value) {
             _ => {}
         }
     }
-}
-
-/// Returns a table's key in [`Record::needs_rebuild`].
-fn table_cause(name: &str) -> String {
-    format!("table `{name}`")
 }
 
 fn prefix_of(key: OrderingKey<'_>) -> String {
@@ -750,19 +751,20 @@ mod tests {
         let tables = BTreeSet::from(["a".to_owned(), "b".to_owned()]);
         let mut record = Record::default();
         record.set_tables(&tables, &tables);
-        let reason = record.needs_rebuild.values().next().cloned().unwrap_or_default();
+        let reason = record.needs_rebuild.first().map(ToString::to_string).unwrap_or_default();
         record.waive_rebuild(&reason);
         record.set_tables(&BTreeSet::new(), &BTreeSet::new());
         record.set_tables(&tables, &tables);
-        assert_eq!(record.needs_rebuild.into_keys().collect::<Vec<_>>(), ["table `b`"]);
+        assert_eq!(record.needs_rebuild, [RebuildReason::AddedTable { table: "b".into() }]);
     }
 
     #[test]
     fn dropping_a_type_withdraws_only_its_own_need_for_a_rebuild() {
-        let needs_rebuild = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();
+        let needs_rebuild = ["a", "b"].map(|name| RebuildReason::AddedType { event_type: name.into() }).into();
         let mut record = Record { stage: Stage::Live, needs_rebuild, ..Record::default() };
         record.drop_event_type("a");
-        assert_eq!(record.progress(false, None), ConsumerProgress::NeedsRebuild { reason: "b".into() });
+        let reason = "`b` has events from before its handler was added".into();
+        assert_eq!(record.progress(false, None), ConsumerProgress::NeedsRebuild { reason });
         record.drop_event_type("b");
         assert_eq!(record.progress(false, None), ConsumerProgress::Live { lag: None });
     }

@@ -1,4 +1,4 @@
-//! The enums of a consumer's record: its kind, its input and its reasons to wait.
+//! The enums of a consumer's record: its kind, its input, and its reasons to wait or to be incomplete.
 //!
 //! Releases overlap in a rollout, so each has an `Unknown` variant that keeps the value of a newer release.
 
@@ -228,6 +228,64 @@ impl fmt::Display for TableConflict {
                 "table `{table}` has rows, to which a new projection would add every event again; use a new table, or \
                  truncate this one if the log can restore it. For a seeded or shared table, use `unmanaged_tables`"
             ),
+            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
+        }
+    }
+}
+
+/// Why a projection's tables lack earlier events, or have them in another order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RebuildReason {
+    LostOrder,
+    AddedTable {
+        table: String,
+    },
+    AddedType {
+        event_type: String,
+    },
+    AddedLog {
+        producer_id: String,
+    },
+    /// Remains until a rebuild or a waiver.
+    #[serde(untagged)]
+    Unknown(Value),
+}
+
+impl fmt::Display for RebuildReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::LostOrder => f.write_str("it has run with `order_by_aggregate`"),
+            Self::AddedTable { table } => write!(f, "table `{table}` was added later, or has had another owner"),
+            Self::AddedType { event_type } => write!(f, "`{event_type}` has events from before its handler was added"),
+            Self::AddedLog { producer_id } => write!(f, "it has not read the earlier events of `{producer_id}`"),
+            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
+        }
+    }
+}
+
+/// The logs without which a projection on a broker cannot know that it has every earlier event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum MissingLog {
+    All,
+    Producer {
+        producer_id: String,
+    },
+    /// Remains until a rebuild.
+    #[serde(untagged)]
+    Unknown(Value),
+}
+
+impl fmt::Display for MissingLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::All => f.write_str(
+                "it has read only what its broker retained; pass each producer's database to `outbox` and rebuild it",
+            ),
+            Self::Producer { producer_id } => {
+                write!(f, "it has no log of producer `{producer_id}`; pass that to `outbox` and rebuild it")
+            }
             Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
         }
     }

@@ -305,7 +305,7 @@ impl Worker {
             let reason = record.wait_reason(true).unwrap_or_else(|| "another instance has its lease".to_owned());
             found.push((ProblemKind::Waiting, reason));
         }
-        found.extend(record.needs_rebuild.values().map(|reason| (ProblemKind::NeedsRebuild, reason.clone())));
+        found.extend(record.needs_rebuild.iter().map(|reason| (ProblemKind::NeedsRebuild, reason.to_string())));
         for row in &self.parked {
             let kind = match reason_of(row) {
                 ParkReason::BehindParked => continue,

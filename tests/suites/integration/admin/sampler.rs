@@ -34,8 +34,8 @@ async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
     let db = TestDb::new(Kind::Sqlite).await;
     let recorder = DebuggingRecorder::new();
     run_and_stop(billing(&db), &[]).await;
-    for (field, expected) in [("waiting", 1.0), ("unknown", 0.0), ("needs_rebuild", 1.0)] {
-        let why = if field == "needs_rebuild" { r#"{"type": "why"}"# } else { r#""why""# };
+    for (field, expected) in [("waiting", 1.0), ("missing_log", 0.0), ("needs_rebuild", 1.0)] {
+        let why = if field == "needs_rebuild" { r#"["why"]"# } else { r#""why""# };
         db.run(&format!(r#"UPDATE consumer_registry SET record = '{{"stage": "live", "{field}": {why}}}'"#)).await;
         sample(&Sampler::new(db.conn.clone()), &recorder).await;
         assert_eq!(gauges(&recorder.snapshotter())["outbox_consumer_needs_attention{consumer=billing}"], expected);
