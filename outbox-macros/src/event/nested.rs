@@ -67,6 +67,8 @@ fn check(change: &Change, fields: &[PayloadField], errors: &Diagnostics) {
 fn is_conflict(first: &Edit, second: &Edit) -> bool {
     first.path == second.path
         && match (&first.action, &second.action) {
+            // Several variants can be merged into one.
+            (Action::RenameVariant(a), Action::RenameVariant(b)) if a == b => first.name == second.name,
             (Action::Rename(a), Action::Rename(b)) | (Action::RenameVariant(a), Action::RenameVariant(b)) => {
                 [&first.name, a].iter().any(|name| [&second.name, b].contains(name))
             }

@@ -17,7 +17,7 @@ pub enum Undo {
     Add(&'static str),
     /// The old and the new name of a key.
     Rename(&'static str, &'static str),
-    /// The old and the new name of a variant.
+    /// The old and the new name of a variant. The schema keeps both, because the change may merge two variants.
     Variant(&'static str, &'static str),
     /// A removed key and its schema.
     Remove(&'static str, fn(Contract) -> Schema),
@@ -74,6 +74,7 @@ impl Reverter {
             return Ok(true);
         }
         let mut is_found = false;
+        let targets = ["oneOf", "anyOf"].map(|keyword| (keyword, self.find_target(node.get(keyword), path)));
         for (keyword, value) in &mut *node {
             let (children, rest): (Vec<&mut Value>, _) = match (keyword.as_str(), path) {
                 ("items", _) => (vec![value], path),
@@ -90,11 +91,29 @@ impl Reverter {
                 is_found |= self.walk(child, rest)?;
             }
         }
+        for (keyword, target) in targets {
+            if let Some(Value::Array(branches)) = node.get_mut(keyword) {
+                branches.extend(target);
+            }
+        }
         // Decoding edits every object at the path, so each of them must have the field.
         if !is_found && path.is_empty() && has_type(node, "object") && !matches!(self.undo, Undo::Variant(..)) {
             return Err(format!("an object at the path lacks the field, and has {}", list(keys.iter())));
         }
         Ok(is_found)
+    }
+
+    /// Returns the branch of the variant that another one is renamed to.
+    fn find_target(&self, branches: Option<&Value>, path: &[Segment]) -> Option<Value> {
+        let Undo::Variant(_, new) = self.undo else { return None };
+        let is_named = |schema: &Value| schema.get("const").is_some_and(|name| name == new);
+        let is_target = |branch: &&Value| match (path, branch.as_object().and_then(properties)) {
+            ([], None) => is_named(branch),
+            ([], Some(fields)) => fields.keys().eq([new]),
+            ([Segment::Key(tag)], Some(fields)) => fields.get(*tag).is_some_and(is_named),
+            _ => false,
+        };
+        branches?.as_array()?.iter().find(is_target).cloned()
     }
 
     /// Reverts the change in `node`, whose properties are `keys`. Returns whether the change concerns this node.
@@ -109,6 +128,9 @@ impl Reverter {
             Undo::Rename(old, new) if has(new) => rename(node, new, old),
             Undo::Variant(old, new) if (has(new) && keys.len() == 1) || constants(node).any(|name| name == new) => {
                 rename(node, new, old);
+                if let Some(Value::Array(names)) = node.get_mut("enum") {
+                    names.push(new.into());
+                }
             }
             Undo::Remove(key, old) if has_type(node, "object") => {
                 insert_property(node, key, old(self.contract.clone()))?;
@@ -175,7 +197,7 @@ fn rename(node: &mut Keywords, from: &str, to: &str) {
 }
 
 /// Removes `name` from a keyword. Removes the keyword if it becomes empty, because schemars would omit it.
-fn remove_name(node: &mut Keywords, keyword: &str, name: &str) {
+pub(crate) fn remove_name(node: &mut Keywords, keyword: &str, name: &str) {
     let is_empty = match node.get_mut(keyword) {
         Some(Value::Object(fields)) => fields.remove(name).is_some() && fields.is_empty(),
         Some(Value::Array(names)) => {

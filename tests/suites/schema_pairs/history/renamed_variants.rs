@@ -112,3 +112,29 @@ history! {
             => { "list": ["Active", null, "Done"], "map": { "Open": "Active" } },
     }
 }
+
+history! {
+    merged_into_existing_and_new_variants,
+    v1 = 1 { enum Status { Open, Held, Done } } event { status: Option<Status> }
+    v2 = 2 { enum Status { Open, Done } }
+    #[changed(in = 2, renamed(status::Held => Open))]
+    event { status: Option<Status> }
+    v3 = 3 { enum Status { #[doc = "Any state."] Known, Lost } }
+    #[changed(in = 2, renamed(status::Held => Open))]
+    #[changed(in = 3, renamed(status::Open => Known, status::Done => Known))]
+    event { status: Option<Status> }
+    => reads { 1: { "status": "Held" } => { "status": "Known" }, 2: { "status": "Done" } => { "status": "Known" } }
+}
+
+history! {
+    variants_with_data_merged,
+    v1 = 1 { #[serde(tag = "type")] enum Pay { Card { id: u8 }, Debit { id: u8 } } enum Ship { Van(u8), Car(u8) } }
+    event { pay: Pay, ship: Ship }
+    v2 = 2 { #[serde(tag = "type")] enum Pay { Card { id: u8 } } enum Ship { Car(u8) } }
+    #[changed(in = 2, renamed(pay.type::Debit => Card, ship::Van => Car))]
+    event { pay: Pay, ship: Ship }
+    => reads {
+        1: { "pay": { "type": "Debit", "id": 1 }, "ship": { "Van": 2 } }
+            => { "pay": { "type": "Card", "id": 1 }, "ship": { "Car": 2 } }
+    }
+}
