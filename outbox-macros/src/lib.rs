@@ -93,7 +93,7 @@ use proc_macro::TokenStream;
 /// - `external`: an [`macro@upcaster`] function supplies the step. It converts structs if the attribute has field
 ///   changes or `from`. Otherwise the previous version has no struct, as with `json`.
 /// - `compatible`: declares that readers of the previous version can read this one, so they do not park it. The schema
-///   lock verifies the claim.
+///   lock verifies the claim. If the version adds a variant, they park only the events that contain it.
 ///
 /// # Nested changes
 ///

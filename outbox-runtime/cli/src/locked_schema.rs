@@ -29,13 +29,13 @@ pub(super) struct LockedSchema {
     /// `None` if the sensitive fields are unknown.
     #[serde(rename = "x-redact")]
     pub(super) redaction: Option<Vec<RedactionRule>>,
+    #[serde(default, rename = "x-dropped")]
+    is_dropped: bool,
     // Only the lock test uses these keywords. They are listed to keep them out of `keywords`.
     #[serde(default, rename = "x-samples")]
     _samples: IgnoredAny,
     #[serde(default, rename = "x-accepted-changes")]
     _accepted: IgnoredAny,
-    #[serde(default, rename = "x-open-enums")]
-    _open_enums: IgnoredAny,
     #[serde(default, rename = "x-unerasable")]
     _unerasable: IgnoredAny,
     #[serde(default, rename = "x-origin")]
@@ -177,6 +177,7 @@ pub(super) fn event_types(directory: &Path) -> Result<Vec<String>, String> {
     Ok(types)
 }
 
+/// Omits dropped versions, whose redaction rules are no longer updated.
 pub(super) fn read(directory: &Path, event_type: &str) -> Result<BTreeMap<u16, LockedSchema>, String> {
     let path = directory.join(format!("{event_type}.json"));
     // The type of a parked event comes from the broker, and must not select a file elsewhere.
@@ -185,7 +186,10 @@ pub(super) fn read(directory: &Path, event_type: &str) -> Result<BTreeMap<u16, L
     }
     let file = path.display();
     let text = fs::read_to_string(&path).map_err(|error| format!("failed to read lock file {file}: {error}"))?;
-    serde_json::from_str(&text).map_err(|error| format!("invalid lock file {file}: {error}"))
+    let mut versions: BTreeMap<u16, LockedSchema> =
+        serde_json::from_str(&text).map_err(|error| format!("invalid lock file {file}: {error}"))?;
+    versions.retain(|_, locked| !locked.is_dropped);
+    Ok(versions)
 }
 
 fn fits<T: TryFrom<i128>>(number: &Number) -> bool {

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
+/// The keyword that lists the optional fields which an object gained after its version was locked.
+pub(crate) const ADDED_FIELDS: &str = "x-added";
 const MAX_DISPLAY_CHARS: usize = 80;
 
 /// Returns one line per difference between two schemas, prefixed with `+` (added), `-` (removed) or `~` (changed).
@@ -39,7 +41,7 @@ fn compare(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
     let keywords: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     for keyword in keywords {
         match (&**keyword, before.get(keyword), after.get(keyword)) {
-            (_, old_value, new_value) if old_value == new_value => {}
+            (_, old_value, new_value) if old_value == new_value || keyword == ADDED_FIELDS => {}
             ("properties", old_value, new_value) => {
                 let empty = Map::new();
                 let fields = |schema: Option<&Value>| schema.and_then(Value::as_object).unwrap_or(&empty).clone();

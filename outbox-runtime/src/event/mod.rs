@@ -72,7 +72,7 @@ pub(crate) use redact::is_sensitive;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};
 pub use redact::{redacted, redacted_by_schema};
 #[cfg(feature = "schema-lock")]
-pub(crate) use revert::INVALID_CHANGE;
+pub(crate) use revert::{INVALID_CHANGE, remove_name};
 #[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
 pub(crate) use upcaster::ExternalStep;

@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use crate::event::join_path;
+use crate::event::{diff::ADDED_FIELDS, join_path};
 
 /// The compatibility of a schema version with its predecessor.
 #[derive(Clone, Copy, Debug)]
@@ -177,7 +177,9 @@ impl Comparison<'_> {
                 number(actual) <= number(Some(constraint)) && actual.is_some()
             }
             // Sets accept duplicates when deserializing. Properties and map entries are checked separately.
-            "uniqueItems" | "$defs" | "properties" | "additionalProperties" | "patternProperties" => true,
+            "uniqueItems" | "$defs" | "properties" | "additionalProperties" | "patternProperties" | ADDED_FIELDS => {
+                true
+            }
             "pattern" => actual == Some(constraint) || (is_decimal(constraint) && actual.is_some_and(is_decimal)),
             "required" => {
                 let missing = constraint.as_array().into_iter().flatten().find(|name| !contains_in(actual, name));
@@ -353,6 +355,7 @@ fn allows_null(schema: &Map<String, Value>) -> bool {
 
 /// Returns whether `pattern` is one that schemars uses for decimals. It differs between the two contracts.
 fn is_decimal(pattern: &Value) -> bool {
+    let pattern = pattern.as_str().unwrap_or_default().replace("[0-9]", r"\d");
     pattern == r"^-?\d+(\.\d+)?$" || pattern == r"^-?\d+(\.\d+)?([eE]\d+)?$"
 }
 

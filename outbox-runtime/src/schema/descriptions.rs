@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use serde_json::Value;
 
-use super::normalize::fingerprint;
+use super::{
+    normalize::{fingerprint, normalize},
+    pairing::find_variant,
+};
 
 /// Descriptions by the JSON Pointer of their subschema. The root has the empty pointer.
 pub(super) type Descriptions = BTreeMap<String, String>;
@@ -49,7 +52,10 @@ fn collect(declared: &Value, root: &Value, pointer: &str, found: &mut Descriptio
                         let _ = write!(list, "{separator}- `{name}`: {text}");
                     } else if let Some(Value::Array(sorted)) = locked.get(keyword) {
                         let expected = fingerprint(branch);
-                        if let Some(index) = sorted.iter().position(|other| fingerprint(other) == expected) {
+                        let identical = sorted.iter().position(|other| fingerprint(other) == expected);
+                        // A locked variant differs if it has gained an optional field.
+                        let by_name = || Some(find_variant(locked, &normalize(branch.clone().try_into().ok()?))?.0);
+                        if let Some(index) = identical.or_else(by_name) {
                             collect(branch, root, &format!("{pointer}/{keyword}/{index}"), found);
                         }
                     } else {

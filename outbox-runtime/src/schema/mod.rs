@@ -7,7 +7,7 @@
 //!
 //! [`assert_schemas_locked!`](crate::assert_schemas_locked) fails if:
 //!
-//! - a schema changed without a new version,
+//! - a schema changed without a new version, except by gaining an optional field,
 //! - the `#[changed]` attributes do not reproduce a locked schema,
 //! - a sample payload decodes or upcasts to another value than before,
 //! - an upcaster rejects a sample, or ignores a field that is not declared as removed,
@@ -31,15 +31,18 @@
 //! | Command | Effect |
 //! | --- | --- |
 //! | `cargo test` | Checks the lock files without modifying them |
-//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions and updates metadata, but never changes a locked schema or value |
-//! | `OUTBOX_LOCK_ACCEPT=order.placed cargo test` | Also accepts changed values, rejected samples, ignored fields, unerasable versions and removed redaction rules of these event types, separated by commas |
-//! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that revision are unchanged |
+//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions and optional fields, and updates metadata |
+//! | `OUTBOX_LOCK_REDO=origin/main cargo test` | Also replaces outdated drafts, which that git revision has not locked |
+//! | `OUTBOX_LOCK_ACCEPT=order.placed cargo test` | Also accepts changed values, respelled patterns, rejected samples, ignored fields, unerasable versions and removed redaction rules of these event types, separated by commas |
+//! | `OUTBOX_LOCK_ACCEPT=order.placed@2 cargo test` | Drops the versions up to 2, if the code no longer reads them |
+//! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that git revision are unchanged, except for added fields and accepted changes |
 
 mod candidates;
 mod compatibility;
 mod descriptions;
 mod lock;
 mod normalize;
+mod pairing;
 mod samples;
 mod suggest;
 mod value;
@@ -64,6 +67,12 @@ pub use crate::event::diff::diff;
 /// }
 /// ```
 ///
+/// In a workspace, `within` excludes the events of dependencies, which have their own locks:
+///
+/// ```no_run
+/// outbox_runtime::assert_schemas_locked!(within = "my_service");
+/// ```
+///
 /// # Panics
 /// Panics if the check fails. The message lists every problem and how to fix it.
 #[macro_export]
@@ -71,9 +80,12 @@ macro_rules! assert_schemas_locked {
     () => {
         $crate::assert_schemas_locked!("schemas")
     };
-    ($directory:expr $(,)?) => {{
+    (within = $module:expr $(,)?) => {
+        $crate::assert_schemas_locked!("schemas", within = $module)
+    };
+    ($directory:expr $(, within = $module:expr)? $(,)?) => {{
         let manifest_dir = ::std::path::Path::new(::core::env!("CARGO_MANIFEST_DIR"));
-        match $crate::schema::SchemaLock::from_env(manifest_dir.join($directory)).check() {
+        match $crate::schema::SchemaLock::from_env(manifest_dir.join($directory))$(.within($module))?.check() {
             // Write to stderr directly, because the test harness hides `eprintln!` output of passing tests.
             ::core::result::Result::Ok(notes) => {
                 use ::std::io::Write as _;

@@ -4,6 +4,8 @@ use percent_encoding::percent_decode_str;
 use schemars::{Schema, transform::transform_subschemas};
 use serde_json::{Map, Value};
 
+use crate::event::diff::ADDED_FIELDS;
+
 /// Keywords that do not affect serialized payloads.
 const ANNOTATIONS: [&str; 9] =
     ["$schema", "$comment", "title", "description", "default", "examples", "deprecated", "readOnly", "writeOnly"];
@@ -39,7 +41,7 @@ fn normalize_keywords(schema: &mut Schema) {
         merge_string_variants(combinator, keywords);
     }
     merge_null_branch(keywords);
-    for list in ["enum", "required", "type"] {
+    for list in ["enum", "required", "type", ADDED_FIELDS] {
         if let Some(Value::Array(items)) = keywords.get_mut(list) {
             items.sort_by_cached_key(ToString::to_string);
             items.dedup();

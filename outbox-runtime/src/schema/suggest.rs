@@ -9,6 +9,7 @@ use heck::ToSnakeCase as _;
 use serde_json::Value;
 
 use super::compatibility::{Strictness, check_readable, is_wider, narrow_to_type};
+use crate::event::diff::ADDED_FIELDS;
 
 /// The schemas of fields or variants, by their JSON names.
 type Members<'a> = BTreeMap<&'a str, &'a Value>;
@@ -88,7 +89,7 @@ fn nested_changes(path: &str, old: &Value, new: &Value) -> Option<Vec<Change>> {
 
 /// Compares two structs. `path` is empty for the event itself.
 fn field_changes(path: &str, old: &Value, new: &Value) -> Option<Vec<Change>> {
-    if !is_same_except(old, new, &["properties", "required", "$defs"]) {
+    if !is_same_except(old, new, &["properties", "required", "$defs", ADDED_FIELDS]) {
         return None;
     }
     let before = fields(old);

@@ -1,9 +1,10 @@
-//! Compares suggested `#[changed]` attributes with attributes that compile, and checks new variants of open enums.
+//! Compares suggested `#[changed]` attributes with attributes that compile, and checks new variants of enums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use outbox_runtime::{
     Envelope,
+    event::DecodeError,
     prelude::{BoxError, EventContext},
     schema::SchemaLock,
 };
@@ -69,11 +70,33 @@ macro_rules! incompatible {
     };
 }
 
+/// Tests that `compatible` is suggested and accepted, and that the old event treats the payload as a newer version.
+macro_rules! waits {
+    ($name:ident, before $before:tt after $after:tt writes $payload:tt) => {
+        mod $name {
+            use super::*;
+            revisions! { $before $after { compatible } }
+
+            #[test]
+            fn old_reader_waits_at_the_new_variant() {
+                let (directory, suggestion) = suggest(&before::v1::READER, &after::v1::READER);
+                assert_completes(&suggestion, "compatible", 0);
+                after::v2::READER.lock(&directory).unwrap_or_else(|error| panic!("{error}"));
+                let mut raw = Envelope::new("pair.changed", 2, json!($payload));
+                raw.context.headers.insert("compatibleversion".to_owned(), "1".to_owned());
+                assert_eq!(raw.compatible_version(), 1);
+                (after::v2::READER.read)(&raw).unwrap();
+                assert!(matches!((before::v1::READER.read)(&raw), Err(DecodeError::NewerVersion { .. })));
+            }
+        }
+    };
+}
+
 /// Locks `before` and returns the attribute that the lock suggests for `after`.
 fn suggest(before: &Reader, after: &Reader) -> (TempDir, String) {
     let directory = tempfile::tempdir().unwrap();
     before.lock(&directory).unwrap_or_else(|error| panic!("{error}"));
-    let error = after.lock(&directory).unwrap_err();
+    let error = SchemaLock::new(directory.path()).check_events([after.descriptor()]).unwrap_err();
     let [problem] = &error.problems[..] else { panic!("{error}") };
     let suggestion = problem.lines().map(str::trim).find(|line| line.starts_with("#[changed("));
     (directory, suggestion.unwrap_or_else(|| panic!("{error}")).to_owned())
@@ -120,7 +143,7 @@ case! {
     optional_field_added,
     before { event { qty: u8 } }
     after { event { qty: u8, note: Option<String> } }
-    changed { added(note = None), compatible } placeholders 0
+    changed { added(note = None) } placeholders 0
     reads { "qty": 3 } as { "qty": 3, "note": null }
 }
 
@@ -128,7 +151,7 @@ case! {
     nested_optional_field_added,
     before { struct Line { qty: u8 } event { lines: Vec<Line> } }
     after { struct Line { qty: u8, note: Option<String> } event { lines: Vec<Line> } }
-    changed { added(lines.note = None), compatible } placeholders 0
+    changed { added(lines.note = None) } placeholders 0
     reads { "lines": [{ "qty": 3 }] } as { "lines": [{ "qty": 3, "note": null }] }
 }
 
@@ -267,7 +290,7 @@ case! {
         struct Line { qty: u8, #[serde(rename = "x-y")] note: Option<u8> }
         event { lines: Option<BTreeMap<String, Line>> }
     }
-    changed { added(lines.*."x-y" = None), compatible } placeholders 0
+    changed { added(lines.*."x-y" = None) } placeholders 0
     reads { "lines": { "a": { "qty": 3 } } } as { "lines": { "a": { "qty": 3, "x-y": null } } }
 }
 
@@ -315,7 +338,7 @@ case! {
     closed_enum_extended,
     before { enum Status { Open, Done } event { status: Status } }
     after { enum Status { Open, Done, Lost } event { status: Status } }
-    changed { retyped(status: Status) } placeholders 1
+    changed { compatible } placeholders 0
     reads { "status": "Open" } as { "status": "Open" }
 }
 
@@ -335,7 +358,7 @@ case! {
     reads { "pay": { "type": "Cash" } } as { "pay": { "type": "Cash" } }
 }
 
-incompatible! {
+waits! {
     fallback_added_with_variant,
     before { enum Status { Open, Unknown } event { status: Status } }
     after { enum Status { Open, Lost, #[serde(other)] Unknown } event { status: Status } }
@@ -356,14 +379,14 @@ incompatible! {
     writes { "pay": "Card" }
 }
 
-incompatible! {
+waits! {
     open_externally_tagged_enum_gains_data_variant,
     before { enum Pay { Cash, #[serde(other)] Unknown } event { pay: Pay } }
     after { enum Pay { Cash, Card(u8), #[serde(other)] Unknown } event { pay: Pay } }
     writes { "pay": { "Card": 3 } }
 }
 
-incompatible! {
+waits! {
     open_adjacently_tagged_enum_gains_data_variant,
     before { #[serde(tag = "t", content = "c")] enum Pay { Cash, #[serde(other)] Unknown } event { pay: Pay } }
     after {
@@ -372,4 +395,18 @@ incompatible! {
         event { pay: Pay }
     }
     writes { "pay": { "t": "Card", "c": 3 } }
+}
+
+waits! {
+    optional_enum_gains_first_data_variant,
+    before { enum Pay { Cash, Free } event { pay: Option<Pay> } }
+    after { enum Pay { Cash, Free, Card(u8) } event { pay: Option<Pay> } }
+    writes { "pay": { "Card": 3 } }
+}
+
+waits! {
+    flattened_enum_extended,
+    before { #[serde(tag = "type")] enum Pay { Cash, Free } event { qty: u8, #[serde(flatten)] pay: Pay } }
+    after { #[serde(tag = "type")] enum Pay { Cash, Free, Card } event { qty: u8, #[serde(flatten)] pay: Pay } }
+    writes { "qty": 1, "type": "Card" }
 }

@@ -5,14 +5,18 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     path::Path,
 };
 
-use super::error::file_problem;
+use super::{
+    error::{conflict_problem, file_problem},
+    file::read_text,
+    git::{conflict_sides, has_conflict},
+};
 use crate::event::{AggregateDescriptor, is_shared_sequence};
 
-const FILE_NAME: &str = "aggregates.txt";
+pub(super) const FILE_NAME: &str = "aggregates.txt";
 
 pub(super) fn check_aggregate_names(
     aggregates: &[&'static AggregateDescriptor],
@@ -21,10 +25,10 @@ pub(super) fn check_aggregate_names(
     problems: &mut Vec<String>,
 ) {
     let path = directory.join(FILE_NAME);
-    let text = match fs::read_to_string(&path) {
+    let text = match read_text(&path).map(Option::unwrap_or_default) {
+        Ok(text) if has_conflict(&text) => return problems.push(conflict_problem(&path)),
         Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        Err(error) => return problems.push(file_problem(&path, error)),
+        Err(problem) => return problems.push(problem),
     };
     let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     check_shared_names(aggregates.iter().copied(), &lines, &path, problems);
@@ -57,6 +61,31 @@ pub(super) fn check_aggregate_names(
     if let Err(error) = fs::create_dir_all(directory).and_then(|()| fs::write(&path, lines)) {
         problems.push(file_problem(&path, error));
     }
+}
+
+/// Resolves merge conflicts, and removes the unused names that the text `permanent` lacks. Returns a note for each.
+pub(super) fn redo_aggregate_names(
+    aggregates: &[&'static AggregateDescriptor],
+    directory: &Path,
+    permanent: &str,
+) -> Result<Vec<String>, String> {
+    let path = directory.join(FILE_NAME);
+    let Some(text) = read_text(&path)? else { return Ok(Vec::new()) };
+    let sides = conflict_sides(directory, FILE_NAME, &text);
+    let declared: Vec<String> = aggregates.iter().copied().flat_map(locked_names).collect();
+    let names = sides.iter().flat_map(|side| side.lines()).map(str::trim).filter(|name| !name.is_empty());
+    let mut notes = Vec::new();
+    let mut lines = String::new();
+    for name in names.collect::<BTreeSet<_>>() {
+        let count = |text: &str| text.lines().filter(|line| line.trim() == name).count();
+        if count(permanent) > 0 || declared.iter().any(|used| used == name) {
+            lines.push_str(&format!("{name}\n").repeat(sides.iter().map(|side| count(side)).max().unwrap_or(1)));
+        } else {
+            notes.push(format!("discarded the aggregate name `{name}`"));
+        }
+    }
+    fs::write(&path, lines).map_err(|error| file_problem(&path, error))?;
+    Ok(notes)
 }
 
 /// Returns the aggregate's lines in the file. Members of a shared sequence have a line for each of their names, so that

@@ -25,6 +25,15 @@ pub(super) fn file_problem(path: &Path, error: impl Display) -> String {
     format!("failed to load or save {}: {error}", path.display())
 }
 
+pub(super) fn conflict_problem(path: &Path) -> String {
+    format!(
+        "{} has merge conflicts\n\
+         help: resolve the conflicts in the code, and give your change the next free version; then run \
+         `OUTBOX_LOCK_REDO=origin/main cargo test`, naming the branch that you deploy",
+        path.display()
+    )
+}
+
 /// Names a field in a message. An empty path stands for the whole payload.
 pub(super) fn location(field_path: &str) -> String {
     if field_path.is_empty() { String::new() } else { format!(" at `{field_path}`") }

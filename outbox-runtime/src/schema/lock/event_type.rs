@@ -1,34 +1,48 @@
 //! Checks one event type against its lock files.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
 use super::{
-    declared::{DeclaredVersion, declared_versions, type_names},
+    additions::{Addition, current_schema, without_inherited},
+    declared::DeclaredVersion,
+    dropped::{check_reuse, drop_help, drop_versions},
     error::location,
     file::{LockEntry, LockFile},
     metadata::{leaked_fields, redaction_problem, refresh_metadata},
-    open_enums::{find_open, widen},
-    values::ValueChecker,
+    patterns::respell,
+    values::{ValueChecker, keeps_values},
+    variants::{without_new_variants, without_safe_variants},
 };
 use crate::{
     event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, chain, diff::diff},
     schema::{
         compatibility::{Compatibility, Strictness, check_readable},
+        pairing::Place,
         suggest::suggest_changed_attribute,
     },
 };
 
-/// The `SchemaLock` settings that apply to each event type.
-pub(super) struct LockOptions<'a> {
-    pub(super) directory: &'a Path,
+/// The `SchemaLock` settings for one event type.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LockOptions {
     pub(super) add_missing: bool,
     pub(super) is_accepted: bool,
+    /// The highest version that may be dropped, or 0.
+    pub(super) last_expired: u16,
     pub(super) allow_missing_upcasters: bool,
+}
+
+/// The result of checking one event type.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// Contradictions between the code and the files, which must then not be written.
+    pub(super) conflicts: Vec<String>,
+    /// Problems that are resolved by adding to the files.
+    pub(super) omissions: Vec<String>,
+    /// Descriptions of the updates to the files.
+    pub(super) notes: Vec<String>,
 }
 
 /// The versions that a check adds, each with its compatibility if it has a predecessor.
@@ -37,113 +51,96 @@ type AddedVersions = BTreeMap<u16, Option<Compatibility>>;
 /// Checks the lock file for one current or former name of an event type.
 struct FileChecker<'a> {
     event_type: &'a str,
+    descriptors: &'a [&'static EventDescriptor],
     declared: &'a BTreeMap<u16, DeclaredVersion>,
     latest: &'static EventDescriptor,
-    options: &'a LockOptions<'a>,
+    options: LockOptions,
+    /// The files of all names.
+    all_files: &'a [LockFile],
 }
 
-/// Checks the lock files for all names of an event type. Only the file for the current name gains versions.
+/// Checks the lock files for all names of an event type, and brings them up to date in memory. Only the file for the
+/// current name gains versions.
 ///
-/// The files are brought up to date in memory, and written only if none has a problem. `descriptors` must be sorted by
-/// version.
+/// `descriptors` must be sorted by version, and is empty if the type is no longer declared.
 pub(super) fn check_event_type(
-    options: &LockOptions<'_>,
-    event_type: &str,
+    options: LockOptions,
     descriptors: &[&'static EventDescriptor],
-    notes: &mut Vec<String>,
-    problems: &mut Vec<String>,
-) {
-    let declared = &declared_versions(descriptors);
-    let Some(latest) = descriptors.last() else { return };
-    // Older versions revert the same change, so only the newest one is reported.
-    for DeclaredVersion { event, source_schema, .. } in declared.values().rev() {
-        if let Some(Value::String(message)) = source_schema.get(INVALID_CHANGE) {
-            return problems.push(format!(
-                "invalid changelog of `{}`: {message}\n\
-                 help: use JSON names after the first field, `.*` for the values of a map, `pay.type::A` for a tagged \
-                 variant and `pay[type = A].x` for its field\n\
-                 help: if no path describes the change, keep the old type under another name and use \
-                 `retyped(field: OldType, with = path)`",
-                event.rust_path
-            ));
-        }
+    declared: &BTreeMap<u16, DeclaredVersion>,
+    files: &mut [LockFile],
+) -> Findings {
+    let mut findings = Findings::default();
+    findings.conflicts.extend(check_changelog(declared));
+    for file in &mut *files {
+        findings.notes.extend(drop_versions(file, options.last_expired, descriptors));
+        findings.conflicts.extend(if descriptors.is_empty() {
+            check_deleted(file)
+        } else {
+            check_reuse(file, descriptors)
+        });
     }
-    let problem_count = problems.len();
-    let current = LockFile::read(options.directory, event_type);
-    let last_locked = current.ok().and_then(|file| file.versions.into_keys().last()).unwrap_or(0);
-    let mut changed = Vec::new();
-    let mut added = AddedVersions::new();
-    let mut remarks = Vec::new();
-    for name in descriptors.iter().flat_map(|event| type_names(event)).collect::<BTreeSet<_>>() {
-        let mut file = match LockFile::read(options.directory, name) {
-            Ok(file) => file,
-            Err(problem) => return problems.push(problem),
-        };
-        let stored = file.versions.clone();
-        let count = problems.len();
-        let checker = FileChecker { event_type: name, declared, latest, options };
-        // Add examples before checking, because they may be the ones that a version lacks.
-        if name == event_type && options.add_missing {
-            add_examples(&mut file, declared);
-        }
-        checker.check_file(&file, problems);
-        if name == event_type {
-            problems.extend(checker.check_compatible_version(&file));
-            added = checker.add_versions(&mut file);
-        }
-        if problems.len() == count {
-            let is_accepted = options.is_accepted;
-            let notes = &mut remarks;
-            ValueChecker { event_type: name, declared, is_accepted, last_locked, problems, notes }.check(&mut file);
-            let leak = checker.check_new_version(descriptors, &file, last_locked).filter(|_| !is_accepted);
-            problems.extend(refresh_metadata(name, descriptors, is_accepted, &mut file).into_iter().chain(leak));
-        }
-        for (&version, entry) in &mut file.versions {
-            if !stored.contains_key(&version) && entry.payloads().is_empty() {
-                entry.generated = entry.samples.first().map(|sample| sample.payload.clone());
-            }
-            let gains_samples = |stored: &LockEntry| stored.samples.is_empty() && !entry.samples.is_empty();
-            if !options.add_missing && stored.get(&version).is_none_or(gains_samples) {
-                let change = added.get(&version).copied().flatten().map(|change| format!(" (the change is {change})"));
-                let path = file.path.display();
-                let change = change.unwrap_or_default();
-                problems.push(format!(
-                    "`{name}` version {version} is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit \
-                     {path}{change}"
-                ));
-            }
-        }
-        if file.versions != stored {
-            changed.push((checker, file));
-        }
+    let Some(latest) = descriptors.last().filter(|_| findings.conflicts.is_empty()) else { return findings };
+    let stored = files.to_vec();
+    let checker =
+        FileChecker { event_type: latest.event_type, descriptors, declared, latest, options, all_files: &stored };
+    // An addition affects the older structs, whose versions may be in the file of another name.
+    let mut added_fields = Vec::new();
+    for (file, LockFile { event_type, .. }) in files.iter_mut().zip(&stored) {
+        let checker = FileChecker { event_type, ..checker };
+        checker.accept_patterns(file, &mut findings.notes);
+        added_fields.extend(checker.widen(file, &mut findings));
     }
-    if problems.len() > problem_count {
-        return;
+    let widened = files.to_vec();
+    for (file, LockFile { event_type, .. }) in files.iter_mut().zip(&stored) {
+        FileChecker { event_type, all_files: &widened, ..checker }.update(file, &added_fields, &mut findings);
     }
-    if !options.add_missing {
-        return notes.extend(changed.iter().map(|(checker, _)| {
-            format!("the lock file of `{}` is outdated; run `OUTBOX_LOCK=add cargo test`", checker.event_type)
-        }));
-    }
-    for (checker, file) in changed {
-        match file.write() {
-            // The examples of the new entries have not been checked yet.
-            Ok(()) => checker.check_payloads(&file, problems),
-            Err(problem) => problems.push(problem),
-        }
-    }
-    note_added_versions(event_type, &added, notes);
-    notes.extend(remarks);
+    findings
 }
 
-fn note_added_versions(event_type: &str, added: &AddedVersions, notes: &mut Vec<String>) {
-    for (version, change) in added {
-        let change = change.map(|change| format!(", {change}")).unwrap_or_default();
-        notes.push(format!("`{event_type}` version {version} added{change}"));
+fn check_changelog(declared: &BTreeMap<u16, DeclaredVersion>) -> Option<String> {
+    // Older versions revert the same change, so only the newest one is reported.
+    declared.values().rev().find_map(|DeclaredVersion { event, source_schema, .. }| {
+        let message = source_schema.get(INVALID_CHANGE)?.as_str()?;
+        Some(format!(
+            "invalid changelog of `{}`: {message}\n\
+             help: use JSON names after the first field, `.*` for the values of a map, `pay.type::A` for a tagged \
+             variant and `pay[type = A].x` for its field\n\
+             help: if no path describes the change, keep the old type under another name and use \
+             `retyped(field: OldType, with = path)`",
+            event.rust_path
+        ))
+    })
+}
+
+fn check_deleted(LockFile { event_type, versions, .. }: &LockFile) -> Option<String> {
+    let help = drop_help(event_type, *versions.keys().next_back()?);
+    Some(format!(
+        "`{event_type}` is locked and may have stored events, but is no longer declared; mark the struct `retired` \
+         instead of deleting it, or add `formerly = \"{event_type}\"` if the type was renamed\n{help}"
+    ))
+}
+
+fn note_added_versions(latest: &EventDescriptor, added: &AddedVersions, notes: &mut Vec<String>) {
+    let event_type = latest.event_type;
+    let is_compatible = |version: u16| version > latest.compatible_version;
+    for (&version, change) in added {
+        let change = change.map(|change| format!(", {}", describe(change, is_compatible(version))));
+        notes.push(format!("`{event_type}` version {version} added{}", change.unwrap_or_default()));
     }
-    if let Some(breaks_consumers) = added.values().flatten().map(|change| change.breaks_consumers).max() {
+    if added.iter().any(|(&version, change)| change.is_some() && !is_compatible(version)) {
+        let breaks_consumers = added.values().flatten().any(|change| change.breaks_consumers);
         let others = if breaks_consumers { ", including those in other languages" } else { "" };
         notes.push(format!("deploy the consumers of `{event_type}` first{others}"));
+    }
+}
+
+fn describe(change: Compatibility, is_compatible: bool) -> String {
+    if is_compatible && change.breaks_consumers {
+        "compatible: older consumers wait only at a new variant, unless they have a fallback; those in other languages \
+         may reject it"
+            .to_owned()
+    } else {
+        change.to_string()
     }
 }
 
@@ -160,6 +157,157 @@ fn add_examples(file: &mut LockFile, declared: &BTreeMap<u16, DeclaredVersion>) 
 }
 
 impl FileChecker<'_> {
+    /// Checks `file`, and adds the versions, samples and metadata that it lacks.
+    fn update(&self, file: &mut LockFile, added_fields: &[Place], findings: &mut Findings) {
+        let Self { event_type, descriptors, declared, latest, options, all_files } = *self;
+        let Findings { conflicts: problems, omissions, notes } = findings;
+        let current = all_files.iter().find(|file| file.event_type == latest.event_type);
+        let last_locked = current.and_then(|file| file.versions.keys().next_back().copied()).unwrap_or(0);
+        let stored = file.versions.clone();
+        let count = problems.len();
+        let mut added = AddedVersions::new();
+        // Add examples before checking, because they may be the ones that a version lacks.
+        if event_type == latest.event_type && options.add_missing {
+            add_examples(file, declared);
+        }
+        self.check_file(file, problems);
+        if event_type == latest.event_type {
+            problems.extend(self.check_compatible_version(file));
+            added = self.add_versions(file);
+            note_added_versions(latest, &added, notes);
+        }
+        if problems.len() == count {
+            let is_accepted = options.is_accepted;
+            ValueChecker { event_type, declared, is_accepted, last_locked, added_fields, problems, notes }.check(file);
+            let leak = self.check_new_version(file, last_locked).filter(|_| !is_accepted);
+            problems.extend(refresh_metadata(event_type, descriptors, is_accepted, file).into_iter().chain(leak));
+        }
+        for (&version, entry) in &mut file.versions {
+            if !stored.contains_key(&version) && entry.payloads().is_empty() {
+                entry.generated = entry.samples.first().map(|sample| sample.payload.clone());
+            }
+            let gains_samples = |stored: &LockEntry| stored.samples.is_empty() && !entry.samples.is_empty();
+            if !options.add_missing && stored.get(&version).is_none_or(gains_samples) {
+                let is_compatible = version > latest.compatible_version;
+                let change = added.get(&version).copied().flatten();
+                let change = change.map(|change| format!(" (the change is {})", describe(change, is_compatible)));
+                let path = file.path.display();
+                let change = change.unwrap_or_default();
+                omissions.push(format!(
+                    "`{event_type}` version {version} is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit \
+                     {path}{change}"
+                ));
+            }
+        }
+        // The examples of the new entries have not been checked yet.
+        if options.add_missing && problems.is_empty() && !added.is_empty() {
+            self.check_payloads(file, omissions);
+        }
+    }
+
+    /// Returns the entries of some versions, under any name.
+    fn entries(&self, is_selected: impl Fn(u16) -> bool) -> Vec<&LockEntry> {
+        let all = self.all_files.iter().flat_map(|file| &file.versions);
+        all.filter(|(version, _)| is_selected(**version)).map(|(_, entry)| entry).collect()
+    }
+
+    /// Returns the new fields of the latest version, if they are its only change.
+    fn find_addition(&self, locked: &LockEntry) -> Option<Addition> {
+        let (&latest, declared) = self.declared.last_key_value()?;
+        let mut addition = Addition::find(locked, declared, latest, &self.entries(|version| version < latest))?;
+        let was_sensitive = locked.redaction.as_ref().is_some_and(|rules| !rules.is_empty());
+        if was_sensitive || self.descriptors.iter().any(|event| !event.redactions.is_empty()) {
+            addition.obstacle =
+                Some("the event has a `redact` list, and an older release's erasure clears keys that it does not know");
+        }
+        Some(addition)
+    }
+
+    /// Adds new optional fields to the latest version, and returns them.
+    fn widen(&self, file: &mut LockFile, findings: &mut Findings) -> Vec<Place> {
+        let (event_type, version) = (self.event_type, self.latest.latest_version);
+        let Some(locked) = file.versions.get_mut(&version) else { return Vec::new() };
+        let Some(Addition { schema, fields, obstacle: None }) = self.find_addition(locked) else { return Vec::new() };
+        let differences = diff(&locked.schema, &schema).join("\n  ");
+        findings.notes.push(format!(
+            "`{event_type}` version {version} gained optional fields, which older releases ignore\n  {differences}"
+        ));
+        if !self.options.add_missing {
+            let next = version.saturating_add(1);
+            findings.omissions.push(format!(
+                "`{event_type}` version {version} has optional fields that are not locked yet\n  {differences}\n\
+                 help: run `OUTBOX_LOCK=add cargo test` and commit {}\n\
+                 note: older releases ignore an added field; if it changes the meaning of another, as a currency \
+                 does, set `version = {next}` instead and add\n  {}",
+                file.path.display(),
+                suggest_changed_attribute(next, &locked.schema, &schema, false)
+            ));
+        }
+        locked.schema = schema;
+        fields
+    }
+
+    /// Returns `locked` with the current patterns and a list of them, if that makes it match and changes no value.
+    fn find_respelling(&self, version: u16, locked: &LockEntry) -> Option<(LockEntry, String)> {
+        let declared = self.declared.get(&version)?;
+        let (schema, patterns) = respell(&locked.schema, &declared.writer_schema);
+        let respelled = LockEntry { schema, accepted: locked.accepted.saturating_add(1), ..locked.clone() };
+        let matches = |entry: &LockEntry| {
+            let is_widened = || self.find_addition(entry).is_some_and(|addition| addition.obstacle.is_none());
+            self.check_schema(version, entry, declared).is_ok()
+                || (version == self.latest.latest_version && is_widened())
+        };
+        (!patterns.is_empty() && !matches(locked) && matches(&respelled) && keeps_values(locked, declared, version))
+            .then(|| (respelled, patterns.join(", ")))
+    }
+
+    fn accept_patterns(&self, file: &mut LockFile, notes: &mut Vec<String>) {
+        for (&version, locked) in file.versions.iter_mut().filter(|_| self.options.is_accepted) {
+            if let Some((respelled, patterns)) = self.find_respelling(version, locked) {
+                *locked = respelled;
+                notes.push(format!("`{}` version {version} has new patterns: {patterns}", self.event_type));
+            }
+        }
+    }
+
+    /// Checks that the latest version is unchanged, or that an older one is readable. The error is a field's path.
+    fn check_schema(&self, version: u16, locked: &LockEntry, declared: &DeclaredVersion) -> Result<(), String> {
+        let current = current_schema(locked, declared, version);
+        if version == self.latest.latest_version {
+            return if current == locked.schema { Ok(()) } else { Err(String::new()) };
+        }
+        if without_new_variants(&locked.schema, &current, &|place| !place.is_untagged) == locked.schema {
+            return Ok(());
+        }
+        let reader = without_inherited(&locked.schema, &declared.reader_schema, &self.entries(|later| later > version));
+        check_readable(&reader, &locked.schema, Strictness::Lossless)
+    }
+
+    /// Describes a change to the latest version, and suggests a new one.
+    fn unversioned_change(&self, version: u16, locked: &LockEntry, declared: &DeclaredVersion) -> String {
+        let (event_type, rust_path) = (self.event_type, declared.event.rust_path);
+        let current = current_schema(locked, declared, version);
+        let differences = diff(&locked.schema, &current).join("\n  ");
+        let known = without_safe_variants(&locked.schema, &current, declared, version, &locked.examples);
+        let is_compatible = check_readable(&locked.schema, &known, Strictness::Additive).is_ok();
+        let next = version.saturating_add(1);
+        let described = if is_compatible { &known } else { &current };
+        let suggestion = suggest_changed_attribute(next, &locked.schema, described, is_compatible);
+        let change = Compatibility::between(&locked.schema, &declared.writer_schema, &declared.reader_schema);
+        let obstacle = self.find_addition(locked).and_then(|addition| addition.obstacle);
+        format!(
+            "`{event_type}` changed without a new version: `{rust_path}` no longer matches locked version \
+             {version}\n  {differences}\n\
+             help: assuming that Rust names and types match the JSON, set `version = {next}` and add\n  \
+             {suggestion}\n\
+             note: this change is {}{}",
+            describe(change, is_compatible),
+            obstacle
+                .map(|reason| format!("\nnote: the new field needs a version because {reason}"))
+                .unwrap_or_default()
+        )
+    }
+
     /// Checks the locked schemas against the code and, if they match, checks their payloads.
     fn check_file(&self, file: &LockFile, problems: &mut Vec<String>) {
         let event_type = self.event_type;
@@ -176,44 +324,35 @@ impl FileChecker<'_> {
         // reported for each of them.
         for (&version, locked) in file.versions.iter().rev() {
             let Some(declared) = self.declared.get(&version) else { continue };
-            let DeclaredVersion { event, writer_schema, reader_schema, .. } = declared;
-            if locked.schema == *writer_schema {
-                continue;
-            }
-            let differences = diff(&locked.schema, writer_schema).join("\n  ");
-            let rust_path = event.rust_path;
+            let Err(field_path) = self.check_schema(version, locked, declared) else { continue };
+            let pattern_help = self.find_respelling(version, locked).map_or_else(String::new, |(_, patterns)| {
+                format!(
+                    "\nhelp: if only the spelling of a pattern changed ({patterns}), run \
+                     `OUTBOX_LOCK_ACCEPT={event_type} cargo test` instead"
+                )
+            });
             if version == latest {
-                let widened = widen(&locked.schema, &locked.open, writer_schema, &find_open(declared));
-                let is_compatible = check_readable(&widened, writer_schema, Strictness::Additive).is_ok();
-                let next = version.saturating_add(1);
-                let suggestion = suggest_changed_attribute(next, &locked.schema, writer_schema, is_compatible);
-                let compatibility = Compatibility::between(&locked.schema, writer_schema, reader_schema);
-                return problems.push(format!(
-                    "`{event_type}` changed without a new version: `{rust_path}` no longer matches locked version \
-                     {version}\n  {differences}\n\
-                     help: assuming that Rust names and types match the JSON, set `version = {next}` and add\n  \
-                     {suggestion}\n\
-                     note: this change is {compatibility}"
-                ));
+                return problems.push(self.unversioned_change(version, locked, declared) + &pattern_help);
             }
-            if let Err(field_path) = check_readable(reader_schema, &locked.schema, Strictness::Lossless) {
-                let provenance = if locked.from_changelog {
-                    "was reconstructed from an earlier changelog and may be wrong; if stored payloads match the \
-                     current changelog, remove this version from the lock file, lock it again and restore its \
-                     `\"examples\"`"
-                } else {
-                    "is authoritative, because it was recorded while this version was the latest"
-                };
-                problems.push(format!(
-                    "the changelog of `{event_type}` does not match locked version {version}: stored payloads would \
-                     not decode correctly{}\n  {differences}\n\
-                     help: fix the `#[changed(…)]` attributes of `{rust_path}`; if a nested type changed, declare the \
-                     change with a path for each field that uses the type, as in `renamed(lines.qty => quantity)`, or \
-                     keep the old type under another name and use `retyped(field: OldType, with = path)`\n\
-                     note: the locked schema {provenance}",
-                    location(&field_path)
-                ));
-            }
+            let differences = diff(&locked.schema, &current_schema(locked, declared, version)).join("\n  ");
+            let rust_path = declared.event.rust_path;
+            let provenance = if locked.from_changelog {
+                "was reconstructed from an earlier changelog and may be wrong; if stored payloads match the current \
+                 changelog, remove this version from the lock file, lock it again and restore its `\"examples\"`"
+            } else {
+                "is authoritative, because it was recorded while this version was the latest"
+            };
+            problems.push(format!(
+                "the changelog of `{event_type}` does not match locked version {version}: stored payloads would not \
+                 decode correctly{}\n  {differences}\n\
+                 help: fix the `#[changed(…)]` attributes of `{rust_path}`; if a nested type changed, declare the \
+                 change with a path for each field that uses the type, as in `renamed(lines.qty => quantity)`, or keep \
+                 the old type under another name and use `retyped(field: OldType, with = path)`\n\
+                 help: a new version lists its new fields in `added(…)`; a field that was added without a version \
+                 needs its own serde default, even in `removed(…)`\n\
+                 note: the locked schema {provenance}{pattern_help}",
+                location(&field_path)
+            ));
         }
         if problems.len() == problem_count {
             self.check_payloads(file, problems);
@@ -229,18 +368,16 @@ impl FileChecker<'_> {
         // A reconstructed version shares the current nested types and attributes. Deployed readers do not.
         let deployed =
             |version: u16| file.versions.get(&version).map(|locked| &locked.schema).or_else(|| declared(version));
-        let open = |version: u16, schema: &Value| {
-            let locked = file.versions.get(&version).filter(|locked| locked.schema == *schema);
-            locked.map_or_else(|| self.probe_enums(version), |locked| locked.open.clone())
-        };
         let readers = (self.latest.compatible_version..latest).rev();
         let steps = readers.clone().skip(1).map(|reader| (reader, reader + 1));
         readers.map(|reader| (reader, latest)).chain(steps).find_map(|(reader, version)| {
             let writer = if version == latest { declared(version)? } else { deployed(version)? };
             let (field_path, differences) = match deployed(reader) {
                 Some(schema) => {
-                    let widened = widen(schema, &open(reader, schema), writer, &open(version, writer));
-                    (check_readable(&widened, writer, Strictness::Additive).err()?, diff(schema, writer))
+                    // The deployed reader cannot be probed, so the latest struct stands in for it.
+                    let examples: Vec<_> = file.versions.values().flat_map(|entry| entry.examples.clone()).collect();
+                    let known = without_safe_variants(schema, writer, self.declared.get(&latest)?, latest, &examples);
+                    (check_readable(schema, &known, Strictness::Additive).err()?, diff(schema, writer))
                 }
                 None => (String::new(), vec![format!("version {reader} has neither a struct nor a locked schema")]),
             };
@@ -256,22 +393,12 @@ impl FileChecker<'_> {
         })
     }
 
-    /// Returns the open enums of `version` if it is the latest. The code does not show those of older versions.
-    fn probe_enums(&self, version: u16) -> Vec<String> {
-        self.declared.get(&version).filter(|_| version == self.latest.latest_version).map(find_open).unwrap_or_default()
-    }
-
     /// Checks that a version after `last_locked` redacts the data that its predecessors do, under whichever name.
-    fn check_new_version(
-        &self,
-        descriptors: &[&'static EventDescriptor],
-        file: &LockFile,
-        last_locked: u16,
-    ) -> Option<String> {
+    fn check_new_version(&self, file: &LockFile, last_locked: u16) -> Option<String> {
         let (&version, latest) = self.declared.last_key_value()?;
         let earlier = file.versions.iter().filter(|(number, _)| (last_locked..version).contains(number));
         let fields: BTreeSet<_> =
-            earlier.flat_map(|(&number, entry)| leaked_fields(descriptors, latest, number, entry)).collect();
+            earlier.flat_map(|(&number, entry)| leaked_fields(self.descriptors, latest, number, entry)).collect();
         (!fields.is_empty()).then(|| redaction_problem(self.event_type, version, &Vec::from_iter(fields)))
     }
 
@@ -304,7 +431,8 @@ impl FileChecker<'_> {
                 return problems.push(format!(
                     "`{event_type}` version {version} is locked and may have stored events, but `since = {oldest}` \
                      excludes it\n\
-                     help: lower `since` to {version}, and describe each later version with `#[changed(…)]`"
+                     help: lower `since` to {version}, and describe each later version with `#[changed(…)]`\n{}",
+                    drop_help(event_type, oldest.saturating_sub(1))
                 ));
             }
             problems.push(format!(
@@ -334,7 +462,6 @@ impl FileChecker<'_> {
                 schema: writer_schema.clone(),
                 examples: examples.clone(),
                 from_changelog: number < self.latest.latest_version,
-                open: self.probe_enums(number),
                 ..LockEntry::default()
             };
             file.versions.insert(number, entry);

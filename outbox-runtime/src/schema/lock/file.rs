@@ -10,7 +10,10 @@ use std::{
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use super::error::file_problem;
+use super::{
+    error::{conflict_problem, file_problem},
+    git::has_conflict,
+};
 use crate::{
     event::{EventDescriptor, emitted_structs},
     schema::{
@@ -46,12 +49,12 @@ pub(super) struct LockEntry {
     /// `to_text` writes these last, in a more compact layout.
     #[serde(rename = "x-samples", skip_serializing)]
     pub(super) samples: Vec<Sample>,
-    /// Counts the accepted changes to values and redaction rules, which tells them apart from a regenerated file.
+    /// Counts the accepted changes to values, patterns and redaction rules, which a regenerated file lacks.
     #[serde(rename = "x-accepted-changes", skip_serializing_if = "is_default")]
     pub(super) accepted: u32,
-    /// The JSON Pointers of the enums that accepted unknown variants when this version was the latest.
-    #[serde(rename = "x-open-enums", skip_serializing_if = "is_default")]
-    pub(super) open: Vec<String>,
+    /// Whether the user has accepted that this version can no longer be read.
+    #[serde(rename = "x-dropped", skip_serializing_if = "is_default")]
+    pub(super) is_dropped: bool,
     /// Whether the user has accepted that this version cannot be erased.
     #[serde(rename = "x-unerasable", skip_serializing_if = "is_default")]
     pub(super) is_unerasable: bool,
@@ -147,6 +150,12 @@ impl LockEntry {
         if self.examples.is_empty() { self.generated.as_slice() } else { &self.examples }
     }
 
+    /// Returns whether the version had a `redact` list when the file was written.
+    pub(super) fn is_sensitive(&self) -> bool {
+        // A version without a struct hides everything, even if it has no sensitive field.
+        self.redaction.iter().flatten().any(|rule| *rule != RedactionRule::AllExcept(Vec::new()))
+    }
+
     /// Adds a sample without values for each payload that has none.
     pub(super) fn add_samples(&mut self, payloads: Vec<Value>) {
         for payload in payloads {
@@ -166,31 +175,55 @@ impl LockEntry {
 }
 
 /// The lock file of one event type. A missing file is treated as empty.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct LockFile {
+    pub(super) event_type: String,
     pub(super) path: PathBuf,
+    /// The versions that must remain readable.
     pub(super) versions: BTreeMap<u16, LockEntry>,
+    pub(super) dropped: BTreeMap<u16, LockEntry>,
 }
 
 impl LockFile {
-    pub(super) fn read(directory: &Path, event_type: &str) -> Result<Self, String> {
+    pub(super) fn empty(directory: &Path, event_type: &str) -> Self {
         let path = directory.join(format!("{event_type}.json"));
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(Self { path, versions: BTreeMap::new() });
-            }
-            Err(error) => return Err(file_problem(&path, error)),
-        };
-        let versions = parse(&text).map_err(|error| file_problem(&path, error))?;
-        Ok(Self { path, versions })
+        Self { event_type: event_type.to_owned(), path, versions: BTreeMap::new(), dropped: BTreeMap::new() }
     }
 
-    /// Replaces the file atomically, so that concurrent tests never read a partial file.
+    pub(super) fn read(directory: &Path, event_type: &str) -> Result<Self, String> {
+        let empty = Self::empty(directory, event_type);
+        match read_text(&empty.path)? {
+            Some(text) if has_conflict(&text) => Err(conflict_problem(&empty.path)),
+            Some(text) => Self::parse(directory, event_type, &text),
+            None => Ok(empty),
+        }
+    }
+
+    pub(super) fn parse(directory: &Path, event_type: &str, text: &str) -> Result<Self, String> {
+        let empty = Self::empty(directory, event_type);
+        let entries = parse_entries(text).map_err(|error| file_problem(&empty.path, error))?;
+        let (dropped, versions) = entries.into_iter().partition(|(_, entry)| entry.is_dropped);
+        Ok(Self { versions, dropped, ..empty })
+    }
+
+    /// Returns all versions, starting with the dropped ones.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&u16, &LockEntry)> {
+        self.dropped.iter().chain(&self.versions)
+    }
+
+    /// Returns a version, even if it was dropped.
+    pub(super) fn entry(&self, version: u16) -> Option<&LockEntry> {
+        self.versions.get(&version).or_else(|| self.dropped.get(&version))
+    }
+
+    /// Replaces the file atomically, so that concurrent tests never read a partial file. Deletes it if it is empty.
     pub(super) fn write(&self) -> Result<(), String> {
+        if self.entries().next().is_none() {
+            return fs::remove_file(&self.path).map_err(|error| file_problem(&self.path, error));
+        }
         // Format the outer object manually to keep the versions in numeric order.
         let mut versions = Vec::new();
-        for (version, entry) in &self.versions {
+        for (version, entry) in self.entries() {
             let schema = entry.to_text().map_err(|error| file_problem(&self.path, error))?;
             versions.push(format!("  \"{version}\": {}", schema.replace('\n', "\n  ")));
         }
@@ -202,7 +235,15 @@ impl LockFile {
     }
 }
 
-pub(super) fn parse(text: &str) -> Result<BTreeMap<u16, LockEntry>, serde_json::Error> {
+/// Returns `None` if the file does not exist.
+pub(super) fn read_text(path: &Path) -> Result<Option<String>, String> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(|error| file_problem(path, error)),
+    }
+}
+
+fn parse_entries(text: &str) -> Result<BTreeMap<u16, LockEntry>, serde_json::Error> {
     let mut versions: BTreeMap<u16, LockEntry> = serde_json::from_str(text)?;
     for entry in versions.values_mut() {
         // The file may have been edited, or written by a release that normalized less.

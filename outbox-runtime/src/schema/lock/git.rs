@@ -1,79 +1,68 @@
-//! Detects locked versions that were removed or modified since a git revision.
+//! Reads lock files from git.
 
-use std::{path::Path, process::Command};
+use std::{collections::BTreeMap, path::Path, process::Command};
 
-use super::{
-    file::{LockEntry, LockFile, Sample, parse},
-    metadata::revealed_fields,
-};
-
-pub(super) fn check_against_revision(directory: &Path, revision: &str, problems: &mut Vec<String>) {
-    let git_error = |message: String| format!("failed to read the lock files of `{revision}`: {message}");
-    // The directory may not exist, so run git in its nearest existing ancestor.
-    let working_dir = directory.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(directory);
-    let relative = directory.strip_prefix(working_dir).unwrap_or(Path::new(""));
-    let listing = match run_git(
-        working_dir,
-        &["ls-tree", "--name-only", "-z", revision, &format!("./{}/", relative.display())],
-    ) {
-        Ok(listing) => listing,
-        Err(message) => return problems.push(git_error(message)),
+/// Returns the text of each lock file that `directory` has in `revision`, by file name.
+pub(super) fn read_directory(directory: &Path, revision: &str) -> Result<BTreeMap<String, String>, String> {
+    let relative = directory.strip_prefix(working_dir(directory)).unwrap_or(directory);
+    let listing =
+        run_git(directory, &["ls-tree", "--name-only", "-z", revision, &format!("./{}/", relative.display())])?;
+    let is_lock = |path: &&str| Path::new(path).extension().is_some_and(|ending| ending == "json" || ending == "txt");
+    let read = |path: &str| {
+        let name = path.rsplit('/').next().unwrap_or(path);
+        Ok((name.to_owned(), run_git(directory, &["show", &format!("{revision}:./{path}")])?))
     };
-    for path in listing.split('\0') {
-        let Some(event_type) = path.strip_suffix(".json").and_then(|path| path.rsplit('/').next()) else { continue };
-        let base = run_git(working_dir, &["show", &format!("{revision}:./{path}")])
-            .and_then(|text| parse(&text).map_err(|error| format!("{path}: {error}")));
-        let current = LockFile::read(directory, event_type);
-        let (base, current) = match (base, current) {
-            (Ok(base), Ok(current)) => (base, current.versions),
-            (Err(message), _) => {
-                problems.push(git_error(message));
-                continue;
-            }
-            // The comparison with the code has already reported this error.
-            (_, Err(_)) => continue,
-        };
-        for (version, locked) in base {
-            match current.get(&version) {
-                None => problems.push(format!(
-                    "`{event_type}` version {version} is locked in `{revision}` but missing from the working tree; \
-                     restore it from that revision"
-                )),
-                Some(entry) if !is_preserved(&locked, entry) => problems.push(format!(
-                    "`{event_type}` version {version} differs from its lock in `{revision}`; locked versions must not \
-                     change, so restore it from that revision"
-                )),
-                Some(_) => {}
-            }
-        }
+    listing.split('\0').filter(is_lock).map(read).collect()
+}
+
+/// Returns whether `revision` is part of the current branch, or of a merge in progress.
+pub(super) fn is_merged(directory: &Path, revision: &str) -> bool {
+    ["HEAD", "MERGE_HEAD"]
+        .iter()
+        .any(|head| run_git(directory, &["merge-base", "--is-ancestor", revision, head]).is_ok())
+}
+
+pub(super) fn has_conflict(text: &str) -> bool {
+    text.lines().any(|line| line.starts_with("<<<<<<<"))
+}
+
+/// Returns both sides of the file `name` if its `text` has merge conflicts, and otherwise that text.
+pub(super) fn conflict_sides(directory: &Path, name: &str, text: &str) -> Vec<String> {
+    if !has_conflict(text) {
+        return vec![text.to_owned()];
     }
-}
-
-/// Returns whether `entry` preserves the schema, examples, samples and redaction rules of `locked`. Additions are allowed.
-fn is_preserved(locked: &LockEntry, entry: &LockEntry) -> bool {
-    // A schema reconstructed from the changelog may be replaced, because the changelog may have been wrong.
-    let is_reconstructed = locked.from_changelog && entry.from_changelog;
-    let is_same = locked.schema == entry.schema && locked.generated == entry.generated;
-    let has_sample = |old: &Sample| {
-        let has_values = |new: &Sample| {
-            old.values.iter().all(|(version, value)| value.is_none() || new.values.get(version) == Some(value))
-        };
-        entry.samples.iter().any(|new| new.payload == old.payload && has_values(new))
+    // The index is more reliable, because the text outside of the conflicts mixes both sides.
+    let side = |(stage, marker)| {
+        run_git(directory, &["show", &format!(":{stage}:./{name}")]).unwrap_or_else(|_| marked_side(text, marker))
     };
-    let has_samples = locked.schema != entry.schema || locked.samples.iter().all(has_sample);
-    let is_redacted = revealed_fields(locked.redaction.as_deref().unwrap_or_default(), entry).is_empty();
-    (is_reconstructed || is_same)
-        && locked.examples.iter().all(|payload| entry.examples.contains(payload))
-        && (entry.accepted > locked.accepted || (has_samples && is_redacted))
+    [(2, "<<<<<<<"), (3, "=======")].map(side).into()
 }
 
-fn run_git(working_dir: &Path, arguments: &[&str]) -> Result<String, String> {
+/// Resolves each conflict in favour of the lines that follow `marker`.
+fn marked_side(text: &str, marker: &str) -> String {
+    let mut is_kept = true;
+    let lines = text.split_inclusive('\n').filter(|line| match line.get(..marker.len()) {
+        Some(found @ ("<<<<<<<" | "|||||||" | "=======" | ">>>>>>>")) => {
+            is_kept = found == marker || found == ">>>>>>>";
+            false
+        }
+        _ => is_kept,
+    });
+    lines.collect()
+}
+
+/// The directory may not exist, so git runs in its nearest existing ancestor.
+fn working_dir(directory: &Path) -> &Path {
+    directory.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(Path::new("."))
+}
+
+fn run_git(directory: &Path, arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new("git");
     // Inside a git hook, these variables would override `-C`.
     for variable in ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"] {
         command.env_remove(variable);
     }
-    let output = command.arg("-C").arg(working_dir).args(arguments).output();
+    let output = command.arg("-C").arg(working_dir(directory)).args(arguments).output();
     match output {
         Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),

@@ -30,9 +30,8 @@ pub(super) fn refresh_metadata(
     let mut problems = Vec::new();
     let mut unerasable = None;
     for (&version, entry) in &mut file.versions {
+        let was_sensitive = entry.is_sensitive();
         let stored = entry.redaction.replace(redaction_rules(descriptors, version)).unwrap_or_default();
-        // A version without a struct hides everything, even if it has no sensitive field.
-        let was_sensitive = stored.iter().any(|rule| *rule != RedactionRule::AllExcept(Vec::new()));
         if descriptors.iter().any(|event| event.redaction(version).is_some()) {
             entry.is_unerasable = false;
         } else if (is_sensitive || was_sensitive) && !entry.is_unerasable {

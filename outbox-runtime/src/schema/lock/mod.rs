@@ -1,19 +1,25 @@
 //! Lock files and the checks that compare them with the code.
 
+mod additions;
 mod aggregates;
+mod baseline;
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(super) mod contracts;
 mod declared;
 mod decode;
+mod drafts;
+mod dropped;
 mod error;
 mod event_type;
 mod file;
 mod git;
 mod metadata;
-mod open_enums;
+mod patterns;
+mod probe;
 mod schema_lock;
 mod upcasts;
 mod values;
+mod variants;
 
 pub use error::LockError;
 pub use schema_lock::SchemaLock;

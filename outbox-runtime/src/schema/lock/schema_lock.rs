@@ -8,12 +8,13 @@ use std::{
 use serde_json::Value;
 
 use super::{
-    aggregates::check_aggregate_names,
-    declared::type_names,
+    aggregates::{check_aggregate_names, redo_aggregate_names},
+    baseline::Baseline,
+    declared::{declared_versions, type_names},
+    drafts::{Drafts, read_baseline},
     error::LockError,
-    event_type::{LockOptions, check_event_type},
+    event_type::{Findings, LockOptions, check_event_type},
     file::{LockFile, list_event_types},
-    git::check_against_revision,
 };
 use crate::event::{AggregateDescriptor, EventDescriptor};
 
@@ -46,6 +47,7 @@ pub struct SchemaLock {
     add_missing: bool,
     accepted: Vec<String>,
     revision: Option<String>,
+    redo_from: Option<String>,
     allow_missing_upcasters: bool,
     modules: Vec<String>,
 }
@@ -58,6 +60,7 @@ impl SchemaLock {
             add_missing: false,
             accepted: Vec::new(),
             revision: None,
+            redo_from: None,
             allow_missing_upcasters: false,
             modules: Vec::new(),
         }
@@ -66,19 +69,22 @@ impl SchemaLock {
     /// Creates a check configured from the environment.
     ///
     /// `OUTBOX_LOCK=add` enables [`add_missing`](Self::add_missing), `OUTBOX_LOCK_ACCEPT=<type>,<type>` calls
-    /// [`accept`](Self::accept), and `OUTBOX_LOCK_AGAINST=<revision>` sets [`against`](Self::against).
+    /// [`accept`](Self::accept), `OUTBOX_LOCK_AGAINST=<revision>` sets [`against`](Self::against), and
+    /// `OUTBOX_LOCK_REDO=<revision>` sets [`redo`](Self::redo).
     pub fn from_env(directory: impl Into<PathBuf>) -> Self {
         let add_missing = std::env::var_os("OUTBOX_LOCK").is_some_and(|value| value == "add");
-        let revision = std::env::var("OUTBOX_LOCK_AGAINST").ok().filter(|revision| !revision.is_empty());
-        let accepted = std::env::var("OUTBOX_LOCK_ACCEPT").unwrap_or_default();
-        let accepted = accepted.split(',').map(|event_type| event_type.trim().to_owned()).collect();
-        Self { add_missing, accepted, revision, ..Self::new(directory) }
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let (revision, redo_from) = (variable("OUTBOX_LOCK_AGAINST"), variable("OUTBOX_LOCK_REDO"));
+        let accepted = variable("OUTBOX_LOCK_ACCEPT");
+        let accepted = accepted.iter().flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect();
+        Self { add_missing, accepted, revision, redo_from, ..Self::new(directory) }
     }
 
-    /// Sets whether missing versions, examples and aggregate names are added to the lock files. Defaults to `false`.
+    /// Sets whether missing versions, optional fields, examples and aggregate names are added to the lock files.
+    /// Defaults to `false`.
     ///
     /// Each version is stored with its `#[schemars(example = …)]` payloads or, if it has none, a generated one, and
-    /// with samples. Locked schemas and values are never overwritten. Descriptions and redaction rules are updated.
+    /// with samples. Locked fields keep their schemas and values. Descriptions and redaction rules are updated.
     pub fn add_missing(mut self, add_missing: bool) -> Self {
         self.add_missing = add_missing;
         self
@@ -87,7 +93,11 @@ impl SchemaLock {
     /// Accepts changed values, rejected samples, ignored fields, unerasable versions and removed redaction rules of an
     /// event type, and updates its lock files as [`add_missing`](Self::add_missing) does. Review the changed files.
     ///
-    /// Stored events are then read with the new values. A changed schema still needs a new version.
+    /// Stored events are then read with the new values. A changed schema still needs a new version, except for a
+    /// respelled pattern with which every sample keeps its value.
+    ///
+    /// With a version, as in `order.placed@2`, accepts only that the code no longer reads the versions up to that one.
+    /// Confirm with `outbox events check` that their events have expired.
     pub fn accept(mut self, event_type: impl Into<String>) -> Self {
         self.accepted.push(event_type.into());
         self
@@ -98,6 +108,17 @@ impl SchemaLock {
     /// Requires the `git` executable.
     pub fn against(mut self, revision: impl Into<String>) -> Self {
         self.revision = Some(revision.into());
+        self
+    }
+
+    /// Discards outdated drafts, and locks the code as [`add_missing`](Self::add_missing) does. A draft is anything
+    /// that a git revision, such as `origin/main`, has not locked. That revision must contain every deployed version.
+    ///
+    /// Resolves merge conflicts in the lock files, keeps the handwritten examples that still decode, and lists the
+    /// discarded drafts in the notes. The check fails without changing a file if the revision has no lock in this
+    /// directory, or is not merged into the current branch. Requires the `git` executable.
+    pub fn redo(mut self, revision: impl Into<String>) -> Self {
+        self.redo_from = Some(revision.into());
         self
     }
 
@@ -124,25 +145,20 @@ impl SchemaLock {
     /// Returns every problem found. An event type's lock file is not updated if its existing entries fail the check.
     pub fn check(&self) -> Result<Vec<String>, LockError> {
         let is_selected = |path: &str| self.modules.is_empty() || self.modules.iter().any(|one| path.starts_with(one));
-        let events = || EventDescriptor::all().filter(|event| is_selected(event.rust_path));
-        let (notes, mut problems) = match self.check_events(events()) {
-            Ok(notes) => (notes, Vec::new()),
-            Err(LockError { problems }) => (Vec::new(), problems),
-        };
-        if events().next().is_some() {
-            let aggregates: Vec<_> = AggregateDescriptor::all().filter(|root| is_selected(root.rust_path)).collect();
-            check_aggregate_names(&aggregates, &self.directory, self.add_missing, &mut problems);
-        }
-        if problems.is_empty() { Ok(notes) } else { Err(LockError { problems }) }
+        let events = EventDescriptor::all().filter(|event| is_selected(event.rust_path));
+        let aggregates: Vec<_> = AggregateDescriptor::all().filter(|root| is_selected(root.rust_path)).collect();
+        self.run(events.collect(), Some(&aggregates))
     }
 
-    /// Returns the event types that have a lock file, in sorted order.
+    /// Returns the event types that have a lock file and were not dropped, in sorted order.
     ///
     /// # Errors
     /// Returns [`LockError`] if the directory cannot be read.
     #[doc(hidden)]
     pub fn event_types(&self) -> Result<Vec<String>, LockError> {
-        list_event_types(&self.directory).map_err(|problem| LockError { problems: vec![problem] })
+        let mut types = list_event_types(&self.directory).map_err(|problem| LockError { problems: vec![problem] })?;
+        types.retain(|name| !self.schemas(name).is_ok_and(|schemas| schemas.is_empty()));
+        Ok(types)
     }
 
     /// Returns the locked schemas of `event_type` by version, or an empty map if it has no lock file.
@@ -167,58 +183,200 @@ impl SchemaLock {
         &self,
         events: impl IntoIterator<Item = &'static EventDescriptor>,
     ) -> Result<Vec<String>, LockError> {
-        let mut types: BTreeMap<&str, Vec<&'static EventDescriptor>> = BTreeMap::new();
-        for event in events {
-            types.entry(event.event_type).or_default().push(event);
-        }
-        let mut notes = Vec::new();
-        let mut problems = Vec::new();
-        if types.is_empty() {
-            problems.push(
+        self.run(events.into_iter().collect(), None)
+    }
+
+    fn run(
+        &self,
+        events: Vec<&'static EventDescriptor>,
+        aggregates: Option<&[&'static AggregateDescriptor]>,
+    ) -> Result<Vec<String>, LockError> {
+        let fail = |problem: String| LockError { problems: vec![problem] };
+        if events.is_empty() && aggregates.is_none_or(<[_]>::is_empty) {
+            return Err(fail(
                 "no events are linked into this test; import the crate that declares them, as in \
                  `use my_service as _;`"
                     .to_owned(),
-            );
+            ));
         }
-        for (event_type, descriptors) in &mut types {
-            let is_accepted = self.accepted.iter().any(|name| descriptors.iter().any(|event| event.matches_type(name)));
-            let options = LockOptions {
-                directory: &self.directory,
-                add_missing: self.add_missing || is_accepted,
-                is_accepted,
-                allow_missing_upcasters: self.allow_missing_upcasters,
-            };
-            descriptors.sort_by_key(|event| (event.latest_version, event.rust_path));
-            let before = problems.len();
-            check_duplicate_versions(descriptors, &mut problems);
-            if problems.len() == before {
-                check_event_type(&options, event_type, descriptors, &mut notes, &mut problems);
-            }
+        let read = |revision: &String| read_baseline(&self.directory, revision);
+        let redo_from = self.redo_from.as_ref().map(read).transpose().map_err(fail)?;
+        let read = |revision: &String| Baseline::read(&self.directory, revision);
+        let against = self.revision.as_ref().map(read).transpose().map_err(fail)?;
+        let mut run = Run {
+            lock: self,
+            redo_from: redo_from.as_ref(),
+            against: against.as_ref(),
+            notes: Vec::new(),
+            discarded: Vec::new(),
+            problems: Vec::new(),
+        };
+        run.check_events(events);
+        if let Some(aggregates) = aggregates {
+            run.check_aggregates(aggregates);
         }
-        if !types.is_empty() {
-            self.check_deleted(&types, &mut problems);
-        }
-        if let Some(revision) = &self.revision {
-            check_against_revision(&self.directory, revision, &mut problems);
-        }
-        if problems.is_empty() { Ok(notes) } else { Err(LockError { problems }) }
+        run.finish()
     }
 
-    fn check_deleted(&self, types: &BTreeMap<&str, Vec<&'static EventDescriptor>>, problems: &mut Vec<String>) {
-        let known: BTreeSet<&str> = types.values().flatten().flat_map(|event| type_names(event)).collect();
-        match list_event_types(&self.directory) {
-            Ok(locked) => {
-                let deleted = locked.into_iter().filter(|event_type| !known.contains(&**event_type));
-                problems.extend(deleted.map(|event_type| {
-                    format!(
-                        "`{event_type}` is locked and may have stored events, but is no longer declared; mark the \
-                         struct `retired` instead of deleting it, or add `formerly = \"{event_type}\"` if the type was \
-                         renamed"
-                    )
-                }));
+    /// Returns the settings for the event type that has these current and former names.
+    fn options(&self, names: &[&str]) -> LockOptions {
+        let is_accepted = self.accepted.iter().any(|name| names.contains(&name.as_str()));
+        let expired =
+            self.accepted.iter().filter_map(|text| text.split_once('@')).filter(|(name, _)| names.contains(name));
+        let last_expired = expired.filter_map(|(_, version)| version.parse().ok()).max().unwrap_or(0);
+        let add_missing = self.add_missing || self.redo_from.is_some() || is_accepted || last_expired > 0;
+        LockOptions { add_missing, is_accepted, last_expired, allow_missing_upcasters: self.allow_missing_upcasters }
+    }
+
+    /// Returns whether only crates that `within` excludes declare `event_type`.
+    fn is_of_other_crate(&self, event_type: &str) -> bool {
+        let is_excluded = |event: &EventDescriptor| {
+            self.modules.iter().all(|module| module.split("::").next() != event.rust_path.split("::").next())
+        };
+        let mut events = EventDescriptor::all().filter(|event| event.matches_type(event_type)).peekable();
+        !self.modules.is_empty() && events.peek().is_some() && events.all(is_excluded)
+    }
+}
+
+/// The state of one check.
+struct Run<'a> {
+    lock: &'a SchemaLock,
+    redo_from: Option<&'a Baseline>,
+    against: Option<&'a Baseline>,
+    notes: Vec<String>,
+    discarded: Vec<String>,
+    problems: Vec<String>,
+}
+
+impl Run<'_> {
+    fn check_events(&mut self, mut events: Vec<&'static EventDescriptor>) {
+        let lock = self.lock;
+        let mut undeclared = match list_event_types(&lock.directory) {
+            Ok(locked) => BTreeSet::from_iter(locked),
+            Err(problem) => return self.problems.push(problem),
+        };
+        let permanent = self.redo_from.iter().flat_map(|baseline| baseline.files.keys());
+        undeclared.extend(permanent.filter(|name| !lock.is_of_other_crate(name)).cloned());
+        events.sort_by_key(|event| (event.event_type, event.latest_version, event.rust_path));
+        for descriptors in events.chunk_by(|one, other| one.event_type == other.event_type) {
+            let names: BTreeSet<_> = descriptors.iter().flat_map(|event| type_names(event)).collect();
+            undeclared.retain(|name| !names.contains(name.as_str()));
+            let count = self.problems.len();
+            check_duplicate_versions(descriptors, &mut self.problems);
+            if self.problems.len() == count
+                && let Err(problem) = self.check_type(&Vec::from_iter(names), descriptors)
+            {
+                self.problems.push(problem);
             }
-            Err(problem) => problems.push(problem),
         }
+        for name in undeclared {
+            if lock.is_of_other_crate(&name) {
+                self.notes.push(format!(
+                    "`{name}` belongs to another crate and is not checked; move its lock file there, or delete it if \
+                     that crate has one"
+                ));
+            } else if let Err(problem) = self.check_type(&[&name], &[]) {
+                self.problems.push(problem);
+            }
+        }
+        let Some(baseline) = self.against else { return };
+        let names = baseline.files.keys().filter(|name| !lock.is_of_other_crate(name));
+        // The comparison with the code has already reported unreadable files.
+        let files = names.filter_map(|name| LockFile::read(&lock.directory, name).ok());
+        self.problems.extend(files.flat_map(|file| baseline.check(&file)));
+    }
+
+    /// Checks the files of one event type, and writes them unless one of them contradicts the code.
+    fn check_type(&mut self, names: &[&str], descriptors: &[&'static EventDescriptor]) -> Result<(), String> {
+        let directory = &self.lock.directory;
+        let options = self.lock.options(names);
+        let mut declared = declared_versions(descriptors);
+        let stored: Vec<_> = names.iter().map(|name| LockFile::read(directory, name)).collect();
+        let files: Result<Vec<_>, _> = stored.iter().cloned().collect();
+        // Drafts that still pass are kept, so that unrelated event types do not lose their acceptances.
+        let passes = |mut files: Vec<LockFile>, baseline: &Baseline| {
+            let is_preserved = files.iter().all(|file| baseline.check(file).is_empty());
+            let plain =
+                LockOptions { allow_missing_upcasters: options.allow_missing_upcasters, ..LockOptions::default() };
+            let findings = check_event_type(plain, descriptors, &declared, &mut files);
+            is_preserved && findings.conflicts.is_empty() && findings.omissions.is_empty()
+        };
+        let redo_from = self.redo_from.filter(|baseline| !files.clone().is_ok_and(|files| passes(files, baseline)));
+        let (mut files, drafts) = if let Some(baseline) = redo_from {
+            let restore = |name: &&str| baseline.files.get(*name).cloned().unwrap_or(LockFile::empty(directory, name));
+            let mut files: Vec<_> = names.iter().map(restore).collect();
+            let drafts = Drafts::read(directory, names, baseline)?;
+            drafts.keep_examples(&mut files, &mut declared);
+            (files, Some(drafts))
+        } else {
+            (files?, None)
+        };
+        let redo_help = self.redo_help(&files);
+        let Findings { mut conflicts, omissions, notes } =
+            check_event_type(options, descriptors, &declared, &mut files);
+        if let Some(last) = conflicts.last_mut() {
+            last.extend(redo_help);
+            self.problems.extend(conflicts.into_iter().chain(omissions));
+            return Ok(());
+        }
+        self.problems.extend(omissions);
+        for (file, _) in files.iter().zip(&stored).filter(|(file, stored)| stored.as_ref() != Ok(file)) {
+            if options.add_missing {
+                file.write()?;
+            } else {
+                let name = &file.event_type;
+                self.notes.push(format!("the lock file of `{name}` is outdated; run `OUTBOX_LOCK=add cargo test`"));
+            }
+        }
+        self.discarded.extend(drafts.iter().flat_map(|drafts| drafts.list_discarded(&files)));
+        if options.add_missing {
+            self.notes.extend(notes);
+        }
+        Ok(())
+    }
+
+    /// Offers to redo drafts, unless `files` are known to have none.
+    fn redo_help(&self, files: &[LockFile]) -> Option<String> {
+        let may_have_draft = |file: &LockFile| {
+            file.entries().next().is_some()
+                && self.against.and_then(|base| base.files.get(&file.event_type)) != Some(file)
+        };
+        let revision = self.against.map_or("origin/main", |baseline| &baseline.revision);
+        (self.redo_from.is_none() && files.iter().any(may_have_draft)).then(|| {
+            format!(
+                "\nhelp: if you changed a draft that was never merged or deployed, run \
+                 `OUTBOX_LOCK_REDO={revision} cargo test` instead"
+            )
+        })
+    }
+
+    fn check_aggregates(&mut self, aggregates: &[&'static AggregateDescriptor]) {
+        let directory = &self.lock.directory;
+        if let Some(baseline) = self.redo_from {
+            match redo_aggregate_names(aggregates, directory, &baseline.aggregates) {
+                Ok(notes) => self.discarded.extend(notes),
+                Err(problem) => return self.problems.push(problem),
+            }
+        }
+        let add_missing = self.lock.add_missing || self.redo_from.is_some();
+        check_aggregate_names(aggregates, directory, add_missing, &mut self.problems);
+    }
+
+    fn finish(self) -> Result<Vec<String>, LockError> {
+        let Self { lock, notes, mut discarded, mut problems, .. } = self;
+        if !discarded.is_empty() {
+            discarded
+                .push("events that a discarded draft wrote may be misread; reset any database that has them".into());
+        }
+        let Some(last) = problems.last_mut() else { return Ok([discarded, notes].concat()) };
+        last.extend(discarded.iter().flat_map(|note| ["\nnote: ", note]));
+        // The files of a failing type were not written, so a suggested acceptance must repeat this run's settings.
+        let redo = lock.redo_from.as_ref().map(|revision| format!("OUTBOX_LOCK_REDO={revision} ")).unwrap_or_default();
+        let accepted: String = lock.accepted.iter().flat_map(|name| [name, ","]).collect();
+        let command = format!("`{redo}OUTBOX_LOCK_ACCEPT={accepted}");
+        Err(LockError {
+            problems: problems.iter().map(|text| text.replace("`OUTBOX_LOCK_ACCEPT=", &command)).collect(),
+        })
     }
 }
 

@@ -23,9 +23,11 @@ fn run(input: &[u8]) {
 
         let lock = SchemaLock::new(&directory);
         black_box(lock.schemas(event_type).is_ok());
-        if let Err(error) = lock.check_events(events) {
+        if let Err(error) = lock.check_events(events.iter().copied()) {
             black_box(error.to_string());
         }
+        // Accepting also respells patterns, drops versions and writes the file.
+        black_box(lock.accept(event_type).accept(format!("{event_type}@1")).check_events(events).is_ok());
         // The next check would report this file as the lock of a deleted event.
         fs::remove_file(&file).expect("failed to remove the lock file");
     }

@@ -3,17 +3,20 @@
 use super::{LockDir, assert_contains, count_added, events_in, single_problem};
 
 #[test]
-fn added_fields_are_compatible() {
-    let locks = LockDir::new();
-    locks.add("claim_base");
-    assert_eq!(count_added(&locks.add("claim_added")), 2);
-    locks.check("claim_added").unwrap();
+fn added_fields_and_variants_are_compatible() {
+    for (module, versions) in [("claim_added", 2), ("claim_variant", 1)] {
+        let locks = LockDir::new();
+        locks.add("claim_base");
+        let notes = locks.add(module);
+        assert_eq!(count_added(&notes), versions);
+        assert!(!notes.iter().any(|note| note.contains("deploy")), "{notes:?}");
+        locks.check(module).unwrap();
+    }
 }
 
 #[test]
 fn false_claims_are_not_locked() {
     for (base, module, field) in [
-        ("claim_base", "claim_variant", "size"),
         ("claim_base", "claim_removed", "note"),
         ("claim_base", "claim_retyped", "grams"),
         ("claim_strict", "claim_relaxed", "till"),

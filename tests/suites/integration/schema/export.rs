@@ -206,10 +206,23 @@ async fn shown_schemas_have_titles_that_are_not_locked() {
 #[tokio::test]
 async fn keywords_of_the_lock_are_not_exported() {
     let locks = LockDir::new();
-    let locked = json!({ "type": "object", "x-open-enums": ["/properties/state"], "x-unerasable": true });
+    let locked = json!({ "type": "object", "x-accepted-changes": 1, "x-unerasable": true });
     write_first_version(&locks, "sold", &locked);
     let document = export(&locks).await;
     assert_eq!(document["components"]["schemas"]["sold.v1"], json!({ "type": "object", "title": "SoldV1" }));
+}
+
+#[tokio::test]
+async fn added_field_is_optional_and_dropped_version_is_omitted() {
+    let locks = LockDir::new();
+    locks.add("claim_base");
+    locks.add("claim_widened");
+    write_first_version(&locks, "sold", &json!({ "type": "object", "x-dropped": true }));
+    let document = export(&locks).await;
+    let schemas = &document["components"]["schemas"];
+    assert!(schemas["locked.claimed.v1"]["properties"]["till"].is_object());
+    assert_eq!(schemas["locked.claimed.v1"]["required"], json!(["grams", "size"]));
+    assert_eq!(schemas.get("sold.v1"), None);
 }
 
 #[tokio::test]

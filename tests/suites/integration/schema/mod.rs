@@ -2,6 +2,7 @@
 
 mod aggregates;
 mod compatible;
+mod drafts;
 mod export;
 mod git_baseline;
 mod lock;

@@ -113,7 +113,7 @@ fn edited_upcaster_fails_until_it_is_accepted() {
         // A sample that no longer upcasts has no field.
         assert!(problem.contains(&format!("differently at `{field}`")) || current.contains("overflow"), "{error}");
         assert!(locked.contains(old) && current.contains(new), "{error}");
-        assert!(error.to_string().contains("OUTBOX_LOCK_ACCEPT=valued"), "{error}");
+        assert!(error.to_string().contains("OUTBOX_LOCK_ACCEPT=another,valued"), "{error}");
         assert_eq!(locks.read("valued.json"), text);
 
         check(&locks.lock().accept("valued"), after).unwrap_or_else(|error| panic!("{error}"));

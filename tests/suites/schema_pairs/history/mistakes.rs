@@ -98,3 +98,38 @@ history! {
     event { line: OldLine }
     => fails { INVALID, "the old type is recursive" }
 }
+
+history! {
+    merged_variant_loses_a_field,
+    v1 = 1 { enum Pay { Card { id: u8 }, Debit { id: u8, fee: u8 } } } event { pay: Pay }
+    v2 = 2 { enum Pay { Card { id: u8 } } } #[changed(in = 2, renamed(pay::Debit => Card))] event { pay: Pay }
+    => fails { MISMATCH, "at `pay`" }
+}
+
+history! {
+    compatible_variant_in_flattened_option,
+    v1 = 1 { enum Wrap { Red, Blue } struct Gift { wrap: Wrap } } event { #[serde(flatten)] gift: Option<Gift> }
+    v2 = 2 { enum Wrap { Red, Blue, Gold } struct Gift { wrap: Wrap } }
+    #[changed(in = 2, compatible)]
+    event { #[serde(flatten)] gift: Option<Gift> }
+    => fails { NOT_COMPATIBLE, "Gold" }
+}
+
+history! {
+    compatible_variant_in_untagged_enum,
+    v1 = 1 { enum Wrap { Red, Blue } #[serde(untagged)] enum Gift { Wrapped { wrap: Wrap }, Card(u8) } }
+    event { gift: Gift }
+    v2 = 2 { enum Wrap { Red, Blue, Gold } #[serde(untagged)] enum Gift { Wrapped { wrap: Wrap }, Card(u8) } }
+    #[changed(in = 2, compatible)]
+    event { gift: Gift }
+    => fails { NOT_COMPATIBLE, "at `gift`" }
+}
+
+history! {
+    compatible_variant_replaces_another,
+    v1 = 1 { enum Status { Open, #[serde(other)] Unknown } } event { status: Status }
+    v2 = 2 { enum Status { Active, Done, #[serde(other)] Unknown } }
+    #[changed(in = 2, compatible)]
+    event { status: Status }
+    => fails { NOT_COMPATIBLE, "at `status`" }
+}

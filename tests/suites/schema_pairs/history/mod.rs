@@ -75,6 +75,7 @@ macro_rules! outcome {
     };
 }
 
+mod additions;
 mod functions;
 mod mistakes;
 mod nested_fields;

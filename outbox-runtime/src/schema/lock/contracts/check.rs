@@ -18,6 +18,7 @@ use crate::{
         Reader, SKIPPED_EVENT, UNREADABLE_EVENT, UpcasterError, chain, emitted_structs,
     },
     schema::lock::{
+        additions::current_schema,
         declared::{DeclaredVersion, declared_versions},
         error::LockError,
         file::LockEntry,
@@ -126,7 +127,7 @@ impl ContractCheck {
                 !sent.contains(path) && !self.ignored_fields.contains(&(input.event_type.to_owned(), path.clone()))
             });
             // The producer's own struct can have fields that are only deserialized.
-            if let Some(first) = fields.missing.first().filter(|_| own.writer_schema != entry.schema) {
+            if let Some(first) = fields.missing.first().filter(|_| current_schema(entry, own, number) != entry.schema) {
                 return Some(format!(
                     "reads `{}`, which `{event_type}` version {version} of {source} never contains\n\
                      help: correct the name in `{}` or, if that is intended, declare `.ignore_field({:?}, {first:?})`",

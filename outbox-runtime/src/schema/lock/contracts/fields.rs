@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::schema::{
     compatibility::resolve_ref,
-    lock::{declared::DeclaredVersion, decode::read, open_enums::list},
+    lock::{declared::DeclaredVersion, decode::read},
+    pairing::{list, property},
     samples,
 };
 
@@ -177,10 +178,6 @@ fn is_required(schema: &Value, name: &str) -> bool {
 
 fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
     schema.get("properties").and_then(Value::as_object).into_iter().flatten()
-}
-
-fn property<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
-    schema.get("properties")?.get(name)
 }
 
 fn child(pointer: &str, key: &str) -> String {

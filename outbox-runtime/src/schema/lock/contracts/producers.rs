@@ -10,6 +10,7 @@ use crate::{
     event::{EventDescriptor, Reader},
     schema::{
         lock::{
+            additions::current_schema,
             declared::declared_versions,
             decode::read,
             file::{LockEntry, LockFile, Origin, list_event_types},
@@ -50,13 +51,18 @@ impl Produced {
         })
     }
 
+    /// Returns whether `event` has the same schema for `version`.
+    fn matches(&self, event: &'static EventDescriptor, version: u16) -> bool {
+        let declared = declared_versions(&[event]);
+        let both = self.versions.get(&version).zip(declared.get(&version));
+        both.is_some_and(|(entry, declared)| current_schema(entry, declared, version) == entry.schema)
+    }
+
     /// Returns whether this is the lock of a struct that the crate of `reader` declares only to read it.
     fn is_copy_of(&self, reader: &Reader) -> bool {
         let is_locked_struct = |(event, _): (&'static EventDescriptor, u16)| {
             let name = self.origin.renamed_to.as_deref().unwrap_or(&self.event_type);
-            event.event_type == name
-                && declared_versions(&[event]).get(&self.latest).map(|declared| &declared.writer_schema)
-                    == self.versions.get(&self.latest).map(|entry| &entry.schema)
+            event.event_type == name && self.matches(event, self.latest)
         };
         !self.origin.is_emitted
             && self.origin.crate_name == reader.crate_name
@@ -84,7 +90,7 @@ impl Producers {
     pub(super) fn add_directory(&mut self, directory: &Path, readers: &[&Reader]) -> Result<(), String> {
         let mut files = Vec::new();
         for event_type in list_event_types(directory)? {
-            let LockFile { path, versions } = LockFile::read(directory, &event_type)?;
+            let LockFile { path, versions, .. } = LockFile::read(directory, &event_type)?;
             let Some((&latest, entry)) = versions.last_key_value() else { continue };
             let origin = entry.origin.clone();
             files.push(Produced { event_type, source: path.display().to_string(), origin, latest, versions });
@@ -112,10 +118,9 @@ impl Producers {
         let has_type = |file: &&Produced| file.event_type == event_type;
         let mut found: Vec<_> = self.locked.iter().filter(has_type).cloned().collect();
         let events = self.linked.iter().copied().filter(|event| event.event_type == event_type);
-        for linked in events.filter_map(Produced::linked) {
-            let schema = |file: &Produced| file.versions.get(&linked.latest).map(|entry| entry.schema.clone());
-            if !found.iter().any(|file| schema(file) == schema(&linked)) {
-                found.push(linked);
+        for event in events {
+            if !found.iter().any(|file| file.matches(event, event.latest_version)) {
+                found.extend(Produced::linked(event));
             }
         }
         if found.is_empty() { self.unconfirmed.iter().filter(has_type).cloned().collect() } else { found }

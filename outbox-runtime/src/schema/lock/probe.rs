@@ -1,0 +1,87 @@
+//! Varies one part of a payload to find out how a struct decodes it.
+//!
+//! A schema does not show a flattened `Option` or a custom deserializer, and either can hide an error.
+
+use serde_json::{Value, json};
+
+use super::{
+    declared::DeclaredVersion,
+    decode::{masked, read, upcast},
+};
+use crate::schema::{
+    pairing::{Place, Step},
+    samples::{Rejection, generate},
+};
+
+/// The struct of one version, and payloads that it decodes.
+pub(super) struct Probe<'a> {
+    declared: &'a DeclaredVersion,
+    version: u16,
+    payloads: Vec<Value>,
+}
+
+impl<'a> Probe<'a> {
+    pub(super) fn new(declared: &'a DeclaredVersion, version: u16, examples: &[Value]) -> Self {
+        let decode = |payload: &Value| {
+            let result = read(declared, version, payload).map(drop);
+            result.map_err(|failure| Rejection { payload: payload.clone(), reason: failure.into_text() })
+        };
+        let (payloads, _) = generate(&declared.source_schema, &[examples, &declared.examples].concat(), &decode);
+        Self { declared, version, payloads }
+    }
+
+    /// Returns whether decoding fails without `field`.
+    pub(super) fn requires(&self, field: &Place) -> bool {
+        self.omissions(field).any(|(_, without)| !self.decodes(&without))
+    }
+
+    /// Returns whether the default of `field` differs each time, as the current time does.
+    pub(super) fn has_varying_default(&self, field: &Place) -> bool {
+        let varies = |payload: &Value| {
+            let value = read(self.declared, self.version, payload);
+            value.is_ok_and(|value| masked(value.clone(), self.declared, self.version, payload) != value)
+        };
+        self.omissions(field).take(1).any(|(with, without)| varies(&without) && !varies(with))
+    }
+
+    /// Returns whether decoding succeeds although the value at `place` has the wrong type.
+    pub(super) fn hides_errors(&self, place: &Place) -> bool {
+        self.positions(place).any(|(payload, pointer)| {
+            [json!(true), json!([[["invalid"]]])].into_iter().all(|value| self.decodes(&with(payload, &pointer, value)))
+        })
+    }
+
+    /// Returns whether an unknown variant at `place` is read as no value, instead of as an error or a fallback.
+    pub(super) fn drops_unknown_variant(&self, place: &Place) -> bool {
+        self.positions(place).any(|(payload, pointer)| {
+            let saved = upcast(self.declared, self.version, &with(payload, &pointer, "outbox-unknown-variant".into()));
+            saved.is_some_and(|saved| place.pointers(&saved).iter().all(|at| saved.pointer(at) == Some(&Value::Null)))
+        })
+    }
+
+    fn decodes(&self, payload: &Value) -> bool {
+        read(self.declared, self.version, payload).is_ok()
+    }
+
+    fn positions(&self, place: &Place) -> impl Iterator<Item = (&Value, String)> {
+        self.payloads.iter().filter_map(|payload| Some((payload, place.pointers(payload).pop()?)))
+    }
+
+    /// Returns the payloads that have `field`, each with a copy that lacks it.
+    fn omissions(&self, field: &Place) -> impl Iterator<Item = (&Value, Value)> {
+        self.positions(field).filter_map(|(payload, pointer)| {
+            let Step::Key(name) = field.steps.last()? else { return None };
+            let mut without = payload.clone();
+            without.pointer_mut(pointer.rsplit_once('/')?.0)?.as_object_mut()?.remove(name);
+            Some((payload, without))
+        })
+    }
+}
+
+fn with(payload: &Value, pointer: &str, value: Value) -> Value {
+    let mut changed = payload.clone();
+    if let Some(part) = changed.pointer_mut(pointer) {
+        *part = value;
+    }
+    changed
+}

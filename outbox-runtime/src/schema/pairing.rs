@@ -1,0 +1,170 @@
+//! Walks through the corresponding parts of two normalized schemas.
+
+use serde_json::Value;
+
+use super::normalize::normalize;
+
+/// One step of a path into a payload.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Step {
+    /// A field, or an element of a tuple.
+    Key(String),
+    /// All items of a list, or all values of a map.
+    Each,
+    /// The same object, if the given tag has one of the given values.
+    Tagged(String, Vec<Value>),
+}
+
+/// The part of a payload that a subschema describes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Place {
+    pub(super) steps: Vec<Step>,
+    /// Whether it is inside an untagged enum, or inside an optional enum that is flattened.
+    pub(super) is_untagged: bool,
+    /// Whether the old object, or one that it is flattened into, rejects or collects unknown keys.
+    pub(super) reads_unknown_keys: bool,
+    /// Whether it is an inner level of a recursive type, which `steps` cannot reach. The first level has its own place.
+    pub(super) is_recursive: bool,
+}
+
+impl Place {
+    pub(super) fn field(&self, name: &str) -> Self {
+        self.join(Step::Key(name.to_owned()))
+    }
+
+    fn join(&self, step: Step) -> Self {
+        let mut inner = self.clone();
+        inner.reads_unknown_keys &= matches!(step, Step::Tagged(..));
+        inner.steps.push(step);
+        inner
+    }
+
+    /// Returns the JSON Pointers of the values that `payload` has at this place.
+    pub(super) fn pointers(&self, payload: &Value) -> Vec<String> {
+        let follow = |pointer: String, step: &Step| {
+            let child = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
+            match (step, payload.pointer(&pointer)) {
+                (Step::Key(key), _) => vec![child(key)],
+                (Step::Each, Some(Value::Array(items))) => (0..items.len()).map(|at| child(&at.to_string())).collect(),
+                (Step::Each, Some(Value::Object(entries))) => entries.keys().map(|key| child(key)).collect(),
+                (Step::Tagged(tag, names), Some(object)) if object.get(tag).is_some_and(|one| names.contains(one)) => {
+                    vec![pointer]
+                }
+                _ => Vec::new(),
+            }
+        };
+        let mut pointers = vec![String::new()];
+        for step in &self.steps {
+            pointers = pointers.into_iter().flat_map(|pointer| follow(pointer, step)).collect();
+        }
+        pointers.retain(|pointer| !self.is_recursive && payload.pointer(pointer).is_some());
+        pointers
+    }
+}
+
+/// Receives an old subschema, and may change the new one.
+type Edit<'a> = &'a mut dyn FnMut(&Value, &mut Value, &Place);
+
+/// Returns `new` after calling `edit` for each subschema that `old` also has, outermost first.
+pub(super) fn edit_pairs(old: &Value, new: &Value, edit: Edit<'_>) -> Value {
+    let mut edited = new.clone();
+    walk(old, &mut edited, Place::default(), edit);
+    normalize(edited.try_into().unwrap_or_default())
+}
+
+fn walk(old: &Value, new: &mut Value, mut place: Place, edit: Edit<'_>) {
+    if is_option(old)
+        && let Some(content) = old.pointer("/anyOf/0")
+    {
+        return walk(content, new, place, edit);
+    }
+    if is_option(new)
+        && let Some(content) = new.pointer_mut("/anyOf/0")
+    {
+        return walk(old, content, place, edit);
+    }
+    let for_unknown_keys = ["additionalProperties", "unevaluatedProperties", "patternProperties"];
+    place.reads_unknown_keys |= for_unknown_keys.iter().any(|keyword| old.get(keyword).is_some());
+    edit(old, new, &place);
+    let tag = tag_of(old);
+    for (keyword, value) in new.as_object_mut().into_iter().flatten() {
+        let Some(before) = old.get(keyword) else { continue };
+        match (keyword.as_str(), value) {
+            ("items" | "additionalProperties" | "unevaluatedProperties", value) => {
+                walk(before, value, place.join(Step::Each), edit);
+            }
+            ("properties" | "patternProperties" | "$defs", Value::Object(parts)) => {
+                for (name, part) in parts {
+                    let Some(before) = before.get(name) else { continue };
+                    let inner = match keyword.as_str() {
+                        "properties" => place.field(name),
+                        "$defs" => Place { is_recursive: true, ..Place::default() },
+                        _ => place.join(Step::Each),
+                    };
+                    walk(before, part, inner, edit);
+                }
+            }
+            ("prefixItems" | "allOf" | "anyOf", Value::Array(parts)) => {
+                for (index, (before, part)) in list(old, keyword).iter().zip(parts).enumerate() {
+                    let mut inner =
+                        if keyword == "prefixItems" { place.field(&index.to_string()) } else { place.clone() };
+                    inner.is_untagged |= keyword == "anyOf";
+                    walk(before, part, inner, edit);
+                }
+            }
+            ("oneOf", Value::Array(branches)) => {
+                for branch in branches {
+                    let Some((_, before)) = find_variant(old, branch) else { continue };
+                    let step = tag.map(|tag| Step::Tagged(tag.to_owned(), variant_names(before, Some(tag))));
+                    walk(before, branch, step.map_or_else(|| place.clone(), |step| place.join(step)), edit);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn is_option(schema: &Value) -> bool {
+    matches!(list(schema, "anyOf"), [_, null] if null.get("type").is_some_and(|ty| ty == "null"))
+}
+
+/// Returns the key of an enum's tag, unless it is externally tagged.
+pub(super) fn tag_of(schema: &Value) -> Option<&str> {
+    let branches = list(schema, "oneOf");
+    list(branches.first()?, "required").iter().filter_map(Value::as_str).find(|key| {
+        let names: Vec<_> = branches.iter().map(|branch| variant_names(branch, Some(key))).collect();
+        names.iter().all(|name| name.len() == 1) && names.first() != names.get(1)
+    })
+}
+
+/// Returns the variants that an enum or one of its branches describes.
+pub(super) fn variant_names(schema: &Value, tag: Option<&str>) -> Vec<Value> {
+    if let branches @ [_, ..] = list(schema, "oneOf")
+        && tag.is_none_or(|tag| property(schema, tag).is_none())
+    {
+        return branches.iter().flat_map(|branch| variant_names(branch, tag)).collect();
+    }
+    let names = match tag {
+        Some(tag) => property(schema, tag).map(|tag| list(tag, "enum")).unwrap_or_default(),
+        None if schema.get("enum").is_some() => list(schema, "enum"),
+        None => list(schema, "required"),
+    };
+    names.iter().filter(|name| !name.is_null()).cloned().collect()
+}
+
+/// Returns the branch of the enum `schema` that has the same name as `branch`, and its index.
+pub(super) fn find_variant<'a>(schema: &'a Value, branch: &Value) -> Option<(usize, &'a Value)> {
+    let tag = tag_of(schema);
+    let names = variant_names(branch, tag);
+    let branches = || list(schema, "oneOf").iter().enumerate();
+    let identical = branches().find(|(_, other)| *other == branch);
+    identical.or_else(|| branches().find(|(_, other)| variant_names(other, tag) == names))
+}
+
+pub(super) fn property<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
+    schema.get("properties")?.get(name)
+}
+
+pub(super) fn list<'a>(schema: &'a Value, keyword: &str) -> &'a [Value] {
+    schema.get(keyword).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+}
