@@ -11,6 +11,7 @@ mod pricing;
 mod progress;
 mod rebuild;
 pub mod repairs;
+mod rollback;
 mod starts;
 mod switching;
 mod tables;
