@@ -3,7 +3,7 @@
 
 DEFAULT_STAGES=(build unit integration examples)
 FULL_STAGES=(ui doctests extended versions quickstart kafka aws clusters debezium browser crash-matrix crash-mutations
-  drills randomized simulation fuzz features entities loco asyncapi deploy benchmarks plain)
+  drills randomized simulation fuzz features entities workspace loco asyncapi deploy benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
 # nextest filters. A test of the full tier has its stage in its name; see tests/helpers/macros.
@@ -412,6 +412,10 @@ stage_loco() {
   TMPDIR=$SCRATCH cargo_test --quiet --locked "${manifest[@]}"
   TMPDIR=$SCRATCH tests/scripts/loco
   cargo clippy --quiet --locked "${manifest[@]}" --all-targets -- -D warnings
+}
+
+stage_workspace() {
+  TMPDIR=$SCRATCH tests/scripts/workspace
 }
 
 stage_asyncapi() {
