@@ -269,10 +269,15 @@ impl Run<'_> {
                 self.problems.push(problem);
             }
         }
+        let merged = self.against.or(self.redo_from).into_iter().flat_map(|baseline| baseline.files.keys());
+        let moved: BTreeSet<_> = merged.chain(&undeclared).filter(|name| lock.is_of_other_crate(name)).collect();
+        for name in moved {
+            self.check_moved(name);
+        }
         for name in undeclared {
             if lock.is_of_other_crate(&name) {
                 self.notes.push(format!(
-                    "`{name}` belongs to another crate and is not checked; move its lock file there, or delete it if \
+                    "`{name}` belongs to another crate and is not updated; move its lock file there, or delete it if \
                      that crate has one"
                 ));
             } else if let Err(problem) = self.check_type(&[&name], &[]) {
@@ -284,6 +289,25 @@ impl Run<'_> {
         // The comparison with the code has already reported unreadable files.
         let files = names.filter_map(|name| LockFile::read(&lock.directory, name).ok());
         self.problems.extend(files.flat_map(|file| baseline.check(&file)));
+    }
+
+    /// Checks another crate's event against this directory's lock, because that crate may have locked it as a new one.
+    fn check_moved(&mut self, name: &str) {
+        let merged = self.against.or(self.redo_from).and_then(|baseline| baseline.files.get(name)).cloned();
+        let file = match merged.map_or_else(|| LockFile::read(&self.lock.directory, name), Ok) {
+            Ok(file) => file,
+            Err(problem) => return self.problems.push(problem),
+        };
+        let mut events: Vec<_> = EventDescriptor::all().filter(|event| event.matches_type(name)).collect();
+        events.sort_by_key(|event| (event.latest_version, event.rust_path));
+        let options = LockOptions { allow_missing_upcasters: true, ..LockOptions::default() };
+        for conflict in check_event_type(options, &events, &declared_versions(&events), &mut [file]).conflicts {
+            self.problems.push(format!(
+                "{conflict}\n\
+                 help: another crate now declares `{name}`; move its lock file there, and merge that before you \
+                 accept a change"
+            ));
+        }
     }
 
     /// Checks the files of one event type, and writes them unless one of them contradicts the code.
