@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::normalize::normalize;
+use crate::event::diff::ADDED_FIELDS;
 
 /// One step of a path into a payload.
 #[derive(Clone, Debug, PartialEq)]
@@ -70,6 +71,16 @@ pub(super) fn edit_pairs(old: &Value, new: &Value, edit: Edit<'_>) -> Value {
     let mut edited = new.clone();
     walk(old, &mut edited, Place::default(), edit);
     normalize(edited.try_into().unwrap_or_default())
+}
+
+/// Returns the fields that a locked schema has gained without a version, each with the place of its object.
+pub(super) fn recorded_additions(schema: &Value) -> Vec<(Place, String)> {
+    let mut found = Vec::new();
+    edit_pairs(schema, schema, &mut |object, _, place| {
+        let names = list(object, ADDED_FIELDS).iter().filter_map(Value::as_str);
+        found.extend(names.map(|name| (place.clone(), name.to_owned())));
+    });
+    found
 }
 
 fn walk(old: &Value, new: &mut Value, mut place: Place, edit: Edit<'_>) {

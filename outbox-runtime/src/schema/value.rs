@@ -70,6 +70,23 @@ impl Node {
         }
     }
 
+    /// Returns whether this older value agrees with `current` in the parts where `varied` differs from `current`.
+    pub(super) fn agrees_where_varied(&self, current: &Self, varied: &Self) -> bool {
+        if current == varied || self.is_bare(WILDCARD) {
+            return true;
+        }
+        if current.text != varied.text || current.items.len() != varied.items.len() || !current.has_keys_of(varied) {
+            return scalars([self]) == scalars([current]);
+        }
+        let pairs = current.items.iter().zip(&varied.items).enumerate();
+        pairs.filter(|(_, (item, other))| item != other).all(|(index, (item, other))| {
+            let agrees = |old: &Self| old.agrees_where_varied(item, other);
+            let same = self.items.get(index).into_iter().chain(&self.items).find(|old| old.key == item.key);
+            let mut renamed = self.items.iter().filter(|old| current.items.iter().all(|new| new.key != old.key));
+            same.map_or_else(|| renamed.any(agrees), agrees)
+        })
+    }
+
     fn has_keys_of(&self, other: &Self) -> bool {
         self.items.iter().zip(&other.items).all(|(item, other)| item.key == other.key)
     }

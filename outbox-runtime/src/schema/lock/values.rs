@@ -20,7 +20,7 @@ use crate::{
     event::find_key,
     schema::{
         compatibility::{find_hidden_variant, find_paths},
-        pairing::Place,
+        pairing::{Place, recorded_additions},
         samples::{Gap, Rejection, generate},
         value::{Difference, Node, find_difference},
     },
@@ -129,6 +129,22 @@ impl ValueChecker<'_> {
     /// types, so their `Debug` output changes too.
     fn refresh_edited(&mut self, version: u16, reader: u16, entry: &mut LockEntry) {
         let Some(declared) = self.declared.get(&reader) else { return };
+        let is_edited = declared
+            .event
+            .edited
+            .iter()
+            .any(|&(edited, changed_in, _)| edited == reader && changed_in > self.last_locked);
+        if is_edited
+            && reader == version
+            && let Some(name) = find_changed_default(entry, declared, version)
+        {
+            let event_type = self.event_type;
+            self.report(Some(format!(
+                "stored events of `{event_type}` version {version} that lack `{name}` would be read differently\n\
+                 help: restore the default of that field; to accept the new values, run \
+                 `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+            )));
+        }
         for &(edited, changed_in, field) in declared.event.edited {
             if edited != reader || changed_in <= self.last_locked {
                 continue;
@@ -271,6 +287,31 @@ pub(super) fn keeps_values(entry: &LockEntry, declared: &DeclaredVersion, versio
         .map(|(sample, text)| Some((Node::parse(text), read(declared, version, &sample.payload).ok()?)))
         .collect();
     pairs.is_some_and(|pairs| !pairs.is_empty() && find_difference(&pairs).is_none())
+}
+
+/// Returns a recorded addition whose default differs from the locked one.
+///
+/// Its Rust name is unknown, so it is located by comparing a sample that lacks it with a copy that has it.
+fn find_changed_default(entry: &LockEntry, declared: &DeclaredVersion, version: u16) -> Option<String> {
+    recorded_additions(&entry.schema).into_iter().find_map(|(parent, name)| {
+        let field = parent.field(&name);
+        let payloads = entry.samples.iter().map(|sample| &sample.payload);
+        let values: HashSet<_> =
+            payloads.filter_map(|payload| payload.pointer(&field.pointers(payload).pop()?)).collect();
+        let keeps_default = |sample: &Sample, value: &Value| {
+            let mut filled = sample.payload.clone();
+            let pointer = parent.pointers(&filled).pop()?;
+            if filled.pointer_mut(&pointer)?.as_object_mut()?.insert(name.clone(), value.clone()).is_some() {
+                return None;
+            }
+            let locked = Node::parse(sample.values.get(&version)?.as_ref()?);
+            let current = read(declared, version, &sample.payload).ok()?;
+            Some(locked.agrees_where_varied(&current, &read(declared, version, &filled).ok()?))
+        };
+        let is_changed =
+            entry.samples.iter().any(|sample| values.iter().any(|value| keeps_default(sample, value) == Some(false)));
+        is_changed.then_some(name)
+    })
 }
 
 /// Keeps only the payloads that give one of `fields` a value that no earlier payload does.

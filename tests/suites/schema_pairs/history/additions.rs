@@ -157,3 +157,23 @@ history! {
     added = 1 { struct Gift { to: u8, note: Option<u8> } } event { #[serde(flatten)] gift: Option<Gift> }
     => fails { NEEDS_VERSION, "hide an error" }
 }
+
+history! {
+    default_changed_with_a_nested_edit,
+    v1 = 1 { struct Line { qty: u8 } } event { line: Line }
+    added = 1 { struct Line { qty: u8, #[serde(default = "one")] tax: u8 } } event { line: Line }
+    v2 = 2 { struct Line { count: u8, #[serde(default = "two")] vat: u8 } }
+    #[changed(in = 2, renamed(line.qty => count, line.tax => vat))]
+    event { line: Line }
+    => fails { VALUE_CHANGED, "that lack `tax`" }
+}
+
+history! {
+    default_kept_with_a_nested_edit,
+    v1 = 1 { struct Line { qty: u8 } } event { line: Line }
+    added = 1 { struct Line { qty: u8, #[serde(default = "one")] tax: u8 } } event { line: Line }
+    v2 = 2 { struct Line { count: u8, #[serde(default = "one")] vat: u8 } }
+    #[changed(in = 2, renamed(line.qty => count, line.tax => vat))]
+    event { line: Line }
+    => reads { 1: { "line": { "qty": 3 } } => { "line": { "count": 3, "vat": 1 } } }
+}
