@@ -17,7 +17,7 @@ pub enum Undo {
     Add(&'static str),
     /// The old and the new name of a key.
     Rename(&'static str, &'static str),
-    /// The old and the new name of a variant. The schema keeps both, because the change may merge two variants.
+    /// The old and the new name of a variant. If the old one is gone, this may be a merge, so the schema keeps both.
     Variant(&'static str, &'static str),
     /// A removed key and its schema.
     Remove(&'static str, fn(Contract) -> Schema),
@@ -27,8 +27,13 @@ pub enum Undo {
 
 /// Reverts a change in a schema that is not normalized. Records `label` in the schema if the change does not match.
 pub fn revert(schema: &mut Schema, contract: Contract, label: &str, path: &[Segment], undo: Undo) {
-    let mut reverter = Reverter { contract, undo, names: BTreeSet::new() };
+    let mut reverter = Reverter { contract, undo, may_merge: false, names: BTreeSet::new() };
     let root = schema.ensure_object();
+    // A source that still exists is not an error in itself, because a later version may have reused its name.
+    if let Undo::Variant(old, _) = undo {
+        let is_valid = reverter.walk(&mut root.clone(), path).is_ok();
+        reverter.may_merge = is_valid && !reverter.names.contains(&(0, old.to_owned()));
+    }
     let reason = match reverter.walk(root, path) {
         Ok(true) => return,
         Ok(false) if reverter.names.is_empty() => "the path leads to no field or variant".to_owned(),
@@ -47,6 +52,8 @@ type Keywords = Map<String, Value>;
 struct Reverter {
     contract: Contract,
     undo: Undo,
+    /// Whether the target of a renamed variant may have existed before the change.
+    may_merge: bool,
     /// The keys and variants on the way, each with the length of the remaining path.
     names: BTreeSet<(usize, String)>,
 }
@@ -113,7 +120,7 @@ impl Reverter {
             ([Segment::Key(tag)], Some(fields)) => fields.get(*tag).is_some_and(is_named),
             _ => false,
         };
-        branches?.as_array()?.iter().find(is_target).cloned()
+        branches?.as_array()?.iter().find(is_target).filter(|_| self.may_merge).cloned()
     }
 
     /// Reverts the change in `node`, whose properties are `keys`. Returns whether the change concerns this node.
@@ -128,7 +135,9 @@ impl Reverter {
             Undo::Rename(old, new) if has(new) => rename(node, new, old),
             Undo::Variant(old, new) if (has(new) && keys.len() == 1) || constants(node).any(|name| name == new) => {
                 rename(node, new, old);
-                if let Some(Value::Array(names)) = node.get_mut("enum") {
+                if self.may_merge
+                    && let Some(Value::Array(names)) = node.get_mut("enum")
+                {
                     names.push(new.into());
                 }
             }

@@ -13,7 +13,7 @@ use super::{
     metadata::{leaked_fields, redaction_problem, refresh_metadata},
     patterns::respell,
     values::{ValueChecker, keeps_values},
-    variants::{without_new_variants, without_safe_variants},
+    variants::{find_unknown_variant, without_new_variants, without_safe_variants},
 };
 use crate::{
     event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, chain, diff::diff},
@@ -283,6 +283,20 @@ impl FileChecker<'_> {
         check_readable(&reader, &locked.schema, Strictness::Lossless)
     }
 
+    /// Checks that the next version renames only variants that `version` has.
+    fn check_renamed_variants(&self, version: u16, locked: &LockEntry, declared: &DeclaredVersion) -> Option<String> {
+        let next = version.checked_add(1)?;
+        let is_edited =
+            declared.event.edited.iter().any(|&(edited, changed_in, _)| (edited, changed_in) == (version, next));
+        let successor = self.declared.get(&next).filter(|_| is_edited)?;
+        let name = find_unknown_variant(&locked.schema, &declared.writer_schema, &successor.writer_schema)?;
+        Some(format!(
+            "the changelog of `{}` does not match locked version {version}, which has no variant {name}\n\
+             help: correct the name in the `#[changed(in = {next}, …)]` attribute of `{}`",
+            self.event_type, declared.event.rust_path
+        ))
+    }
+
     /// Describes a change to the latest version, and suggests a new one.
     fn unversioned_change(&self, version: u16, locked: &LockEntry, declared: &DeclaredVersion) -> String {
         let (event_type, rust_path) = (self.event_type, declared.event.rust_path);
@@ -324,7 +338,10 @@ impl FileChecker<'_> {
         // reported for each of them.
         for (&version, locked) in file.versions.iter().rev() {
             let Some(declared) = self.declared.get(&version) else { continue };
-            let Err(field_path) = self.check_schema(version, locked, declared) else { continue };
+            let Err(field_path) = self.check_schema(version, locked, declared) else {
+                problems.extend(self.check_renamed_variants(version, locked, declared));
+                continue;
+            };
             let pattern_help = self.find_respelling(version, locked).map_or_else(String::new, |(_, patterns)| {
                 format!(
                     "\nhelp: if only the spelling of a pattern changed ({patterns}), run \

@@ -36,6 +36,24 @@ pub(super) fn without_new_variants(old: &Value, new: &Value, is_selected: &dyn F
     })
 }
 
+/// Returns a variant of the reconstructed schema `own` that neither its lock nor the `next` version has.
+pub(super) fn find_unknown_variant(locked: &Value, own: &Value, next: &Value) -> Option<Value> {
+    let missing_from = |other: &Value| {
+        let mut found = Vec::new();
+        edit_pairs(other, own, &mut |old, new, place| {
+            if old.get("enum").or(old.get("oneOf")).is_some() {
+                let tag = tag_of(old);
+                let known = variant_names(old, tag);
+                let names = variant_names(new, tag).into_iter().filter(|name| !known.contains(name));
+                found.extend(names.map(|name| (place.steps.clone(), name)));
+            }
+        });
+        found
+    };
+    let sources = missing_from(next);
+    missing_from(locked).into_iter().find(|variant| sources.contains(variant)).map(|(_, name)| name)
+}
+
 fn retain_variants(schema: &mut Value, tag: Option<&str>, known: &[Value]) {
     let retain_units = |schema: &mut Value| {
         if let Some(Value::Array(names)) = schema.get_mut("enum") {

@@ -133,3 +133,17 @@ history! {
     event { status: Status }
     => fails { NOT_COMPATIBLE, "at `status`" }
 }
+
+history! {
+    merged_variant_still_exists,
+    v1 = 1 { enum Status { Open, Held } } event { status: Status }
+    v2 = 2 { enum Status { Open, Held } } #[changed(in = 2, renamed(status::Held => Open))] event { status: Status }
+    => fails { MISMATCH, "at `status`" }
+}
+
+history! {
+    merged_variant_is_misspelt,
+    v1 = 1 { enum Status { Open, Held } } event { status: Status }
+    v2 = 2 { enum Status { Open, Held } } #[changed(in = 2, renamed(status::Hled => Open))] event { status: Status }
+    => fails { MISMATCH, "Hled" }
+}
