@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{declared::DeclaredVersion, file::LockEntry, probe::Probe, values::keeps_values};
 use crate::{
     event::diff::ADDED_FIELDS,
-    schema::pairing::{Place, edit_pairs, list, property},
+    schema::pairing::{Place, edit_pairs, list, property, recorded_additions},
 };
 
 /// The new fields of a schema that has no other changes.
@@ -103,6 +103,23 @@ pub(super) fn without_inherited(locked: &Value, reader: &Value, later: &[&LockEn
         }
     }
     own
+}
+
+/// Returns [`current_schema`] without the fields, at any depth, that it inherits from additions to `later` versions.
+pub(super) fn own_schema(locked: &LockEntry, declared: &DeclaredVersion, version: u16, later: &[&LockEntry]) -> Value {
+    let probe = LazyCell::new(|| Probe::new(declared, version, &locked.examples));
+    let additions: Vec<_> = later.iter().flat_map(|entry| recorded_additions(&entry.schema)).collect();
+    edit_pairs(&locked.schema, &current_schema(locked, declared, version), &mut |old, new, parent| {
+        for name in new_fields(old, new) {
+            // Only the depth is compared, because a version in between may have renamed a parent.
+            let is_inherited =
+                additions.iter().any(|(place, added)| *added == name && place.steps.len() == parent.steps.len());
+            if is_inherited && !parent.is_untagged && !probe.requires(&parent.field(&name)) {
+                remove_name(new, "properties", &name);
+                remove_name(new, "required", &name);
+            }
+        }
+    })
 }
 
 fn added_fields(object: &Value) -> impl Iterator<Item = &str> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::{
-    additions::{Addition, current_schema, without_inherited},
+    additions::{Addition, current_schema, own_schema, without_inherited},
     declared::DeclaredVersion,
     dropped::{check_reuse, drop_help, drop_versions},
     error::location,
@@ -272,14 +272,15 @@ impl FileChecker<'_> {
 
     /// Checks that the latest version is unchanged, or that an older one is readable. The error is a field's path.
     fn check_schema(&self, version: u16, locked: &LockEntry, declared: &DeclaredVersion) -> Result<(), String> {
-        let current = current_schema(locked, declared, version);
+        let later = self.entries(|later| later > version);
+        let current = own_schema(locked, declared, version, &later);
         if version == self.latest.latest_version {
             return if current == locked.schema { Ok(()) } else { Err(String::new()) };
         }
         if without_new_variants(&locked.schema, &current, &|place| !place.is_untagged) == locked.schema {
             return Ok(());
         }
-        let reader = without_inherited(&locked.schema, &declared.reader_schema, &self.entries(|later| later > version));
+        let reader = without_inherited(&locked.schema, &declared.reader_schema, &later);
         check_readable(&reader, &locked.schema, Strictness::Lossless)
     }
 

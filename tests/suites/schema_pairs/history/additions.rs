@@ -177,3 +177,18 @@ history! {
     event { line: Line }
     => reads { 1: { "line": { "qty": 3 } } => { "line": { "count": 3, "vat": 1 } } }
 }
+
+history! {
+    inherited_next_to_a_skipped_field,
+    v1 = 1 { struct Line { qty: u8, #[serde(skip_deserializing)] sum: u8 } } event { line: Line }
+    v2 = 2 { struct Line { qty: u8, #[serde(skip_deserializing)] sum: u8 } }
+    #[changed(in = 2, added(days = 5))]
+    event { line: Line, days: u8 }
+    added = 2 { struct Line { qty: u8, #[serde(skip_deserializing)] sum: u8, sku: Option<u8> } }
+    #[changed(in = 2, added(days = 5))]
+    event { line: Line, days: u8, note: Option<u8> }
+    => reads {
+        1: { "line": { "qty": 3, "sum": 0 } }
+            => { "line": { "qty": 3, "sum": 0, "sku": null }, "days": 5, "note": null }
+    }
+}
