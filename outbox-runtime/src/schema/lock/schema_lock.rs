@@ -12,6 +12,7 @@ use super::{
     baseline::Baseline,
     declared::{declared_versions, type_names},
     drafts::{Drafts, read_baseline},
+    dropped::drop_help,
     error::LockError,
     event_type::{Findings, LockOptions, check_event_type},
     file::{LockFile, list_event_types},
@@ -192,15 +193,11 @@ impl SchemaLock {
         aggregates: Option<&[&'static AggregateDescriptor]>,
     ) -> Result<Vec<String>, LockError> {
         let fail = |problem: String| LockError { problems: vec![problem] };
-        if events.is_empty() && aggregates.is_none_or(<[_]>::is_empty) {
-            return Err(fail(
-                "no events are linked into this test; import the crate that declares them, as in \
-                 `use my_service as _;`"
-                    .to_owned(),
-            ));
-        }
         let read = |revision: &String| read_baseline(&self.directory, revision);
         let redo_from = self.redo_from.as_ref().map(read).transpose().map_err(fail)?;
+        if events.is_empty() && aggregates.is_none_or(<[_]>::is_empty) {
+            self.check_all_dropped(redo_from.as_ref()).map_err(fail)?;
+        }
         let read = |revision: &String| Baseline::read(&self.directory, revision);
         let against = self.revision.as_ref().map(read).transpose().map_err(fail)?;
         let mut run = Run {
@@ -216,6 +213,32 @@ impl SchemaLock {
             run.check_aggregates(aggregates);
         }
         run.finish()
+    }
+
+    /// Allows a check without events only if there are lock files, and all their versions are dropped or discarded.
+    fn check_all_dropped(&self, redo_from: Option<&Baseline>) -> Result<(), String> {
+        let names = list_event_types(&self.directory)?;
+        let files: Vec<LockFile> = match redo_from {
+            Some(baseline) => baseline.files.values().cloned().collect(),
+            None => names.iter().map(|name| LockFile::read(&self.directory, name)).collect::<Result<_, _>>()?,
+        };
+        let remaining = files.iter().find_map(|file| {
+            let (name, last) = (file.event_type.as_str(), *file.versions.keys().next_back()?);
+            (last > self.options(&[name]).last_expired).then_some((name, last))
+        });
+        let help = match remaining {
+            Some((name, last)) => format!(
+                "note: `{name}` is still locked\n{}\n\
+                 help: if it was never merged or deployed, run `OUTBOX_LOCK_REDO=origin/main cargo test`",
+                drop_help(name, last)
+            ),
+            None if names.is_empty() => "help: if the crate no longer has events, remove this test".to_owned(),
+            None => return Ok(()),
+        };
+        Err(format!(
+            "no events are linked into this test; import the crate that declares them, as in \
+             `use my_service as _;`\n{help}"
+        ))
     }
 
     /// Returns the settings for the event type that has these current and former names.

@@ -177,3 +177,17 @@ fn pattern_is_accepted_only_if_the_samples_keep_their_values() {
     git(locks.path(), &["checkout", "--quiet", "."]);
     assert_contains(&pass(locks.lock().accept("drafted").against("main"), "keyed"), r"`^[0-9]+$` → `^\d+$`");
 }
+
+#[test]
+#[ignore = "requires git"]
+fn last_event_can_be_dropped_or_redone() {
+    let (empty, locks) = (LockDir::new(), merged(&["first"]));
+    for lock in [empty.lock(), locks.lock(), locks.lock().redo("main")] {
+        assert_contains(&single_problem(check(lock, "nothing")), "no events are linked");
+    }
+    pass(locks.lock().accept("drafted@1"), "nothing");
+    pass(locks.lock().against("main"), "nothing");
+    commit(&locks);
+    add(&locks, &["recent"]);
+    assert_contains(&pass(locks.lock().redo("main"), "nothing"), "discarded the draft of `redrafted`");
+}
