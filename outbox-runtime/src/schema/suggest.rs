@@ -21,7 +21,6 @@ enum Change {
     Retyped(String),
     /// An enum in this top-level field has a new variant.
     VariantAdded(String),
-    VariantRemoved,
 }
 
 /// Returns a `#[changed]` attribute for the change from `old` to `new`. `is_compatible` is whether readers of `old`
@@ -51,7 +50,6 @@ fn clauses(old: &Value, new: &Value, is_compatible: bool) -> Option<String> {
             Change::Removed(text) => removed.push(text),
             Change::Retyped(text) => retyped.push(format!("retyped({text})")),
             Change::VariantAdded(field) => extended = Some(format!("retyped({field}: /* its current type */)")),
-            Change::VariantRemoved => return None,
         }
     }
     let lists = [("renamed", renamed), ("added", added), ("removed", removed)];
@@ -139,6 +137,7 @@ fn variant_changes(path: &str, old: &Value, new: &Value) -> Option<Vec<Change>> 
     if !added.is_empty() {
         changes.push(Change::VariantAdded(path.split(['.', '[']).next()?.to_owned()));
     }
+    let targets = if added.is_empty() { after.keys().copied().map(segment).collect() } else { added };
     for (name, old_content) in before {
         let variant = segment(name);
         let (name_path, content_path) = match tag.map(segment) {
@@ -147,8 +146,7 @@ fn variant_changes(path: &str, old: &Value, new: &Value) -> Option<Vec<Change>> 
         };
         match after.get(name) {
             Some(new_content) => changes.extend(nested_changes(&content_path, old_content, new_content)?),
-            None if added.is_empty() => changes.push(Change::VariantRemoved),
-            None => changes.push(Change::Renamed(format!("{name_path} => /* {} */", added.join(" or ")))),
+            None => changes.push(Change::Renamed(format!("{name_path} => /* {} */", targets.join(" or ")))),
         }
     }
     Some(changes)

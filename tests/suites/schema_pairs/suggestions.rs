@@ -2,12 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outbox_runtime::{
-    Envelope,
-    event::DecodeError,
-    prelude::{BoxError, EventContext},
-    schema::SchemaLock,
-};
+use outbox_runtime::{Envelope, event::DecodeError, schema::SchemaLock};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -129,14 +124,6 @@ fn widen(old: Option<i32>) -> Option<i64> {
 
 fn to_text(old: u8) -> String {
     old.to_string()
-}
-
-fn close_lost(mut old: Value, _: &EventContext) -> Result<Value, BoxError> {
-    let status = old.get_mut("status").ok_or("missing status")?;
-    if *status == "Lost" {
-        *status = "Done".into();
-    }
-    Ok(old)
 }
 
 case! {
@@ -330,7 +317,7 @@ case! {
     variant_removed,
     before { enum Status { Open, Done, Lost } event { status: Status } }
     after { enum Status { Open, Done } event { status: Status } }
-    changed { json = close_lost } placeholders 1
+    changed { renamed(status::Lost => Done) } placeholders 1
     reads { "status": "Lost" } as { "status": "Done" }
 }
 
