@@ -185,13 +185,13 @@ async fn cli_shows_the_attributes_and_replaces_an_event_with_a_foreign_type_name
     drop(broker);
     within(running).await.unwrap().unwrap();
     let id = event.context.event_id.to_string();
-    let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer=billing", "--json"]).await.json();
+    let shown = outbox_ok(&db, &["parked", "show", &id, "--consumer=billing", "--json"]).await.json();
     assert_eq!(shown["headers"]["source"], "/bank");
     assert_eq!(shown["headers"]["id"], "A234-1234-1234");
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "{}").unwrap();
-    let mut args = vec!["quarantine", "replace", &id, "--consumer=billing", "--actor=ada", "--reason=fix", "--yes"];
+    let mut args = vec!["parked", "replace", &id, "--consumer=billing", "--actor=ada", "--reason=fix", "--yes"];
     args.extend(["--payload", file.path().to_str().unwrap(), "--schemas=."]);
     let refused = outbox(&db, &args).await;
     assert!(refused.stderr.contains("omit --schemas"), "{refused:?}");

@@ -181,7 +181,7 @@ async fn handler_error_that_quotes_a_secret_is_not_logged() {
     until(&mut status, |status| status.quarantined == 1).await;
 
     let id = event.context.event_id.to_string();
-    let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer", "visas", "--reveal"]).await;
+    let shown = outbox_ok(&db, &["parked", "show", &id, "--consumer", "visas", "--reveal"]).await;
     assert!(shown.stdout.contains("declined s3cr3t"), "{shown:?}");
     let logs = fs::read_to_string(log_file.path()).unwrap();
     assert_eq!(logs.matches("[redacted: error group ").count(), 2, "{logs}");

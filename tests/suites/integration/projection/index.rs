@@ -450,7 +450,7 @@ async fn erasure_deletes_a_rejected_document_and_writes_the_others(db: TestDb) {
 
     let advice = outbox(&db, &["doctor"]).await.stdout;
     assert!(advice.contains("erase the ID again") && !advice.contains("parked skip"), "{advice}");
-    let skip = ["quarantine", "skip", &event, "--consumer=journal", "--actor=ada", "--reason=invalid", "--yes"];
+    let skip = ["parked", "skip", &event, "--consumer=journal", "--actor=ada", "--reason=invalid", "--yes"];
     assert!(outbox_ok(&db, &skip).await.stdout.contains("erase the ID again"));
     until_current(&db).await;
     let advice = outbox(&db, &["verify", "--consumer=journal"]).await.stdout;
