@@ -113,8 +113,8 @@ impl Finding {
         };
         let remedy = match reason {
             Reason::NewerVersion => format!(
-                "deploy a release that handles the event's type and version; see {show}. If the handler was removed \
-                 on purpose, run `outbox consumers drop-type {quoted} TYPE --reason TEXT`"
+                "deploy a release that handles the event's type and version; see {show}. Only if no release handles \
+                 that type any more, run `outbox consumers drop-type {quoted} TYPE --reason TEXT`"
             ),
             Reason::SequenceConflict => {
                 format!("check the event with {show}. If it is a duplicate, run {skip}. Otherwise {REBUILD}")
@@ -840,7 +840,9 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
         Reason::Failing => format!("is retrying {events}"),
         Reason::Unavailable => format!("cannot apply {events} until a dependency is available"),
         Reason::Gap => format!("cannot apply {events} until earlier events arrive"),
-        Reason::NewerVersion => format!("cannot apply {events} until it is upgraded, or their type is dropped"),
+        Reason::NewerVersion => {
+            format!("cannot apply {events} until it is upgraded, or a removed handler's type is dropped")
+        }
         Reason::SequenceConflict => format!("has received {events} with a sequence that it has already applied"),
         other => format!("has parked {events} as {other}"),
     };
