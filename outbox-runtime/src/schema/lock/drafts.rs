@@ -90,7 +90,7 @@ impl<'a> Drafts<'a> {
                 None => notes.push(format!("discarded the draft of {subject}")),
                 Some(entry) if entry.schema != draft.schema => {
                     let differences = diff(&draft.schema, &entry.schema).join("\n  ");
-                    notes.push(format!("discarded the draft of {subject}\n  {differences}"));
+                    notes.push(format!("discarded the unmerged schema of {subject}\n  {differences}"));
                 }
                 Some(entry) if entry != draft => {
                     notes.push(format!("discarded the unmerged values and acceptances of {subject}"));

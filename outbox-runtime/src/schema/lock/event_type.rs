@@ -217,8 +217,10 @@ impl FileChecker<'_> {
         let mut addition = Addition::find(locked, declared, latest, &self.entries(|version| version < latest))?;
         let was_sensitive = locked.redaction.as_ref().is_some_and(|rules| !rules.is_empty());
         if was_sensitive || self.descriptors.iter().any(|event| !event.redactions.is_empty()) {
-            addition.obstacle =
-                Some("the event has a `redact` list, and an older release's erasure clears keys that it does not know");
+            addition.obstacle = Some(
+                "the event has a `redact` list, and an older release's erasure clears keys that it does not know; \
+                 if the field holds personal data, also add it to that list",
+            );
         }
         Some(addition)
     }
