@@ -61,6 +61,10 @@ pub enum Mutation {
     SwitchDropsUnread,
     /// Switches to a broker while another instance reads the feed.
     SwitchIgnoresFeedReaders,
+    /// Gives a projection's lease to a version that does not own its tables.
+    ClaimIgnoresVersion,
+    /// Resets a projection for a higher version while a lower one is running.
+    ResetIgnoresLowerVersions,
 }
 
 #[cfg(test)]

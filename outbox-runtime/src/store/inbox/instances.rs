@@ -21,6 +21,10 @@ pub(crate) const LIVENESS_PROBE: Duration = Duration::from_secs(3);
 /// The first half of this process's instance IDs. An instance that was dropped here has not crashed the process.
 static PROCESS: LazyLock<u64> = LazyLock::new(|| Uuid::now_v7().as_u64_pair().1);
 
+pub(super) fn is_in_this_process(instance_id: Uuid) -> bool {
+    instance_id.as_u64_pair().0 == *PROCESS
+}
+
 /// The host and application version of this process.
 pub(super) static LABEL: LazyLock<Option<String>> =
     LazyLock::new(|| label(whoami::hostname().ok(), |name| env::var(name).ok()));
@@ -50,8 +54,6 @@ pub enum ConsumerState {
     /// It is reading earlier events from its logs, or is checking whether it has to.
     #[strum(serialize = "catching up")]
     CatchingUp,
-    /// It is a call of [`rebuild`](crate::consumer::ConsumerBuilder::rebuild) that is reading the logs.
-    Rebuilding,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
     /// It needs a start, a table, a newer release or events that its logs lack, or its projection has halted at an
@@ -61,7 +63,8 @@ pub enum ConsumerState {
     /// [`ConsumerStatus::obstacle`](crate::consumer::ConsumerStatus::obstacle).
     #[strum(serialize = "not ready")]
     NotReady,
-    /// Another instance, or a rebuild, holds the lease. An instance on a broker also stands by for those on the feed.
+    /// Another instance holds the lease, or another version owns the projection's tables. An instance on a broker also
+    /// stands by for those on the feed.
     Standby,
     /// An operator has [paused](crate::admin::pause_consumer) it.
     Paused,
@@ -84,6 +87,8 @@ pub(crate) struct Report {
     pub(crate) ttl: Duration,
     pub(crate) is_withdrawn: bool,
     pub(crate) problem: Option<String>,
+    /// Why this version cannot rebuild its projection.
+    pub(crate) refusal: Option<String>,
     pub(crate) last_error: Option<String>,
     pub(crate) lag: Option<u64>,
     pub(crate) progress_age: Option<Duration>,
@@ -144,11 +149,20 @@ pub(crate) struct Caller {
 pub(crate) struct InstanceRow {
     scope: ConsumerScope,
     id: Uuid,
+    version: u32,
 }
 
 impl InstanceRow {
     pub(super) fn new(scope: ConsumerScope) -> Self {
-        Self { scope, id: Uuid::from_u64_pair(*PROCESS, Uuid::now_v7().as_u64_pair().1) }
+        Self { scope, version: 1, id: Uuid::from_u64_pair(*PROCESS, Uuid::now_v7().as_u64_pair().1) }
+    }
+
+    pub(super) fn with_version(self, version: u32) -> Self {
+        Self { version, ..self }
+    }
+
+    pub(super) fn version(&self) -> u32 {
+        self.version
     }
 
     pub(crate) fn id(&self) -> Uuid {
@@ -157,12 +171,13 @@ impl InstanceRow {
 
     /// Creates or updates the row.
     pub(crate) async fn write(&self, db: &DatabaseConnection, report: &Report) -> Result<(), StoreError> {
-        const UPDATED: [&str; 11] = [
+        const UPDATED: [&str; 12] = [
             "state",
             "heartbeat_at",
             "expires_at",
             "is_withdrawn",
             "problem",
+            "refusal",
             "last_error",
             "lag_events",
             "progress_at",
@@ -178,6 +193,7 @@ impl InstanceRow {
             .row(report.state, report.ttl)
             .sql("is_withdrawn", |params| dialect.without_flush(&params.bind(report.is_withdrawn)))
             .value("problem", report.problem.clone())
+            .value("refusal", report.refusal.clone())
             .value("last_error", report.last_error.clone())
             .value("lag_events", report.lag.map(|lag| i64::try_from(lag).unwrap_or(i64::MAX)))
             .sql("progress_at", |params| dialect.ago(&params.bind(report.progress_age.map(millis))))
@@ -189,15 +205,12 @@ impl InstanceRow {
         autocommit::query_one(db, &insert).await.map(drop)
     }
 
-    /// Extends the heartbeat. Creates the row in `state` if it does not exist.
-    pub(super) async fn renew(
-        &self,
-        tx: &impl ConnectionTrait,
-        state: ConsumerState,
-        ttl: Duration,
-    ) -> Result<(), DbErr> {
+    /// Extends the heartbeat. Creates the row if it does not exist.
+    pub(crate) async fn renew(&self, tx: &impl ConnectionTrait, ttl: Duration) -> Result<(), DbErr> {
         let upsert = self.scope.dialect().upsert(KEY, &["heartbeat_at", "expires_at", "is_withdrawn"]);
-        tx.execute_raw(self.row(state, ttl).value("is_withdrawn", false).build(&upsert)).await.map(drop)
+        tx.execute_raw(self.row(ConsumerState::Running, ttl).value("is_withdrawn", false).build(&upsert))
+            .await
+            .map(drop)
     }
 
     fn row(&self, state: ConsumerState, ttl: Duration) -> Insert {
@@ -206,6 +219,7 @@ impl InstanceRow {
             .value("consumer_name", self.scope.consumer())
             .value("instance_id", dialect.uuid(self.id))
             .value("state", state.to_string())
+            .value("version", i64::from(self.version))
             .value("instance_label", LABEL.clone())
             .expr("heartbeat_at", dialect.now())
             .expr("started_at", dialect.now())
@@ -214,14 +228,12 @@ impl InstanceRow {
 
     /// Makes the heartbeats of other instances expire after [`LIVENESS_PROBE`], unless they are renewed. A process that
     /// was killed and restarted would otherwise wait for the whole lease of its predecessor.
-    ///
-    /// A rebuild is exempt, because its successor may have the handler that it is meant to correct.
     pub(crate) async fn probe_liveness(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let dialect = self.scope.dialect();
         let deadline = dialect.after("$3");
         let sql = format!(
             "UPDATE consumer_instances SET expires_at = {deadline}
-             WHERE consumer_name = $1 AND instance_id <> $2 AND state <> 'rebuilding' AND expires_at > {deadline}"
+             WHERE consumer_name = $1 AND instance_id <> $2 AND expires_at > {deadline}"
         );
         autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), millis(LIVENESS_PROBE).into()]))
             .await
@@ -250,11 +262,11 @@ impl InstanceRow {
         autocommit::execute(db, &self.scope.statement(sql, [self.scope.dialect().uuid(self.id)])).await.map(drop)
     }
 
-    /// Returns whether a live instance reads the feed. A rebuild counts as one.
+    /// Returns whether a live instance reads the feed.
     pub(crate) async fn has_feed_reader(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
         let sql = format!(
             "SELECT 1 FROM consumer_instances
-             WHERE consumer_name = $1 AND (reads_feed OR state = 'rebuilding') AND expires_at > {} LIMIT 1",
+             WHERE consumer_name = $1 AND reads_feed AND expires_at > {} LIMIT 1",
             self.scope.dialect().now()
         );
         Ok(autocommit::query_one(db, &self.scope.statement(sql, [])).await?.is_some())
@@ -271,12 +283,7 @@ impl InstanceRow {
         autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), list.into()])).await.map(drop)
     }
 
-    pub(crate) async fn delete(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let sql = "DELETE FROM consumer_instances WHERE consumer_name = $1 AND instance_id = $2";
-        autocommit::execute(db, &self.scope.statement(sql, [self.scope.dialect().uuid(self.id)])).await.map(drop)
-    }
-
-    /// Returns the peers with a heartbeat within [`INCIDENT_RETENTION`].
+    /// Returns the peers of this version with a heartbeat within [`INCIDENT_RETENTION`].
     pub(crate) async fn peers(&self, db: &DatabaseConnection) -> Result<Vec<Peer>, StoreError> {
         let dialect = self.scope.dialect();
         let heartbeat = dialect.millis_until("heartbeat_at");
@@ -284,11 +291,12 @@ impl InstanceRow {
         let sql = format!(
             "SELECT instance_id, isolated_event, -{heartbeat} AS silence, {heartbeat} - {started} AS lifetime,
                running_events, {} AS has_crashed
-             FROM consumer_instances WHERE consumer_name = $1 AND state <> 'stopped'",
+             FROM consumer_instances WHERE consumer_name = $1 AND state <> 'stopped' AND version = $2",
             self.expiry_condition()
         );
-        let mut peers: Vec<Peer> = autocommit::fetch_all(db, &self.scope.statement(sql, [])).await?;
-        peers.retain(|peer| peer.silence < INCIDENT_RETENTION && peer.instance_id.as_u64_pair().0 != *PROCESS);
+        let mut peers: Vec<Peer> =
+            autocommit::fetch_all(db, &self.scope.statement(sql, [i64::from(self.version).into()])).await?;
+        peers.retain(|peer| peer.silence < INCIDENT_RETENTION && !is_in_this_process(peer.instance_id));
         Ok(peers)
     }
 

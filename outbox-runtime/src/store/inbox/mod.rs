@@ -26,6 +26,7 @@ mod scope;
 pub(crate) mod states;
 pub(crate) mod tables;
 pub(crate) mod unhandled;
+pub(crate) mod versions;
 
 use std::time::Duration;
 
@@ -68,9 +69,10 @@ impl Inbox {
         order: RetryOrder,
         handler_timeout: Duration,
         release: i64,
+        version: u32,
     ) -> Result<Self, StoreError> {
         let scope = ConsumerScope::new(db, consumer)?.with_handler_timeout(handler_timeout);
-        let heartbeat = InstanceRow::new(scope.clone());
+        let heartbeat = InstanceRow::new(scope.clone()).with_version(version);
         Ok(Self {
             positions: Positions::new(scope.clone()),
             processed: ProcessedEvents::new(scope.clone()),
@@ -84,6 +86,11 @@ impl Inbox {
             heartbeat,
             scope,
         })
+    }
+
+    /// Returns the queries for a caller that is not an instance.
+    pub(crate) fn of(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
+        Self::new(db, consumer, RetryOrder::Sequence, Duration::ZERO, 0, 1)
     }
 
     /// Limits how long the transaction can hold its locks. The fast path and batches do so themselves.

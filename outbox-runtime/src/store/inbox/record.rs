@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::states::{FormerFeed, Input, Kind, MissingLog, Order, RebuildReason, TableConflict, WaitReason};
+use super::states::{FormerFeed, Input, Kind, MissingLog, Order, RebuildReason, Refusal, TableConflict, WaitReason};
 use crate::{
     event::{ANY_EVENT_TYPE, Envelope, OrderingKey, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
@@ -198,11 +198,44 @@ pub struct Verification {
     pub lost: u64,
 }
 
+/// A request to reset a projection. It remains afterwards, so that its caller can tell the result from a replacement.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RebuildRequest {
+    pub(crate) id: Uuid,
+    /// Any instance of this version serves the request.
+    pub(crate) version: u32,
+    pub(crate) requested_at: DateTime<Utc>,
+    pub(crate) accepts_partial_history: bool,
+    pub(crate) forgets_repairs: bool,
+    pub(crate) is_pending: bool,
+    pub(crate) refusal: Option<Refusal>,
+}
+
+impl RebuildRequest {
+    pub(crate) fn new(version: u32, requested_at: DateTime<Utc>) -> Self {
+        Self { id: Uuid::now_v7(), version, requested_at, is_pending: true, ..Self::default() }
+    }
+
+    /// A forgotten request must not clear the tables when its version returns days later.
+    pub(crate) fn has_expired(&self, now: DateTime<Utc>) -> bool {
+        self.requested_at + Duration::from_mins(10) < now
+    }
+}
+
 /// The content of `consumer_registry.record`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Record {
     pub(crate) kind: Kind,
+    /// See [`version`](Self::version()).
+    pub(crate) version: Option<u32>,
+    pub(crate) was_reset: bool,
+    /// Whether a projection had caught up before one of its resets.
+    pub(crate) has_caught_up: bool,
+    /// The latest request.
+    pub(crate) rebuild: Option<RebuildRequest>,
     /// When a rebuild last forgot the repairs.
     pub(crate) repairs_forgotten_at: Option<DateTime<Utc>>,
     pub(crate) created_at: DateTime<Utc>,
@@ -290,6 +323,54 @@ impl Record {
         self.kind.order().is_some()
     }
 
+    /// Returns the version that owns a projection's tables. Other readers have version 1.
+    pub(crate) fn version(&self) -> u32 {
+        self.version.unwrap_or(1)
+    }
+
+    /// Returns whether an instance of this version may claim the lease.
+    pub(crate) fn is_claimable_by(&self, version: u32) -> bool {
+        self.version() == version || is_mutated(Mutation::ClaimIgnoresVersion)
+    }
+
+    /// Returns the request that the instances of this version have yet to serve.
+    pub(crate) fn pending_request(&self, version: u32) -> Option<&RebuildRequest> {
+        self.rebuild.as_ref().filter(|request| request.is_pending && request.version == version)
+    }
+
+    /// Ends the request with this ID, unless it has been served or replaced.
+    pub(crate) fn refuse_request(&mut self, id: Uuid, refusal: &Refusal) {
+        if let Some(request) = self.rebuild.as_mut().filter(|request| request.is_pending && request.id == id) {
+            (request.is_pending, request.refusal) = (false, Some(refusal.clone()));
+        }
+    }
+
+    /// Gives a projection that has not begun to a higher version. Any rows in its tables are not its own, and remain.
+    pub(crate) fn raise_unused_version(&mut self, version: u32) {
+        if self.is_supported() && self.stage == Stage::New && self.version() < version {
+            self.version = Some(version);
+            self.event_types.clear();
+            self.tables.clear();
+        }
+    }
+
+    /// Returns whether the unfinished catch-up follows a reset, so that only a request can accept a partial history.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.stage != Stage::Live && self.was_reset && !self.catch_up.is_repeated
+    }
+
+    fn has_begun(&self) -> bool {
+        self.stage != Stage::New && !self.is_waiting_to_begin()
+    }
+
+    /// Records that a declared table was dropped and created again.
+    pub(crate) fn set_recreated(&mut self, table: String) {
+        if self.has_begun() {
+            self.tables.insert(table.clone(), true);
+            self.require_rebuild(RebuildReason::AddedTable { table });
+        }
+    }
+
     pub(crate) fn is_index(&self) -> bool {
         matches!(self.kind, Kind::Index { .. })
     }
@@ -308,10 +389,11 @@ impl Record {
         self.kind = kind;
     }
 
-    /// Records the tables of a release. One that is new and `unfilled` needs a rebuild for as long as it is declared.
-    pub(crate) fn set_tables(&mut self, declared: &BTreeSet<String>, unfilled: &BTreeSet<String>) {
+    /// Records the tables of a release. One that is added later needs a rebuild for as long as it is declared.
+    pub(crate) fn set_tables(&mut self, declared: &BTreeSet<String>) {
+        let has_begun = self.has_begun();
         for name in declared {
-            self.tables.entry(name.clone()).or_insert(unfilled.contains(name));
+            self.tables.entry(name.clone()).or_insert(has_begun);
         }
         for (table, is_wrong) in self.tables.clone() {
             if is_wrong && declared.contains(&table) {
@@ -441,8 +523,7 @@ impl Record {
     }
 
     pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
-        if self.is_projection() && self.stage != Stage::New && !self.is_waiting_to_begin() && !self.handles(event_type)
-        {
+        if self.is_projection() && self.has_begun() && !self.handles(event_type) {
             self.added_types.insert(event_type.to_owned());
         }
         self.event_types.entry(event_type.to_owned()).or_insert(now);
@@ -474,6 +555,8 @@ impl Record {
     pub(crate) fn is_same_turn(&self, earlier: &Self) -> bool {
         (self.generation == earlier.generation || is_mutated(Mutation::TurnIgnoresGeneration))
             && self.server == earlier.server
+            && self.version() == earlier.version()
+            && self.pending_request(self.version()).is_none()
             && self.input.is_same_source(&earlier.input)
             && self.is_supported()
     }
@@ -749,12 +832,12 @@ mod tests {
     #[test]
     fn waiver_covers_one_reason_and_survives_a_rollback() {
         let tables = BTreeSet::from(["a".to_owned(), "b".to_owned()]);
-        let mut record = Record::default();
-        record.set_tables(&tables, &tables);
+        let mut record = Record { stage: Stage::Live, ..Record::default() };
+        record.set_tables(&tables);
         let reason = record.needs_rebuild.first().map(ToString::to_string).unwrap_or_default();
         record.waive_rebuild(&reason);
-        record.set_tables(&BTreeSet::new(), &BTreeSet::new());
-        record.set_tables(&tables, &tables);
+        record.set_tables(&BTreeSet::new());
+        record.set_tables(&tables);
         assert_eq!(record.needs_rebuild, [RebuildReason::AddedTable { table: "b".into() }]);
     }
 

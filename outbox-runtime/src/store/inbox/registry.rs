@@ -15,10 +15,10 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    instances::{ConsumerState, InstanceRow, LIVENESS_PROBE},
+    instances::{InstanceRow, LIVENESS_PROBE},
     parked::HAS_OWN_PROBLEM,
     record::{ConsumerProgress, Record},
-    scope::ConsumerScope,
+    scope::{ConsumerScope, idle_timeout_sql},
 };
 use crate::db::{Decode as _, Dialect, FromRow, Row as _, StoreError, TxError, autocommit, begin, read_committed};
 
@@ -75,6 +75,10 @@ impl Entry {
         self.leased_until.is_some_and(|until| until + LIVENESS_PROBE < self.now)
     }
 
+    pub(crate) fn has_caught_up_once(&self) -> bool {
+        self.record.has_caught_up || self.applied_until.is_some()
+    }
+
     /// Returns the progress, apart from a [halt](super::halts).
     pub(crate) fn progress(&self) -> ConsumerProgress {
         let lag = self.applied_until.map(|time| (self.now - time).to_std().unwrap_or_default());
@@ -93,7 +97,7 @@ pub(crate) enum Lease {
     #[default]
     Free,
     Own,
-    /// Another instance or a rebuild has it, and its heartbeat lasts this much longer.
+    /// Another instance has it, and its heartbeat lasts this much longer.
     Taken(Duration),
 }
 
@@ -301,6 +305,10 @@ impl Registry {
         entry.reader == Some(self.instance.id())
     }
 
+    pub(super) fn has_own_version(&self, entry: &Entry) -> bool {
+        entry.record.version() == self.instance.version()
+    }
+
     pub(crate) fn lease(&self, entry: &Entry) -> Lease {
         match entry.leased_until {
             _ if self.is_reader(entry) => Lease::Own,
@@ -330,8 +338,9 @@ impl Registry {
             self.lock(&tx).await?;
             // Only a new statement sees the heartbeat of an instance that has claimed the lease during the lock wait.
             *entry = Self::decode(tx.query_one_raw(self.select(WITH_LEASE, "")).await?)?;
-            if !entry.is_leased() {
-                self.take_over(&tx, entry, ConsumerState::Running, ttl).await?;
+            // Another version may have reset the tables and released the lease while this instance was frozen.
+            if !entry.is_leased() && entry.record.is_claimable_by(self.instance.version()) {
+                self.take_over(&tx, entry, ttl).await?;
             }
             tx.commit().await.map_err(TxError::from_commit)?;
         }
@@ -344,7 +353,6 @@ impl Registry {
         &self,
         tx: &impl ConnectionTrait,
         entry: &mut Entry,
-        state: ConsumerState,
         ttl: Duration,
     ) -> Result<(), DbErr> {
         if entry.record.is_projection() {
@@ -354,7 +362,7 @@ impl Registry {
         tx.execute_raw(self.as_instance("UPDATE consumer_registry SET reader_id = $2 WHERE consumer_name = $1"))
             .await?;
         // The transaction may have kept the heartbeat from being written.
-        self.instance.renew(tx, state, ttl).await?;
+        self.instance.renew(tx, ttl).await?;
         self.write(tx, entry).await
     }
 
@@ -377,6 +385,24 @@ impl Registry {
         let upsert = dialect.upsert("consumer_name", &["consumer_name"]);
         let sql = format!("INSERT INTO consumer_generations (consumer_name, generation) VALUES ($1, 0) {upsert}");
         tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
+    }
+
+    /// Like [`exclude`](Self::exclude), but returns `false` instead of waiting. Sets the idle timeout of a delivery, but
+    /// no statement timeout, because clearing a large table is slow.
+    pub(crate) async fn try_exclude(
+        &self,
+        tx: &impl ConnectionTrait,
+        handler_timeout: Duration,
+    ) -> Result<bool, DbErr> {
+        if self.scope.dialect() == Dialect::Postgres {
+            let sql = format!("SELECT {}", idle_timeout_sql(handler_timeout.saturating_mul(2)));
+            tx.execute_raw(Dialect::Postgres.statement(sql, [])).await?;
+        }
+        let is_locked = self.try_lock_generation(tx).await?;
+        if is_locked {
+            self.exclude(tx).await?;
+        }
+        Ok(is_locked)
     }
 
     /// Takes the lock of [`exclude`](Self::exclude). Returns `false` if that would have to wait.

@@ -130,13 +130,18 @@ pub(crate) fn aggregate_key_of(context: &EventContext) -> String {
     aggregate_key(&key, &context.aggregate_type, &context.aggregate_id, Some(&context.headers))
 }
 
+fn timeout_sql(name: &str, limit: Duration) -> String {
+    format!("set_config('{name}', COALESCE(NULLIF(current_setting('{name}'), '0'), '{}'), true)", limit.as_millis())
+}
+
+pub(super) fn idle_timeout_sql(limit: Duration) -> String {
+    timeout_sql("idle_in_transaction_session_timeout", limit.max(MIN_IDLE_TIMEOUT))
+}
+
 fn timeouts_sql(limit: Option<Duration>) -> String {
-    let set = |name: &str, limit: Duration| {
-        format!("set_config('{name}', COALESCE(NULLIF(current_setting('{name}'), '0'), '{}'), true)", limit.as_millis())
-    };
-    let idle = set("idle_in_transaction_session_timeout", limit.unwrap_or_default().max(MIN_IDLE_TIMEOUT));
+    let idle = idle_timeout_sql(limit.unwrap_or_default());
     Dialect::Postgres.durably(&match limit {
-        Some(limit) => format!("{idle} || {}", set("statement_timeout", limit.max(MIN_STATEMENT_TIMEOUT))),
+        Some(limit) => format!("{idle} || {}", timeout_sql("statement_timeout", limit.max(MIN_STATEMENT_TIMEOUT))),
         None => idle,
     })
 }

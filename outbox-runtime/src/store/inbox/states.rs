@@ -168,6 +168,7 @@ impl fmt::Display for WaitReason {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ExpiryRemedy {
     AcceptPartialHistory,
+    RequestPartialRebuild,
     JoinMidStream,
     StartLater,
 }
@@ -178,6 +179,10 @@ impl fmt::Display for ExpiryRemedy {
             Self::AcceptPartialHistory => {
                 "`accept_partial_history` continues without them, but the projection then permanently lacks their \
                  data, unless you emit snapshot events"
+            }
+            Self::RequestPartialRebuild => {
+                "`outbox consumers rebuild NAME --accept-partial-history --reason TEXT` continues without them, but \
+                 the projection then permanently lacks their data, unless you emit snapshot events"
             }
             Self::JoinMidStream => "set `join_mid_stream` to continue without them",
             Self::StartLater => "choose a later start, or set `join_mid_stream` to continue without them",
@@ -256,7 +261,9 @@ impl fmt::Display for RebuildReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LostOrder => f.write_str("it has run with `order_by_aggregate`"),
-            Self::AddedTable { table } => write!(f, "table `{table}` was added later, or has had another owner"),
+            Self::AddedTable { table } => {
+                write!(f, "table `{table}` was added later, was recreated, or has had another owner")
+            }
             Self::AddedType { event_type } => write!(f, "`{event_type}` has events from before its handler was added"),
             Self::AddedLog { producer_id } => write!(f, "it has not read the earlier events of `{producer_id}`"),
             Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
@@ -285,6 +292,42 @@ impl fmt::Display for MissingLog {
             ),
             Self::Producer { producer_id } => {
                 write!(f, "it has no log of producer `{producer_id}`; pass that to `outbox` and rebuild it")
+            }
+            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
+        }
+    }
+}
+
+/// Why an instance has not reset its projection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Refusal {
+    Paused,
+    NoLog,
+    NoReset,
+    Expired,
+    MissingHandler(String),
+    IncompleteHistory(String),
+    Reset(String),
+    SeveralVersions(Vec<u32>),
+    #[serde(untagged)]
+    Unknown(Value),
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Paused => f.write_str("cannot rebuild a paused projection; resume it first"),
+            Self::NoLog => f.write_str("cannot rebuild without a log; pass the database of each producer to `outbox`"),
+            Self::NoReset => f.write_str("cannot reset unmanaged tables; pass a function that resets them to `reset`"),
+            Self::Expired => f.write_str("the request has expired"),
+            Self::MissingHandler(name) => {
+                write!(f, "cannot rebuild without a handler for `{name}`; add one, or call `drop_event_type`")
+            }
+            Self::IncompleteHistory(problem) => f.write_str(problem),
+            Self::Reset(error) => write!(f, "failed to reset the projection; nothing was changed: {error}"),
+            Self::SeveralVersions(versions) => {
+                write!(f, "several versions are running: {versions:?}; finish the rollout first")
             }
             Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
         }

@@ -2,10 +2,13 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, SqlErr};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, SqlErr, Value};
 
-use super::scope::ConsumerScope;
-use crate::db::{Decode as _, Dialect, FromRow, StoreError, TxError, begin, read_committed};
+use super::{
+    registry::{Entry, Registry},
+    scope::ConsumerScope,
+};
+use crate::db::{Decode as _, Dialect, FromRow, StoreError, TxError, autocommit, begin, read_committed};
 
 /// The unquoted name of a table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -150,17 +153,18 @@ impl Tables {
         Ok(())
     }
 
-    /// Makes the projection the owner of all of `tables`, or changes nothing.
+    /// Makes the projection the owner of all of `tables`. Changes nothing after a conflict, or for another version.
     pub(crate) async fn claim(
         &self,
         db: &DatabaseConnection,
+        registry: &Registry,
         tables: &[Table],
         must_be_empty: bool,
     ) -> Result<Option<Conflict>, StoreError> {
         let tx = begin(db, read_committed(db)).await?;
         self.scope.set_timeouts(&tx).await?;
         let conflict = self.claim_in(&tx, tables, must_be_empty).await?;
-        if conflict.is_some() {
+        if conflict.is_some() || !registry.has_own_version(&registry.lock(&tx).await?) {
             tx.rollback().await?;
         } else {
             tx.commit().await.map_err(TxError::from_commit)?;
@@ -178,6 +182,51 @@ impl Tables {
         self.claim_in(tx, tables, false).await
     }
 
+    /// On PostgreSQL, records which of `tables` were dropped and created again. Returns the row if it has changed.
+    ///
+    /// A dump contains a `regclass` as a name, so restoring the whole database changes nothing.
+    pub(crate) async fn find_recreated(
+        &self,
+        db: &DatabaseConnection,
+        registry: &Registry,
+        tables: &[Table],
+    ) -> Result<Option<Entry>, StoreError> {
+        const FILTER: &str = "WHERE consumer_name = $1 AND table_id <> to_regclass($2)
+            AND table_name = CASE WHEN $3 = current_schema()::text THEN $4 ELSE $5 END";
+
+        let dialect = self.scope.dialect();
+        if dialect != Dialect::Postgres {
+            return Ok(None);
+        }
+        let mut changed = None;
+        for table in tables {
+            let values: [Value; 4] = [
+                table.quoted(dialect).into(),
+                table.schema.clone().into(),
+                table.name.as_str().into(),
+                table.to_string().into(),
+            ];
+            let select = self.scope.statement(format!("SELECT 1 FROM consumer_tables {FILTER}"), values.clone());
+            if autocommit::query_one(db, &select).await?.is_none() {
+                continue;
+            }
+            let tx = begin(db, read_committed(db)).await?;
+            self.scope.set_timeouts(&tx).await?;
+            let sql = format!("UPDATE consumer_tables SET table_id = to_regclass($2) {FILTER}");
+            let is_recreated = tx.execute_raw(self.scope.statement(sql, values)).await?.rows_affected() > 0;
+            let mut entry = registry.lock(&tx).await?;
+            if is_recreated && registry.has_own_version(&entry) {
+                entry.record.set_recreated(table.to_string());
+                registry.write(&tx, &entry).await?;
+                tx.commit().await.map_err(TxError::from_commit)?;
+                changed = Some(entry);
+            } else {
+                tx.rollback().await?;
+            }
+        }
+        Ok(changed)
+    }
+
     async fn claim_in(
         &self,
         tx: &impl ConnectionTrait,
@@ -186,11 +235,13 @@ impl Tables {
     ) -> Result<Option<Conflict>, StoreError> {
         let dialect = self.scope.dialect();
         for (key, table) in self.unclaimed(tx, tables).await? {
+            let quoted = (dialect == Dialect::Postgres).then(|| Value::from(table.quoted(dialect)));
+            let id = if quoted.is_some() { "to_regclass($3)" } else { "NULL" };
             let sql = format!(
-                "INSERT INTO consumer_tables (consumer_name, table_name) VALUES ($1, $2) {}",
+                "INSERT INTO consumer_tables (consumer_name, table_name, table_id) VALUES ($1, $2, {id}) {}",
                 dialect.count_new()
             );
-            let is_new = match tx.execute_raw(self.scope.key_statement(sql, &key, [])).await {
+            let is_new = match tx.execute_raw(self.scope.key_statement(sql, &key, quoted)).await {
                 // Only MySQL reports this, and its transaction continues.
                 Err(error) if matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))) => false,
                 result => result?.rows_affected() == 1,

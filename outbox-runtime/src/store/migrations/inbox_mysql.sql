@@ -114,7 +114,9 @@ CREATE TABLE consumer_generations (
 -- The projection that writes each declared table.
 CREATE TABLE consumer_tables (
   table_name varchar(255) PRIMARY KEY NOT NULL,
-  consumer_name varchar(255) NOT NULL
+  consumer_name varchar(255) NOT NULL,
+  -- On PostgreSQL, shows that the table was dropped and created again.
+  table_id bigint
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -147,6 +149,9 @@ CREATE TABLE consumer_instances (
   state varchar(16) NOT NULL,
   -- Why the instance is not ready.
   problem longtext,
+  -- The version of a projection, and why that version cannot rebuild it.
+  version bigint NOT NULL DEFAULT 1,
+  refusal longtext,
   last_error longtext,
   lag_events bigint,
   started_at datetime(6) NOT NULL,

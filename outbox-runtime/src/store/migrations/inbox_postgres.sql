@@ -109,7 +109,9 @@ CREATE TABLE consumer_generations (
 -- The projection that writes each declared table.
 CREATE TABLE consumer_tables (
   table_name text PRIMARY KEY NOT NULL,
-  consumer_name text NOT NULL
+  consumer_name text NOT NULL,
+  -- On PostgreSQL, shows that the table was dropped and created again.
+  table_id regclass
 );
 
 -- History of repairs to parked events.
@@ -139,6 +141,9 @@ CREATE TABLE consumer_instances (
   state text NOT NULL,
   -- Why the instance is not ready.
   problem text,
+  -- The version of a projection, and why that version cannot rebuild it.
+  version bigint NOT NULL DEFAULT 1,
+  refusal text,
   last_error text,
   lag_events bigint,
   started_at timestamptz NOT NULL,

@@ -10,12 +10,13 @@ use uuid::Uuid;
 
 use super::{query::millis_since, verify::received_names};
 use crate::{
-    db::{Dialect, FromRow, StoreError, autocommit},
+    db::{ConnectionRef, Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
         halts,
         instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, LIVENESS_PROBE},
         record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
+        versions::{Fleet, Mismatch},
     },
 };
 
@@ -39,6 +40,7 @@ pub struct ConsumerHealth {
     pub progress: ConsumerProgress,
     /// Whether it has an unfinished catch-up whose lease is free.
     pub(crate) lacks_reader: bool,
+    pub(crate) mismatch: Option<Mismatch>,
     /// The state of its most active instance. After a pause, it becomes `Paused` once all instances have noticed it.
     pub state: ConsumerState,
     /// The instances that have not stopped, oldest first.
@@ -63,6 +65,12 @@ pub struct ConsumerHealth {
 }
 
 impl ConsumerHealth {
+    /// Describes a version that stands by while `progress` is that of the version that owns the tables.
+    #[doc(hidden)]
+    pub fn version_notice(&self) -> Option<String> {
+        self.mismatch.as_ref().filter(|found| found.is_owner_running).map(|found| found.describe(&self.name))
+    }
+
     /// Returns whether it has caught up on a broker, so that it needs no subscription to the feed.
     #[doc(hidden)]
     pub fn has_left_feed(&self) -> bool {
@@ -144,6 +152,7 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
             lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased()),
+            mismatch: None,
             state: ConsumerState::Stopped,
             instances: Vec::new(),
             stopped_for: Some(Duration::MAX),
@@ -160,9 +169,11 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
         add_instance(consumer, row);
     }
     for entry in &entries {
-        if let Some(consumer) = consumers.get_mut(&entry.name)
-            && let Some(halt) = halts::find(db, entry).await?
-        {
+        let Some(consumer) = consumers.get_mut(&entry.name).filter(|consumer| consumer.is_projection) else { continue };
+        consumer.mismatch = Fleet::load(&ConnectionRef::pool(db), &entry.name).await?.mismatch(entry.record.version());
+        if let Some(mismatch) = consumer.mismatch.as_ref().filter(|found| !found.is_owner_running) {
+            consumer.progress = ConsumerProgress::Waiting { reason: mismatch.describe(&entry.name) };
+        } else if let Some(halt) = halts::find(db, entry).await? {
             consumer.progress = halt.progress();
         }
     }

@@ -403,7 +403,9 @@ CREATE TABLE consumer_generations (
 -- The projection that writes each declared table.
 CREATE TABLE consumer_tables (
   table_name TEXT PRIMARY KEY NOT NULL,
-  consumer_name TEXT NOT NULL
+  consumer_name TEXT NOT NULL,
+  -- On PostgreSQL, shows that the table was dropped and created again.
+  table_id INTEGER
 );
 
 -- History of repairs to parked events.
@@ -433,6 +435,9 @@ CREATE TABLE consumer_instances (
   state TEXT NOT NULL,
   -- Why the instance is not ready.
   problem TEXT,
+  -- The version of a projection, and why that version cannot rebuild it.
+  version INTEGER NOT NULL DEFAULT 1,
+  refusal TEXT,
   last_error TEXT,
   lag_events INTEGER,
   started_at INTEGER NOT NULL,

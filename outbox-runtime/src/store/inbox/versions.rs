@@ -1,0 +1,186 @@
+//! The versions of a projection's instances, according to their heartbeats.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait, DbErr, QueryResult};
+use uuid::Uuid;
+
+use super::instances::is_in_this_process;
+use crate::{
+    db::{Decode as _, Dialect, FromRow, Row as _, StoreError},
+    telemetry::shell_word,
+};
+
+/// The last heartbeat of an instance.
+#[derive(Clone, Debug, Default, FromRow)]
+pub(crate) struct Member {
+    pub(crate) instance_id: Uuid,
+    #[row(try_with = read_version)]
+    pub(crate) version: u32,
+    /// Whether it has neither stopped nor let its heartbeat expire.
+    pub(crate) is_running: bool,
+    pub(crate) has_stopped_cleanly: bool,
+    pub(crate) started_at: DateTime<Utc>,
+    pub(crate) heartbeat_at: DateTime<Utc>,
+    /// The time since `heartbeat_at`.
+    pub(crate) silence: Duration,
+    pub(crate) refusal: Option<String>,
+}
+
+fn read_version(row: &QueryResult) -> Result<u32, DbErr> {
+    let version: i64 = row.get("version")?;
+    Ok(version.try_into().unwrap_or(0))
+}
+
+/// The state of all lower versions, from the view of one instance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum LowerVersions {
+    /// One is running, or may be restarting.
+    #[default]
+    Present,
+    /// None has a recent heartbeat, which an outage of the database would also explain.
+    Silent,
+    /// All had stopped cleanly when the instance started.
+    Stopped,
+}
+
+/// All instances of a projection, including those that have ended.
+#[derive(Debug, Default)]
+pub(crate) struct Fleet(pub(crate) Vec<Member>);
+
+impl Fleet {
+    pub(crate) async fn load(db: &impl ConnectionTrait, name: &str) -> Result<Self, StoreError> {
+        let dialect = Dialect::of(db)?;
+        let sql = format!(
+            "SELECT instance_id, version, (state <> 'stopped' AND expires_at > {}) IS TRUE AS is_running,
+               (state = 'stopped' AND problem IS NULL) AS has_stopped_cleanly, started_at, heartbeat_at,
+               -{} AS silence, refusal
+             FROM consumer_instances WHERE consumer_name = $1",
+            dialect.now(),
+            dialect.millis_until("heartbeat_at")
+        );
+        Ok(Self(db.query_all_raw(dialect.statement(sql, [name.into()])).await?.decode::<Member>()?))
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Member> {
+        self.0.iter().filter(|member| member.is_running)
+    }
+
+    /// Returns the running versions in ascending order.
+    pub(crate) fn versions(&self) -> Vec<u32> {
+        self.running().map(|member| member.version).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Judges the versions below `version` for the instance `id`. A heartbeat is recent for the length of `window`.
+    pub(crate) fn lower_versions(&self, id: Uuid, version: u32, window: Duration) -> LowerVersions {
+        let started_at = self.0.iter().find(|member| member.instance_id == id).map(|own| own.started_at);
+        let lower = || self.0.iter().filter(|member| member.version < version);
+        if lower().all(|member| member.has_stopped_cleanly && Some(member.heartbeat_at) <= started_at) {
+            LowerVersions::Stopped
+        } else if lower().all(|member| !member.is_running && member.silence > window) {
+            LowerVersions::Silent
+        } else {
+            LowerVersions::Present
+        }
+    }
+
+    /// Describes the highest running version other than `stored`.
+    pub(crate) fn mismatch(&self, stored: u32) -> Option<Mismatch> {
+        self.mismatch_among(stored, |_| true)
+    }
+
+    /// Like [`mismatch`](Self::mismatch), for the instances of this process.
+    pub(crate) fn local_mismatch(&self, stored: u32) -> Option<Mismatch> {
+        self.mismatch_among(stored, is_in_this_process)
+    }
+
+    fn mismatch_among(&self, stored: u32, includes: fn(Uuid) -> bool) -> Option<Mismatch> {
+        let others = self.running().filter(|member| member.version != stored && includes(member.instance_id));
+        let member = others.max_by_key(|member| (member.version, member.refusal.is_some()))?;
+        let running = self.versions();
+        let awaited = running.iter().copied().find(|version| *version < member.version);
+        Some(Mismatch {
+            version: member.version,
+            stored,
+            refusal: member.refusal.clone().filter(|_| awaited.is_none()),
+            awaited,
+            is_owner_running: running.contains(&stored),
+        })
+    }
+}
+
+/// A running version that does not own the tables.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Mismatch {
+    pub(crate) version: u32,
+    pub(crate) stored: u32,
+    pub(crate) refusal: Option<String>,
+    /// A running version below `version`.
+    pub(crate) awaited: Option<u32>,
+    pub(crate) is_owner_running: bool,
+}
+
+impl Mismatch {
+    /// Returns whether this version cannot get the tables without an operator.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.version < self.stored || self.refusal.is_some()
+    }
+
+    /// Returns the problem and its remedy.
+    pub(crate) fn explain(&self, name: &str) -> (String, String) {
+        let Self { version, stored, .. } = self;
+        let quoted = shell_word(name);
+        if version < stored {
+            let remedy = format!(
+                "deploy version {stored}, or run `outbox consumers rebuild {quoted} --reason TEXT` once only version \
+                 {version} is running"
+            );
+            (format!("version {version} stands by, because the tables belong to version {stored}"), remedy)
+        } else if let Some(refusal) = &self.refusal {
+            let remedy = format!(
+                "resolve this, or continue with the current rows by running \
+                 `outbox consumers keep-tables {quoted} --reason TEXT`"
+            );
+            (format!("version {version} cannot rebuild: {refusal}"), remedy)
+        } else {
+            let remedy = "finish the rollout; unless it is paused, the projection then rebuilds in about 30 seconds";
+            (format!("version {version} waits for version {}", self.awaited.unwrap_or(*stored)), remedy.to_owned())
+        }
+    }
+
+    pub(crate) fn describe(&self, name: &str) -> String {
+        let (problem, remedy) = self.explain(name);
+        format!("{problem}; {remedy}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lower_versions_must_have_stopped_before_the_start_or_be_silent() {
+        let ago = |seconds: u64| DateTime::UNIX_EPOCH - Duration::from_secs(seconds);
+        let own = Member { instance_id: Uuid::from_u128(1), version: 2, started_at: ago(10), ..Member::default() };
+        for (version, is_running, has_stopped_cleanly, seconds, expected) in [
+            (1, false, true, 11, LowerVersions::Stopped),
+            (1, false, true, 9, LowerVersions::Present),
+            (1, false, false, 11, LowerVersions::Present),
+            (1, false, false, 31, LowerVersions::Silent),
+            (1, true, false, 31, LowerVersions::Present),
+            (3, true, false, 0, LowerVersions::Stopped),
+        ] {
+            let other = Member {
+                version,
+                is_running,
+                has_stopped_cleanly,
+                heartbeat_at: ago(seconds),
+                silence: Duration::from_secs(seconds),
+                ..Member::default()
+            };
+            let fleet = Fleet(vec![own.clone(), other]);
+            assert_eq!(fleet.lower_versions(own.instance_id, 2, Duration::from_secs(30)), expected);
+        }
+    }
+}
