@@ -34,9 +34,8 @@ pub use base::{
     status::{ConsumerStatus, Obstacle},
 };
 pub use delivery::{
-    handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler},
+    handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler, ResetHandler},
     index::{ExternalIndex, IndexWrite},
 };
-pub use lifecycle::rebuild::{Omission, RebuildError, RebuildReport};
 
 pub use crate::store::inbox::instances::ConsumerState;

@@ -27,19 +27,16 @@ use crate::{
             status::{ConsumerStatus, StatusReporter},
         },
         delivery::{
-            handler::{BatchHandler, Handled, Handler, Handlers, Next, OutcomeHandler, UnitResult},
+            handler::{BatchHandler, Handled, Handler, Handlers, Next, OutcomeHandler, ResetHandler, UnitResult},
             index::ExternalIndex,
             processor::Processor,
         },
         effects::Effects,
         instance::{presence::Presence, shared::Instance},
-        lifecycle::{
-            rebuild::{self, RebuildError, RebuildReport},
-            turns,
-        },
+        lifecycle::turns,
         saga::SagaRunner,
     },
-    db::{PoolShare, StoreError, Tx},
+    db::{PoolShare, StoreError},
     event::{EventContext, EventSet},
     retention::CleanupConfig,
     saga::Saga,
@@ -221,6 +218,16 @@ impl Projection {
         let progress = registry::find_in(db, name).await?.map(|entry| entry.progress());
         Ok(matches!(progress, Some(ConsumerProgress::Live { lag: Some(lag) }) if lag <= max_lag))
     }
+
+    /// Returns whether the projection has ever caught up, or `false` if the name is unknown. A later halt or rebuild
+    /// does not change the result, so a new replica can wait for it before it serves requests.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError`] if the query fails.
+    pub async fn has_caught_up_once(db: &impl ConnectionTrait, name: &str) -> Result<bool, StoreError> {
+        Ok(registry::find_in(db, name).await?.is_some_and(|entry| entry.has_caught_up_once()))
+    }
 }
 
 /// A reader that keeps an [`ExternalIndex`] up to date. Add one with
@@ -314,11 +321,12 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// one.
     ///
     /// The projection [waits](crate::consumer::ConsumerState::Waiting) while another one owns the table, or if the table has rows at
-    /// the projection's first start. It fails to start if it cannot read a new table. A [rebuild](Self::rebuild)
+    /// the projection's first start. It fails to start if it cannot read a new table. A [rebuild](Self::version)
     /// empties the declared tables and releases all others. Removing the projection with `outbox consumers remove`
     /// releases them all.
     ///
-    /// If a later release adds an empty table but no event type, the projection reports that it needs a rebuild.
+    /// If a later release adds a table without a higher [version](Self::version), the projection reports that it needs
+    /// a rebuild. On PostgreSQL, it also does so if a table is dropped and created again.
     pub fn table(mut self, name: &str) -> Self {
         self.config.tables.push(Table::parse(name));
         self
@@ -334,7 +342,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// Declares that the projection writes to a target that is seeded, shared with other writers, or not a table.
     ///
     /// Nothing then detects that the target already contains the result of the events, as after a rename without
-    /// [`stored_as`](Self::stored_as). A rebuild needs [`rebuild_with`](Self::rebuild_with). Any
+    /// [`stored_as`](Self::stored_as). A rebuild needs a [`reset`](Self::reset). Any
     /// [declared tables](Self::table) are still checked.
     pub fn unmanaged_tables(mut self) -> Self {
         self.config.has_unmanaged_tables = true;
@@ -361,88 +369,60 @@ impl<K: HasTables> ConsumerBuilder<K> {
         self.into_kind()
     }
 
-    /// Makes a [rebuild](Self::rebuild) apply the original events, even if an operator has skipped or replaced them
-    /// for this projection. By default, a rebuild repeats those repairs.
+    /// Sets whether a new projection catches up although the logs lack events, for example after retention. Defaults to
+    /// `false`. The projection then counts as caught up without them.
     ///
-    /// This is permanent: later rebuilds ignore those repairs too, and earlier dismissals no longer apply.
-    pub fn forget_repairs(mut self) -> Self {
-        self.config.forgets_repairs = true;
-        self
-    }
-
-    /// Sets whether to catch up or rebuild although the logs lack events, for example after retention or a failover.
-    /// Defaults to `false`. The projection then counts as caught up without them.
-    ///
-    /// **A rebuild then permanently deletes the data that came from those events**, unless snapshot events restore it.
+    /// This never covers a rebuild, which needs [its own consent](crate::admin::Rebuild::accept_partial_history).
     pub fn accept_partial_history(mut self, accept: bool) -> Self {
         self.config.accept_partial_history = accept;
         self
     }
 
-    /// Clears the projection and applies its logs again, with this builder's handlers. Its tables are incomplete
-    /// meanwhile, so prefer a new name and new tables if reads must continue.
+    /// Sets the version of the projection's code. Defaults to 1, which is also the minimum. Raise it to rebuild the
+    /// tables, which are **incomplete during the rebuild**.
     ///
-    /// One transaction waits for running deliveries, and clears the inbox and the [declared tables](Self::table). It
-    /// refuses if a foreign key would change another table. On PostgreSQL it sets `row_security = off`, so that a
-    /// policy causes an error instead of hiding rows. Events that an operator has skipped or replaced for this
-    /// projection are skipped or replaced again, unless you call [`forget_repairs`](Self::forget_repairs).
+    /// Only the version that owns the tables writes to them. Instances of other versions stand by and stay ready. A
+    /// higher version rebuilds once the lower ones have been gone for 30 seconds, or for three [leases](Self::lease) if
+    /// that is shorter. It does so at once if they had all stopped cleanly before it started. It clears nothing if the
+    /// projection is paused, or if the logs lack events that it needs.
     ///
-    /// Running instances stand by and stay ready. The call returns once the logs are read. The instances then apply the
-    /// live events and report that the projection has [caught up](Projection::is_caught_up).
+    /// After a rollback, the tables are stale until you deploy their version or [request a rebuild](crate::admin::Rebuild).
     ///
     /// ```
-    /// use outbox_runtime::{consumer::RebuildError, prelude::*};
-    ///
-    /// async fn rebuild(totals: ProjectionBuilder) -> Result<(), RebuildError> {
-    ///     let report = totals.rebuild().await?;
-    ///     println!("skipped {:?} and replaced {:?} again", report.skipped, report.replaced);
-    ///     Ok(())
+    /// # use outbox_runtime::prelude::*;
+    /// fn totals(projection: ProjectionBuilder) -> ProjectionBuilder {
+    ///     projection.table("totals").version(2)
     /// }
     /// ```
-    ///
-    /// # Cancellation
-    ///
-    /// If the future is dropped after the reset, an instance continues the catch-up when the lease has expired.
-    ///
-    /// # Errors
-    ///
-    /// Fails before it clears anything if the logs lack events that the projection needs. Returns
-    /// [`RebuildError::Halted`] if an event cannot be applied.
-    pub async fn rebuild(self) -> Result<RebuildReport, RebuildError> {
-        let tables = self.tables_to_reset()?;
-        self.rebuild_with(async move |tx: &Tx| rebuild::clear_tables(tx, &tables).await).await
+    #[doc(alias = "rebuild")]
+    pub fn version(mut self, version: u32) -> Self {
+        self.config.version = version;
+        self
     }
 
-    fn tables_to_reset(&self) -> Result<Vec<Table>, RebuildError> {
-        if self.config.has_unmanaged_tables { Err(RebuildError::NoReset) } else { Ok(self.config.tables.clone()) }
-    }
-
-    /// Like [`rebuild`](Self::rebuild), but calls `reset` to undo everything that the handlers have written.
+    /// Sets the function with which a rebuild undoes everything that the handlers have written. By default, a rebuild
+    /// empties the [declared tables](Self::table), and refuses if a foreign key would change another table.
+    ///
+    /// The rebuild changes nothing if `reset` fails or leaves rows in a declared table. On PostgreSQL, the transaction
+    /// has `row_security = off`, so that a policy causes an error instead of hiding rows.
     ///
     /// ```
-    /// use outbox_runtime::{consumer::{RebuildError, RebuildReport}, prelude::*};
+    /// use outbox_runtime::prelude::*;
     /// use sea_orm::{EntityTrait as _, sea_query::Expr};
     /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/entity.rs"));
     /// # entity!(products, "products", { pub id: i64, pub sold: i64 });
     ///
-    /// async fn rebuild(stock: ProjectionBuilder) -> Result<RebuildReport, RebuildError> {
-    ///     let reset = async |tx: &Tx| {
+    /// fn stock(projection: ProjectionBuilder) -> ProjectionBuilder {
+    ///     projection.unmanaged_tables().reset(async |tx: &Tx| {
     ///         products::Entity::update_many().col_expr(products::Column::Sold, Expr::value(0)).exec(tx).await?;
     ///         Ok(())
-    ///     };
-    ///     stock.rebuild_with(reset).await
+    ///     })
     /// }
     /// # fn main() {}
     /// ```
-    ///
-    /// # Errors
-    ///
-    /// Fails like `rebuild`, and with [`RebuildError::Reset`] if `reset` fails or leaves rows in a declared table.
-    pub async fn rebuild_with<R>(self, reset: R) -> Result<RebuildReport, RebuildError>
-    where
-        R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
-    {
-        Box::pin(rebuild::run(self.into_kind::<Consumer>().into_processor()?, reset)).await
+    pub fn reset(mut self, reset: impl ResetHandler) -> Self {
+        self.handlers.set_reset(reset);
+        self
     }
 }
 
@@ -1141,6 +1121,9 @@ impl ConsumerBuilder {
         if config.keeps_feed_order() && !config.is_serial() {
             return Err(ConsumerError::lacks_feed_order("a `concurrency` above 1"));
         }
+        if config.version == 0 {
+            return Err(ConsumerError::InvalidConfig("`version` must be at least 1".into()));
+        }
         if config.handler_timeout.is_zero() {
             return Err(ConsumerError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
         }
@@ -1179,8 +1162,8 @@ impl ConsumerBuilder {
             (false, _) => RetryOrder::DueTime,
         };
         let release = config.release(&handlers.set_names);
-        let store =
-            Inbox::new(&db, &name, retry_order, config.handler_timeout, release).map_err(ConsumerError::Tables)?;
+        let store = Inbox::new(&db, &name, retry_order, config.handler_timeout, release, config.version)
+            .map_err(ConsumerError::Tables)?;
         let (schemas, turn, suspects, tracked_version, shutdown) = Default::default();
         let instance = Instance {
             presence: Presence::new(config.lease),

@@ -41,8 +41,8 @@ pub trait HasHandlers: 'static {}
 ///
 /// ```compile_fail,E0599
 /// # use outbox_runtime::{consumer::Index, prelude::*};
-/// async fn rebuild(index: ConsumerBuilder<Index>) {
-///     let _ = index.rebuild().await;
+/// fn rebuild(index: ConsumerBuilder<Index>) {
+///     let _ = index.version(2);
 /// }
 /// ```
 #[diagnostic::on_unimplemented(

@@ -35,7 +35,7 @@ pub(crate) struct Config {
     pub(crate) orders_by_aggregate: bool,
     pub(crate) tables: Vec<Table>,
     pub(crate) has_unmanaged_tables: bool,
-    pub(crate) forgets_repairs: bool,
+    pub(crate) version: u32,
     /// Whether the consumer uses the database and transport of a service.
     pub(crate) is_in_service: bool,
     /// The current name of a renamed consumer.
@@ -84,6 +84,11 @@ impl Config {
             (true, false) => Kind::Projection { order },
             (true, true) => Kind::Index { order },
         }
+    }
+
+    /// Returns `false` if another version owns the projection's tables. An instance then writes only its heartbeat.
+    pub(crate) fn has_version_of(&self, record: &Record) -> bool {
+        !self.is_projection || !record.is_projection() || self.version == record.version()
     }
 
     pub(crate) fn max_concurrency(&self) -> usize {
@@ -175,7 +180,7 @@ impl Default for Config {
             orders_by_aggregate: false,
             tables: Vec::new(),
             has_unmanaged_tables: false,
-            forgets_repairs: false,
+            version: 1,
             is_in_service: false,
             alias: None,
             logs: Vec::new(),

@@ -189,6 +189,8 @@ pub(crate) struct Incidents {
     /// When the broker began to show dropped messages.
     pub(crate) loss: Option<Instant>,
     shows_loss: bool,
+    /// Why this version cannot rebuild its projection.
+    pub(crate) refusal: Option<String>,
 }
 
 /// The progress and problems that this instance has recorded.
@@ -403,6 +405,30 @@ impl StatusReporter {
     /// Returns the producers of the events that were applied or follow a gap.
     pub(crate) fn producers(&self) -> BTreeSet<String> {
         self.observed().producers.clone()
+    }
+
+    pub(crate) fn set_refusal(&self, refusal: Option<String>) {
+        self.observed().incidents.refusal = refusal;
+    }
+
+    /// Reports that another version owns the tables, so that the stored progress is not that of this instance.
+    pub(crate) fn set_other_version(&self, problem: &str) {
+        let is_refused = self.observed().incidents.refusal.is_some();
+        self.status.send_if_modified(|status| {
+            let before = *status;
+            *status = ConsumerStatus {
+                role: Some(ConsumerState::Standby),
+                waiting: is_refused,
+                caught_up: false,
+                halted_at: None,
+                lag: None,
+                ..before
+            };
+            *status != before
+        });
+        if self.observed().problem.replace(problem.to_owned()).as_deref() != Some(problem) {
+            tracing::warn!(consumer = &*self.consumer, "{problem}");
+        }
     }
 
     /// Reports what this instance does, and the progress of the consumer.

@@ -135,6 +135,39 @@ where
     }
 }
 
+/// An async function or closure that takes `&Tx` and returns `anyhow::Result<()>`, with a `Send` future. See
+/// [`ConsumerBuilder::reset`](crate::consumer::ConsumerBuilder::reset).
+pub trait ResetHandler: AsyncFnOnce(&Tx) -> Result<(), HandlerError> + Clone + Send + Sync + 'static {
+    /// Calls a clone of the function, like [`Handler::handle`].
+    fn handle_reset<'t>(&self, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>>;
+}
+
+impl<F> ResetHandler for F
+where
+    F: AsyncFnOnce(&Tx) -> Result<(), HandlerError> + Clone + Send + Sync + 'static,
+    F: for<'t> SendResetFn<'t>,
+{
+    fn handle_reset<'t>(&self, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>> {
+        self.clone().call_reset_boxed(tx)
+    }
+}
+
+/// Like [`SendFn`], for a reset.
+#[allow(unreachable_pub, reason = "appears in the bounds of a public impl")]
+pub trait SendResetFn<'t> {
+    fn call_reset_boxed(self, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>>;
+}
+
+impl<'t, F, Fut> SendResetFn<'t> for F
+where
+    F: FnOnce(&'t Tx) -> Fut,
+    Fut: Future<Output = Result<(), HandlerError>> + Send + 't,
+{
+    fn call_reset_boxed(self, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>> {
+        Box::pin(self(tx))
+    }
+}
+
 /// An async function or closure that takes `(E, Delivery, EffectOutcome<T>, &Tx)` and returns `anyhow::Result<()>`,
 /// with a `Send` future. See [`ConsumerBuilder::on_with_effects`](crate::consumer::ConsumerBuilder::on_with_effects).
 pub trait OutcomeHandler<E, T>:
@@ -218,6 +251,8 @@ type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static, EffectVa
 type Prepare<C> = Box<dyn Fn(&Envelope) -> Result<Vec<C>, DecodeError> + Send + Sync>;
 
 type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handled> + Send + Sync>;
+
+pub(crate) type ResetFn = Box<dyn for<'t> Fn(&'t Tx) -> Output<'t> + Send + Sync>;
 
 type NewBatchCall = Box<dyn Fn() -> BatchCall + Send + Sync>;
 
@@ -317,6 +352,7 @@ pub(crate) struct Handlers {
     /// Includes the batch handler, for the events that it receives separately.
     on_event: Vec<Prepare<HandlerCall>>,
     on_batch: Option<NewBatchCall>,
+    pub(super) reset: Option<ResetFn>,
     effects: Vec<Prepare<EffectsCall>>,
     has_split_effects: bool,
     /// The processor takes this at startup.
@@ -423,6 +459,10 @@ impl Handlers {
         self.handler_types.extend(types_of::<E>());
         self.add_set::<E>();
         self.on_event.push(Box::new(|event| E::decode(event).map(|_| Vec::new())));
+    }
+
+    pub(crate) fn set_reset(&mut self, reset: impl ResetHandler) {
+        self.reset = Some(Box::new(move |tx| reset.handle_reset(tx)));
     }
 
     pub(crate) fn add_middleware(&mut self, middleware: impl Handler<Next, Handled>) {

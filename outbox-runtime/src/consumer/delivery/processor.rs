@@ -29,7 +29,7 @@ use super::{
     erasure::{Rejection, rejection},
     first_sequence,
     gate::GATE,
-    handler::{BatchCall, Handlers},
+    handler::{BatchCall, Handlers, ResetFn},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     indexer::Indexer,
     timeout::{timed_out, with_pool_hint},
@@ -165,6 +165,10 @@ impl Processor {
 
     pub(crate) fn instance(&self) -> &Instance {
         &self.instance
+    }
+
+    pub(crate) fn custom_reset(&self) -> Option<&ResetFn> {
+        self.handlers.reset.as_ref()
     }
 
     pub(crate) fn indexer(&self) -> Option<&Indexer> {

@@ -104,7 +104,9 @@ impl Logs {
             // A manual `EventSet` may list no types.
             let is_needed = |name: &str| record.handles(name) || record.event_types.is_empty();
             if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
-                let remedy = if record.is_projection() {
+                let remedy = if record.is_rebuilding() {
+                    ExpiryRemedy::RequestPartialRebuild
+                } else if record.is_projection() {
                     ExpiryRemedy::AcceptPartialHistory
                 } else if record.catch_up.is_repeated || has_begun {
                     ExpiryRemedy::JoinMidStream
@@ -149,7 +151,7 @@ impl Logs {
             for (name, since) in &record.event_types.clone() {
                 if added.contains(name)
                     && (name == ANY_EVENT_TYPE
-                        || (expired.contains_key(name) && !record.accepts_partial_history)
+                        || (expired.contains_key(name) && !(record.is_index() && record.accepts_partial_history))
                         || history::exists(db, "event_type", name, *since).await?)
                 {
                     record.require_rebuild(RebuildReason::AddedType { event_type: name.clone() });

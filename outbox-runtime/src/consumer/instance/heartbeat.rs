@@ -33,25 +33,25 @@ pub(crate) async fn register(instance: &Instance) -> Result<(), Abort> {
     let report = Heartbeat::new(instance).report(Instant::now());
     with_retry(instance, || store.heartbeat.write(db, &report)).await?;
     presence.record_heartbeat(Instant::now());
+    Ok(())
+}
+
+/// Runs the liveness probe and deletes old rows. Another version must not, or it could make the owner seem gone.
+pub(crate) async fn check_peers(instance: &Instance) -> Result<(), Abort> {
+    let Instance { db, store, .. } = instance;
     with_retry(instance, || Box::pin(store.heartbeat.probe_liveness(db))).await?;
     with_retry(instance, || Box::pin(store.heartbeat.delete_old(db))).await
 }
 
 pub(crate) struct Heartbeat<'a> {
     instance: &'a Instance,
-    is_rebuild: bool,
     progress: Progress,
     outage: Option<OutageGuard<'a>>,
 }
 
 impl<'a> Heartbeat<'a> {
     pub(crate) fn new(instance: &'a Instance) -> Self {
-        Self { instance, is_rebuild: false, progress: Progress::new(Instant::now()), outage: None }
-    }
-
-    /// Returns a heartbeat that never gives up its lease. Its row must exist.
-    pub(crate) fn of_rebuild(instance: &'a Instance) -> Self {
-        Self { is_rebuild: true, ..Self::new(instance) }
+        Self { instance, progress: Progress::new(Instant::now()), outage: None }
     }
 
     /// Writes heartbeats until `work` completes.
@@ -68,10 +68,6 @@ impl<'a> Heartbeat<'a> {
     pub(crate) fn finish(mut self, has_failed: bool) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let limit = self.shutdown_limit();
-            if self.is_rebuild {
-                let _ = timeout(limit, self.instance.store.heartbeat.delete(&self.instance.db)).await;
-                return;
-            }
             let problem = has_failed.then(|| "stopped by an error".to_owned());
             let report =
                 Report { state: ConsumerState::Stopped, ttl: Duration::ZERO, problem, ..self.report(Instant::now()) };
@@ -141,9 +137,9 @@ impl<'a> Heartbeat<'a> {
         let has_work = !status.paused && status.lag.is_some_and(|lag| lag > 0);
         self.instance.status.set_stalled(self.progress.update(status.processed(), has_work, now));
         let status = self.instance.status.current();
-        let problem = status.health().reason.filter(|_| !self.is_rebuild);
-        let is_withdrawn = self.instance.presence.is_withdrawn() && !self.is_rebuild;
-        let state = if self.is_rebuild { ConsumerState::Rebuilding } else { status.state() };
+        let problem = status.health().reason;
+        let is_withdrawn = self.instance.presence.is_withdrawn();
+        let state = status.state();
         let (error_age, last_error) = incidents.error.map(|(at, error)| (now - at, error)).unzip();
         let progress_age = self.progress.made_at.map(|at| now - at);
         let loss_age = incidents.loss.map(|at| now - at);
@@ -151,6 +147,7 @@ impl<'a> Heartbeat<'a> {
         Report {
             state,
             problem,
+            refusal: incidents.refusal,
             ttl: self.instance.config.lease,
             is_withdrawn,
             last_error,

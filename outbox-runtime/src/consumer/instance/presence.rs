@@ -23,6 +23,8 @@ pub(crate) struct Presence {
 struct State {
     is_withdrawn: bool,
     written_at: Option<Instant>,
+    /// The first heartbeat after the latest gap.
+    regular_since: Option<Instant>,
     /// By this time, other instances have recovered from any outage that has delayed this one's heartbeats or start.
     steady_at: Option<Instant>,
 }
@@ -46,6 +48,9 @@ impl Presence {
         // repeat the running calls.
         self.assignment.renew(now + self.lease.max(HEARTBEAT_TIMEOUT));
         let mut state = self.state();
+        if self.has_gap(&state, now) {
+            state.regular_since = Some(now);
+        }
         match state.written_at.replace(now) {
             None => state.steady_at = Some(now + self.lease.min(LIVENESS_PROBE)),
             Some(previous) if now - previous >= self.lease / 2 => state.steady_at = Some(now + self.lease),
@@ -63,6 +68,26 @@ impl Presence {
     pub(crate) fn is_steady(&self, now: Instant) -> bool {
         let state = self.state();
         state.written_at.is_none_or(|at| now - at < self.lease / 2) && state.steady_at <= Some(now)
+    }
+
+    /// Returns how long lower versions must be silent before this one resets their tables.
+    pub(crate) fn reset_window(&self) -> Duration {
+        HEARTBEAT_TIMEOUT.min(self.lease * 3)
+    }
+
+    /// Returns for how long the heartbeats have had no gap.
+    pub(crate) fn steady_for(&self, now: Instant) -> Duration {
+        let state = self.state();
+        state.regular_since.filter(|_| !self.has_gap(&state, now)).map_or(Duration::ZERO, |since| now - since)
+    }
+
+    /// Returns whether the database was available throughout the last [`reset_window`](Self::reset_window).
+    pub(crate) fn covers_reset_window(&self, now: Instant) -> bool {
+        self.steady_for(now) >= self.reset_window()
+    }
+
+    fn has_gap(&self, state: &State, now: Instant) -> bool {
+        state.written_at.is_none_or(|at| now - at >= self.reset_window() / 6)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -84,6 +109,17 @@ mod tests {
         for second in (12..30).step_by(2) {
             presence.record_heartbeat(at(second));
             assert_eq!(presence.is_steady(at(second)), second >= 22);
+        }
+    }
+
+    #[test]
+    fn outage_restarts_the_reset_window() {
+        let presence = Presence::new(Duration::from_secs(10));
+        let start = Instant::now();
+        for second in (0..40).chain(100..140) {
+            let now = start + Duration::from_secs(second);
+            assert_eq!(presence.covers_reset_window(now), second % 100 >= 30);
+            presence.record_heartbeat(now);
         }
     }
 }

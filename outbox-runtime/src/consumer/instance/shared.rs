@@ -29,6 +29,7 @@ use crate::{
         Inbox,
         record::{BEGINNING, Record, Stage},
         registry::Entry,
+        versions::Mismatch,
     },
 };
 
@@ -100,6 +101,25 @@ impl Instance {
 
     pub(crate) fn last_failed(&self) -> MutexGuard<'_, Option<(Uuid, bool)>> {
         self.last_failed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Describes why this instance stands by, if another version owns the tables.
+    pub(crate) fn version_problem(&self, record: &Record) -> Option<String> {
+        if self.config.has_version_of(record) {
+            return None;
+        }
+        let mismatch = Mismatch {
+            version: self.config.version,
+            stored: record.version(),
+            refusal: self.status.incidents().refusal,
+            ..Mismatch::default()
+        };
+        Some(mismatch.describe(&self.name))
+    }
+
+    /// Records the declared tables that a migration has recreated. Returns the row if it has changed.
+    pub(crate) async fn find_recreated_tables(&self) -> Result<Option<Entry>, StoreError> {
+        Box::pin(self.store.tables.find_recreated(&self.db, &self.store.registry, &self.config.tables)).await
     }
 
     pub(crate) fn turn(&self) -> Turn {

@@ -1,7 +1,5 @@
 //! Checks the database and registers the consumer.
 
-use std::collections::BTreeSet;
-
 use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbBackend};
 use uuid::Uuid;
@@ -19,7 +17,7 @@ use crate::{
             record::{BEGINNING, Record, Stage},
             registry::{self, Entry, Registry},
             states::TableConflict,
-            tables::{Conflict, Contents},
+            tables::Conflict,
         },
         migrations::{Schema, check_inbox, check_outbox, pin_schemas},
         outbox::{
@@ -91,8 +89,8 @@ pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result
         return Ok(None);
     }
     let is_first = record.stage == Stage::New;
-    let conflict = Box::pin(store.tables.claim(db, &config.tables, is_first)).await?;
-    if conflict.is_none() {
+    let conflict = Box::pin(store.tables.claim(db, &store.registry, &config.tables, is_first)).await?;
+    if conflict.is_none() && config.has_version_of(&store.registry.load(db).await?.record) {
         Box::pin(notify_former_owners(instance)).await?;
     }
     Ok(conflict.map(|conflict| match conflict {
@@ -124,7 +122,7 @@ async fn notify_former_owners(instance: &Instance) -> Result<(), StoreError> {
 }
 
 /// Adds this release's settings to the consumer's record, and reschedules the parked events that it may be able to
-/// apply. Changes nothing unless the record [is supported](Record::is_supported).
+/// apply. Changes nothing unless the record [is supported](Record::is_supported) and has this version.
 pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort>> {
     Box::pin(async move {
         let Instance { name, db, config, store, status, .. } = instance;
@@ -137,11 +135,12 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
             None => with_retry(instance, || store.registry.create(db)).await?,
         }
         let before = with_retry(instance, || store.registry.load(db)).await?;
-        let unfilled = with_retry(instance, || unfilled_tables(instance, &before.record)).await?;
-        let change = |entry: &mut Entry| merge(config, &unfilled, entry);
+        let change = |entry: &mut Entry| merge(config, entry);
         // A running instance defers the events that its copy of the record does not list, so later ones would overtake
         // them.
-        let entry = if config.is_projection && reads_more(config, before) {
+        let entry = if !config.has_version_of(&before.record) {
+            before
+        } else if config.is_projection && reads_more(config, before) {
             with_retry(instance, || store.registry.supersede(db, &change)).await?
         } else {
             with_retry(instance, || store.registry.update(db, &change)).await?
@@ -159,6 +158,9 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         }
         status.set_paused(entry.is_paused);
         status.set_clock(entry.now);
+        if !config.has_version_of(&entry.record) {
+            return Ok(entry);
+        }
         let joins = config.joins_mid_stream(&entry.record);
         with_retry(instance, || store.parked.reschedule_on_startup(db, joins)).await?;
         Ok(entry)
@@ -169,59 +171,44 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
 /// this one, during a rollout or a rollback.
 pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry, StoreError> {
     let change = |entry: &mut Entry| {
-        if entry.record.is_supported() && entry.record.is_projection() {
-            declare(&instance.config, &BTreeSet::new(), &mut entry.record);
+        if entry.record.is_supported() && entry.record.is_projection() && instance.config.has_version_of(&entry.record)
+        {
+            declare(&instance.config, &mut entry.record);
         }
     };
+    let entry = instance.find_recreated_tables().await?.unwrap_or(entry);
     let mut changed = entry.clone();
     change(&mut changed);
     if changed.record == entry.record { Ok(entry) } else { instance.store.registry.update(&instance.db, &change).await }
 }
 
-fn declare(config: &Config, unfilled: &BTreeSet<String>, record: &mut Record) {
+fn declare(config: &Config, record: &mut Record) {
     record.set_kind(config.kind());
-    record.set_tables(&config.tables.iter().map(ToString::to_string).collect(), unfilled);
+    record.set_tables(&config.tables.iter().map(ToString::to_string).collect());
 }
 
 /// Returns whether this release adds an event type or an aggregate to the record.
 fn reads_more(config: &Config, mut entry: Entry) -> bool {
     let before = entry.record.clone();
-    merge(config, &BTreeSet::new(), &mut entry);
+    merge(config, &mut entry);
     entry.record.event_types.keys().any(|name| !before.handles(name))
         || entry.record.added_aggregates != before.added_aggregates
 }
 
-/// Returns the empty tables that this release adds after the projection has applied events.
-///
-/// If the release also adds an event type, the tables may be for that type, whose earlier events are searched anyway.
-async fn unfilled_tables(instance: &Instance, record: &Record) -> Result<BTreeSet<String>, StoreError> {
-    let Instance { db, config, store, .. } = instance;
-    let mut unfilled = BTreeSet::new();
-    if record.stage != Stage::New && config.event_types.iter().all(|name| record.handles(name)) {
-        for table in config.tables.iter().filter(|table| !record.tables.contains_key(&table.to_string())) {
-            if table.contents(&ConnectionRef::pool(db)).await? == Contents::Empty
-                && !store.positions.list(db, "").await?.is_empty()
-            {
-                unfilled.insert(table.to_string());
-            }
-        }
-    }
-    Ok(unfilled)
-}
-
-fn merge(config: &Config, unfilled: &BTreeSet<String>, entry: &mut Entry) {
+fn merge(config: &Config, entry: &mut Entry) {
     let record = &mut entry.record;
     let now = entry.now;
-    if !record.is_supported() {
+    if !record.is_supported() || !config.has_version_of(record) {
         return;
     }
     if record.created_at == BEGINNING {
         record.created_at = now;
+        record.version = Some(config.version);
     } else if record.is_projection() != config.is_projection {
         return;
     }
     entry.alias = config.alias.clone().or(entry.alias.take());
-    declare(config, unfilled, record);
+    declare(config, record);
     for event_type in &config.event_types {
         record.add_event_type(event_type, now);
     }
@@ -232,11 +219,15 @@ fn merge(config: &Config, unfilled: &BTreeSet<String>, entry: &mut Entry) {
     if let Some(start) = config.start_from {
         record.set_start(start.resolve(now));
     }
-    if config.accept_partial_history {
+    // The option must not cover a rebuild, during which any instance can restart.
+    let has_tables = config.is_projection && !config.is_index;
+    let accepts_partial_history =
+        config.accept_partial_history && !(has_tables && (record.stage == Stage::Live || record.is_rebuilding()));
+    if accepts_partial_history {
         record.join_mid_stream();
     }
     let is_joining = config.join_mid_stream == Some(true);
-    record.accepts_partial_history |= config.accept_partial_history || is_joining;
+    record.accepts_partial_history |= accepts_partial_history || is_joining;
     let policy = &mut record.policy;
     policy.is_unordered |= !config.is_ordered();
     policy.accepts_foreign_events |= config.accept_foreign_events;

@@ -6,7 +6,7 @@ use crate::{
     consumer::{base::config::Config, instance::startup::OlderEvents},
     fault::{Mutation, is_mutated},
     store::inbox::{
-        record::{BEGINNING, Record, Stage},
+        record::{BEGINNING, RebuildRequest, Record, Stage},
         states::{Input, MissingLog, WaitReason},
     },
 };
@@ -33,7 +33,10 @@ pub(super) fn is_new(record: &Record, subscription: Option<i64>) -> bool {
 impl Beginning {
     /// Records the input, the start and any catch-up, unless another instance has done so.
     pub(crate) fn apply(&self, config: &Config, record: &mut Record) {
-        if !is_new(record, self.feed.as_ref().map(|(_, id)| *id)) || !record.is_supported() {
+        if !is_new(record, self.feed.as_ref().map(|(_, id)| *id))
+            || !record.is_supported()
+            || !config.has_version_of(record)
+        {
             return;
         }
         let is_first = record.stage == Stage::New;
@@ -67,15 +70,29 @@ impl Beginning {
 }
 
 /// Makes the record that of a new projection with the same subscription, which reads the logs of these producers.
-pub(crate) fn restart(config: &Config, logs: impl Iterator<Item = String>, record: &mut Record, now: DateTime<Utc>) {
+///
+/// Without a `request`, the cause is a higher version.
+pub(crate) fn restart(
+    config: &Config,
+    request: Option<&RebuildRequest>,
+    logs: impl Iterator<Item = String>,
+    record: &mut Record,
+    now: DateTime<Utc>,
+) {
     let old = std::mem::take(record);
     *record = Record {
+        version: Some(config.version),
+        was_reset: true,
+        rebuild: request.map(|request| RebuildRequest { is_pending: false, ..request.clone() }),
         event_types: config.event_types.iter().map(|name| ((*name).to_owned(), now)).collect(),
-        accepts_partial_history: config.accept_partial_history,
+        accepts_partial_history: request.is_some_and(|request| request.accepts_partial_history),
         joins_mid_stream: false,
         tables: config.tables.iter().map(|table| (table.to_string(), false)).collect(),
         kind: config.kind(),
-        repairs_forgotten_at: config.forgets_repairs.then_some(now).or(old.repairs_forgotten_at),
+        repairs_forgotten_at: request
+            .is_some_and(|request| request.forgets_repairs)
+            .then_some(now)
+            .or(old.repairs_forgotten_at),
         missing_log: None,
         table_conflict: None,
         lost_messages_at: None,
@@ -89,7 +106,7 @@ pub(crate) fn restart(config: &Config, logs: impl Iterator<Item = String>, recor
     record.losses.clear();
     record.needs_rebuild.clear();
     record.policy.joined_at = None;
-    if config.accept_partial_history {
+    if record.accepts_partial_history {
         record.join_mid_stream();
     }
     if !is_mutated(Mutation::ResetStaysLive) {

@@ -1,4 +1,4 @@
-//! The turns that an instance or a rebuild takes. `step` decides, and `turns` executes.
+//! The turns that an instance takes. `step` decides, and `turns` executes.
 
 pub(crate) mod beginning;
 pub(crate) mod rebuild;

@@ -1,291 +1,294 @@
-//! Rebuilds a projection in place: one transaction resets it, and an ordinary catch-up follows.
-//!
-//! The caller of a rebuild takes the lease with the reset, since a running instance may have the faulty handler.
+//! Resets a projection in one transaction, for a request or a higher version. An ordinary catch-up follows.
 
-use std::{collections::BTreeSet, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, panic::AssertUnwindSafe};
 
-use futures_util::future::BoxFuture;
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend};
-use uuid::Uuid;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, DbErr};
+use tokio::time::Instant;
 
-use super::{
-    beginning::restart,
-    turns::{Lifecycle, TurnError},
-};
-pub use crate::store::inbox::erasure::Omission;
+use super::{beginning::restart, step::may_replace};
 use crate::{
     consumer::{
-        base::{
-            error::{ConsumerError, HandlerError, into_boxed},
-            types::Abort,
-        },
-        delivery::processor::Processor,
+        base::types::Failure,
+        delivery::{handler::ResetFn, processor::Processor},
         history::logs::Logs,
-        instance::{heartbeat::Heartbeat, retry::outage_backoff, shared::Instance, startup},
-        projection::halt,
-        scheduling::jobs::retry_parked,
+        instance::shared::Instance,
     },
-    db::{PROBE, StoreError, Tx, is_outage, read_committed},
-    event::{ANY_EVENT_TYPE, BoxError, UNREADABLE_EVENT},
+    db::{ConnectionRef, PROBE, StoreError, Tx, is_outage, is_transient, read_committed, without_deadlines},
+    event::{ANY_EVENT_TYPE, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
-            halts::{self, Halt},
-            instances::ConsumerState,
             parse_key,
-            record::{Record, Stage},
-            registry::{self, Entry},
-            tables::{self, Conflict, Contents, Table},
+            record::{RebuildRequest, Record, Stage},
+            registry::Entry,
+            states::Refusal,
+            tables::{self, Conflict, Contents},
+            versions::{Fleet, LowerVersions},
         },
         outbox::subscriptions,
-        parked::redacted_error,
         stats::coverage,
     },
-    telemetry::shell_word,
+    telemetry::{chain, shell_word},
 };
 
-/// The maximum number of aggregates in one round of retries.
-const MAX_RETRIES: u32 = 10_000;
-/// How often a paused rebuild checks whether it may continue.
-const PAUSE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The events that a [rebuild](crate::consumer::ConsumerBuilder::rebuild) did not apply as they are in the log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RebuildReport {
-    /// The events of erased aggregates that a handler has rejected.
-    pub omitted: Vec<Omission>,
-    /// The IDs of the events that an operator has skipped for this projection.
-    pub skipped: Vec<Uuid>,
-    /// The IDs of the events whose payload an operator has replaced for this projection.
-    pub replaced: Vec<Uuid>,
+enum ResetError {
+    Refused(Refusal),
+    Store(StoreError),
 }
 
-/// An error from [rebuilding](crate::consumer::ConsumerBuilder::rebuild) a projection.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RebuildError {
-    /// No projection with this name has subscribed. Nothing was changed.
-    #[error("cannot rebuild `{0}`: no projection with this name has subscribed; a new one catches up when it starts")]
-    NotFound(String),
-    /// The projection is paused. Nothing was changed.
-    #[error("cannot rebuild a paused projection; resume it first")]
-    Paused,
-    /// The projection has no log to read. Nothing was changed.
-    #[error("cannot rebuild without a log; pass the database of each producer to `outbox`")]
-    NoLog,
-    /// The projection has handled this event type, but now has no handler for it. Nothing was changed.
-    #[error("cannot rebuild without a handler for `{0}`; add one, or call `drop_event_type`")]
-    MissingHandler(String),
-    /// The logs lack events that the projection needs or has received. Nothing was changed.
-    #[error("cannot rebuild: {0}")]
-    IncompleteHistory(String),
-    /// The projection has [unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables). Nothing was changed.
-    #[error("cannot reset unmanaged tables; pass a function that resets them to `rebuild_with`")]
-    NoReset,
-    /// The projection was reset, but an event remains parked. Running instances retry it unless it is quarantined, and
-    /// finish the catch-up once it has succeeded or been repaired.
-    #[error(
-        "the projection was reset, but its rebuild halted at event {event_id}: {problem}; fix the handler and rebuild \
-         again, or repair the event so that running instances continue"
-    )]
-    #[non_exhaustive]
-    Halted {
-        /// The event's ID.
-        event_id: Uuid,
-        /// Its last error, which is redacted like a log message, or else why it is parked.
-        problem: String,
-    },
-    /// The tables could not be reset. Nothing was changed.
-    #[error("failed to reset the projection; nothing was changed")]
-    Reset(#[source] BoxError),
-    /// The projection was reset, but this call could not finish the catch-up. Running instances continue it.
-    #[error("the projection was reset, but its catch-up was interrupted; running instances continue it")]
-    Interrupted(#[source] BoxError),
-    /// The configuration is invalid, or the inbox is unusable. Nothing was changed.
-    #[error(transparent)]
-    Consumer(#[from] ConsumerError),
-    /// A query failed. If it was the commit of the reset, that may have succeeded. Rebuilding again is safe.
-    #[error("failed to check or reset the projection")]
-    Store(#[from] StoreError),
-}
-
-pub(crate) async fn run<R>(processor: Processor, reset: R) -> Result<RebuildReport, RebuildError>
-where
-    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
-{
-    let processor = Arc::new(processor);
-    let instance = processor.instance();
-    let (entry, logs) = open(instance).await?;
-    let result = async {
-        let unneeded = check_history(instance, &logs, entry).await?;
-        reset_with(instance, &logs, unneeded, reset).await?;
-        let lifecycle = Lifecycle::new(&processor);
-        let mut heartbeat = Heartbeat::of_rebuild(instance);
-        let result = heartbeat.during(catch_up(&processor, &lifecycle, &logs)).await;
-        heartbeat.finish(result.is_err()).await;
-        result
-    };
-    let result = result.await;
-    // If this fails, an instance ends the protection later.
-    let _ = unprotect_log(instance, &logs).await;
-    result
-}
-
-/// Resets the projection and takes its lease, for a test that runs the catch-up itself.
-#[cfg(feature = "testing")]
-pub(crate) async fn reset(instance: &Instance) -> Result<(), RebuildError> {
-    if instance.config.has_unmanaged_tables {
-        return Err(RebuildError::NoReset);
+impl From<Refusal> for ResetError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
     }
-    let (entry, logs) = open(instance).await?;
-    let unneeded = check_history(instance, &logs, entry).await?;
-    let tables = instance.config.tables.clone();
-    Box::pin(reset_with(instance, &logs, unneeded, async move |tx: &Tx| clear_tables(tx, &tables).await)).await
 }
 
-/// The default reset.
-pub(crate) fn clear_tables<'a>(tx: &'a Tx, declared: &'a [Table]) -> BoxFuture<'a, Result<(), HandlerError>> {
+impl From<StoreError> for ResetError {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl From<DbErr> for ResetError {
+    fn from(error: DbErr) -> Self {
+        Self::Store(error.into())
+    }
+}
+
+/// Attempts the reset that `entry` calls for, and reads the row again. Returns the refusal, if there is one.
+///
+/// Changes nothing if another transaction is in the way, or if the reset is no longer needed.
+pub(crate) fn run<'a>(
+    processor: &'a Processor,
+    feed: Option<&'a DatabaseConnection>,
+    entry: &'a mut Entry,
+) -> BoxFuture<'a, Result<Option<Refusal>, StoreError>> {
     Box::pin(async move {
-        let Some(other) = tables::clear(tx, declared).await? else { return Ok(()) };
-        Err(HandlerError::msg(format!(
-            "table `{other}` has a foreign key to a declared table; drop that key, or declare `{other}` if only this \
-             projection writes it"
-        )))
+        let Instance { name, db, config, store, .. } = processor.instance();
+        if entry.record.stage == Stage::New {
+            *entry = store.registry.update(db, &|stored| stored.record.raise_unused_version(config.version)).await?;
+            return Ok(None);
+        }
+        let refusal = match attempt(processor, feed, entry).boxed().await {
+            Ok(()) => None,
+            Err(ResetError::Refused(refusal)) => Some(refusal),
+            Err(ResetError::Store(error)) if is_temporary(db, &error) => return Err(error),
+            Err(ResetError::Store(error)) => Some(Refusal::Reset(chain(&error))),
+        };
+        if let (Some(request), Some(refusal)) = (entry.record.pending_request(config.version), &refusal) {
+            // This precedes the end of the protection, so that no other instance serves the request without it.
+            store.registry.update(db, &|stored| stored.record.refuse_request(request.id, refusal)).await?;
+            let error = format!("the requested rebuild was refused: {refusal}");
+            tracing::warn!(consumer = &**name, "{error}");
+            processor.instance().status.record_error(&error);
+        }
+        *entry = store.registry.load(db).await?;
+        let record = &entry.record;
+        if let Some(log) = feed
+            && record.stage == Stage::Live
+            && record.pending_request(config.version).is_none()
+            && (refusal.is_some() || config.has_version_of(record))
+        {
+            // If this fails, a live turn ends the protection later.
+            let _ = subscriptions::unprotect_log(log, name, None).await;
+        }
+        Ok(refusal)
     })
 }
 
-async fn reset_with<R>(
-    instance: &Instance,
-    logs: &Logs,
-    unneeded: BTreeSet<String>,
-    reset: R,
-) -> Result<(), RebuildError>
-where
-    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
-{
-    let tx = begin_reset(instance).await?;
-    let interrupted = tx.discard_on_interrupt();
-    let result = tx.locks().enclose(reset(&tx)).await;
-    interrupted.disarm();
-    // The callback may have ignored a failed statement, or exceeded the server's idle timeout.
-    let mut result = result.and(tx.execute_unprepared(PROBE).await.map(drop).map_err(HandlerError::from));
-    if result.is_ok() {
-        result = check_tables(instance, &tx).await;
-    }
-    if let Err(error) = result.map_err(into_boxed).and(tx.check_committable().await.map_err(BoxError::from)) {
-        tx.abort().await;
-        return Err(RebuildError::Reset(error));
-    }
-    Ok(commit_reset(instance, logs, unneeded, tx).await?)
+fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
+    error.is_closed()
+        || error
+            .database_error()
+            .is_some_and(|cause| is_outage(cause) || is_transient(db.get_database_backend(), cause))
 }
 
-/// Fails unless the declared tables are empty and the projection's own.
-fn check_tables<'a>(instance: &'a Instance, tx: &'a Tx) -> BoxFuture<'a, Result<(), HandlerError>> {
-    Box::pin(async move {
-        let declared = &instance.config.tables;
-        if let Some(Conflict::Owned { table, owner }) = instance.store.tables.replace(tx, declared).await? {
-            anyhow::bail!("table `{table}` belongs to projection `{owner}`");
+pub(super) async fn lower_versions(
+    instance: &Instance,
+    db: &impl ConnectionTrait,
+) -> Result<LowerVersions, StoreError> {
+    let Instance { name, config, store, presence, .. } = instance;
+    Ok(Fleet::load(db, name).await?.lower_versions(store.heartbeat.id(), config.version, presence.reset_window()))
+}
+
+async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry: &Entry) -> Result<(), ResetError> {
+    let instance @ Instance { name, db, config, presence, .. } = processor.instance();
+    let request = entry.record.pending_request(config.version);
+    if let Some(request) = request {
+        check_request(instance, entry, request).await?;
+    }
+    let custom = processor.custom_reset();
+    if config.has_unmanaged_tables && custom.is_none() {
+        return Err(Refusal::NoReset.into());
+    }
+    // Another version has its own types. After a rollback, it could not even know those of the stored one.
+    let unknown = entry.record.event_types.keys().find(|name| !config.knows_event_type(name));
+    if let Some(event_type) = unknown.filter(|_| config.has_version_of(&entry.record)) {
+        return Err(Refusal::MissingHandler(event_type.clone()).into());
+    }
+    let logs = Logs::open(instance, &entry.record, feed).await?;
+    if logs.is_empty() {
+        return Err(Refusal::NoLog.into());
+    }
+    let unneeded = check_history(instance, &logs, request, entry.clone()).boxed().await?;
+    let is_steady = presence.covers_reset_window(Instant::now());
+    let reset = Reset { instance, custom, loaded: &entry.record, request, logs, unneeded, is_steady };
+    let tx = Tx::open_without_calls(db, read_committed(db)).await.map_err(StoreError::from)?;
+    tx.refuse_appends();
+    let result = without_deadlines(reset.apply(&tx).boxed()).await;
+    if !matches!(result, Ok(true)) {
+        tx.abort().await;
+        return result.map(drop);
+    }
+    tx.finish().await.map_err(StoreError::from)?;
+    *instance.last_failed() = None;
+    tracing::info!(consumer = &**name, version = config.version, "projection was reset for a rebuild");
+    Ok(())
+}
+
+async fn check_request(instance: &Instance, entry: &Entry, request: &RebuildRequest) -> Result<(), ResetError> {
+    if request.has_expired(entry.now) {
+        return Err(Refusal::Expired.into());
+    }
+    if entry.is_paused {
+        return Err(Refusal::Paused.into());
+    }
+    let versions = Fleet::load(&ConnectionRef::pool(&instance.db), &instance.name).await?.versions();
+    if versions.len() > 1 { Err(Refusal::SeveralVersions(versions).into()) } else { Ok(()) }
+}
+
+/// The transaction of a reset. It must use no other connection, because the pool may have only one.
+struct Reset<'a> {
+    instance: &'a Instance,
+    custom: Option<&'a ResetFn>,
+    /// The record on which the decision was based.
+    loaded: &'a Record,
+    request: Option<&'a RebuildRequest>,
+    logs: Logs,
+    unneeded: BTreeSet<String>,
+    /// Read beforehand, because on SQLite the transaction blocks the heartbeat.
+    is_steady: bool,
+}
+
+impl Reset<'_> {
+    /// Returns whether `tx` should commit.
+    async fn apply(&self, tx: &Tx) -> Result<bool, ResetError> {
+        let Instance { db, config, store, .. } = self.instance;
+        // Waiting for the transaction of a frozen instance would resemble an outage.
+        if !store.registry.try_exclude(tx, config.handler_timeout).await?
+            || !self.is_due(tx, &store.registry.get(tx).await?).await?
+        {
+            return Ok(false);
+        }
+        if !is_mutated(Mutation::ResetKeepsProgress) {
+            store.registry.clear_progress(tx).await?;
+            store.erasures.undo_omissions(tx).await?;
+        }
+        if db.get_database_backend() == DbBackend::Postgres {
+            // A policy could hide rows from the callback, and events would be added to them. This makes it fail.
+            tx.execute_unprepared("SET LOCAL row_security = off").await?;
+        }
+        self.clear_tables(tx).boxed().await?;
+        let mut entry = store.registry.lock(tx).await?;
+        if !self.is_due(tx, &entry).await? {
+            return Ok(false);
+        }
+        entry.record.has_caught_up = entry.has_caught_up_once();
+        restart(config, self.request, self.logs.ids(), &mut entry.record, entry.now);
+        entry.record.unneeded.clone_from(&self.unneeded);
+        store.registry.clear_applied_until(tx).await?;
+        store.registry.take_over(tx, &mut entry, config.lease).await?;
+        Ok(true)
+    }
+
+    /// Returns `false` after another instance's reset, a pause, a failover or the return of a lower version.
+    async fn is_due(&self, tx: &Tx, entry: &Entry) -> Result<bool, StoreError> {
+        let record = &entry.record;
+        let is_unchanged = record.is_supported()
+            && !entry.is_paused
+            && record.server == self.loaded.server
+            && record.version() == self.loaded.version()
+            && record.pending_request(self.instance.config.version) == self.request;
+        Ok(is_unchanged
+            && (self.request.is_some() || may_replace(lower_versions(self.instance, tx).await?, self.is_steady)))
+    }
+
+    /// Fails unless the declared tables are empty and the projection's own afterwards.
+    async fn clear_tables(&self, tx: &Tx) -> Result<(), ResetError> {
+        let declared = &self.instance.config.tables;
+        let refuse = |problem: String| Err(ResetError::Refused(Refusal::Reset(problem)));
+        if let Some(custom) = self.custom {
+            call(custom, tx).await.map_err(Refusal::Reset)?;
+        } else if let Some(other) = tables::clear(tx, declared).await? {
+            return refuse(format!(
+                "table `{other}` has a foreign key to a declared table; drop that key, or declare `{other}` if only \
+                 this projection writes it"
+            ));
+        }
+        if let Some(Conflict::Owned { table, owner }) = self.instance.store.tables.replace(tx, declared).await? {
+            return refuse(format!("table `{table}` belongs to projection `{owner}`"));
         }
         for table in declared {
-            anyhow::ensure!(table.contents(tx).await? != Contents::Rows, "the reset has left rows in table `{table}`");
+            if table.contents(tx).await? == Contents::Rows {
+                return refuse(format!("the reset has left rows in table `{table}`"));
+            }
         }
         Ok(())
-    })
-}
-
-/// Lets cleanup continue, unless a catch-up is unfinished.
-fn unprotect_log<'a>(instance: &'a Instance, logs: &'a Logs) -> BoxFuture<'a, Result<(), StoreError>> {
-    Box::pin(async move {
-        if let Some(log) = logs.feed()
-            && instance.store.registry.load(&instance.db).await?.record.stage == Stage::Live
-        {
-            subscriptions::unprotect_log(log, &instance.name, None).await?;
-        }
-        Ok(())
-    })
-}
-
-/// Finds the projection and its logs.
-fn open(instance: &Instance) -> BoxFuture<'_, Result<(Entry, Logs), RebuildError>> {
-    Box::pin(async move {
-        let Instance { name, db, config, .. } = instance;
-        if let Err(Abort::Fatal(error)) = startup::check(instance).await {
-            return Err(error.into());
-        }
-        let is_projection =
-            |entry: &Entry| entry.name == **name && entry.record.is_projection() && entry.record.input.is_subscribed();
-        let found = registry::find(db, name).await?;
-        if let Some(reason) = found.as_ref().and_then(|entry| entry.record.upgrade_reason()) {
-            return Err(ConsumerError::InvalidConfig(reason).into());
-        }
-        let entry = found.filter(is_projection).ok_or_else(|| RebuildError::NotFound(name.to_string()))?;
-        if entry.is_paused {
-            return Err(RebuildError::Paused);
-        }
-        if let Some(name) = entry.record.event_types.keys().find(|name| !config.knows_event_type(name)) {
-            return Err(RebuildError::MissingHandler(name.clone()));
-        }
-        let feed = find_feed(instance, &entry.record).await?;
-        let logs = Logs::open(instance, &entry.record, feed).await?;
-        if logs.is_empty() {
-            return Err(RebuildError::NoLog);
-        }
-        if let Err(Abort::Fatal(error)) = startup::check_order(instance, feed).await {
-            return Err(error.into());
-        }
-        Ok((entry, logs))
-    })
-}
-
-/// Returns the log whose feed delivers the projection's live events.
-async fn find_feed<'a>(
-    instance: &'a Instance,
-    record: &Record,
-) -> Result<Option<&'a DatabaseConnection>, RebuildError> {
-    if record.input.is_broker() {
-        return Ok(None);
     }
-    for db in instance.config.logs.iter().chain([&instance.db]) {
-        match subscriptions::find(db, &instance.name).await {
-            Ok(Some(_)) => return Ok(Some(db)),
-            Err(error) if error.database_error().is_some_and(is_outage) => return Err(error.into()),
-            // The database may have no outbox, or grant no access to its feed.
-            _ => {}
-        }
-    }
-    if record.keeps_feed_order() { Err(RebuildError::NotFound(instance.name.to_string())) } else { Ok(None) }
+}
+
+/// Calls the application's reset. Returns the text of its error or panic.
+async fn call(reset: &ResetFn, tx: &Tx) -> Result<(), String> {
+    let future = async {
+        let interrupted = tx.discard_on_interrupt();
+        let result = tx.locks().enclose(reset(tx)).await;
+        interrupted.disarm();
+        result.map_err(Failure::from_handler)
+    };
+    AssertUnwindSafe(future)
+        .catch_unwind()
+        .await
+        .unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+        .map_err(|failure| chain(&failure))?;
+    // The callback may have ignored a failed statement, or exceeded the server's idle timeout.
+    tx.execute_unprepared(PROBE).await.map_err(|error| chain(&error))?;
+    tx.check_committable().await.map_err(|error| chain(&error))
 }
 
 /// Fails unless the logs have the events that the projection needs. Returns the new [`Record::unneeded`].
-fn check_history<'a>(
-    instance: &'a Instance,
-    logs: &'a Logs,
+async fn check_history(
+    instance: &Instance,
+    logs: &Logs,
+    request: Option<&RebuildRequest>,
     mut entry: Entry,
-) -> BoxFuture<'a, Result<BTreeSet<String>, RebuildError>> {
-    Box::pin(async move {
-        if let Some(log) = logs.feed() {
-            subscriptions::protect_log(log, &instance.name, true).await?;
-        }
-        entry.record.unneeded = find_unneeded(instance, logs, &entry).await?;
-        restart(&instance.config, logs.ids(), &mut entry.record, entry.now);
-        logs.check(&mut entry.record).await?;
-        if let Some(problem) = entry.record.waiting {
-            let quoted = shell_word(&instance.name);
-            return Err(RebuildError::IncompleteHistory(format!(
-                "{problem}. A rebuild deletes the current rows; to keep them, fill new tables under a new name, or \
-                 waive the rebuild with `outbox verify --consumer {quoted} --accept-loss --reason TEXT`"
-            )));
-        }
-        if !instance.config.accept_partial_history {
-            check_positions(instance, logs, &entry.record).await?;
-        }
-        Ok(entry.record.unneeded)
-    })
+) -> Result<BTreeSet<String>, ResetError> {
+    if let Some(log) = logs.feed() {
+        subscriptions::protect_log(log, &instance.name, true).await?;
+    }
+    let accepts_partial_history = request.is_some_and(|request| request.accepts_partial_history);
+    entry.record.unneeded = find_unneeded(instance, logs, &entry, accepts_partial_history).await?;
+    restart(&instance.config, request, logs.ids(), &mut entry.record, entry.now);
+    logs.check(&mut entry.record).await?;
+    if let Some(problem) = entry.record.waiting {
+        let quoted = shell_word(&instance.name);
+        return Err(ResetError::Refused(Refusal::IncompleteHistory(format!(
+            "{problem}. A rebuild deletes the current rows; to keep them, fill new tables under a new name, or waive a \
+             reported need for it with `outbox verify --consumer {quoted} --accept-loss --reason TEXT`"
+        ))));
+    }
+    if !accepts_partial_history {
+        check_positions(instance, logs, &entry.record).await?;
+    }
+    Ok(entry.record.unneeded)
 }
 
 /// Returns the aggregates that have no log, and have delivered no type that this release handles.
-async fn find_unneeded(instance: &Instance, logs: &Logs, entry: &Entry) -> Result<BTreeSet<String>, RebuildError> {
+async fn find_unneeded(
+    instance: &Instance,
+    logs: &Logs,
+    entry: &Entry,
+    accepts_partial_history: bool,
+) -> Result<BTreeSet<String>, ResetError> {
     let config = &instance.config;
     let record = &entry.record;
     let needs_all =
@@ -300,7 +303,7 @@ async fn find_unneeded(instance: &Instance, logs: &Logs, entry: &Entry) -> Resul
         let is_complete = record.input.is_broker() && !record.catch_up.logs.contains_key(producer_id);
         if is_complete && !needs_all && !types.iter().any(|name| config.event_types.contains(name.as_str())) {
             unneeded.insert(prefix.clone());
-        } else if record.unneeded.contains(prefix) && !config.accept_partial_history {
+        } else if record.unneeded.contains(prefix) && !accepts_partial_history {
             // An earlier rebuild has deleted the positions that would show this.
             return Err(missing_log(prefix));
         }
@@ -308,16 +311,16 @@ async fn find_unneeded(instance: &Instance, logs: &Logs, entry: &Entry) -> Resul
     Ok(unneeded)
 }
 
-fn missing_log(key: &str) -> RebuildError {
-    RebuildError::IncompleteHistory(format!(
-        "the projection has received events of `{key}` that are in none of its logs; add their log, or set \
-         `accept_partial_history` to permanently delete the data that came from them"
-    ))
+fn missing_log(key: &str) -> ResetError {
+    ResetError::Refused(Refusal::IncompleteHistory(format!(
+        "the projection has received events of `{key}` that are in none of its logs; add their log, or rebuild with \
+         `--accept-partial-history` to permanently delete the data that came from them"
+    )))
 }
 
 /// Fails unless each needed sequence has reached its position in a log. Its events must be there too, unless the
 /// projection joins mid-stream.
-async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> Result<(), RebuildError> {
+async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> Result<(), ResetError> {
     let counts = !record.joins_mid_stream;
     let mut after = String::new();
     loop {
@@ -350,162 +353,4 @@ async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> R
             return Err(missing_log(&format!("{prefix}{id}")));
         }
     }
-}
-
-fn begin_reset(instance: &Instance) -> BoxFuture<'_, Result<Tx, StoreError>> {
-    Box::pin(async move {
-        let Instance { db, store, .. } = instance;
-        let tx = Tx::open_without_calls(db, read_committed(db)).await?;
-        tx.refuse_appends();
-        store.registry.exclude(&tx).await?;
-        if !is_mutated(Mutation::ResetKeepsProgress) {
-            store.registry.clear_progress(&tx).await?;
-            store.erasures.undo_omissions(&tx).await?;
-        }
-        if db.get_database_backend() == DbBackend::Postgres {
-            // A policy could hide rows from the callback, and events would be added to them. This makes it fail.
-            tx.execute_unprepared("SET LOCAL row_security = off").await?;
-        }
-        Ok(tx)
-    })
-}
-
-fn commit_reset<'a>(
-    instance: &'a Instance,
-    logs: &'a Logs,
-    unneeded: BTreeSet<String>,
-    tx: Tx,
-) -> BoxFuture<'a, Result<(), StoreError>> {
-    Box::pin(async move {
-        let mut entry = instance.store.registry.lock(&tx).await?;
-        if !entry.record.is_supported() {
-            tx.abort().await;
-            let problem = "a newer release has changed the projection during its reset".to_owned();
-            return Err(StoreError::Setting { problem, remedy: "rebuild it with that release" });
-        }
-        restart(&instance.config, logs.ids(), &mut entry.record, entry.now);
-        entry.record.unneeded = unneeded;
-        instance.store.registry.clear_applied_until(&tx).await?;
-        // A running instance may still have the faulty handler that the rebuild is meant to correct.
-        instance.store.registry.take_over(&tx, &mut entry, ConsumerState::Rebuilding, instance.config.lease).await?;
-        Ok(tx.finish().await?)
-    })
-}
-
-fn catch_up<'a>(
-    processor: &'a Arc<Processor>,
-    lifecycle: &'a Lifecycle<'a>,
-    logs: &'a Logs,
-) -> BoxFuture<'a, Result<RebuildReport, RebuildError>> {
-    Box::pin(async move {
-        let mut delays = outage_backoff();
-        loop {
-            match take_turn(processor, lifecycle, logs).await {
-                Ok(ControlFlow::Continue(())) => {}
-                Ok(ControlFlow::Break(result)) => return result,
-                Err(TurnError::Store(error)) if !error.is_closed() && error.database_error().is_some_and(is_outage) => {
-                    lifecycle.report(&error);
-                    tokio::time::sleep(delays.next()).await;
-                }
-                Err(error) => return Err(RebuildError::Interrupted(error.into())),
-            }
-        }
-    })
-}
-
-async fn take_turn(
-    processor: &Arc<Processor>,
-    lifecycle: &Lifecycle<'_>,
-    logs: &Logs,
-) -> Result<ControlFlow<Result<RebuildReport, RebuildError>>, TurnError> {
-    let instance @ Instance { name, db, config, store, status, .. } = processor.instance();
-    let interrupted = |problem: &str| Ok(ControlFlow::Break(Err(RebuildError::Interrupted(problem.into()))));
-    let mut entry = store.registry.load(db).await?;
-    let is_read = entry.record.stage != Stage::Reading;
-    let is_reader = store.registry.is_reader(&entry);
-    status.set_paused(entry.is_paused);
-    if let Some(reason) = entry.record.upgrade_reason() {
-        return interrupted(&reason);
-    }
-    if !is_read && !is_reader {
-        return interrupted("another instance or rebuild has taken over");
-    }
-    if (is_read || config.keeps_feed_order())
-        && let Some(halt) = halts::first_failure(db, name).await?
-    {
-        if is_reader && retry_failed(processor, logs, &entry.record, &halt).await? {
-            return Ok(ControlFlow::Continue(()));
-        }
-        // A concurrent instance may have applied the event.
-        let Some(halt) = halts::first_failure(db, name).await? else { return Ok(ControlFlow::Continue(())) };
-        return Ok(ControlFlow::Break(Err(halted(instance, &halt).await?)));
-    }
-    // Events that were parked behind a failed one may remain due.
-    if is_read && is_reader && retry_due(processor, &entry.record).await? {
-        return Ok(ControlFlow::Continue(()));
-    }
-    if is_read {
-        let result = match halts::first_gap(db, name).await? {
-            Some(gap) => Err(halted(instance, &gap).await?),
-            None => Ok(report(instance, &entry.record).await?),
-        };
-        return Ok(ControlFlow::Break(result));
-    }
-    if entry.is_paused {
-        tokio::time::sleep(PAUSE_INTERVAL).await;
-    } else if lifecycle.plan(logs, &mut entry).await? {
-        status.set_state(ConsumerState::CatchingUp, &entry);
-        lifecycle.catch_up(logs, &entry.record).await?;
-    } else if let Some(problem) = &entry.record.waiting {
-        return interrupted(&problem.to_string());
-    }
-    Ok(ControlFlow::Continue(()))
-}
-
-/// Attempts the failed events again without a delay. Returns whether any of them was resolved.
-async fn retry_failed(
-    processor: &Arc<Processor>,
-    logs: &Logs,
-    record: &Record,
-    first: &Halt,
-) -> Result<bool, TurnError> {
-    let instance @ Instance { db, store, .. } = processor.instance();
-    for log in logs.by_id().values() {
-        halt::apply_erasures(instance, log, first).await?;
-    }
-    store.parked.reschedule_failed(db).await?;
-    retry_due(processor, record).await
-}
-
-async fn retry_due(processor: &Arc<Processor>, record: &Record) -> Result<bool, TurnError> {
-    let instance @ Instance { db, store, .. } = processor.instance();
-    instance.begin_turn(record, true);
-    let mut has_progressed = false;
-    for key in store.parked.due_aggregates(db, MAX_RETRIES).await? {
-        has_progressed |= retry_parked(processor, key).await?;
-    }
-    Ok(has_progressed)
-}
-
-async fn halted(instance: &Instance, halt: &Halt) -> Result<RebuildError, StoreError> {
-    let problem = match &halt.last_error {
-        Some(error) => redacted_error(halt.event_type.as_deref(), error),
-        None => format!("it is parked as `{}`", halt.reason.as_str()),
-    };
-    let problem = match instance.store.erasures.omissions(&instance.db).await?.last() {
-        Some(Omission { event_id, .. }) => format!(
-            "{problem} (the handler also rejected the erased event {event_id}, which only another rebuild retries)"
-        ),
-        None => problem,
-    };
-    Ok(RebuildError::Halted { event_id: halt.event_id, problem })
-}
-
-async fn report(instance: &Instance, record: &Record) -> Result<RebuildReport, StoreError> {
-    let Instance { db, store, .. } = instance;
-    let mut report = RebuildReport { omitted: store.erasures.omissions(db).await?, ..RebuildReport::default() };
-    for (event_id, repair) in store.repeats.list(db, record.repairs_since()).await? {
-        if repair.is_skip { report.skipped.push(event_id) } else { report.replaced.push(event_id) }
-    }
-    Ok(report)
 }

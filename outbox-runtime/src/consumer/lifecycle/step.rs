@@ -2,7 +2,7 @@
 //!
 //! The caller performs each [`Action`], updates the record and the [`Facts`], and calls [`next_step`] again until it
 //! gets a role. Every call checks all rules from the top, because any action can reveal that another instance has
-//! changed the record. No action is repeated within a turn, so the calls always end.
+//! changed the record. Only a reset lets a turn repeat actions, and a turn has at most one, so the calls always end.
 
 use std::{
     ops::ControlFlow::{self, Break, Continue},
@@ -18,6 +18,7 @@ use crate::{
         record::{Record, Stage},
         registry::Lease,
         states::{Order, WaitReason},
+        versions::LowerVersions,
     },
 };
 
@@ -44,6 +45,12 @@ pub(crate) enum Step {
 pub(crate) enum Action {
     /// Adds the settings of this release to the record. Sets [`Facts::is_registered`].
     Register,
+    /// Forgets the registration and the claims, which a reset replaces. Needs no I/O.
+    Unregister,
+    /// Sets [`Facts::lower_versions`] and [`Facts::is_steady`].
+    FindVersions,
+    /// Resets the projection or records a refusal, and then reads the record again.
+    Reset,
     /// Stores or clears a table conflict. Sets [`Facts::owns_tables`].
     ClaimTables,
     ClaimLease,
@@ -84,7 +91,7 @@ pub(crate) enum Action {
 #[derive(Clone, Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(crate) struct Facts {
-    // These last for the life of the instance.
+    // These last beyond a turn.
     pub(crate) reads_feed: bool,
     pub(crate) is_registered: bool,
     pub(crate) owns_tables: bool,
@@ -98,6 +105,8 @@ pub(crate) struct Facts {
     pub(crate) was_standby: bool,
     pub(crate) was_halted: bool,
     pub(crate) was_undecided: bool,
+    /// Whether a reset for this version was refused too recently for another attempt.
+    pub(crate) was_refused: bool,
 
     // These are read with the record.
     pub(crate) lease: Lease,
@@ -110,6 +119,9 @@ pub(crate) struct Facts {
     /// If the projection has halted, the time until this instance may attempt the event.
     pub(crate) retry_in: Option<Duration>,
     pub(crate) can_catch_up: bool,
+    pub(crate) lower_versions: LowerVersions,
+    /// Whether this instance's heartbeats have had no gap while the lower versions were silent.
+    pub(crate) is_steady: bool,
 }
 
 impl Facts {
@@ -117,6 +129,20 @@ impl Facts {
         self.done.clear();
         self.retry_in = None;
         self.was_undecided = record.is_undecided();
+    }
+
+    /// Notes that `action` has been performed.
+    pub(crate) fn complete(&mut self, action: Action) {
+        match action {
+            Action::Unregister => (self.is_registered, self.owns_tables, self.joined_feed) = (false, false, None),
+            Action::Reset => {
+                // The turn begins again, as that of a standby.
+                self.done.clear();
+                (self.retry_in, self.was_standby) = (None, true);
+            }
+            _ => {}
+        }
+        self.done.push(action);
     }
 
     /// Makes `action` the next step, unless this turn has performed it.
@@ -164,6 +190,9 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
         facts.require(Action::Disconnect)?;
         return facts.finish(ConsumerState::Standby, IDLE);
     }
+    if !config.has_version_of(record) || record.pending_request(config.version).is_some() {
+        return await_reset(config, record, facts);
+    }
     facts.require_if(!facts.is_registered, Action::Register)?;
     if !facts.owns_tables {
         facts.require(Action::ClaimTables)?;
@@ -203,6 +232,31 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
         Stage::New => facts.finish(ConsumerState::Waiting, IDLE),
         Stage::Reading if !is_mutated(Mutation::NoCatchUp) => catch_up(facts),
         Stage::Reading | Stage::Live => run_live(config, record, facts),
+    }
+}
+
+/// Stands by while another version owns the tables or a rebuild is requested, and resets them if it may.
+fn await_reset(config: &Config, record: &Record, facts: &Facts) -> Decision {
+    facts.require(Action::Unregister)?;
+    facts.release_lease()?;
+    // Without a source, only a standby is ready.
+    facts.require(Action::Report(ConsumerState::Standby))?;
+    facts.require(Action::Disconnect)?;
+    if record.pending_request(config.version).is_some() {
+        facts.require(Action::Reset)?;
+    } else if config.version > record.version() && !facts.is_paused && !facts.was_refused {
+        facts.require(Action::FindVersions)?;
+        facts.require_if(may_replace(facts.lower_versions, facts.is_steady), Action::Reset)?;
+    }
+    Continue(IDLE)
+}
+
+/// Returns whether a higher version may reset the tables without a request.
+pub(crate) fn may_replace(lower_versions: LowerVersions, is_steady: bool) -> bool {
+    match lower_versions {
+        LowerVersions::Present => is_mutated(Mutation::ResetIgnoresLowerVersions),
+        LowerVersions::Silent => is_steady,
+        LowerVersions::Stopped => true,
     }
 }
 
@@ -275,7 +329,7 @@ fn take_work(facts: &Facts, state: ConsumerState, role: Step) -> Decision {
 mod tests {
     use super::{beginning::Beginning, *};
     use crate::store::inbox::{
-        record::BEGINNING,
+        record::{BEGINNING, RebuildRequest},
         states::{Input, Kind},
     };
 
@@ -309,6 +363,7 @@ mod tests {
         #[track_caller]
         fn check_with(&mut self, expected: &str, effect: impl Fn(Action, &mut Self)) {
             self.facts.begin_turn(&self.record);
+            let mut steps = Vec::new();
             let role = loop {
                 let step = next_step(&self.config, &self.record, &self.facts);
                 let Step::Do(action) = step else { break step };
@@ -316,9 +371,9 @@ mod tests {
                     self.facts.lease = Lease::Own;
                 }
                 effect(action, self);
-                self.facts.done.push(action);
+                self.facts.complete(action);
+                steps.push(format!("{action:?}"));
             };
-            let mut steps: Vec<_> = self.facts.done.iter().map(|action| format!("{action:?}")).collect();
             steps.extend((role != IDLE).then(|| format!("{role:?}")));
             assert_eq!(steps.join(" "), expected);
         }
@@ -428,5 +483,53 @@ mod tests {
         Beginning { has_older_events: true, ..Beginning::default() }.apply(&case.config, &mut case.record);
         assert_eq!(case.record.waiting, Some(WaitReason::NeedsStart));
         case.check("Connect Report(Waiting)");
+    }
+
+    const STAND_BY: &str = "Unregister Report(Standby) Disconnect";
+
+    #[test]
+    fn higher_version_resets_only_once_the_lower_ones_are_gone() {
+        for (lower_versions, is_steady, resets) in [
+            (LowerVersions::Present, true, false),
+            (LowerVersions::Silent, false, false),
+            (LowerVersions::Silent, true, true),
+            (LowerVersions::Stopped, false, true),
+        ] {
+            let mut case = Case::new(true);
+            case.config.version = 2;
+            case.facts = Facts { lower_versions, is_steady, ..case.facts };
+            let search = format!("{STAND_BY} FindVersions");
+            case.check(&if resets { format!("{search} Reset {search}") } else { search });
+        }
+    }
+
+    #[test]
+    fn lower_paused_or_refused_version_only_stands_by() {
+        for (stored, is_paused, was_refused) in [(3, false, false), (1, true, false), (1, false, true)] {
+            let mut case = Case::new(true);
+            (case.config.version, case.record.version) = (2, Some(stored));
+            case.facts = Facts { lower_versions: LowerVersions::Stopped, is_paused, was_refused, ..case.facts };
+            case.check(STAND_BY);
+            assert!(!case.facts.is_registered && !case.facts.owns_tables);
+        }
+    }
+
+    #[test]
+    fn turn_continues_after_a_served_or_refused_request() {
+        for (stored, stage, rest) in [
+            (2, Stage::Reading, "PlanCatchUp RescheduleParked Report(CatchingUp) CatchUp"),
+            (1, Stage::Live, "UnprotectLog RescheduleParked Report(Running) Live"),
+        ] {
+            let mut case = Case::new(true);
+            (case.record.version, case.record.rebuild) = (Some(stored), Some(RebuildRequest::new(1, BEGINNING)));
+            (case.facts.was_refused, case.facts.can_catch_up) = (true, true);
+            let start = "Register ClaimTables FindHalt ClaimLease Activate Connect JoinFeed";
+            case.check_with(&format!("{STAND_BY} Reset {start} {rest}"), |action, case| match action {
+                Action::Reset => (case.record.version, case.record.rebuild, case.record.stage) = (None, None, stage),
+                Action::ClaimTables => case.facts.owns_tables = true,
+                Action::JoinFeed => case.facts.joined_feed = Some("shop".into()),
+                _ => {}
+            });
+        }
     }
 }

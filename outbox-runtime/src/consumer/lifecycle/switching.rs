@@ -21,7 +21,11 @@ pub(super) async fn join_feed(instance: &Instance, subscription: &Subscription) 
     let Instance { db, store, .. } = instance;
     let producer_id = producer::id(&subscription.log).await?;
     store.heartbeat.set_reads_feed(db).await?;
-    let change = |entry: &mut Entry| entry.record.join_feed(&producer_id, subscription.id, entry.now);
+    let change = |entry: &mut Entry| {
+        if instance.config.has_version_of(&entry.record) {
+            entry.record.join_feed(&producer_id, subscription.id, entry.now);
+        }
+    };
     let entry = store.registry.update(db, &change).await?;
     Ok((entry, producer_id))
 }
@@ -44,7 +48,7 @@ pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result
     }
     let measured_at = entry.now;
     let change = |stored: &mut Entry| {
-        if stored.record.input.subscription() == id {
+        if stored.record.input.subscription() == id && instance.config.has_version_of(&stored.record) {
             stored.record.leave_feed(logs.ids(), unread.clone(), measured_at);
         }
     };

@@ -11,11 +11,12 @@ use std::{future::pending, mem, ops::ControlFlow, pin::pin, sync::Arc, time::Dur
 use chrono::TimeDelta;
 use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture, join, join_all, join3};
 use sea_orm::DatabaseConnection;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     beginning::Beginning,
+    rebuild,
     step::{Action, Facts, MIN_POLL_INTERVAL, Step, next_step},
     switching,
 };
@@ -37,7 +38,7 @@ use crate::{
         },
         scheduling::{driver::work, jobs::retry_parked, reader::Reader},
     },
-    db::{StoreError, autocommit, copy, failover::reconnect_if_read_only, is_outage, with_deadlines},
+    db::{ConnectionRef, StoreError, autocommit, copy, failover::reconnect_if_read_only, is_outage, with_deadlines},
     store::{
         inbox::{
             halts::{self, Halt},
@@ -130,7 +131,7 @@ async fn run_until_shutdown(
     reader.follow_server(entry.record.server);
     // Subscribing publishes the pending events, so the search for older ones must come first.
     let must_search = lifecycle.findings.feed.is_some() && entry.record.is_undecided();
-    if !config.is_serial() && config.logs.is_empty() && !must_search && entry.record.is_supported() {
+    if !config.is_serial() && config.logs.is_empty() && !must_search && lifecycle.findings.is_registered {
         reader.prepare(lifecycle.describe(&entry.record), entry.record.is_undecided()).await;
     }
     let _running = status.running_guard();
@@ -141,11 +142,14 @@ async fn run_until_shutdown(
     let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
     let deadlines = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
     let upkeep = join(run_erasure_passes(instance, &stop), isolation::maintain(instance, &stop));
-    let maintenance = Box::pin(join3(
-        instance.finish_within(heartbeat::SHUTDOWN_LIMIT, upkeep),
-        OptionFuture::from(cleanup),
-        deadlines,
-    ));
+    let admitted = lifecycle.findings.admitted.clone();
+    let maintenance = Box::pin(async {
+        stop.run_until_cancelled(admitted.cancelled()).await;
+        if admitted.is_cancelled() {
+            join3(instance.finish_within(heartbeat::SHUTDOWN_LIMIT, upkeep), OptionFuture::from(cleanup), deadlines)
+                .await;
+        }
+    });
     let turns = async {
         let _stop = stop.clone().drop_guard();
         let result = Box::pin(lifecycle.take_turns(&mut reader)).await;
@@ -168,6 +172,9 @@ async fn run_until_shutdown(
 #[derive(Default)]
 pub(crate) struct TurnState {
     facts: Facts,
+    has_begun: bool,
+    /// When a reset for this version may be attempted again after a refusal.
+    pub(crate) refused_until: Option<Instant>,
     pub(crate) upkeep: Upkeep,
 }
 
@@ -188,10 +195,12 @@ pub(crate) struct Lifecycle<'a> {
 #[derive(Clone, Default)]
 pub(crate) struct Findings {
     pub(crate) inbox_id: String,
-    /// Whether the record was supported, so that it has the settings of this release.
+    /// Whether the record was supported and had this version, so that it has the settings of this release.
     is_registered: bool,
+    /// Cancelled once the record has had this instance's version, which lets its maintenance begin.
+    admitted: CancellationToken,
     /// The database of the source, if that is the database transport.
-    feed: Option<DatabaseConnection>,
+    pub(crate) feed: Option<DatabaseConnection>,
     /// Found before the relays of the consumer's service have started.
     older_events: OlderEvents,
 }
@@ -224,17 +233,34 @@ impl<'a> Lifecycle<'a> {
             with_retry(instance, || autocommit::check_flush(&instance.db)).await?;
             self.findings.feed = feed;
             let entry = startup::register(instance).await?;
-            self.findings.is_registered = entry.record.is_supported();
+            self.findings.is_registered = entry.record.is_supported() && instance.config.has_version_of(&entry.record);
             if instance.config.is_in_service && self.findings.feed.is_none() && entry.record.is_undecided() {
                 self.findings.older_events =
                     with_retry(instance, || Box::pin(startup::search_service(instance, &entry.record))).await?;
             }
-            isolation::detect(instance).await?;
             heartbeat::register(instance).await?;
+            self.admit(&entry.record).await?;
             startup::warn_if_pool_is_small(instance, has_effects);
 
             Ok(entry)
         })
+    }
+
+    /// Completes the startup when the record first has this version.
+    async fn admit(&self, record: &Record) -> Result<(), Abort> {
+        if self.instance.config.has_version_of(record) && !self.findings.admitted.is_cancelled() {
+            isolation::detect(self.instance).await?;
+            heartbeat::check_peers(self.instance).await?;
+            self.findings.admitted.cancel();
+        }
+        Ok(())
+    }
+
+    async fn register(&self) -> Result<Entry, Abort> {
+        let entry = startup::register(self.instance).await?;
+        self.admit(&entry.record).await?;
+        self.instance.status.set_refusal(None);
+        Ok(entry)
     }
 
     /// Returns the delays between two reads of the record.
@@ -280,7 +306,7 @@ impl<'a> Lifecycle<'a> {
         }
     }
 
-    pub(crate) fn report(&self, error: &StoreError) {
+    fn report(&self, error: &StoreError) {
         let consumer = &*self.instance.name;
         let error = chain(error);
         tracing::warn!(consumer, error, "failed to read a log or the consumer's record; retrying");
@@ -295,7 +321,10 @@ impl<'a> Lifecycle<'a> {
         let before = status.current();
         kept.facts.begin_turn(&entry.record);
         kept.facts.reads_feed = self.findings.feed.is_some();
-        kept.facts.is_registered |= self.findings.is_registered;
+        if !mem::replace(&mut kept.has_begun, true) {
+            kept.facts.is_registered = self.findings.is_registered;
+        }
+        kept.facts.was_refused = kept.refused_until > Some(Instant::now());
         kept.facts.was_connected = before.source_connected;
         kept.facts.was_standby = before.is_standby();
         kept.facts.was_halted = before.halted_at.is_some();
@@ -308,7 +337,7 @@ impl<'a> Lifecycle<'a> {
                     if self.perform(action, reader, kept, &mut loaded).boxed().await?.is_break() {
                         return Ok(Role::IDLE);
                     }
-                    kept.facts.done.push(action);
+                    kept.facts.complete(action);
                 }
                 Step::Wait(limit) => return Ok(Role::Wait(limit)),
                 Step::Retry => {
@@ -329,23 +358,35 @@ impl<'a> Lifecycle<'a> {
         &self,
         action: Action,
         reader: &mut Reader<'_>,
-        TurnState { facts, upkeep }: &mut TurnState,
+        TurnState { facts, upkeep, refused_until, .. }: &mut TurnState,
         Loaded { entry, halt, logs }: &mut Loaded,
     ) -> Result<ControlFlow<()>, TurnError> {
-        let instance @ Instance { name, db, config, store, status, shutdown, .. } = self.instance;
+        let instance @ Instance { name, db, config, store, status, presence, shutdown, .. } = self.instance;
         match action {
             Action::Register => {
-                *entry = match startup::register(instance).await {
+                *entry = match Box::pin(self.register()).await {
                     Ok(entry) => entry,
                     Err(Abort::Fatal(error)) => return Err(error.into()),
                     Err(_) => return Ok(ControlFlow::Break(())),
                 };
                 facts.is_registered = entry.record.is_supported();
             }
+            Action::Unregister => {}
+            Action::FindVersions => {
+                facts.lower_versions = rebuild::lower_versions(instance, &ConnectionRef::pool(db)).await?;
+                facts.is_steady = presence.covers_reset_window(Instant::now());
+            }
+            Action::Reset => {
+                let refusal = rebuild::run(self.processor, self.findings.feed.as_ref(), entry).await?;
+                if let Some(refusal) = refusal.filter(|_| config.version > entry.record.version()) {
+                    status.set_refusal(Some(refusal.to_string()));
+                    *refused_until = Some(Instant::now() + presence.reset_window());
+                }
+            }
             Action::ClaimTables => facts.owns_tables = Box::pin(self.claim_tables(entry)).await?,
             Action::ClaimLease => {
                 if !Box::pin(store.registry.claim(db, entry, config.lease)).await? && entry.has_lapsed_lease() {
-                    status.record_error("cannot take over while another instance or a rebuild has an open transaction");
+                    status.record_error("cannot take over while another instance has an open transaction");
                 }
             }
             Action::ReleaseLease => store.registry.release(db).await?,
@@ -359,7 +400,10 @@ impl<'a> Lifecycle<'a> {
                 facts.subscription = reader.subscription().map(|subscription| subscription.id);
             }
             Action::Disconnect => timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await.unwrap_or_default(),
-            Action::Report(state) => status.set_state(state, entry),
+            Action::Report(state) => match instance.version_problem(&entry.record) {
+                Some(problem) => status.set_other_version(&problem),
+                None => status.set_state(state, entry),
+            },
             Action::FindFeedReader => facts.has_feed_reader = store.heartbeat.has_feed_reader(db).await?,
             Action::LeaveFeed => Box::pin(switching::leave_feed(instance, entry)).await?,
             Action::JoinFeed => {
@@ -410,7 +454,12 @@ impl<'a> Lifecycle<'a> {
         let Instance { db, store, .. } = self.instance;
         let conflict = startup::claim_tables(self.instance, &entry.record).await?;
         if conflict != entry.record.table_conflict {
-            *entry = store.registry.update(db, &|entry| entry.record.table_conflict.clone_from(&conflict)).await?;
+            let change = |stored: &mut Entry| {
+                if self.instance.config.has_version_of(&stored.record) {
+                    stored.record.table_conflict.clone_from(&conflict);
+                }
+            };
+            *entry = store.registry.update(db, &change).await?;
         }
         Ok(conflict.is_none())
     }
@@ -467,7 +516,7 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Checks and measures the logs, and stores the result. Returns whether the catch-up can proceed.
-    pub(crate) fn plan<'b>(&'b self, logs: &'b Logs, entry: &'b mut Entry) -> BoxFuture<'b, Result<bool, StoreError>> {
+    fn plan<'b>(&'b self, logs: &'b Logs, entry: &'b mut Entry) -> BoxFuture<'b, Result<bool, StoreError>> {
         Box::pin(async move {
             let registry = &self.instance.store.registry;
             let before = entry.record.clone();
@@ -526,7 +575,7 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Reads the logs until they end or the record changes.
-    pub(crate) fn catch_up<'b>(&'b self, logs: &'b Logs, record: &'b Record) -> BoxFuture<'b, Result<(), TurnError>> {
+    fn catch_up<'b>(&'b self, logs: &'b Logs, record: &'b Record) -> BoxFuture<'b, Result<(), TurnError>> {
         Box::pin(async move {
             self.instance.begin_turn(record, true);
             let (source, feed) = catch_up::start(self.instance, logs, record);
@@ -553,7 +602,7 @@ impl<'a> Lifecycle<'a> {
         working.await.map(|()| Some(output))
     }
 
-    /// Waits until a new generation or a return to the feed ends the turn. Keeps a projection's progress up to date.
+    /// Waits until a change of the record ends the turn. Keeps a projection's progress up to date.
     async fn watch(&self, turn: &Record, log: Option<&DatabaseConnection>) {
         let Instance { db, store, status, .. } = self.instance;
         let mut delays = self.poll_delays();

@@ -71,11 +71,7 @@ pub(crate) fn next_attempt(instance: &Instance, halt: &Halt) -> Option<Duration>
 /// and may be what ends it: the event becomes due if it can now be omitted.
 ///
 /// The marker's handler still runs at its place in the feed.
-pub(crate) async fn apply_erasures(
-    instance: &Instance,
-    log: &DatabaseConnection,
-    halt: &Halt,
-) -> Result<(), StoreError> {
+async fn apply_erasures(instance: &Instance, log: &DatabaseConnection, halt: &Halt) -> Result<(), StoreError> {
     let key = parse_key("consumer_parked", &halt.ordering_key)?;
     for marker in history::erasures_after(log, key, halt.aggregate_sequence).await? {
         let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;

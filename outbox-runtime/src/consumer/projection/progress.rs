@@ -96,6 +96,7 @@ impl<'a> Progress<'a> {
             status.set_stored_loss(loss);
         }
         self.check_producers(entry).await?;
+        self.instance.find_recreated_tables().await?;
         find_unhandled(self.instance, &self.logs, &entry.record).await?;
         if self.received > entry.applied_until
             && let Some(time) = self.applied().await?

@@ -36,7 +36,13 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
         if names.iter().all(|name| record.reads(name)) {
             return Ok::<_, StoreError>(record);
         }
-        let add = |entry: &mut Entry| names.iter().for_each(|name| entry.record.add_aggregate(name, entry.now));
+        let add = |entry: &mut Entry| {
+            if instance.config.has_version_of(&entry.record) {
+                for name in &names {
+                    entry.record.add_aggregate(name, entry.now);
+                }
+            }
+        };
         Ok(store.registry.update(db, &add).await?.record)
     };
     match with_timeout(UNRESPONSIVE_AFTER, Box::pin(quiet(query))).await {
