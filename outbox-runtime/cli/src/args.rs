@@ -622,6 +622,24 @@ pub(super) enum ConsumersCommand {
         /// Event type, such as order.placed
         event_type: String,
     },
+    /// Make a running instance clear a projection and apply its events again
+    #[command(after_help = example(r#"consumers rebuild revenue --reason "release rolled back""#))]
+    Rebuild {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Rebuild although the logs lack events, which permanently deletes the data that came from them
+        #[arg(long)]
+        accept_partial_history: bool,
+        /// Apply skipped and replaced events in their original form, also in later rebuilds
+        #[arg(long)]
+        forget_repairs: bool,
+        /// Return once the request is stored
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Give a projection's tables to its running version without a rebuild
+    #[command(after_help = example(r#"consumers keep-tables revenue --reason "old events have expired""#))]
+    KeepTables(ConsumerArgs),
     /// Remove a stopped consumer and its subscription to the database transport
     #[command(after_help = example(r#"consumers remove billing --reason "service retired""#))]
     Remove {

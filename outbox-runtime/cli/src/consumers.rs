@@ -2,9 +2,11 @@
 
 use std::{fmt::Write as _, time::Duration};
 
+use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{
-        self, AdminError, ConsumerHealth, ConsumerProgress, Schema,
+        self, AdminError, ConsumerHealth, ConsumerProgress, RebuildReport, Schema,
+        repair::Audit,
         unstable::{Finding, InboxPolicy, ResetPositions, shell_word},
     },
     transport::StartFrom,
@@ -23,7 +25,7 @@ use super::{
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> Result<Output, CliError> {
-    use ConsumersCommand::{Attempts, DropType, List, Pause, Remove, Resume, Start};
+    use ConsumersCommand::{Attempts, DropType, KeepTables, List, Pause, Rebuild, Remove, Resume, Start};
 
     let consumers = admin::consumer_health(db).await?;
     let (action, ConsumerArgs { name, args }) = match command {
@@ -34,6 +36,8 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
         Resume(consumer) => ("resume", consumer),
         Start { consumer, .. } => ("start", consumer),
         DropType { consumer, .. } => ("drop_type", consumer),
+        Rebuild { consumer, .. } => ("rebuild", consumer),
+        KeepTables(consumer) => ("keep_tables", consumer),
         Remove { consumer, .. } => ("remove", consumer),
         ConsumersCommand::ResetPositions { consumer, .. } => ("reset_positions", consumer),
     };
@@ -52,15 +56,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
         }
         _ => {}
     }
-    let plan = match command {
-        Start { from: StartFrom::At(time), .. } => format!("start consumer `{name}` at {}", format_time(*time)),
-        Start { from: StartFrom::Now, .. } => format!("start consumer `{name}` now, excluding all earlier events"),
-        Start { .. } => format!("start consumer `{name}` at the beginning, processing all earlier events"),
-        DropType { event_type, .. } => format!("let consumer `{name}` ignore `{event_type}` events"),
-        Remove { delete_inbox: true, .. } => format!("remove consumer `{name}` and delete its inbox"),
-        ConsumersCommand::ResetPositions { .. } => format!("reset the positions of consumer `{name}`"),
-        _ => format!("{action} consumer `{name}`"),
-    };
+    let plan = describe(command, action, &name);
     let json = json!({ "consumer": name, "action": action, "dry_run": args.mode.dry_run });
     if args.mode.dry_run {
         return Ok(Output::new(format!("Would {plan}."), json));
@@ -89,6 +85,17 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
             let text = format!("Consumer `{name}` no longer needs a handler for this type, which has {events}.");
             return Ok(Output::new(text, with_fields(json, [("changed", true.into()), ("parked", parked.into())])));
         }
+        Rebuild { accept_partial_history, forget_repairs, no_wait, .. } => {
+            let request = admin::Rebuild::new(&name)
+                .accept_partial_history(*accept_partial_history)
+                .forget_repairs(*forget_repairs);
+            if !no_wait {
+                return Box::pin(rebuild(db, &name, &request, audit, json)).await;
+            }
+            request.request(db, audit).await?;
+            (true, "has a rebuild requested. Follow it with `outbox consumers list`")
+        }
+        KeepTables(_) => (admin::keep_tables(db, &name, audit).await?, "keeps its tables for the running version"),
         Remove { delete_inbox, .. } => {
             let inbox = if *delete_inbox { InboxPolicy::Delete } else { InboxPolicy::Keep };
             admin::unstable::remove_consumer(db, &name, inbox, audit).await?;
@@ -104,8 +111,66 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
             return Ok(Output::new(text, with_fields(json, counts)));
         }
     };
-    let text = if is_changed { format!("Consumer `{name}` {result}.") } else { format!("Nothing to {action}.") };
+    let text = if is_changed {
+        format!("Consumer `{name}` {result}.")
+    } else if matches!(command, KeepTables(_)) {
+        "The running version already owns the tables.".to_owned()
+    } else {
+        format!("Nothing to {action}.")
+    };
     Ok(Output::new(text, with_fields(json, [("changed", is_changed.into())])))
+}
+
+fn describe(command: &ConsumersCommand, action: &str, name: &str) -> String {
+    use ConsumersCommand::{DropType, KeepTables, Rebuild, Remove, Start};
+
+    match command {
+        Start { from: StartFrom::At(time), .. } => format!("start consumer `{name}` at {}", format_time(*time)),
+        Start { from: StartFrom::Now, .. } => format!("start consumer `{name}` now, excluding all earlier events"),
+        Start { .. } => format!("start consumer `{name}` at the beginning, processing all earlier events"),
+        DropType { event_type, .. } => format!("let consumer `{name}` ignore `{event_type}` events"),
+        Rebuild { accept_partial_history: true, .. } => {
+            format!("clear and rebuild projection `{name}`, losing the data of events that its logs lack")
+        }
+        Rebuild { .. } => format!("clear and rebuild projection `{name}`"),
+        KeepTables(_) => format!("give the tables of projection `{name}` to its running version without a rebuild"),
+        Remove { delete_inbox: true, .. } => format!("remove consumer `{name}` and delete its inbox"),
+        ConsumersCommand::ResetPositions { .. } => format!("reset the positions of consumer `{name}`"),
+        _ => format!("{action} consumer `{name}`"),
+    }
+}
+
+async fn rebuild(
+    db: &DatabaseConnection,
+    name: &str,
+    request: &admin::Rebuild,
+    audit: Audit<'_>,
+    json: Value,
+) -> Result<Output, CliError> {
+    let bar = ProgressBar::new(0);
+    let show = |progress: &ConsumerProgress| {
+        if let ConsumerProgress::CatchingUp { read, total, .. } = *progress {
+            bar.set_length(total.max(read));
+            bar.set_position(read);
+        }
+    };
+    let result = request.run_with_progress(db, audit, show).await;
+    bar.finish_and_clear();
+    let RebuildReport { omitted, skipped, replaced, .. } = result?;
+    let omitted: Vec<_> = omitted.iter().map(|omission| omission.event_id).collect();
+    let mut text = format!("Projection `{name}` is rebuilt.");
+    for (label, events) in [("Omitted", &omitted), ("Skipped", &skipped), ("Replaced", &replaced)] {
+        if !events.is_empty() {
+            let _ = write!(text, "\n{label} events: {}", events.len());
+        }
+    }
+    let fields = [
+        ("changed", json!(true)),
+        ("omitted", json!(omitted)),
+        ("skipped", json!(skipped)),
+        ("replaced", json!(replaced)),
+    ];
+    Ok(Output::new(text, with_fields(json, fields)))
 }
 
 async fn attempts(db: &DatabaseConnection, name: &str, event_id: Uuid, reveal: bool) -> Result<Output, CliError> {
@@ -193,6 +258,9 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
         if let Some(halt) = Finding::for_halted_projection(&consumer.name, progress) {
             let _ = write!(text, "\n  → {}", escape(&halt.remedy));
         }
+        if let Some(notice) = consumer.version_notice() {
+            let _ = write!(text, "\n\n`{name}`: {}", escape(&notice));
+        }
         if let Some(time) = paused_for {
             let _ = write!(text, "\n\nConsumer `{name}` has been paused for {}.", format_age(*time));
         }
@@ -225,6 +293,7 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
             "alias": consumer.alias,
             "kind": kind(consumer),
             "progress": progress_json(&consumer.progress),
+            "version_notice": consumer.version_notice(),
             "state": consumer.state.to_string(),
             "instances": consumer.instances.iter().map(|instance| json!({
                 "id": instance.id,

@@ -191,12 +191,12 @@ fn explain(state: EventState, report: &Report) -> &'static str {
         }
         EventState::Skipped if report.is_projection => {
             "skipped by an operator, which a plain rebuild repeats. Use --dismiss --reason TEXT, or fix the handler \
-             and rebuild with `forget_repairs()`"
+             and rebuild with `--forget-repairs`"
         }
         EventState::Unrecoverable if report.is_projection => {
             "not in the log, so the projection's data lacks their changes. First emit snapshot events; see \"Closing a \
              gap from the current state\" in the guide. Then use --accept-loss --reason TEXT, which corrects no data. \
-             After a producer's restore, rebuild with `accept_partial_history(true)` instead. That also deletes the \
+             After a producer's restore, rebuild with `--accept-partial-history` instead. That also deletes the \
              data of expired events"
         }
         EventState::Unhandled | EventState::Skipped if report.affected(Action::RunUnhandled) == 0 => {

@@ -25,7 +25,7 @@ use super::{
 pub(super) fn state_badge(state: ConsumerState) -> Markup {
     let tone = match state {
         ConsumerState::Running => "good",
-        ConsumerState::CatchingUp | ConsumerState::Rebuilding | ConsumerState::Standby => "note",
+        ConsumerState::CatchingUp | ConsumerState::Standby => "note",
         ConsumerState::Waiting | ConsumerState::Stopped => "problem",
         _ => "warning",
     };
@@ -100,6 +100,7 @@ pub(super) async fn show(
         }
     };
     let body = html! {
+        @if let Some(notice) = consumer.version_notice() { p.muted { (notice) } }
         @if let Some(halt) = Finding::for_halted_projection(&consumer.name, &consumer.progress) {
             div.notice.problem {
                 p { strong { "Problem: " } (message(&halt.found)) }

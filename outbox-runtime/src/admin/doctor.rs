@@ -258,6 +258,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             findings.extend(status.consumers.iter().flat_map(check_consumer));
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.consumers.iter().filter_map(check_progress));
+            findings.extend(status.consumers.iter().filter_map(check_versions));
             findings.extend(status.consumers.iter().filter_map(check_projection_lag));
             for projection in status.consumers.iter().filter(|consumer| consumer.is_projection) {
                 findings.extend(Box::pin(check_omissions(db, &projection.name)).await?);
@@ -861,7 +862,19 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     Some(finding("consumers", severity, found, &remedy))
 }
 
+fn check_versions(consumer: &ConsumerHealth) -> Option<Finding> {
+    let mismatch = consumer.mismatch.as_ref()?;
+    let (problem, remedy) = mismatch.explain(&consumer.name);
+    let severity =
+        if mismatch.is_stuck() && !mismatch.is_owner_running { Severity::Problem } else { Severity::Warning };
+    Some(finding("consumers", severity, format!("`{}`: {problem}", consumer.name), &remedy))
+}
+
 fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
+    if consumer.mismatch.as_ref().is_some_and(|mismatch| !mismatch.is_owner_running) {
+        // `check_versions` reports this.
+        return None;
+    }
     let ConsumerHealth { name, progress, .. } = consumer;
     let mut found = format!("`{name}`: {progress}");
     let quoted = shell_word(name);

@@ -110,7 +110,8 @@ pub enum AdminError {
     /// A projection's start and positions cannot be set.
     #[error(
         "cannot set the start or positions of projection `{0}`; if its logs lack events, rebuild it with \
-         `accept_partial_history`, which permanently deletes the data that came from all lost or expired events"
+         `outbox consumers rebuild NAME --accept-partial-history --reason TEXT`, \
+         which permanently deletes the data that came from all lost or expired events"
     )]
     IsProjection(String),
     /// The saga instance has changed or was deleted since it was read.
@@ -220,7 +221,10 @@ pub enum AdminError {
     #[error("cannot run unhandled events without a start time; set one with `Verify::since`")]
     StartRequired,
     /// Running unhandled events was requested for a projection, or queuing missing ones for a default projection.
-    #[error("cannot run a projection's missing or unhandled events out of order; rebuild the projection")]
+    #[error(
+        "cannot run a projection's missing or unhandled events out of order; rebuild the projection with \
+         `outbox consumers rebuild NAME --reason TEXT`"
+    )]
     RebuildRequired,
     /// Discarding the event would leave a gap in a projection, after which events would be applied out of order.
     #[error("cannot discard event {0}: the projection would lose its order; skip the event instead")]

@@ -19,6 +19,7 @@ mod owner;
 pub(crate) mod periodic;
 mod positions;
 mod producer;
+mod rebuild;
 #[doc(alias("dead letter", "dead letter queue", "DLQ", "error queue"))]
 pub mod repair;
 pub mod sagas;
@@ -43,6 +44,7 @@ pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys
 pub use migrations::{check_schema, drop_tables};
 pub use owner::reset_owner;
 pub use producer::{copy_sequence, producer_id, set_producer_id};
+pub use rebuild::{Omission, Rebuild, RebuildError, RebuildReport, keep_tables};
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
 pub use subscriptions::{retire_feed, retire_relay, subscriptions, unsubscribe};

@@ -22,6 +22,7 @@ use crate::{
             halts, lookup,
             record::{ConsumerProgress, Record},
             registry::{self, Entry},
+            versions::{Fleet, Mismatch},
         },
         migrations::has_outbox,
         outbox::{
@@ -59,7 +60,7 @@ pub enum WaitError {
         /// Why that event is parked.
         reason: Reason,
     },
-    /// The reader needs a start, a table, or events that its logs lack.
+    /// The reader needs a start, a table, or events that its logs lack, or another version owns its tables.
     #[error("`{name}` has not caught up, because it is waiting: {reason}")]
     #[non_exhaustive]
     Waiting {
@@ -146,6 +147,9 @@ pub enum WaitError {
 /// After `timeout`, returns the reason that the reader has not caught up. Only a failed query ends the wait earlier,
 /// because a retry, an operator or a new release can resolve the other problems. An event that is committed and parked
 /// during the wait can also make it fail.
+///
+/// The exception is a projection whose [version](crate::consumer::ConsumerBuilder::version) in this process neither owns
+/// the tables nor is about to rebuild them. The wait then returns [`WaitError::Waiting`] at once.
 #[doc(alias("drain", "flush", "short-lived job"))]
 pub async fn wait_until_caught_up(db: &DatabaseConnection, name: &str, timeout: Duration) -> Result<(), WaitError> {
     run(db, db, name, timeout).await
@@ -177,6 +181,9 @@ fn run<'a>(
         let mut delays = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         let mut wait = with_timeout(limit(), quiet(Box::pin(Wait::start(db, outbox, name)))).await?;
         while !with_timeout(limit(), quiet(Box::pin(wait.advance()))).await? {
+            if let Some(mismatch) = wait.mismatch.take().filter(|found| found.is_stuck() || found.awaited.is_some()) {
+                return Err(WaitError::Waiting { name: name.to_owned(), reason: mismatch.describe(name) });
+            }
             if remaining().is_zero() {
                 return Err(with_timeout(limit(), quiet(Box::pin(wait.explain()))).await?);
             }
@@ -212,6 +219,8 @@ struct Wait<'a> {
     goal: Goal,
     /// The record of the previous poll.
     seen: Option<Record>,
+    /// Set if the previous poll found that this process runs a version that does not own the tables.
+    mismatch: Option<Mismatch>,
 }
 
 impl<'a> Wait<'a> {
@@ -221,13 +230,26 @@ impl<'a> Wait<'a> {
         name: &'a str,
     ) -> Result<Self, StoreError> {
         let called_at = now(outbox).await?;
-        Ok(Self { db, outbox, name, has_outbox: has_outbox(outbox).await?, called_at, goal: Goal::Fired, seen: None })
+        Ok(Self {
+            db,
+            outbox,
+            name,
+            has_outbox: has_outbox(outbox).await?,
+            called_at,
+            goal: Goal::Fired,
+            seen: None,
+            mismatch: None,
+        })
     }
 
     /// Passes the goals that have been reached. Returns whether that includes the last one.
     async fn advance(&mut self) -> Result<bool, StoreError> {
+        let Some(entry) = self.entry().await? else { return Ok(false) };
+        self.mismatch = self.fleet(&entry).await?.local_mismatch(entry.record.version());
         // A new subscription begins at the end of the feed, so its position proves nothing before the catch-up has ended.
-        let Some(entry) = self.entry().await?.filter(is_live) else { return Ok(false) };
+        if !is_live(&entry) || self.mismatch.is_some() {
+            return Ok(false);
+        }
         // A failover or a new subscription can undo progress that an earlier poll has seen.
         if self.seen.replace(entry.record.clone()).is_some_and(|seen| !seen.is_same_turn(&entry.record)) {
             self.goal = Goal::Fired;
@@ -273,6 +295,15 @@ impl<'a> Wait<'a> {
         Ok(Some(if is_intact { Goal::Unparked(now(self.db).await?) } else { Goal::Fired }))
     }
 
+    /// Returns no instances for a consumer, or without access to the heartbeats.
+    async fn fleet(&self, entry: &Entry) -> Result<Fleet, StoreError> {
+        if !entry.record.is_projection() {
+            return Ok(Fleet::default());
+        }
+        Ok(StoreError::unless_denied(Fleet::load(&ConnectionRef::pool(self.db), &entry.name).await)?
+            .unwrap_or_default())
+    }
+
     async fn entry(&self) -> Result<Option<Entry>, StoreError> {
         registry::find_in(&ConnectionRef::pool(self.db), self.name).await
     }
@@ -296,6 +327,10 @@ impl<'a> Wait<'a> {
     async fn explain(&self) -> Result<WaitError, StoreError> {
         let name = self.name.to_owned();
         let Some(entry) = self.entry().await? else { return Ok(WaitError::NotSubscribed { name }) };
+        let mismatch = self.fleet(&entry).await?.mismatch(entry.record.version());
+        if let Some(mismatch) = mismatch.filter(|found| !found.is_owner_running && !entry.is_paused) {
+            return Ok(WaitError::Waiting { name, reason: mismatch.describe(self.name) });
+        }
         match entry.progress() {
             _ if entry.is_paused => return Ok(WaitError::Paused { name }),
             ConsumerProgress::Waiting { reason } => return Ok(WaitError::Waiting { name, reason }),
