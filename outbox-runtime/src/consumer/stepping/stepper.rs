@@ -22,15 +22,22 @@ use crate::{
             shared::Instance,
         },
         lifecycle::{
-            rebuild::{self, RebuildError},
+            rebuild,
             turns::{Findings, Lifecycle, Role, TurnState},
         },
         projection::{halt::Upkeep, progress::find_unhandled},
         scheduling::{filtering, reader::Reader, unhandled::is_filtered},
     },
-    db::StoreError,
+    db::{ConnectionRef, StoreError},
     event::{BoxError, Envelope},
-    store::{inbox::record::Record, stepping},
+    store::{
+        inbox::{
+            record::{RebuildRequest, Record},
+            registry::Entry,
+            states::Refusal,
+        },
+        stepping,
+    },
     transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, Subscription},
 };
 
@@ -137,8 +144,9 @@ impl Stepper {
     pub(crate) async fn begin_turn(&mut self) -> Result<Vec<Arc<Envelope>>, BoxError> {
         let instance @ Instance { db, store, status, .. } = self.processor.instance();
         let lifecycle = Lifecycle::resume(&self.processor, self.findings.clone());
-        // The upkeep would otherwise wait for real time to pass.
+        // These would otherwise wait for real time to pass.
         self.kept.upkeep = Upkeep::default();
+        self.kept.refused_until = None;
         let role = Box::pin(lifecycle.prepare(self.reader.get_mut(), &mut self.kept)).await?;
         let feed = self.reader.get_mut().log();
         if self.logs.is_empty()
@@ -156,6 +164,7 @@ impl Stepper {
             Role::Live(record) => {
                 if record.is_projection() && !self.logs.is_empty() {
                     Box::pin(find_unhandled(instance, &self.logs, &record)).await?;
+                    instance.find_recreated_tables().await?;
                 }
                 Mode::Live
             }
@@ -253,6 +262,13 @@ impl Stepper {
     /// Runs the erasure passes that are due. With `is_drained`, also records that a projection has caught up.
     pub(crate) async fn maintain(&self, is_drained: bool) -> Result<(), StoreError> {
         let instance @ Instance { db, config, store, .. } = self.instance();
+        if config.is_projection {
+            // A request for a rebuild needs a running instance, however far the clock has advanced.
+            store.heartbeat.renew(&ConnectionRef::pool(db), config.lease).await?;
+        }
+        if !config.has_version_of(&self.record) {
+            return Ok(());
+        }
         for marker in store.erasures.due(db).await? {
             Box::pin(run_erasure_pass(instance, marker)).await?;
         }
@@ -265,8 +281,16 @@ impl Stepper {
         Ok(())
     }
 
-    /// Clears a projection, so that its next turn is a catch-up.
-    pub(crate) async fn reset(&self) -> Result<(), RebuildError> {
-        Box::pin(rebuild::reset(self.instance())).await
+    /// Clears a projection, so that its next turn is a catch-up. Keeps its consent to a partial history.
+    pub(crate) async fn reset(&self) -> Result<Option<Refusal>, StoreError> {
+        let Instance { db, config, store, .. } = self.instance();
+        let request = |entry: &mut Entry| {
+            entry.record.rebuild = Some(RebuildRequest {
+                accepts_partial_history: entry.record.accepts_partial_history,
+                ..RebuildRequest::new(config.version, entry.now)
+            });
+        };
+        let mut entry = store.registry.update(db, &request).await?;
+        rebuild::run(&self.processor, self.findings.feed.as_ref(), &mut entry).await
     }
 }

@@ -14,25 +14,29 @@ use super::{
 use crate::{
     aggregate::linked_tables,
     clock::{self, test_clock::TestClock},
-    consumer::{RebuildError, instance::shared::Instance},
+    consumer::instance::shared::Instance,
     db::{StoreError, reads},
-    store::migrations::is_library_table,
+    store::{
+        inbox::{record::Stage, states::Refusal},
+        migrations::is_library_table,
+    },
 };
 
 /// Changes every field of a date and time, and the weekday.
 const DELAY: TimeDelta = TimeDelta::seconds(((409 * 24 + 7) * 60 + 13) * 60 + 17);
 
-/// Returns `false` if the worker has no tables to compare, or has no default rebuild.
+/// Returns `false` if the worker owns no tables to compare, or cannot be rebuilt.
 pub(super) async fn check(worker: &mut Worker, test_clock: &TestClock, excluded: &[String]) -> Result<bool, TestError> {
     let name = worker.name().to_owned();
     let live = snapshots(worker.instance(), excluded).await?;
-    if live.is_empty() {
+    let record = worker.stepper().record();
+    if live.is_empty() || record.stage == Stage::New || !worker.instance().config.has_version_of(record) {
         return Ok(false);
     }
-    match worker.stepper().reset().await {
-        Ok(()) => {}
-        Err(RebuildError::NoLog | RebuildError::NoReset | RebuildError::MissingHandler(_)) => return Ok(false),
-        Err(error) => return Err(TestError::Rebuild { name, source: error.into() }),
+    match Box::pin(worker.stepper().reset()).await? {
+        None => {}
+        Some(Refusal::NoLog | Refusal::NoReset | Refusal::MissingHandler(_)) => return Ok(false),
+        Some(refusal) => return Err(TestError::Rebuild { name, source: refusal.to_string().into() }),
     }
     let mut recorder = Recorder::default();
     Box::pin(worker.begin_turn(&mut recorder)).await?;

@@ -302,7 +302,11 @@ impl Worker {
         let record = self.stepper.record();
         let mut found = Vec::new();
         if self.stepper.mode() == Mode::Waiting {
-            let reason = record.wait_reason(true).unwrap_or_else(|| "another instance has its lease".to_owned());
+            let reason = self
+                .instance()
+                .version_problem(record)
+                .or_else(|| record.wait_reason(true))
+                .unwrap_or_else(|| "another instance has its lease".to_owned());
             found.push((ProblemKind::Waiting, reason));
         }
         found.extend(record.needs_rebuild.iter().map(|reason| (ProblemKind::NeedsRebuild, reason.to_string())));
