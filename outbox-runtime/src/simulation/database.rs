@@ -18,14 +18,16 @@ use crate::{
             arrival::{Arrival, DeliveryDecision, decide},
             config::Config,
         },
-        lifecycle::beginning::restart,
+        lifecycle::{beginning::restart, step::may_replace},
     },
     event::Envelope,
     store::{
         inbox::{
             Evidence,
-            record::{BEGINNING, Record, Stage},
+            record::{BEGINNING, RebuildRequest, Record, Stage},
             registry::Lease,
+            states::Refusal,
+            versions::{Fleet, LowerVersions, Member},
         },
         outbox::cursors::{Cursor, Progress, SLOTS},
     },
@@ -35,8 +37,6 @@ use crate::{
 pub(super) const LEASE: Duration = Duration::from_secs(10);
 pub(super) const PRODUCER: &str = "shop";
 pub(super) const SUBSCRIPTION: i64 = 1;
-/// The instance ID of every rebuild.
-const REBUILD: i64 = 0;
 
 /// The offsets of a source's acknowledged events.
 pub(super) type Acknowledged = Arc<Mutex<BTreeSet<usize>>>;
@@ -74,6 +74,9 @@ struct Aggregate {
 pub(super) struct Heartbeat {
     pub(super) expires_at: Instant,
     pub(super) is_withdrawn: bool,
+    version: u32,
+    started_at: Instant,
+    written_at: Instant,
 }
 
 #[derive(Default)]
@@ -199,14 +202,41 @@ impl Database {
         }
     }
 
+    /// A `ttl` of zero records a clean stop.
+    pub(super) fn write_heartbeat(&mut self, id: i64, version: u32, ttl: Duration, is_withdrawn: bool) {
+        let started_at = self.instances.get(&id).map_or_else(now, |row| row.started_at);
+        self.instances
+            .insert(id, Heartbeat { expires_at: now() + ttl, is_withdrawn, version, started_at, written_at: now() });
+    }
+
+    fn fleet(&self) -> Fleet {
+        let members = self.instances.iter().map(|(id, row)| Member {
+            instance_id: Uuid::from_u128(*id as u128),
+            version: row.version,
+            is_running: row.expires_at > now(),
+            has_stopped_cleanly: row.expires_at == row.written_at,
+            started_at: BEGINNING - (now() - row.started_at),
+            heartbeat_at: BEGINNING - (now() - row.written_at),
+            silence: now() - row.written_at,
+            refusal: None,
+        });
+        Fleet(members.collect())
+    }
+
+    pub(super) fn lower_versions(&self, id: i64) -> LowerVersions {
+        self.fleet().lower_versions(Uuid::from_u128(id as u128), self.instances[&id].version, LEASE * 3)
+    }
+
     pub(super) fn claim(&mut self, id: i64) {
-        if self.lease(id) == Lease::Free {
+        if self.lease(id) == Lease::Free && self.record.is_claimable_by(self.instances[&id].version) {
             self.take_over(id);
         }
     }
 
     fn take_over(&mut self, id: i64) {
-        self.instances.insert(id, Heartbeat { expires_at: now() + LEASE, is_withdrawn: false });
+        let version = self.instances[&id].version;
+        assert!(version == self.record.version(), "version: {version} has taken the lease of another");
+        self.write_heartbeat(id, version, LEASE, false);
         self.reader = Some(id);
         self.record.generation += i64::from(self.record.is_projection());
     }
@@ -215,10 +245,35 @@ impl Database {
         self.reader.take_if(|owner| *owner == id);
     }
 
-    /// Resets a projection that has subscribed. The caller of the rebuild then dies, so the instances must finish it.
-    pub(super) fn reset(&mut self, config: &Config) {
-        if !self.record.input.is_subscribed() {
-            return;
+    pub(super) fn request_rebuild(&mut self) {
+        if let [version] = *self.fleet().versions().as_slice()
+            && self.record.stage != Stage::New
+            && !self.is_paused
+        {
+            self.record.rebuild = Some(RebuildRequest { version, is_pending: true, ..RebuildRequest::default() });
+        }
+    }
+
+    /// Resets the projection if a request or the instance's version still calls for it.
+    pub(super) fn reset(&mut self, id: i64, config: &Config, is_steady: bool) {
+        if self.record.stage == Stage::New {
+            return self.record.raise_unused_version(config.version);
+        }
+        let request = self.record.pending_request(config.version).cloned();
+        let running = self.fleet().versions();
+        match &request {
+            Some(request) if self.is_paused => return self.record.refuse_request(request.id, &Refusal::Paused),
+            Some(request) if running.len() > 1 => {
+                return self.record.refuse_request(request.id, &Refusal::SeveralVersions(running));
+            }
+            Some(_) => {}
+            None if self.is_paused
+                || config.version <= self.record.version()
+                || !may_replace(self.lower_versions(id), is_steady) =>
+            {
+                return;
+            }
+            None => assert!(running.iter().all(|other| *other >= config.version), "version: a lower one is running"),
         }
         for aggregate in self.aggregates.values_mut() {
             aggregate.position = 0;
@@ -228,9 +283,8 @@ impl Database {
             event.applied_at = None;
         }
         self.last_handled = None;
-        restart(config, once(PRODUCER.into()), &mut self.record, BEGINNING);
-        self.feed_readers.insert(REBUILD);
-        self.take_over(REBUILD);
+        restart(config, request.as_ref(), once(PRODUCER.into()), &mut self.record, BEGINNING);
+        self.take_over(id);
     }
 
     /// Ends the calls of aborted jobs, as their timeouts would.

@@ -3,7 +3,7 @@
 use std::{iter::once, time::Duration};
 
 use super::{
-    clock::sleep,
+    clock::{now, sleep},
     database::{Database, PRODUCER, SUBSCRIPTION},
     process::{Process, SECOND},
     turn,
@@ -55,11 +55,11 @@ impl Lifecycle<'_> {
         self.facts.begin_turn(&self.record);
         self.facts.was_standby = self.state == ConsumerState::Standby;
         loop {
-            let step = next_step(&self.process.world.config, &self.record, &self.facts);
+            let step = next_step(&self.process.config, &self.record, &self.facts);
             self.process.trace(step);
             let Step::Do(action) = step else { return Some(step) };
             self.perform(action).await?;
-            self.facts.done.push(action);
+            self.facts.complete(action);
         }
     }
 
@@ -77,6 +77,14 @@ impl Lifecycle<'_> {
         let process @ &Process { id, world, reads_feed, .. } = self.process;
         match action {
             Action::ClaimTables => self.facts.owns_tables = true,
+            Action::FindVersions => {
+                self.facts.lower_versions = process.query(|db| db.lower_versions(id)).await?;
+                self.facts.is_steady = process.presence.covers_reset_window(now());
+            }
+            Action::Reset => {
+                let is_steady = process.presence.covers_reset_window(now());
+                self.update(|db| db.reset(id, &process.config, is_steady)).await?;
+            }
             Action::ClaimLease => self.update(|db| db.claim(id)).await?,
             Action::ReleaseLease => process.query(|db| db.release(id)).await?,
             Action::Connect => {
@@ -88,7 +96,7 @@ impl Lifecycle<'_> {
             Action::LeaveFeed => {
                 let unread = process.query(|db| Segment::Feed { next: db.floor, end: db.end() }).await?;
                 let leave = |db: &mut Database| {
-                    if db.record.input.subscription().is_some() {
+                    if db.record.input.subscription().is_some() && process.config.has_version_of(&db.record) {
                         db.record.leave_feed(once(PRODUCER.into()), Some(vec![unread]), BEGINNING);
                     }
                 };
@@ -96,7 +104,12 @@ impl Lifecycle<'_> {
             }
             Action::JoinFeed => {
                 process.query(|db| db.feed_readers.insert(id)).await?;
-                self.update(|db| db.record.join_feed(PRODUCER, SUBSCRIPTION, BEGINNING)).await?;
+                let join = |db: &mut Database| {
+                    if process.config.has_version_of(&db.record) {
+                        db.record.join_feed(PRODUCER, SUBSCRIPTION, BEGINNING);
+                    }
+                };
+                self.update(join).await?;
                 self.facts.joined_feed = Some(PRODUCER.into());
             }
             Action::Begin => {
@@ -106,11 +119,12 @@ impl Lifecycle<'_> {
                     logs: vec![PRODUCER.into()],
                     ..Beginning::default()
                 };
-                self.update(|db| beginning.apply(&world.config, &mut db.record)).await?;
+                self.update(|db| beginning.apply(&process.config, &mut db.record)).await?;
             }
             Action::PlanCatchUp => self.facts.can_catch_up = self.plan().await?,
-            // The model has one release, no failing handlers and no cleanup. Each turn has its own connection.
+            // The model has one set of types, no failing handlers and no cleanup. Each turn has its own connection.
             Action::Register
+            | Action::Unregister
             | Action::Disconnect
             | Action::FindHalt
             | Action::MaintainLog

@@ -65,6 +65,8 @@ enum Action {
     },
     SetPaused(bool),
     Rebuild,
+    /// Selects the version of the processes that start from now on.
+    Release(u32),
     /// Selects the source of the processes that start from now on.
     Deploy {
         reads_feed: bool,
@@ -121,7 +123,7 @@ impl Scenario {
         scenario
     }
 
-    /// Adds a history, rebuilds, and rollouts between the feed and a broker to a random scenario.
+    /// Adds a history, rebuilds, versions, and rollouts between the feed and a broker to a random scenario.
     fn changing() -> Self {
         let mut scenario = Self::random();
         scenario.add_history(pick([0, 40]));
@@ -139,7 +141,18 @@ impl Scenario {
                 scenario.roll_out(up_to(FAULTY_PERIOD), reads_feed, up_to(SECOND * 10));
             }
         }
+        if scenario.config.is_projection {
+            for version in [2, 1, 3].into_iter().take(pick([0, 1, 2, 3])) {
+                scenario.release(up_to(FAULTY_PERIOD * 2), version, up_to(SECOND * 10));
+            }
+        }
         scenario
+    }
+
+    /// Restarts one replica with this version after each `interval`.
+    fn release(&mut self, at: Duration, version: u32, interval: Duration) {
+        self.script.push((at, Action::Release(version)));
+        (0..self.replicas).for_each(|replica| self.inject(at + interval * replica as u32, replica, Fault::Stop));
     }
 
     /// Appends events before the consumer subscribes.
@@ -182,7 +195,8 @@ impl Scenario {
         }
         let Self { config, replicas, loss, script } = self;
         let database = RefCell::new(Database::new(&config));
-        let world = World { config, database, reads_feed: true.into(), loss, start: now(), is_traced };
+        let world =
+            World { config, database, reads_feed: true.into(), version: 1.into(), loss, start: now(), is_traced };
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..replicas).map(|_| unbounded_channel()).unzip();
         let play = async {
             for (at, action) in script {
@@ -191,11 +205,20 @@ impl Scenario {
                     Action::Append { aggregate, kind } => world.database.borrow_mut().append(aggregate, kind),
                     Action::Inject { replica, fault } => senders[replica].send(fault).unwrap(),
                     Action::SetPaused(is_paused) => world.database.borrow_mut().is_paused = is_paused,
-                    Action::Rebuild => world.database.borrow_mut().reset(&world.config),
+                    Action::Rebuild => world.database.borrow_mut().request_rebuild(),
+                    Action::Release(version) => world.version.set(version),
                     Action::Deploy { reads_feed } => world.reads_feed.set(reads_feed),
                 }
             }
-            while !world.database.borrow().is_drained() {
+            let version = world.version.get();
+            let is_done = |db: &Database| {
+                db.is_drained() && db.record.version() == version && db.record.pending_request(version).is_none()
+            };
+            while !is_done(&world.database.borrow()) {
+                // After a rollback, an operator must request the rebuild.
+                if world.database.borrow().record.version() > version {
+                    world.database.borrow_mut().request_rebuild();
+                }
                 assert!(now() - world.start < RECOVERY_PERIOD, "delay: the feed did not drain");
                 sleep(SECOND).await;
             }
@@ -306,10 +329,46 @@ fn idle_instances_finish_an_abandoned_rebuild_after_one_lease() {
             orders_by_aggregate: concurrency > 1,
             ..Config::default()
         };
-        let mut scenario =
-            Scenario { config, replicas: pick([1, 2]), loss: 0.0, script: vec![(SECOND * 5, Action::Rebuild)] };
+        let mut scenario = Scenario { config, replicas: 2, loss: 0.0, script: vec![(SECOND * 10, Action::Rebuild)] };
+        scenario.append(SECOND * 3, 0, Kind::Handled(SECOND * 2), 1);
         (0..10).for_each(|aggregate| scenario.append(SECOND * 3, aggregate, FAST, 2));
-        assert_fast_events_within(SECOND * 13, &scenario.run());
+        // The first replica serves the request unnoticed, and dies during the slow event.
+        scenario.inject(SECOND * 19 / 2, 1, Fault::Freeze(SECOND * 2));
+        scenario.inject(SECOND * 23 / 2, 0, Fault::Kill(SECOND * 90));
+        assert_fast_events_within(SECOND * 23, &scenario.run());
+    });
+}
+
+#[test]
+fn aborted_rollout_clears_nothing() {
+    check(2, || {
+        let mut scenario = Scenario::steady(Config { is_projection: true, ..Config::default() }, 2, Fault::Stop);
+        scenario.script.extend([(SECOND * 3, Action::Release(2)), (SECOND * 80, Action::Release(1))]);
+        scenario.inject(SECOND * 81, 0, Fault::Stop);
+        assert!(!scenario.run_to_end().record.was_reset);
+    });
+}
+
+#[test]
+fn rollout_and_rollback_rebuild_the_tables() {
+    check(4, || {
+        let mut scenario =
+            Scenario::steady(Config { is_projection: true, ..Config::default() }, 2, Fault::Kill(SECOND));
+        scenario.release(SECOND * 10, 2, SECOND * 3);
+        scenario.release(SECOND * 60, pick([1, 3]), SECOND * 3);
+        assert!(scenario.run_to_end().record.was_reset);
+    });
+}
+
+/// A random freeze rarely falls between the read of the record and the claim.
+#[test]
+fn claim_that_arrives_after_a_change_of_version_fails() {
+    block_on(async {
+        let mut database = Database::new(&Config { is_projection: true, ..Config::default() });
+        database.write_heartbeat(1, 1, SECOND, false);
+        database.record.version = Some(2);
+        database.claim(1);
+        assert_eq!(database.record.generation, 0);
     });
 }
 
@@ -415,6 +474,8 @@ fn removing_a_rule_violates_an_invariant() {
         (Mutation::NoTakeover, peer_continues_the_catch_up_of_a_killed_instance, "delay"),
         (Mutation::ResetStaysLive, idle_instances_finish_an_abandoned_rebuild_after_one_lease, "delay"),
         (Mutation::TurnIgnoresGeneration, idle_instances_finish_an_abandoned_rebuild_after_one_lease, "delay"),
+        (Mutation::ClaimIgnoresVersion, claim_that_arrives_after_a_change_of_version_fails, "version"),
+        (Mutation::ResetIgnoresLowerVersions, aborted_rollout_clears_nothing, "version"),
         (Mutation::SwitchDropsUnread, switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds, "delay"),
         (Mutation::SwitchIgnoresFeedReaders, canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed, "canary"),
     ] {

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     clock::{now, sleep, sleep_until},
-    database::{Database, Heartbeat, LEASE, SUBSCRIPTION},
+    database::{Database, LEASE, SUBSCRIPTION},
 };
 use crate::{
     bus::{buffer::Buffer, options::Options, subscriber::Subscriber},
@@ -38,12 +38,16 @@ pub(super) struct World {
     pub(super) loss: f64,
     /// Whether new processes read the feed instead of a broker.
     pub(super) reads_feed: Cell<bool>,
+    /// The version of new processes.
+    pub(super) version: Cell<u32>,
     pub(super) start: Instant,
     pub(super) is_traced: bool,
 }
 
 pub(super) struct Process<'a> {
     pub(super) id: i64,
+    /// The settings that the lifecycle reads, with the version of this process.
+    pub(super) config: Config,
     pub(super) reads_feed: bool,
     pub(super) world: &'a World,
     pub(super) presence: Presence,
@@ -65,6 +69,13 @@ impl<'a> Process<'a> {
         presence.assignment.watch(Arc::clone(&wakeup));
         Self {
             id: fastrand::i64(1..),
+            config: Config {
+                version: world.version.get(),
+                is_projection: world.config.is_projection,
+                orders_by_aggregate: world.config.orders_by_aggregate,
+                concurrency: world.config.concurrency,
+                ..Config::default()
+            },
             reads_feed: world.reads_feed.get(),
             world,
             presence,
@@ -110,6 +121,9 @@ impl<'a> Process<'a> {
     pub(super) async fn register(&self) {
         while self.write_heartbeat(LEASE).await.is_none() {}
         let probe_liveness = |db: &mut Database| {
+            if !self.config.has_version_of(&db.record) {
+                return;
+            }
             for (_, peer) in db.instances.iter_mut().filter(|(id, _)| **id != self.id) {
                 peer.expires_at = peer.expires_at.min(now() + LIVENESS_PROBE);
             }
@@ -119,7 +133,7 @@ impl<'a> Process<'a> {
 
     pub(super) async fn write_heartbeat(&self, ttl: Duration) -> Option<()> {
         let is_withdrawn = self.presence.is_withdrawn();
-        self.query(|db| db.instances.insert(self.id, Heartbeat { expires_at: now() + ttl, is_withdrawn })).await?;
+        self.query(|db| db.write_heartbeat(self.id, self.config.version, ttl, is_withdrawn)).await?;
         self.presence.record_heartbeat(now());
         Some(())
     }
