@@ -68,7 +68,7 @@ pub enum RebuildError {
     /// The logs lack events that the projection needs or has received. Nothing was changed.
     #[error("cannot rebuild: {0}")]
     IncompleteHistory(String),
-    /// The projection has unmanaged tables and no [reset](crate::consumer::ConsumerBuilder::reset). Nothing was changed.
+    /// Its unmanaged tables need a [reset](crate::consumer::ConsumerBuilder::reset). Nothing was changed.
     #[error("{}", Refusal::NoReset)]
     NoReset,
     /// The tables could not be reset. Nothing was changed.

@@ -148,8 +148,8 @@ pub enum WaitError {
 /// because a retry, an operator or a new release can resolve the other problems. An event that is committed and parked
 /// during the wait can also make it fail.
 ///
-/// The exception is a projection whose [version](crate::consumer::ConsumerBuilder::version) in this process neither owns
-/// the tables nor is about to rebuild them. The wait then returns [`WaitError::Waiting`] at once.
+/// The exception is a projection whose [version](crate::consumer::ConsumerBuilder::version) in this process neither
+/// owns the tables nor is about to rebuild them. The wait then returns [`WaitError::Waiting`] at once.
 #[doc(alias("drain", "flush", "short-lived job"))]
 pub async fn wait_until_caught_up(db: &DatabaseConnection, name: &str, timeout: Duration) -> Result<(), WaitError> {
     run(db, db, name, timeout).await

@@ -386,7 +386,8 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// that is shorter. It does so at once if they had all stopped cleanly before it started. It clears nothing if the
     /// projection is paused, or if the logs lack events that it needs.
     ///
-    /// After a rollback, the tables are stale until you deploy their version or [request a rebuild](crate::admin::Rebuild).
+    /// After a rollback, the tables are stale until you deploy their version or
+    /// [request a rebuild](crate::admin::Rebuild).
     ///
     /// ```
     /// # use outbox_runtime::prelude::*;
@@ -639,7 +640,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// Another instance then takes over its catch-up, its projection without concurrency and its unfinished
     /// [calls](crate::consumer::effects::Effects). A starting instance waits at most three seconds for the heartbeats
-    /// of the others, except for a rebuild's, so a restart is faster than a takeover.
+    /// of the others, so a restart is faster than a takeover.
     pub fn lease(mut self, ttl: Duration) -> Self {
         self.config.lease = ttl.clamp(Duration::from_millis(100), Duration::from_hours(24));
         self

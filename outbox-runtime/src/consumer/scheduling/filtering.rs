@@ -46,7 +46,12 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
         Ok(store.registry.update(db, &add).await?.record)
     };
     match with_timeout(UNRESPONSIVE_AFTER, Box::pin(quiet(query))).await {
-        Ok(record) => Some(Box::new(record)),
+        Ok(record) if instance.config.has_version_of(&record) => Some(Box::new(record)),
+        // The turn is about to end, and the version that owns the tables may need these events.
+        Ok(_) => {
+            let _ = instance.sleep(FILTER_DELAY).await;
+            None
+        }
         Err(error) => {
             let error = chain(&error);
             tracing::warn!(consumer = &**name, error, "failed to read the consumer's record; retrying");

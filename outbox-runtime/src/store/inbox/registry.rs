@@ -387,8 +387,8 @@ impl Registry {
         tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
     }
 
-    /// Like [`exclude`](Self::exclude), but returns `false` instead of waiting. Sets the idle timeout of a delivery, but
-    /// no statement timeout, because clearing a large table is slow.
+    /// Like [`exclude`](Self::exclude), but returns `false` instead of waiting. Sets the idle timeout of a delivery,
+    /// but no statement timeout, because clearing a large table is slow.
     pub(crate) async fn try_exclude(
         &self,
         tx: &impl ConnectionTrait,
