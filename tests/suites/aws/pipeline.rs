@@ -3,7 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_brokers::{AwsTransport, SqsSource};
-use outbox_runtime::{Projection, Service, admin, consumer::ConsumerState};
+use outbox_runtime::{
+    Projection, Service,
+    admin::{self, Rebuild, repair::Audit},
+    consumer::ConsumerState,
+};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use crate::{
@@ -81,7 +85,8 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
     append_and_expect(40).await;
 
     db.conn.execute_unprepared("UPDATE applied SET sequence = 0").await.unwrap();
-    let rebuilding = projection().rebuild();
+    let rebuild = Rebuild::new(GROUP);
+    let rebuilding = rebuild.run(&db.conn, Audit::new("ada", "wrong sequences"));
     let traffic = async {
         for _ in 0..5 {
             db.append(&round).await;

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use chrono::{DateTime, Utc};
 use outbox_brokers::KafkaTransport;
 use outbox_runtime::{
+    admin::{Rebuild, repair::Audit},
     prelude::*,
     replay::{Replay, Selection},
 };
@@ -204,8 +205,8 @@ async fn check_ledger(db: &DatabaseConnection, purchases: &[Purchase]) -> Result
     ensure!(count(db, "SELECT count(DISTINCT purchase) FROM ledger").await? == lines, "the ledger lacks purchases");
     ensure!(count(db, "SELECT sum(cents)::bigint FROM ledger").await? == cents, "the ledger has a wrong total");
     db.execute_unprepared("CREATE TABLE live_ledger AS TABLE ledger").await?;
-    let rebuild = ledger(Projection::builder(db.clone(), LEDGER)).rebuild();
-    timeout(TIMEOUT, Box::pin(rebuild)).await.context("the rebuild did not finish")??;
+    let audit = Audit::new("ada", "comparison with live delivery");
+    timeout(TIMEOUT, Rebuild::new(LEDGER).run(db, audit)).await.context("the rebuild did not finish")??;
     let differences = "SELECT count(*) FROM ledger a FULL JOIN live_ledger b USING (line)
                        WHERE (a.purchase, a.cents) IS DISTINCT FROM (b.purchase, b.cents)";
     let differences = count(db, differences).await?;

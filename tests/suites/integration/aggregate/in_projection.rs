@@ -6,7 +6,7 @@ use outbox_test_support::{
     TestDb,
     bus::until_read,
     fixtures::order::{self, Order, OrderPlaced, OrderRaised},
-    projection::{caught_up, start},
+    projection::{caught_up, rebuild, start},
     test_service::{assert_problem, settle},
     wait::within,
 };
@@ -64,7 +64,7 @@ async fn handler_and_reset_cannot_emit_schedule_or_erase(db: TestDb) {
     caught_up(&instance).await;
     until_read(&db).await;
     within(instance.stop()).await.unwrap();
-    within(Box::pin(projection().rebuild_with(try_everything))).await.unwrap();
+    rebuild(&db, projection().reset(try_everything)).await.unwrap();
     assert_eq!(db.count("SELECT total_cents FROM orders").await, 100);
     for (table, rows) in [("consumer_processed", 1), ("orders", 1), ("outbox_events", 1), ("outbox_timers", 0)] {
         assert_eq!(db.rows(table).await, rows, "{table}");

@@ -8,6 +8,7 @@ use outbox_test_support::{
         shop::{book, publish, raise, shop},
         until,
     },
+    projection::rebuild_running,
     wait::within,
 };
 
@@ -62,7 +63,7 @@ async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
 
     let third = start().await;
     db.run("UPDATE ledger SET seq = 0").await;
-    let (rebuilt, ()) = tokio::join!(within(totals().rebuild()), Box::pin(traffic(3)));
+    let (rebuilt, ()) = tokio::join!(rebuild_running(&db, "totals"), Box::pin(traffic(3)));
     rebuilt.unwrap();
     // These events follow the catch-up, so they must come from the broker.
     traffic(1).await;

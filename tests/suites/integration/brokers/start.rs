@@ -5,14 +5,15 @@ use std::time::Duration;
 use chrono::Utc;
 use outbox_runtime::{
     Consumer, Projection,
-    admin::{self, ConsumerProgress},
-    consumer::{ConsumerState, RebuildError},
+    admin::{self, ConsumerProgress, RebuildError},
+    consumer::ConsumerState,
     testing::conformance::Broker,
     transport::{Publisher as _, StartFrom},
 };
 use outbox_test_support::{
     Kind, TestDb,
     consumer::{AUDIT, add, effects, make_ledger, until},
+    projection::rebuild_running,
     wait::within,
 };
 
@@ -70,7 +71,7 @@ async fn projection_without_a_log_is_unknown_and_refuses_a_rebuild(broker: &impl
     assert!(!until(&mut running.status(), |status| status.applied == 2).await.caught_up);
     let progress = admin::consumer_health(&db.conn).await.unwrap().remove(0).progress;
     assert!(matches!(progress, ConsumerProgress::Unknown { .. }), "{progress}");
-    let result = within(totals().rebuild()).await;
+    let result = rebuild_running(db, "totals").await;
     assert!(matches!(result, Err(RebuildError::NoLog)), "{result:?}");
     assert_eq!(effects(&db.conn, "a").await, [2, 3]);
 }

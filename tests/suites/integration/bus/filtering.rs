@@ -14,11 +14,11 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     RETRY, TestDb,
-    bus::{enable_fanout, publish_to_feed, until_read, within},
+    bus::{enable_fanout, publish_to_feed, until_read},
     consumer::{run_and_stop, shop::publish},
     projection::{
-        Activity, Joined, apply, catch_up, caught_up, create_model, join, model, order, start, totals, until_progress,
-        visit,
+        Activity, Joined, apply, catch_up, caught_up, create_model, join, model, order, rebuild, start, totals,
+        until_progress, visit,
     },
     verify::{resolve, verification, verify},
 };
@@ -164,7 +164,7 @@ async fn rebuild_reads_the_filtered_events_of_an_added_aggregate(db: TestDb) {
     running.stop().await.unwrap();
     assert_eq!(model(&db).await, (2, 1));
 
-    within(totals(&db.conn).rebuild()).await.unwrap();
+    rebuild(&db, totals(&db.conn)).await.unwrap();
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!((model(&db).await, inbox(&db).await), ((2, 3), [5, 4, 0]));
 }

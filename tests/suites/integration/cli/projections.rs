@@ -5,19 +5,19 @@ use std::{process::ExitCode, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     admin::{
-        self, ConsumerProgress, ConsumerState,
+        self, ConsumerProgress, ConsumerState, Rebuild,
         unstable::{Finding, Severity},
     },
     consumer::permanent,
 };
 use outbox_test_support::{
     TestDb,
+    bus::bus,
     cli::{CliOutput, outbox, outbox_ok},
     consumer::{until, until_health},
     metrics::sampled_gauges,
-    projection::{Ordered, create_model, join, model, order, seed, start, totals, totals_then},
+    projection::{Ordered, create_model, join, model, order, rebuild, rebuild_on, seed, start, totals, totals_then},
     retention::age,
-    wait::within,
 };
 use serde_json::json;
 
@@ -100,15 +100,16 @@ async fn dismissed_skip_is_not_reported_after_a_rebuild(db: TestDb) {
     let advice = "--dismiss --reason TEXT";
     assert!(Box::pin(skip_as_suggested(&db)).await.contains(advice));
     assert_eq!(verify(&db, &format!("{advice} --yes")).await.code, ExitCode::SUCCESS);
-    let report = within(Box::pin(totals(&db.conn).rebuild())).await.unwrap();
+    let report = rebuild(&db, totals(&db.conn)).await.unwrap();
     assert_eq!(report.skipped.len(), 1);
     assert_eq!(verify(&db, "").await.code, ExitCode::SUCCESS);
 }
 
 #[databases(sqlite)]
 async fn skip_is_not_reported_after_a_rebuild_that_forgets_repairs(db: TestDb) {
-    assert!(Box::pin(skip_as_suggested(&db)).await.contains("rebuild with `forget_repairs()`"));
-    let report = within(Box::pin(totals(&db.conn).forget_repairs().rebuild())).await.unwrap();
+    assert!(Box::pin(skip_as_suggested(&db)).await.contains("--forget-repairs"));
+    let forget = |request: Rebuild| request.forget_repairs(true);
+    let report = rebuild_on(&db.conn, totals(&db.conn), bus(&db).source(), forget).await.unwrap();
     assert!(report.skipped.is_empty(), "{report:?}");
     assert_eq!(model(&db).await, (2, 1));
     assert_eq!(verify(&db, "").await.code, ExitCode::SUCCESS);
@@ -127,7 +128,7 @@ async fn missing_event_of_a_projection_is_resolved_by_a_rebuild(db: TestDb) {
     let refused = verify(&db, "--assume-drained --repair --reason ticket --dry-run").await;
     assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("rebuild"), "{refused:?}");
 
-    let _report = within(Box::pin(totals(&db.conn).rebuild())).await.unwrap();
+    let _report = rebuild(&db, totals(&db.conn)).await.unwrap();
     assert_eq!(verify(&db, "").await.code, ExitCode::SUCCESS);
 }
 

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
+    admin::RebuildError,
     aggregate::IdempotencyKey,
-    consumer::RebuildError,
     prelude::*,
     transact_once,
     transport::{Incoming, SourceError},
@@ -17,6 +17,7 @@ use outbox_test_support::{
         shop::{book, shop},
     },
     fixtures::{create_tables, tally::Tally},
+    projection::rebuild_on_broker,
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{
@@ -96,11 +97,11 @@ async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() 
             tx.execute_unprepared(sql).await?;
             Err(HandlerError::msg("failed to clear the ledger"))
         };
-        let error = soon(billing().rebuild_with(reset)).await.unwrap_err();
+        let error = rebuild_on_broker(&db.conn, billing().reset(reset)).await.unwrap_err();
         assert!(matches!(&error, RebuildError::Reset(_)), "{error:?}");
         assert_eq!(db.rows("consumer_processed").await, 12, "{sql}");
 
-        soon(billing().rebuild()).await.unwrap();
+        rebuild_on_broker(&db.conn, billing()).await.unwrap();
         assert_eq!(db.rows("ledger").await, 12, "{sql}");
     }
 }

@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 
 use outbox_runtime::{
     Consumer, Delivery, DomainEvent, Envelope, Projection, Tx,
-    admin::repair::{self, Audit, Change, EventRepair, RepairFilter, Target},
-    consumer::{ConsumerStatus, OrderPolicy, RebuildError},
+    admin::{
+        RebuildError,
+        repair::{self, Audit, Change, EventRepair, RepairFilter, Target},
+    },
+    consumer::{ConsumerStatus, OrderPolicy},
     event::{CloudEventError, CloudEvents},
 };
 use outbox_test_support::{
@@ -16,6 +19,7 @@ use outbox_test_support::{
         shop::{book, shop},
         until,
     },
+    projection::rebuild_running,
     wait::within,
 };
 use serde_json::{Value, json};
@@ -165,7 +169,7 @@ async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
     tokio::spawn(billing().accept_foreign_events(true).run(source));
     broker.settle(&foreign("1")).await;
     db.run("DELETE FROM consumer_processed").await;
-    let result = within(billing().rebuild()).await;
+    let result = rebuild_running(&db, "billing").await;
     let Err(RebuildError::IncompleteHistory(problem)) = &result else { panic!("{result:?}") };
     assert!(problem.contains("outbox:foreign"), "{problem}");
 }

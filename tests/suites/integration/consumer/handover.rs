@@ -8,6 +8,7 @@ use outbox_test_support::{
     bus::{bus, create_tables, envelope, open, publish_to_feed, record, register, until_applied, until_instances},
     consumer::{AUDIT, Broker, shop::Gate, until, until_health},
     fixtures::tally::TallyEvent,
+    projection::rebuild,
     wait::within,
 };
 use tokio::time::sleep;
@@ -101,8 +102,8 @@ async fn joining_replica_leaves_the_lease_to_a_rebuild(db: TestDb) {
         blocker.pass(&delivery).await;
         record(event, delivery, tx).await
     };
-    let rebuild = totals(db.connect().await).outbox(db.conn.clone()).on(blocked).rebuild();
-    let (report, _replica) = tokio::join!(within(rebuild), async {
+    let rebuilder = totals(db.connect().await).outbox(db.conn.clone()).on(blocked);
+    let (report, _replica) = tokio::join!(rebuild(&db, rebuilder), async {
         gate.wait_for_arrivals(1).await;
         let reader = db.texts(READER).await;
         let replica = start().await;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, consumer::RebuildError};
+use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, admin::RebuildError};
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
     consumer::{
@@ -10,7 +10,7 @@ use outbox_test_support::{
         shop::{book, booked, bookings, publish, raise, shop, unbook},
         until,
     },
-    wait::within,
+    projection::rebuild_running,
 };
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
@@ -64,15 +64,15 @@ async fn disconnect_during_reset_fails_rebuild() {
             .outbox(db.conn.clone())
             .on(book)
     };
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(billing().run(source));
-    broker.settle(&live[0]).await;
     let observer = Arc::clone(&db);
     let reset = async move |tx: &Tx| {
         unbook(tx).await?;
         idle_until_disconnected(&observer, tx).await
     };
-    let result = within(billing().rebuild_with(reset)).await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(billing().reset(reset).run(source));
+    broker.settle(&live[0]).await;
+    let result = rebuild_running(&db, "billing").await;
     assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
     raise(&db.conn, ids[0], 1).await;
     broker.settle(&publish(&db).await[0]).await;

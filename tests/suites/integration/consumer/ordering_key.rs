@@ -3,8 +3,11 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Envelope, Projection,
-    admin::repair::{self, Audit, Change, EventRepair, Target},
-    consumer::{ConsumerState, ConsumerStatus, RebuildError},
+    admin::{
+        RebuildError,
+        repair::{self, Audit, Change, EventRepair, Target},
+    },
+    consumer::{ConsumerState, ConsumerStatus},
     event::UNREADABLE_EVENT,
     replay::{Replay, Selection},
 };
@@ -15,6 +18,7 @@ use outbox_test_support::{
         shop::{book, booked, publish, raise, shop},
         until,
     },
+    projection::rebuild_running,
     publisher::Recorder,
     wait::within,
 };
@@ -163,7 +167,7 @@ async fn rebuild_with_several_producers_is_refused(db: TestDb) {
     let (mut broker, source) = Broker::new();
     tokio::spawn(billing().run(source));
     broker.settle(&from_producer("warehouse", event("a", 1))).await;
-    let result = within(billing().rebuild()).await;
+    let result = rebuild_running(&db, "billing").await;
     let Err(RebuildError::IncompleteHistory(problem)) = &result else { panic!("{result:?}") };
     assert!(problem.contains("warehouse"), "{problem}");
     raise(&db.conn, ids[0], 1).await;

@@ -10,7 +10,7 @@ use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
     consumer::{Added, Broker, event, fast_retries, last_errors, parked, until},
     fixtures::account::{self, Account, Credited},
-    projection::catch_up,
+    projection::{catch_up, rebuild},
 };
 use sea_orm::DatabaseConnection;
 
@@ -180,9 +180,10 @@ async fn either_mistake_fails_a_reset(db: TestDb) {
                 .unmanaged_tables()
                 .on(async |_: Credited, _: Delivery, _: &Tx| Ok(()))
         };
-        let reset = async |tx: &Tx| mistake.make(&db.conn, tx).await;
+        let pool = db.conn.clone();
+        let reset = async move |tx: &Tx| mistake.make(&pool, tx).await;
         catch_up(&db, projection()).await;
-        let error = Box::pin(projection().rebuild_with(reset)).await.unwrap_err();
+        let error = rebuild(&db, projection().reset(reset)).await.unwrap_err();
         mistake.assert_reported(&format!("{:#}", anyhow::Error::from(error)));
     }
     assert_eq!(balance_and_events(&db).await, (110, 1));

@@ -7,10 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::testing::fault::FaultPoint;
+use outbox_runtime::{admin::Rebuild, testing::fault::FaultPoint};
 use outbox_test_support::{
     bus::{bus, connect},
     child::{Child, faketime_env},
+    consumer::AUDIT,
     network::LinkState,
     signal::Signal,
 };
@@ -463,7 +464,7 @@ impl Pipeline {
         None
     }
 
-    /// Kills a rebuild before its second checkpoint, which leaves the catch-up to the running instances.
+    /// Aborts the rebuilding instance before its second checkpoint, which leaves the catch-up to another one.
     async fn interrupt_rebuild(&mut self) -> Option<String> {
         self.start(None);
         for step in 1..=5 {
@@ -473,12 +474,25 @@ impl Pipeline {
             }
         }
         let faults = format!("{}@2", FaultPoint::DuringCatchUp);
-        let mut child = self.child(Role::Rebuilder, 0, &[("FAULTS", &faults)], None);
-        child.read_to_end().await;
-        self.until(async |_| child.exit_status().is_some()).await;
-        let was_killed = child.exit_status().is_some_and(|status| status.signal() == Some(Signal::ABORT.as_raw()));
-        self.kills += usize::from(was_killed);
-        (!was_killed).then(|| format!("the rebuild was not killed: {:?}", child.output))
+        // The fault is armed only now, because the first catch-up could have reached it too.
+        for mut process in std::mem::take(&mut self.processes) {
+            if process.role == Role::Consumer {
+                process.child.kill().await;
+                self.spawn(Role::Consumer, process.instance, Some(&faults), None);
+            } else {
+                self.processes.push(process);
+            }
+        }
+        let rebuild = Rebuild::new("orders");
+        if !self.until(async |pipeline| rebuild.request(&pipeline.stack.consumer.conn, AUDIT).await.is_ok()).await {
+            return Some("the rebuild was refused".into());
+        }
+        let kills = self.kills;
+        let was_killed = async |pipeline: &mut Self| {
+            pipeline.restart_exited();
+            pipeline.kills > kills
+        };
+        (!self.until(was_killed).await).then(|| "the rebuild was not killed".into())
     }
 
     async fn stop_writing(&mut self) {

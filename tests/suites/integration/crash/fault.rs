@@ -136,8 +136,6 @@ pub enum Role {
     Migrator,
     /// Replays all events.
     Replayer,
-    /// Rebuilds the projection.
-    Rebuilder,
 }
 
 impl Role {
@@ -166,7 +164,6 @@ impl Role {
             Self::All => "all",
             Self::Migrator => "migrator",
             Self::Replayer => "replayer",
-            Self::Rebuilder => "rebuilder",
         }
     }
 }

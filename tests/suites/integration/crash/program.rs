@@ -96,10 +96,6 @@ async fn run(role: &str) {
             notify_parent("done");
         }
         "replayer" => replay(producer, publisher().await).await,
-        "rebuilder" => {
-            let db = connect(setting("CONSUMER").unwrap()).await;
-            Box::pin(projection(db, producer).rebuild()).await.unwrap();
-        }
         "consumer" => {
             let db = connect(setting("CONSUMER").unwrap()).await;
             let port = numeric_setting("PORT").unwrap().try_into().unwrap();

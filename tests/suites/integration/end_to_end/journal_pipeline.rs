@@ -7,11 +7,11 @@ use std::{
 
 use outbox_runtime::{
     admin::{
+        RebuildError,
         repair::{self, Change, EventRepair, Reason, Target},
         verify::Verdict,
     },
     aggregate::NotCancelSafe,
-    consumer::RebuildError,
     prelude::*,
 };
 use outbox_test_support::{
@@ -21,7 +21,7 @@ use outbox_test_support::{
         self, Campaign, Discounted, Fault, Journal, Launched, NAME, Priced, Release, Sale, Sold, Tariff,
     },
     load::report,
-    projection::{caught_up, start},
+    projection::{caught_up, rebuild, rebuild_running, start},
     replace,
     wait::within,
 };
@@ -198,8 +198,22 @@ impl Pipeline {
         self.event_ids.get(self.reference.applied).copied()
     }
 
-    async fn rebuild(&self) {
-        let result = Box::pin(self.projection(self.reference.newest).rebuild()).await;
+    async fn rebuild(&mut self) {
+        let newest = self.reference.newest;
+        // Any instance may serve the request, and an older release would refuse it for lack of a handler.
+        let older = self.instances.keys().copied().find(|release| *release != newest);
+        if let Some(release) = older {
+            self.instances.remove(&release).unwrap().stop().await.unwrap();
+        }
+        let result = if self.instances.is_empty() {
+            rebuild(&self.db, self.projection(newest)).await
+        } else {
+            rebuild_running(&self.db, NAME).await
+        };
+        if let Some(release) = older {
+            let instance = start(&self.db, self.projection(release)).await;
+            self.instances.insert(release, instance);
+        }
         let expected = self.reference.rows(self.reference.applied);
         assert_eq!(journal::rows(&self.db).await, expected, "the rebuild differs from live delivery: {result:?}");
         match (result, self.next_event()) {

@@ -35,6 +35,7 @@ use outbox_test_support::{
         account::{Account, AccountEvent, Credited},
         order::{self, Order, OrderEvent, OrderPlaced, OrderRaised},
     },
+    projection::rebuild_running,
     publisher::Recorder,
     relay::long_lease_relay,
     replace_json,
@@ -456,12 +457,7 @@ impl Pipeline {
                 Box::pin(self.start(reference, role, batches)).await;
             }
             Step::Rebuild(role) => {
-                let reset = async move |tx: &Tx| -> Result<(), HandlerError> {
-                    let sql = format!("DELETE FROM read_models WHERE consumer = '{}'", name(role));
-                    tx.execute_unprepared(&sql).await?;
-                    Ok(())
-                };
-                Box::pin(self.projection(reference, role).rebuild_with(reset)).await.unwrap();
+                rebuild_running(&self.db, name(role)).await.unwrap();
             }
         }
     }
@@ -587,6 +583,11 @@ impl Pipeline {
             Role::Ledger => builder.retries(retries().max_attempts(100_000)),
             _ => builder.retries(retries()).concurrency(4),
         };
+        let builder = builder.reset(async move |tx: &Tx| {
+            let sql = format!("DELETE FROM read_models WHERE consumer = '{}'", name(role));
+            tx.execute_unprepared(&sql).await?;
+            Ok(())
+        });
         self.application.add_handlers(role, reference.has_batch_handlers, builder).into()
     }
 

@@ -165,7 +165,7 @@ pub enum Step {
         role: Role,
         skips: bool,
     },
-    /// Rebuilds a projection in place, which may be running.
+    /// Rebuilds a running projection in place.
     Rebuild(Role),
 }
 
@@ -516,7 +516,7 @@ impl Reference {
             Step::Rebuild(role) => {
                 role.is_projection()
                     && is_log_complete
-                    && is(role, |one| !one.is_paused && one.handler() == Handler::Succeeds)
+                    && is(role, |one| one.is_active() && one.handler() == Handler::Succeeds)
             }
         }
     }

@@ -1,14 +1,16 @@
 //! The procedures of the guide's chapter on shards and tenants.
 
+use std::convert::identity;
+
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, MigrateOptions, Projection, Tx,
     admin::{
-        self, AdminError, erasure,
+        self, AdminError, Rebuild, RebuildError, RebuildReport, erasure,
         repair::Audit,
         verify::{Action, EventState, Report, Verdict, Verify},
     },
     aggregate::{Append as _, IdempotencyKey, ModifyEachError, NotCancelSafe, SaveError, save_all, with_tenant},
-    consumer::{ConsumerBuilder, ProjectionBuilder, RebuildError},
+    consumer::{ConsumerBuilder, ProjectionBuilder},
     event::TENANT_HEADER,
     relay::{RelayError, lane_of},
     transact, transact_once,
@@ -23,6 +25,7 @@ use outbox_test_support::{
         ledger::Wallet,
         tally::{self, Raised, Tally, TallyEvent},
     },
+    projection::rebuild_on,
     publisher::{Failing, Recorder},
     relay::long_lease_relay,
     saga::{Orchestrator, envelope, placed, saga},
@@ -70,6 +73,11 @@ impl Inbox {
         let projection =
             Projection::builder(self.0.conn.clone(), "totals").table("seen").order_by_aggregate().on(record);
         logs.iter().fold(projection, |projection, log| projection.outbox(log.conn.clone())).into()
+    }
+
+    async fn rebuild(&self, logs: &[&TestDb], options: fn(Rebuild) -> Rebuild) -> Result<RebuildReport, RebuildError> {
+        let (_broker, source) = Broker::new();
+        rebuild_on(&self.0.conn, self.projection(logs), source, options).await
     }
 
     async fn consume(&self, events: &[Envelope], total: i64) -> Vec<String> {
@@ -296,13 +304,13 @@ async fn other_half_of_a_split_is_not_accepted_as_lost(kind: Kind) {
     raise(&b, &mut second).await;
     inbox.project(&publish(&b).await, 3).await;
 
-    let result = within(inbox.projection(&[&a]).rebuild()).await;
+    let result = inbox.rebuild(&[&a], identity).await;
     assert!(matches!(result, Err(RebuildError::IncompleteHistory(_))), "{result:?}");
     assert_eq!(inbox.0.rows("seen").await, 3);
     let error = Tally::open(2, 0).save(&a.conn).await.unwrap_err();
     assert!(error.to_string().contains("has moved"), "{error}");
     // `copy_tables` omits the log, so the second tally's first event is in neither half.
-    within(inbox.projection(&[&a, &b]).accept_partial_history(true).rebuild()).await.unwrap();
+    inbox.rebuild(&[&a, &b], |request| request.accept_partial_history(true)).await.unwrap();
     assert_eq!(inbox.0.texts("SELECT event FROM seen ORDER BY event").await, ["a/tally/1 1", "a/tally/2 2"]);
 }
 
@@ -530,9 +538,9 @@ async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
     append_as(&b, "zeta").await.unwrap();
     inbox.project(&[publish(&a).await, publish(&b).await].concat(), 3).await;
 
-    let partial = within(inbox.projection(&[&a]).rebuild()).await;
+    let partial = inbox.rebuild(&[&a], identity).await;
     assert!(matches!(partial, Err(RebuildError::IncompleteHistory(_))), "{partial:?}");
-    within(inbox.projection(&[&b, &a]).rebuild()).await.unwrap();
+    inbox.rebuild(&[&b, &a], identity).await.unwrap();
     let seen = inbox.0.texts("SELECT event FROM seen ORDER BY event").await;
     assert_eq!(seen, ["a/tally/acme/1 1", "a/tally/acme/1 2", "b/tally/zeta/1 1"]);
 }
@@ -555,7 +563,7 @@ async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
         inbox.consume(&events, applied).await;
         assert_eq!(inbox.reset_positions(&[&a]).await.unwrap(), admin::unstable::ResetPositions::default());
         projected.project(&events, applied).await;
-        let result = within(projected.projection(&[&a]).rebuild()).await;
+        let result = projected.rebuild(&[&a], identity).await;
         assert!(matches!(result, Err(RebuildError::IncompleteHistory(_))), "{result:?}");
         for Inbox(db) in [&inbox, &projected] {
             assert_eq!((db.rows("seen").await, db.rows("consumer_parked").await), (applied, parked));
@@ -565,7 +573,7 @@ async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
     // The second shard loses its last commit.
     b.run("DELETE FROM outbox_events WHERE aggregate_sequence = 3").await;
     b.run("UPDATE outbox_sequences SET last_sequence = 2").await;
-    within(projected.projection(&[&a, &b]).accept_partial_history(true).rebuild()).await.unwrap();
+    projected.rebuild(&[&a, &b], |request| request.accept_partial_history(true)).await.unwrap();
     assert_eq!(projected.0.rows("seen").await, 2);
     assert_eq!(inbox.reset_positions(&[&a, &b]).await.unwrap().positions, 1);
     raise(&b, &mut tally).await;

@@ -6,7 +6,7 @@ use meter_upcasters as _;
 use outbox_runtime::{
     Envelope,
     admin::{AdminError, repair::Replacement},
-    consumer::{ConsumerError, RebuildError},
+    consumer::ConsumerError,
     event::{EventDescriptor, UpcasterError},
     prelude::*,
 };
@@ -110,7 +110,7 @@ async fn missing_or_duplicate_step_fails_at_startup() {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn rebuild_without_an_upcaster_fails_before_the_reset(db: TestDb) {
+async fn higher_version_without_an_upcaster_fails_before_the_reset(db: TestDb) {
     shop(&db, 1, 1).await;
     rewrite_log(&db, "meter.read", json!({ "value": 7 })).await;
     let projection = || {
@@ -122,8 +122,8 @@ async fn rebuild_without_an_upcaster_fails_before_the_reset(db: TestDb) {
     };
     let (_, closed) = Broker::new();
     within(projection().run(closed)).await.unwrap();
-    let error = within(projection().on(add_toll).rebuild()).await.unwrap_err();
-    assert!(matches!(error, RebuildError::Consumer(ConsumerError::Upcaster(_))), "{error}");
+    let error = within(projection().version(2).on(add_toll).run(Broker::new().1)).await.unwrap_err();
+    assert!(matches!(error, ConsumerError::Upcaster(_)), "{error}");
     assert!(error.to_string().contains("toll.charged"), "{error}");
     assert_eq!(db.count("SELECT amount FROM ledger").await, 7_000);
 }

@@ -18,7 +18,7 @@ use outbox_test_support::{
     bus::{publish_to_feed, subscribe, until_read},
     consumer::{AUDIT, fast_retries, shop::Gate, until},
     projection::{
-        Activity, Joined, apply, catch_up, caught_up, create_model, gated, is_caught_up, join, model, order,
+        Activity, Joined, apply, catch_up, caught_up, create_model, gated, is_caught_up, join, model, order, rebuild,
         require_user, seed, start, totals, totals_then, until_progress, visit,
     },
     retention::{age, published_long_ago},
@@ -45,7 +45,7 @@ async fn assert_counts_every_order(db: &TestDb, count: i64) {
     let in_bulk = Projection::builder(db.conn.clone(), "totals").table("totals").on_batch(apply_all);
     for projection in [totals(&db.conn).batch_size(64), in_bulk] {
         db.run("UPDATE totals SET orders = 7").await;
-        within(projection.rebuild()).await.unwrap();
+        rebuild(db, projection).await.unwrap();
         assert_eq!(model(db).await, (count, count));
     }
     assert!(largest.load(Ordering::SeqCst) > 1, "the rebuild did not batch");
@@ -97,7 +97,7 @@ async fn two_logs_are_merged_by_time(db: TestDb) {
     let projection = || totals(&db.conn).order_by_aggregate().outbox(other.conn.clone());
     catch_up(&db, projection()).await;
     assert_eq!(model(&db).await, (12, 10));
-    within(projection().outbox(db.conn.clone()).rebuild()).await.unwrap();
+    rebuild(&db, projection().outbox(db.conn.clone())).await.unwrap();
     assert_eq!(model(&db).await, (12, 10));
 }
 

@@ -1,8 +1,8 @@
 //! A projection never claims to have caught up if it may lack events.
 
 use outbox_runtime::{
-    admin::ConsumerProgress,
-    consumer::{ConsumerState, RebuildError},
+    admin::{ConsumerProgress, RebuildError},
+    consumer::ConsumerState,
     prelude::*,
     transport::StartFrom,
 };
@@ -16,7 +16,8 @@ use outbox_test_support::{
     },
     projection::{
         Activity, Joined, apply, assert_waits_for, catch_up, caught_up, create_model, expire, gated, is_caught_up,
-        join, model, order, seed, start, start_on_broker, totals, until_progress, visit,
+        join, model, order, rebuild, rebuild_on_broker, rebuild_running, seed, start, start_on_broker, totals,
+        until_progress, visit,
     },
     retention::{age, published_long_ago},
     wait::within,
@@ -55,7 +56,7 @@ async fn expired_unrelated_event_prevents_no_catch_up_or_rebuild(db: TestDb) {
     seed(&db, 2).await;
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!(model(&db).await, (2, 2));
-    within(totals(&db.conn).rebuild()).await.unwrap();
+    rebuild(&db, totals(&db.conn)).await.unwrap();
     assert_eq!(model(&db).await, (2, 2));
 
     let billing = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Beginning);
@@ -105,13 +106,13 @@ async fn projection_with_only_a_broker_has_unknown_completeness(db: TestDb) {
     let (instance, mut broker) = start_on_broker(totals(&db.conn)).await;
     broker.settle(&shop::publish(&db).await[0]).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::Unknown { .. })).await;
-    let refused = within(totals(&db.conn).order_by_aggregate().rebuild()).await;
+    let refused = rebuild_running(&db, "totals").await;
     assert!(matches!(refused, Err(RebuildError::NoLog)), "{refused:?}");
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((1, 0), false));
     within(instance.stop()).await.unwrap();
 
     let with_log = || totals(&db.conn).order_by_aggregate().outbox(db.conn.clone());
-    within(with_log().rebuild()).await.unwrap();
+    rebuild_on_broker(&db.conn, with_log()).await.unwrap();
     let (instance, _broker) = start_on_broker(with_log()).await;
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (2, 1));
@@ -140,7 +141,7 @@ async fn added_handler_with_earlier_events_needs_a_rebuild(db: TestDb) {
     until_read(&db).await;
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((2, 1), false));
 
-    within(totals(&db.conn).rebuild()).await.unwrap();
+    rebuild_running(&db, "totals").await.unwrap();
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (2, 3));
 }

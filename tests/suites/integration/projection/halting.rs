@@ -18,7 +18,7 @@ use outbox_test_support::{
     projection::{
         Activity, Joined, Ordered, Visited, apply, catch_up, caught_up, create_model, join,
         journal::{applied, journal, record, without_handlers},
-        model, order, require_user, start, totals_then, until_progress, visit,
+        model, order, rebuild_running, require_user, start, totals_then, until_progress, visit,
     },
     replace,
     retention::HOUR,
@@ -237,7 +237,7 @@ async fn undoing_order_by_aggregate_needs_a_rebuild(db: TestDb) {
     assert!(!Projection::is_caught_up(&db.conn, "journal", HOUR).await.unwrap());
     assert!(!instance.status().borrow().caught_up);
 
-    within(journal(&db).rebuild()).await.unwrap();
+    rebuild_running(&db, "journal").await.unwrap();
     caught_up(&instance).await;
     assert_eq!(applied(&db).await, "1 2 3 4");
 }

@@ -1,9 +1,8 @@
 //! A catch-up reads history in the feed's order, and cleanup keeps the history that a reader needs.
 
 use outbox_runtime::{
-    admin::{self, ConsumerProgress, debezium, repair::Reason},
+    admin::{self, ConsumerProgress, RebuildError, debezium, repair::Reason},
     aggregate::NotCancelSafe,
-    consumer::RebuildError,
     prelude::*,
     replay::{Replay, Selection},
     retention::Retention,
@@ -17,7 +16,7 @@ use outbox_test_support::{
     projection::{
         Joined, LEASE, Ordered, User, assert_waits_for, catch_up, caught_up, expire, join,
         journal::{applied, journal, record, without_handlers},
-        order, start, until_progress,
+        order, rebuild, rebuild_running, start, until_progress,
     },
     publisher::Recorder,
     retention::{HOUR, age, fast_cleanup, published_long_ago},
@@ -65,7 +64,7 @@ async fn events_outside_the_feed_are_read_by_time_and_the_others_by_position(db:
 
     catch_up(&db, journal(&db)).await;
     assert_eq!(applied(&db).await, "3 1 2 5 4 6 7 9 8");
-    within(journal(&db).batch_size(64).rebuild()).await.unwrap();
+    rebuild(&db, journal(&db).batch_size(64)).await.unwrap();
     assert_eq!(applied(&db).await, "3 1 2 5 4 6 7 9 8");
     let cast = db.by_kind("integer", "bigint", "signed");
     let bytes = db.count(&format!("SELECT CAST(sum(length(event_ids)) AS {cast}) FROM outbox_feed")).await;
@@ -150,13 +149,15 @@ async fn abandoned_catch_up_protects_the_log(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn halted_rebuild_protects_the_log_unlike_a_finished_or_refused_one(db: TestDb) {
     seed_old_log(&db).await;
-    catch_up(&db, journal(&db)).await;
-    within(journal(&db).rebuild()).await.unwrap();
-    assert_eq!(db.count(PROTECTIONS).await, 0);
-    let result = within(journal(&db).rebuild_with(async |_: &Tx| Ok(()))).await;
+    let instance = start(&db, journal(&db)).await;
+    caught_up(&instance).await;
+    rebuild_running(&db, "journal").await.unwrap();
+    db.until(PROTECTIONS, 0).await;
+    within(instance.stop()).await.unwrap();
+    let result = rebuild(&db, journal(&db).reset(async |_: &Tx| Ok(()))).await;
     assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
     assert_eq!(db.count(PROTECTIONS).await, 0);
-    let result = within(failing(&db).rebuild()).await;
+    let result = rebuild(&db, failing(&db)).await;
     assert!(matches!(result, Err(RebuildError::Halted { .. })), "{result:?}");
     assert_protected_until_read(&db).await;
 }

@@ -8,11 +8,11 @@ use std::{
 use outbox_runtime::{
     RetryPolicy,
     admin::{
-        ConsumerProgress,
+        ConsumerProgress, RebuildError,
         verify::{Action, Verdict},
     },
     aggregate::NotCancelSafe,
-    consumer::{ConsumerState, RebuildError},
+    consumer::ConsumerState,
     prelude::*,
     retention::Retention,
 };
@@ -22,7 +22,7 @@ use outbox_test_support::{
     cli::outbox,
     consumer::{AUDIT, until},
     fixtures::journal::{self, Discounted, Fault, Journal, NAME, Priced, Release, Sale, Sold, Tariff},
-    projection::{catch_up, caught_up, start, until_progress},
+    projection::{catch_up, caught_up, rebuild, rebuild_running, start, until_progress},
     retention::{HOUR, age, fast_cleanup, published_long_ago},
     wait::within,
 };
@@ -98,7 +98,7 @@ async fn sales_wait_for_a_price_of_a_new_type_during_a_rollout(db: TestDb) {
 /// SQLite has one write transaction at a time.
 #[databases(postgres, mariadb)]
 async fn price_that_commits_after_later_sales_also_follows_them_in_a_rebuild(db: TestDb) {
-    let (journal, _instance) = open_shop(&db).await;
+    let (_journal, _instance) = open_shop(&db).await;
     let (tx, _) = begin_price(&db, 50).await;
     sell(&db, 1..=10).await;
     until_current(&db).await;
@@ -107,7 +107,7 @@ async fn price_that_commits_after_later_sales_also_follows_them_in_a_rebuild(db:
     let live = journal::rows(&db).await;
     assert_eq!((revenue(&db).await, live.len()), (1_000, 12));
 
-    within(Box::pin(journal.projection(&db, Release::Old).rebuild())).await.unwrap();
+    rebuild_running(&db, NAME).await.unwrap();
     assert_eq!((revenue(&db).await, journal::rows(&db).await), (1_000, live));
 }
 
@@ -181,7 +181,7 @@ async fn rebuild_whose_handler_fails_on_old_events_names_the_first(db: TestDb) {
     let live = journal::rows(&db).await;
 
     failing.iter().for_each(|id| journal.fail(*id, Fault::UntilFixed));
-    let result = within(Box::pin(projection().rebuild())).await;
+    let result = rebuild(&db, projection()).await;
     assert_eq!((db.rows("journal").await, live.len()), (20, 220));
     let error = result.unwrap_err();
     assert!(matches!(error, RebuildError::Halted { event_id, .. } if event_id == failing[0]), "{error:?}");
@@ -195,7 +195,7 @@ async fn rebuild_whose_handler_fails_on_old_events_names_the_first(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn advised_dismissal_of_a_rejected_erased_event_outlasts_rebuilds(db: TestDb) {
-    let (journal, _instance) = open_shop(&db).await;
+    let (_journal, _instance) = open_shop(&db).await;
     let sales = sell(&db, 1..=2).await;
     until_current(&db).await;
     let erase = async |tx: &Tx| {
@@ -205,7 +205,7 @@ async fn advised_dismissal_of_a_rejected_erased_event_outlasts_rebuilds(db: Test
     Box::pin(transact(&db.conn, erase)).await.unwrap();
     until_current(&db).await;
     let rebuild = async || {
-        let report = within(Box::pin(journal.projection(&db, Release::Old).rebuild())).await.unwrap();
+        let report = rebuild_running(&db, NAME).await.unwrap();
         assert_eq!(report.omitted.iter().map(|omission| omission.event_id).collect::<Vec<_>>(), [sales[0]]);
         assert_eq!(journal::rows(&db).await, ["tariff/1 100 0", "sale/2 100 100"]);
     };

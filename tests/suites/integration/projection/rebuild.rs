@@ -4,8 +4,8 @@ use std::{future::pending, time::Duration};
 
 use futures_util::future::select_all;
 use outbox_runtime::{
-    admin::{self, ConsumerProgress},
-    consumer::{ConsumerState, RebuildError},
+    admin::{self, ConsumerProgress, Rebuild, RebuildError},
+    consumer::ConsumerState,
     prelude::*,
     transport::StartFrom,
 };
@@ -19,25 +19,40 @@ use outbox_test_support::{
     },
     projection::{
         Activity, Buy, LEASE, User, Visited, apply, catch_up, caught_up, expire, gated, is_caught_up, join, model,
-        order, reset, seed, start, start_on_broker, totals, until_progress,
+        order, rebuild, rebuild_on_broker, rebuild_running, reset, seed, start, start_on_broker, totals,
+        until_progress,
     },
     wait::within,
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 
-/// Returns the error of a rebuild, which must change nothing.
-async fn refusal<R>(db: &TestDb, projection: impl Into<ProjectionBuilder>, reset: R) -> RebuildError
-where
-    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
-{
+/// Returns the model, and the numbers of processed events and of positions.
+async fn contents(db: &TestDb) -> ((i64, i64), i64, i64) {
+    (model(db).await, db.rows("consumer_processed").await, db.rows("consumer_positions").await)
+}
+
+/// Returns the error of a rebuild, which must change nothing but the stored request.
+async fn refusal(db: &TestDb, name: &str) -> RebuildError {
+    let without_request = |text: String| {
+        let mut record: serde_json::Value = serde_json::from_str(&text).unwrap();
+        record.as_object_mut().unwrap().remove("rebuild");
+        record
+    };
     let state = async || {
-        let inbox = (db.rows("consumer_processed").await, db.rows("consumer_positions").await);
-        (model(db).await, inbox, db.texts("SELECT record FROM consumer_registry ORDER BY consumer_name").await)
+        let records = db.texts("SELECT record FROM consumer_registry ORDER BY consumer_name").await;
+        (contents(db).await, records.into_iter().map(without_request).collect::<Vec<_>>())
     };
     let before = state().await;
-    let error = within(projection.into().rebuild_with(reset)).await.unwrap_err();
+    let error = rebuild_running(db, name).await.unwrap_err();
     assert_eq!(state().await, before, "{error:?}");
     error
+}
+
+/// Starts an instance, and waits until it has stored its declarations.
+async fn start_live(db: &TestDb, projection: ProjectionBuilder) -> Consumer {
+    let instance = start(db, projection).await;
+    until(&mut instance.status(), |status| status.state() == ConsumerState::Running && status.caught_up).await;
+    instance
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -45,7 +60,8 @@ async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
     seed(&db, 10).await;
     let mut replicas = Vec::new();
     for _ in 0..4 {
-        let replica = start(&db, totals(&db.conn)).await;
+        // The limit gives every replica time to notice the rebuild.
+        let replica = start(&db, totals(&db.conn).rate_limit(10)).await;
         caught_up(&replica).await;
         replicas.push(replica);
     }
@@ -53,8 +69,7 @@ async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
     let mut statuses: Vec<_> = replicas.iter().map(Consumer::status).collect();
     let unready = statuses.iter_mut().map(|status| Box::pin(until(status, |status| !status.health().ready)));
     let rebuild = Box::pin(async {
-        // The limit gives every replica time to notice the rebuild.
-        within(totals(&db.conn).rate_limit(10).rebuild()).await.unwrap();
+        rebuild_running(&db, "totals").await.unwrap();
         order(&db, 1..=10).await;
         until_read(&db).await;
         until_progress(&db, |progress| matches!(progress, ConsumerProgress::Live { lag: Some(_), .. })).await;
@@ -88,7 +103,7 @@ async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: T
         gate.open();
     });
     let projection = gated(&db, &gate).order_by_aggregate().outbox(db.conn.clone());
-    tokio::join!(within(projection.rebuild()), meanwhile).0.unwrap();
+    tokio::join!(rebuild_on_broker(&db.conn, projection), meanwhile).0.unwrap();
     until(&mut replica.status(), |status| status.applied == 3).await;
     assert_eq!(model(&db).await, (2, 1));
 }
@@ -97,12 +112,13 @@ async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: T
 async fn rebuild_interrupts_an_earlier_one(db: TestDb) {
     seed(&db, 30).await;
     catch_up(&db, totals(&db.conn)).await;
+    let _instance = start(&db, totals(&db.conn).rate_limit(15)).await;
     let second = Box::pin(async {
         until_progress(&db, |progress| matches!(progress, ConsumerProgress::CatchingUp { .. })).await;
         db.until("SELECT count(*) FROM (SELECT id FROM totals LIMIT 1) applied", 1).await;
-        within(totals(&db.conn).rate_limit(30).rebuild()).await.unwrap();
+        rebuild_running(&db, "totals").await.unwrap();
     });
-    let (first, ()) = tokio::join!(within(totals(&db.conn).rate_limit(5).rebuild()), second);
+    let (first, ()) = tokio::join!(rebuild_running(&db, "totals"), second);
     assert!(matches!(first, Err(RebuildError::Interrupted(_))), "{first:?}");
     assert_eq!(model(&db).await, (30, 30));
 }
@@ -112,10 +128,10 @@ async fn instance_finishes_an_aborted_rebuild(db: TestDb) {
     seed(&db, 3).await;
     catch_up(&db, totals(&db.conn)).await;
     let gate = Gate::new(|delivery| delivery.aggregate_type() == "buy");
-    tokio::select! {
-        result = gated(&db, &gate).lease(LEASE).rebuild() => panic!("{result:?}"),
-        () = gate.wait_for_arrivals(1) => {}
-    }
+    let aborted = start(&db, gated(&db, &gate).lease(LEASE)).await;
+    Rebuild::new("totals").request(&db.conn, AUDIT).await.unwrap();
+    gate.wait_for_arrivals(1).await;
+    drop(aborted);
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((3, 0), false));
     assert_eq!(catch_up(&db, totals(&db.conn)).await.applied, 3);
     assert_eq!(model(&db).await, (3, 3));
@@ -129,53 +145,57 @@ async fn event_that_times_out_halts_a_rebuild_and_the_next_one_applies_it(db: Te
         .table("totals")
         .handler_timeout(Duration::from_millis(100))
         .on(async |_: Activity, _: Delivery, _: &Tx| pending().await);
-    let error = within(hanging.rebuild()).await.unwrap_err();
+    let error = rebuild(&db, hanging).await.unwrap_err();
     assert!(matches!(error, RebuildError::Halted { .. }), "{error:?}");
     assert!(last_errors(&db.conn, "1").await.concat().contains("`handler_timeout`"));
-    within(totals(&db.conn).rebuild()).await.unwrap();
+    rebuild(&db, totals(&db.conn)).await.unwrap();
     assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((1, 1), 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn refused_rebuild_changes_nothing(db: TestDb) {
-    let named = |name: &str| Projection::builder(db.conn.clone(), name).table("totals");
     seed(&db, 2).await;
     catch_up(&db, Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).on(apply)).await;
     catch_up(&db, totals(&db.conn).on(async |_: Visited, _: Delivery, _: &Tx| Ok(()))).await;
     for name in ["unknown", "billing"] {
-        let error = refusal(&db, named(name).on(apply), reset).await;
+        let error = refusal(&db, name).await;
         assert!(matches!(error, RebuildError::NotFound(_)), "{error:?}");
     }
-    let error = refusal(&db, named("totals"), reset).await;
-    assert!(matches!(error, RebuildError::Consumer(_)), "{error:?}");
-    let error = refusal(&db, totals(&db.conn), reset).await;
+    let instance = start_live(&db, totals(&db.conn)).await;
+    let error = refusal(&db, "totals").await;
     assert!(matches!(&error, RebuildError::MissingHandler(name) if name == "user.visited"), "{error:?}");
+    within(instance.stop()).await.unwrap();
 
     let projection = || totals(&db.conn).drop_event_type("user.visited");
-    let empty = TestDb::empty(db.kind).await;
-    let error = refusal(&db, projection().order_by_aggregate().outbox(empty.conn.clone()), reset).await;
-    assert!(matches!(error, RebuildError::Store(_)), "{error:?}");
+    let instance = start_live(&db, projection()).await;
     admin::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
-    let error = refusal(&db, projection(), reset).await;
+    let error = refusal(&db, "totals").await;
     assert!(matches!(error, RebuildError::Paused), "{error:?}");
     admin::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
+    within(instance.stop()).await.unwrap();
 
     assert_eq!(expire(&db).await, 4);
-    let error = refusal(&db, projection(), reset).await;
+    let instance = start_live(&db, projection()).await;
+    let error = refusal(&db, "totals").await;
     assert!(matches!(&error, RebuildError::IncompleteHistory(problem) if problem.contains("expired")), "{error:?}");
     join(&db, 3..=3).await;
     publish_to_feed(&db).await;
-    within(projection().accept_partial_history(true).rebuild()).await.unwrap();
+    within(Rebuild::new("totals").accept_partial_history(true).run(&db.conn, AUDIT)).await.unwrap();
     assert_eq!(model(&db).await, (1, 0));
+    within(instance.stop()).await.unwrap();
+
+    let empty = TestDb::empty(db.kind).await;
+    let before = contents(&db).await;
+    let error = rebuild(&db, projection().order_by_aggregate().outbox(empty.conn.clone())).await.unwrap_err();
+    assert!(matches!(error, RebuildError::Reset(_)), "{error:?}");
+    assert_eq!(contents(&db).await, before);
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn failed_reset_changes_nothing_and_the_projection_continues(db: TestDb) {
     seed(&db, 2).await;
-    let instance = start(&db, totals(&db.conn)).await;
-    caught_up(&instance).await;
-    for mistake in ["error", "ignored error", "event"] {
-        let failing = async |tx: &Tx| {
+    for (mistake, orders) in [("error", 4), ("ignored error", 6), ("event", 8)] {
+        let failing = async move |tx: &Tx| {
             reset(tx).await?;
             anyhow::ensure!(mistake != "error", "injected failure");
             if mistake == "event" {
@@ -185,12 +205,14 @@ async fn failed_reset_changes_nothing_and_the_projection_continues(db: TestDb) {
             }
             Ok(())
         };
-        let error = refusal(&db, totals(&db.conn), failing).await;
+        let instance = start_live(&db, totals(&db.conn).reset(failing)).await;
+        let error = refusal(&db, "totals").await;
         assert!(matches!(error, RebuildError::Reset(_)), "{mistake}: {error:?}");
+        order(&db, 1..=2).await;
+        until_read(&db).await;
+        assert_eq!(model(&db).await, (2, orders));
+        within(instance.stop()).await.unwrap();
     }
-    order(&db, 1..=2).await;
-    until_read(&db).await;
-    assert_eq!(model(&db).await, (2, 4));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -206,10 +228,14 @@ async fn moved_aggregate_is_rebuilt_only_from_both_shards(db: TestDb) {
     let both = || totals(&db.conn).order_by_aggregate().outbox(other.conn.clone()).outbox(db.conn.clone());
     let (instance, _broker) = start_on_broker(both()).await;
     caught_up(&instance).await;
+    within(instance.stop()).await.unwrap();
+    let before = contents(&db).await;
     for shard in [&db, &other] {
-        let error = refusal(&db, totals(&db.conn).order_by_aggregate().outbox(shard.conn.clone()), reset).await;
+        let projection = totals(&db.conn).order_by_aggregate().outbox(shard.conn.clone());
+        let error = rebuild_on_broker(&db.conn, projection).await.unwrap_err();
         assert!(matches!(error, RebuildError::IncompleteHistory(_)), "{error:?}");
+        assert_eq!(contents(&db).await, before);
     }
-    within(both().rebuild()).await.unwrap();
+    rebuild_on_broker(&db.conn, both()).await.unwrap();
     assert_eq!(model(&db).await, (1, 2));
 }

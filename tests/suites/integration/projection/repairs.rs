@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use outbox_runtime::{
     admin::{
-        ConsumerProgress,
+        ConsumerProgress, Rebuild, RebuildError, RebuildReport,
         erasure::{self, ConsumerErasure, EraseOptions, ErasureState},
         repair::{self, Change, Reason, Target},
         verify::{Action, EventState, Verdict, Verify},
     },
     aggregate::NotCancelSafe,
-    consumer::{RebuildError, RebuildReport, permanent},
+    consumer::permanent,
     event::Erased,
     prelude::*,
 };
@@ -19,9 +19,9 @@ use outbox_test_support::{
     bus::until_read,
     consumer::{AUDIT, make_ledger, until},
     projection::{
-        catch_up, caught_up, expire, join,
+        catch_up, expire, join,
         journal::{applied, journal, without_handlers},
-        start, until_progress,
+        rebuild, rebuild_running, start, until_progress,
     },
     replace,
     retention::published_long_ago,
@@ -94,7 +94,7 @@ async fn rebuild_repeats_repairs_and_keeps_dismissals_until_it_forgets_them(db: 
     let (skipped, replaced) = Box::pin(skip_and_replace(&db)).await;
     let fixed = || streets(&db, |_| None);
     let verify = Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO);
-    let rebuilt = within(fixed().rebuild()).await.unwrap();
+    let rebuilt = rebuild(&db, fixed()).await.unwrap();
     assert_eq!(rebuilt.skipped, [skipped]);
     assert_eq!(rebuilt.replaced, [replaced]);
     assert_eq!(applied(&db).await, "Maple Cedar");
@@ -102,12 +102,14 @@ async fn rebuild_repeats_repairs_and_keeps_dismissals_until_it_forgets_them(db: 
     assert_eq!((report.verdict(), report.count(EventState::Skipped)), (Verdict::Lost, 1));
 
     assert_eq!(verify.resolve(&report, Action::Dismiss, AUDIT).await.unwrap(), 1);
-    assert_eq!(within(fixed().batch_size(64).rebuild()).await.unwrap(), rebuilt);
+    assert_eq!(rebuild(&db, fixed().batch_size(64)).await.unwrap(), rebuilt);
     assert_eq!(applied(&db).await, "Maple Cedar");
     assert_eq!(verify.run().await.unwrap().verdict(), Verdict::Complete);
 
-    for projection in [fixed().forget_repairs(), fixed()] {
-        assert_eq!(within(projection.rebuild()).await.unwrap(), RebuildReport::default());
+    let _instance = start(&db, fixed()).await;
+    for forget in [true, false] {
+        let request = Rebuild::new("journal").forget_repairs(forget);
+        assert_eq!(within(request.run(&db.conn, AUDIT)).await.unwrap(), RebuildReport::default());
         assert_eq!(applied(&db).await, "Ash Birch Cedar");
         assert_eq!(verify.run().await.unwrap().verdict(), Verdict::Complete);
     }
@@ -118,7 +120,7 @@ async fn repeated_replacement_restores_no_erased_data(db: TestDb) {
     let (_, replaced) = Box::pin(skip_and_replace(&db)).await;
     // No instance is running, so the stored replacement is still intact.
     erase(&db, "2").await;
-    assert_eq!(within(streets(&db, |_| None).rebuild()).await.unwrap().replaced, [replaced]);
+    assert_eq!(rebuild(&db, streets(&db, |_| None)).await.unwrap().replaced, [replaced]);
     let rows = applied(&db).await;
     assert!(!rows.contains("Maple") && !rows.contains("Birch"), "{rows}");
     assert_eq!(db.rows("ledger").await, 2);
@@ -128,9 +130,9 @@ async fn repeated_replacement_restores_no_erased_data(db: TestDb) {
 async fn running_instance_finishes_a_halted_rebuild_after_the_repair(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=3).await;
+    catch_up(&db, journal(&db)).await;
+    let result = rebuild(&db, failing_with(&db, || permanent("injected failure"))).await;
     let instance = start(&db, journal(&db)).await;
-    caught_up(&instance).await;
-    let result = within(failing_with(&db, || permanent("injected failure")).rebuild()).await;
     let event = until_halted(&db, 2, Reason::Quarantined).await;
     assert!(matches!(result, Err(RebuildError::Halted { event_id, .. }) if event_id == event), "{result:?}");
     assert!(result.unwrap_err().to_string().contains(&event.to_string()));
@@ -204,7 +206,7 @@ async fn late_erasure_handler_keeps_the_rows_of_expired_events(db: TestDb) {
 
     let instance = start(&db, new()).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::NeedsRebuild { .. })).await;
-    let refusal = within(new().rebuild()).await.unwrap_err().to_string();
+    let refusal = rebuild_running(&db, "journal").await.unwrap_err().to_string();
     assert!(refusal.contains("permanently") && refusal.contains("--accept-loss"), "{refusal}");
     let verify = Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO);
     let report = verify.run().await.unwrap();

@@ -8,7 +8,7 @@ use outbox_test_support::{
     consumer::{AUDIT, Broker, until},
     projection::{
         Activity, Joined, apply, assert_waits_for, caught_up, create_model, expire, is_caught_up, join, model, order,
-        start, start_on_broker, totals, visit,
+        rebuild_on_broker, start, start_on_broker, totals, visit,
     },
     publisher::Recorder,
     relay::long_lease_relay,
@@ -224,7 +224,7 @@ async fn projection_keeps_its_progress_and_can_be_rebuilt(db: TestDb) {
     new.stop().await.unwrap();
     assert_applied_once(&db, 3).await;
 
-    within(Box::pin(release().rebuild())).await.unwrap();
+    rebuild_on_broker(&db.conn, release()).await.unwrap();
     join(&db, 4..=4).await;
     publish(&db).await;
     return_to_feed(&db, release()).await;

@@ -1,8 +1,11 @@
 //! A projection owns the tables that it declares, and a rebuild clears only those.
 
 use outbox_runtime::{
-    admin::unstable::{InboxPolicy, remove_consumer},
-    consumer::{ConsumerError, ConsumerState, RebuildError, RebuildReport},
+    admin::{
+        RebuildError, RebuildReport,
+        unstable::{InboxPolicy, remove_consumer},
+    },
+    consumer::{ConsumerError, ConsumerState},
     prelude::*,
 };
 use outbox_test_support::{
@@ -11,8 +14,8 @@ use outbox_test_support::{
     consumer::{AUDIT, until},
     fixtures::tally,
     projection::{
-        apply, assert_waits_for, catch_up, caught_up, create_model, is_caught_up, join, model, order, reset, seed,
-        start, totals, until_progress,
+        apply, assert_waits_for, catch_up, caught_up, create_model, is_caught_up, join, model, order, rebuild, reset,
+        seed, start, totals, until_progress,
     },
     wait::within,
 };
@@ -32,8 +35,6 @@ async fn create_child(db: &TestDb, name: &str, parent: &str, on_delete: &str) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn projection_must_declare_tables_that_exist(db: TestDb) {
-    let result = within(undeclared(&db, "totals").rebuild()).await;
-    assert!(matches!(result, Err(RebuildError::Consumer(ConsumerError::InvalidConfig(_)))), "{result:?}");
     create_model(&db).await;
     for (builder, hint) in [(undeclared(&db, "totals"), "unmanaged_tables"), (totals(&db.conn).table("typo"), "typo")] {
         let result = within(Box::pin(builder.start(bus(&db).source()))).await;
@@ -90,11 +91,11 @@ async fn rebuild_clears_no_table_of_another_owner_and_releases_undeclared_ones(d
     catch_up(&db, totals(&db.conn).table("notes")).await;
     catch_up(&db, undeclared(&db, "other").unmanaged_tables()).await;
     db.run("INSERT INTO notes VALUES (1)").await;
-    let error = messages(within(undeclared(&db, "other").table("notes").rebuild()).await.unwrap_err());
+    let error = messages(rebuild(&db, undeclared(&db, "other").table("notes")).await.unwrap_err());
     assert!(error.contains("`totals`"), "{error}");
     assert_eq!(owners(&db).await, ["totals", "totals"]);
 
-    within(totals(&db.conn).rebuild()).await.unwrap();
+    rebuild(&db, totals(&db.conn)).await.unwrap();
     assert_eq!(owners(&db).await, ["totals"]);
     assert_eq!(db.rows("notes").await, 1);
 }
@@ -114,7 +115,7 @@ async fn default_reset_clears_entities_and_tables_in_foreign_key_order(db: TestD
     for table in ["branches", "leaves", "totals"] {
         db.run(&format!("INSERT INTO {table} VALUES (1, 1)")).await;
     }
-    assert_eq!(within(projection().rebuild()).await.unwrap(), RebuildReport::default());
+    assert_eq!(rebuild(&db, projection()).await.unwrap(), RebuildReport::default());
     assert_eq!(model(&db).await, (2, 2));
     for table in ["tallies", "branches", "leaves", "tree"] {
         assert_eq!(db.rows(table).await, 0, "{table}");
@@ -130,7 +131,7 @@ async fn default_reset_never_cascades_into_an_undeclared_table(db: TestDb) {
     for on_delete in ["CASCADE", "SET NULL"] {
         create_child(&db, "notes", "totals", on_delete).await;
         db.run("INSERT INTO notes VALUES (1, 1)").await;
-        let error = within(totals(&db.conn).rebuild()).await.unwrap_err();
+        let error = rebuild(&db, totals(&db.conn)).await.unwrap_err();
         assert!(matches!(error, RebuildError::Reset(_)), "{error:?}");
         assert!(messages(error).contains("notes"));
         assert_eq!((model(&db).await, db.count("SELECT count(parent) FROM notes").await), ((1, 7), 1));
@@ -146,14 +147,14 @@ async fn unmanaged_tables_may_have_rows_and_need_a_reset_that_clears_the_declare
     let projection = || undeclared(&db, "totals").unmanaged_tables().table("notes");
     catch_up(&db, projection()).await;
     db.run("INSERT INTO notes VALUES (1)").await;
-    let result = within(projection().rebuild()).await;
+    let result = rebuild(&db, projection()).await;
     assert!(matches!(result, Err(RebuildError::NoReset)), "{result:?}");
-    let result = within(projection().rebuild_with(reset)).await;
+    let result = rebuild(&db, projection().reset(reset)).await;
     assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
     assert_eq!(model(&db).await, (3, 9));
 
     db.run("DELETE FROM notes").await;
-    within(projection().rebuild_with(reset)).await.unwrap();
+    rebuild(&db, projection().reset(reset)).await.unwrap();
     assert_eq!(model(&db).await, (2, 2));
 }
 
@@ -171,7 +172,7 @@ async fn added_table_needs_a_rebuild_while_it_is_declared(db: TestDb) {
         within(instance.stop()).await.unwrap();
         catch_up(&db, totals(&db.conn)).await;
     }
-    within(totals(&db.conn).table("notes").rebuild()).await.unwrap();
+    rebuild(&db, totals(&db.conn).table("notes")).await.unwrap();
     catch_up(&db, totals(&db.conn).table("notes")).await;
 }
 

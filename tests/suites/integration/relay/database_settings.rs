@@ -11,6 +11,7 @@ use outbox_test_support::{
         self,
         order::{Order, OrderEvent},
     },
+    projection::rebuild_on_broker,
     publisher::Recorder,
     relay::{fast_relay, long_lease_relay, pending, save_orders},
 };
@@ -219,7 +220,8 @@ async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
         let projection =
             Projection::builder(pool.clone(), "totals").unmanaged_tables().order_by_aggregate().outbox(pool.clone());
         let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-        assert_refused(Box::pin(projection.rebuild_with(async |_: &Tx| Ok(()))).await.map(drop).map_err(Into::into));
+        let result = rebuild_on_broker(&db.conn, projection.reset(async |_: &Tx| Ok(()))).await;
+        assert_refused(result.map(drop).map_err(Into::into));
 
         for table in ["consumer_parked", "consumer_meta"] {
             db.run(&format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")).await;
@@ -244,7 +246,7 @@ async fn rebuild_fails_if_row_level_security_filters_its_reset() {
                 Projection::builder(pool.clone(), "totals").table("bills").order_by_aggregate().outbox(pool.clone());
             let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
             let reset = async move |tx: &Tx| Ok(tx.execute_unprepared(sql).await.map(drop)?);
-            Box::pin(projection.rebuild_with(reset)).await
+            rebuild_on_broker(&db.conn, projection.reset(reset)).await
         };
         let error = format!("{:#}", anyhow::Error::from(rebuild("DELETE FROM bills").await.unwrap_err()));
         assert!(error.contains("row-level security"), "{error}");

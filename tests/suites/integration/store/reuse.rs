@@ -58,7 +58,8 @@ async fn reused_database_keeps_only_untouched_tables() {
     db.run(
         "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int, FOREIGN KEY (id) REFERENCES a (id));
          CREATE VIEW c AS SELECT id FROM a;
-         INSERT INTO consumer_tables VALUES ('a', 'billing'); DELETE FROM outbox_lanes WHERE lane > 0",
+         INSERT INTO consumer_tables (table_name, consumer_name) VALUES ('a', 'billing');
+         DELETE FROM outbox_lanes WHERE lane > 0",
     )
     .await;
     let abandoned = db.conn.begin().await.unwrap();

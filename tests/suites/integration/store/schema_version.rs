@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use outbox_runtime::{
     Consumer, MigrateError, MigrateOptions, Projection, Service, StoreError,
     admin::{self, unstable::Severity},
-    consumer::{ConsumerError, RebuildError},
+    consumer::ConsumerError,
     relay::RelayError,
     testing::fault::{Fault, FaultPoint, arm},
 };
@@ -14,6 +14,7 @@ use outbox_test_support::{
     bus::{bus, create_tables, open, raise, record, register_projection, until_applied},
     cli::{outbox, outbox_ok},
     consumer::{Broker, add, make_ledger},
+    projection::rebuild_on_broker,
     publisher::Recorder,
     relay::fast_relay,
     wait::within,
@@ -68,7 +69,7 @@ async fn consumer_rejects_other_inbox_versions(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
+async fn higher_version_rejects_other_inbox_versions_before_resetting(db: TestDb) {
     register_projection(&db, "billing").await;
     make_ledger(&db.conn).await;
     db.run("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 1, 1)").await;
@@ -79,9 +80,8 @@ async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
             .order_by_aggregate()
             .outbox(db.conn.clone())
             .on(add::<1>);
-        let rebuild = projection.rebuild();
-        let error = within(rebuild).await.unwrap_err();
-        let RebuildError::Consumer(ConsumerError::Tables(cause)) = &error else { panic!("{error:?}") };
+        let error = within(projection.version(2).run(Broker::new().1)).await.unwrap_err();
+        let ConsumerError::Tables(cause) = &error else { panic!("{error:?}") };
         assert_mismatch(&cause.to_string(), "inbox", version);
         assert_eq!((db.rows("ledger").await, db.rows("consumer_generations").await), (1, 0));
     }
@@ -98,10 +98,10 @@ async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
             .order_by_aggregate()
             .outbox(db.conn.clone())
             .on(add::<1>);
-        let rebuild = projection.rebuild();
+        let rebuild = rebuild_on_broker(&db.conn, projection);
         let cleanup = admin::Cleanup::older_than(std::time::Duration::ZERO);
         let errors: [anyhow::Error; 2] =
-            [within(rebuild).await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];
+            [rebuild.await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];
         for error in errors {
             assert_mismatch(&format!("{error:#}"), "outbox", version);
         }

@@ -2,10 +2,10 @@
 
 pub mod journal;
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::{convert::identity, ops::RangeInclusive, time::Duration};
 
 use outbox_runtime::{
-    admin::{self, Cleanup, ConsumerProgress},
+    admin::{self, Cleanup, ConsumerProgress, Rebuild, RebuildError, RebuildReport},
     consumer::{ConsumerStatus, Handler},
     prelude::*,
 };
@@ -14,7 +14,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use crate::{
     Failed, TestDb,
     bus::bus,
-    consumer::{Broker, shop::Gate, until},
+    consumer::{AUDIT, Broker, shop::Gate, until},
     retention::{HOUR, published_long_ago},
     wait::within,
 };
@@ -157,6 +157,40 @@ pub async fn catch_up<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) -> C
     let status = caught_up(&instance).await;
     within(instance.stop()).await.unwrap();
     status
+}
+
+/// Has the running instances rebuild a projection.
+pub async fn rebuild_running(db: &TestDb, name: &str) -> Result<RebuildReport, RebuildError> {
+    within(Rebuild::new(name).run(&db.conn, AUDIT)).await
+}
+
+/// Runs an instance on the database transport for one rebuild.
+pub async fn rebuild(db: &TestDb, builder: impl Into<ProjectionBuilder>) -> Result<RebuildReport, RebuildError> {
+    Box::pin(rebuild_on(&db.conn, builder, bus(db).source(), identity)).await
+}
+
+/// Runs an instance on an idle broker for one rebuild.
+pub async fn rebuild_on_broker(
+    db: &DatabaseConnection,
+    builder: impl Into<ProjectionBuilder>,
+) -> Result<RebuildReport, RebuildError> {
+    let (_broker, source) = Broker::new();
+    Box::pin(rebuild_on(db, builder, source, identity)).await
+}
+
+/// Runs an instance for one rebuild. `db` has its inbox. Any other running instance may serve the request instead.
+pub async fn rebuild_on(
+    db: &DatabaseConnection,
+    builder: impl Into<ProjectionBuilder>,
+    source: impl Source + 'static,
+    options: fn(Rebuild) -> Rebuild,
+) -> Result<RebuildReport, RebuildError> {
+    let builder: ProjectionBuilder = builder.into();
+    let request = options(Rebuild::new(builder.name()));
+    let instance = within(Box::pin(builder.start(source))).await.unwrap();
+    let result = within(Box::pin(request.run(db, AUDIT))).await;
+    within(instance.stop()).await.unwrap();
+    result
 }
 
 /// Tolerates any lag that a test can produce.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Projection, Tx,
     admin::{
-        self, Consumption,
+        self, Consumption, Rebuild,
         verify::{Action, Verdict, Verify},
     },
     replay::{Replay, Selection},
@@ -14,7 +14,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     RETRY,
     bus::{publish_to_feed, subscribe},
-    consumer::{Broker, run_and_stop, shop::publish, until},
+    consumer::{AUDIT, Broker, run_and_stop, shop::publish, until},
     fixtures::order::{Order, OrderEvent},
     publisher::Recorder,
     relay::{long_lease_relay, save_orders},
@@ -117,20 +117,19 @@ async fn log_privileges_are_sufficient_to_catch_up_and_rebuild() {
         }
         Order::place(1).save(&fixture.db.conn).await.unwrap();
         let consumer = fixture.login_as(&["outbox_consumer"]).await.db;
-        let totals = |db| {
-            Projection::builder(db, "totals")
-                .unmanaged_tables()
-                .order_by_aggregate()
-                .outbox(consumer.clone())
-                .on(handle)
-        };
+        let totals = Projection::builder(consumer.clone(), "totals")
+            .unmanaged_tables()
+            .reset(async |_: &Tx| Ok(()))
+            .order_by_aggregate()
+            .outbox(consumer)
+            .on(handle);
         let (_broker, source) = Broker::new();
-        let projection = within(totals(consumer.clone()).start(source)).await.unwrap();
+        let projection = within(totals.start(source)).await.unwrap();
         until(&mut projection.status(), |status| status.applied == 1).await;
-        projection.stop().await.unwrap();
 
-        let combined = fixture.login_as(&["outbox_operator", "outbox_consumer"]).await.db;
-        within(totals(combined).rebuild_with(async |_: &Tx| Ok(()))).await.unwrap();
+        let operator = fixture.login_as(&["outbox_operator"]).await.db;
+        within(Rebuild::new("totals").run(&operator, AUDIT)).await.unwrap();
+        projection.stop().await.unwrap();
         assert_eq!(fixture.db.rows("consumer_processed").await, 1);
     })
     .await;

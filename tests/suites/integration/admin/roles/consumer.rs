@@ -6,7 +6,7 @@ use checkout::events::OutOfStock;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
     Consumer, Delivery, Envelope, HandlerError, Projection, Tx,
-    admin::Sampler,
+    admin::{Rebuild, Sampler},
     consumer::{
         OrderPolicy,
         effects::{CallError, Effects},
@@ -15,7 +15,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _,
-    consumer::{Added, Broker, add, event, event_of, fast_retries, parked, until},
+    consumer::{AUDIT, Added, Broker, add, event, event_of, fast_retries, parked, until},
     retention::age,
     saga::{self, Orchestrator, prepaid},
     wait::within,
@@ -109,11 +109,17 @@ async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Clie
 async fn run_projection(fixture: &RoleFixture, Client { db, .. }: &Client) {
     // A new projection waits until its table is empty.
     fixture.db.run("DELETE FROM ledger").await;
-    let totals = Projection::builder(db.clone(), "totals").table("ledger").order_by_aggregate().on(handle);
+    let totals = Projection::builder(db.clone(), "totals")
+        .table("ledger")
+        .order_by_aggregate()
+        .outbox(fixture.db.conn.clone())
+        .on(handle);
     let (mut broker, source) = Broker::new();
     let projection = within(totals.start(source)).await.unwrap();
     broker.settle(&event("p", 1)).await;
     until(&mut projection.status(), |status| status.applied == 1).await;
+    // The event is in no log.
+    within(Rebuild::new("totals").accept_partial_history(true).run(&fixture.db.conn, AUDIT)).await.unwrap();
     projection.stop().await.unwrap();
 }
 
@@ -151,7 +157,9 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn consumer_privileges_are_sufficient_and_minimal() {
-    assert_sufficient("outbox_consumer", consume, &["DELETE FROM consumer_processed"]).await;
+    let optional =
+        ["DELETE FROM consumer_processed", "DELETE FROM consumer_positions", "DELETE FROM consumer_omissions"];
+    assert_sufficient("outbox_consumer", consume, &optional).await;
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         consume(fixture, client).await;
         run_effects_and_cleanup(fixture, client).await;
@@ -167,10 +175,8 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "SELECT response FROM outbox_idempotency_keys",
         "DELETE FROM consumer_registry",
-        "DELETE FROM consumer_positions",
         "DELETE FROM consumer_repairs",
         "DELETE FROM consumer_erasures",
-        "DELETE FROM consumer_omissions",
         "DROP TABLE consumer_processed",
     ];
     assert_minimal("outbox_consumer", full_workload, &denied).await;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, HandlerError, Projection, RetryPolicy, Tx, admin,
+    Consumer, Delivery, Envelope, HandlerError, Projection, RetryPolicy, Tx,
+    admin::{self, Rebuild},
     admin::{
         Cleanup, IDEMPOTENCY_KEY_RETENTION, Sampler, delete_expired_idempotency_keys, erasure,
         repair::{self, Audit, Change, EventRepair, RepairFilter, Target},
@@ -166,7 +167,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     admin::unstable::remove_consumer(db, "billing", admin::unstable::InboxPolicy::Keep, AUDIT).await.unwrap();
 }
 
-/// Exercises a replay that waits for pending events, then a rebuild, which also needs the consumer role.
+/// Exercises a replay that waits for pending events, then a rebuild, whose instance also needs the consumer role.
 async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     let owner = &fixture.db;
     let db = &operator.db;
@@ -190,8 +191,8 @@ async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     let projection = within(books().start(source)).await.unwrap();
     // Three of the events were skipped.
     until(&mut projection.status(), |status| status.applied == 75).await;
+    within(Rebuild::new("books").run(db, AUDIT)).await.unwrap();
     projection.stop().await.unwrap();
-    within(books().rebuild()).await.unwrap();
     assert_eq!(owner.rows("ledger").await, 75);
     operator.merge_statements(&combined, "");
 }

@@ -19,7 +19,7 @@ use outbox_test_support::{
     projection::{
         Joined, User, join,
         journal::{journal, record},
-        start_on_broker,
+        rebuild, start_on_broker,
     },
     relay::fast_relay,
 };
@@ -99,7 +99,7 @@ async fn feed_is_added_under_load_with_a_hold_and_an_open_save(db: TestDb) {
     old.stop().await.unwrap();
     new.stop().await.unwrap();
     assert_applied_once(&db, &db).await;
-    within(journal(&db).batch_size(64).rebuild()).await.unwrap();
+    rebuild(&db, journal(&db).batch_size(64)).await.unwrap();
     assert_applied_once(&db, &db).await;
 }
 

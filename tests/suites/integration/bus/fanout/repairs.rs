@@ -9,12 +9,12 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{enable_fanout, publish_all, publish_to_feed, until_read, within},
+    bus::{enable_fanout, publish_all, publish_to_feed, until_read},
     consumer::make_ledger,
     projection::{
         catch_up,
         journal::{applied, without_handlers},
-        start,
+        rebuild, start,
     },
     replace,
 };
@@ -74,7 +74,7 @@ async fn assert_reads_originals(db: &TestDb, original: usize, replacement: usize
     let instance = start(db, streets(db)).await;
     assert_applies(db, "Ash Birch Cedar Elm").await;
     instance.stop().await.unwrap();
-    within(streets(db).rebuild()).await.unwrap();
+    rebuild(db, streets(db)).await.unwrap();
     assert_eq!(applied(db).await, "Ash Birch Cedar Elm");
 }
 
@@ -121,6 +121,6 @@ async fn erasure_applies_to_both_sides(db: TestDb) {
     assert_eq!((db.rows("ledger").await, feed_length(&db).await), (3, 5));
     let live = applied(&db).await;
     assert!(live.ends_with("Cedar") && !live.contains("s3cr3t"), "{live}");
-    within(streets(&db).rebuild()).await.unwrap();
+    rebuild(&db, streets(&db)).await.unwrap();
     assert_eq!(applied(&db).await, live);
 }

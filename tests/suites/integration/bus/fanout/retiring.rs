@@ -11,13 +11,13 @@ use outbox_test_support::{
     TestDb,
     bus::{
         bus, connect, enable_fanout, messages, publish_all, publish_to_feed, receive, subscribe, until_empty,
-        until_read, within,
+        until_read,
     },
     consumer::{AUDIT, make_ledger},
     projection::{
         join,
         journal::{applied, journal},
-        start,
+        rebuild, start,
     },
     relay::{fast_relay, long_lease_relay, pending},
     retention::age,
@@ -138,7 +138,7 @@ async fn feed_is_retired_once_it_has_no_subscription_and_can_return(db: TestDb) 
     until_empty(&db, "outbox_pending").await;
     service.stop().await.unwrap();
     assert_eq!(broker.users(), [1, 2, 3, 4]);
-    within(journal(&db).rebuild()).await.unwrap();
+    rebuild(&db, journal(&db)).await.unwrap();
     assert_eq!(applied(&db).await, "1 2 3 4");
 }
 
