@@ -14,7 +14,7 @@ use outbox_runtime::{
     retention::CleanupConfig,
 };
 use outbox_test_support::{
-    ConsumerBuilderExt as _,
+    ConsumerBuilderExt as _, Kind,
     consumer::{AUDIT, Added, Broker, add, event, event_of, fast_retries, parked, until},
     retention::age,
     saga::{self, Orchestrator, prepaid},
@@ -120,6 +120,11 @@ async fn run_projection(fixture: &RoleFixture, Client { db, .. }: &Client) {
     until(&mut projection.status(), |status| status.applied == 1).await;
     // The event is in no log.
     within(Rebuild::new("totals").accept_partial_history(true).run(&fixture.db.conn, AUDIT)).await.unwrap();
+    if fixture.db.kind == Kind::Postgres {
+        // The table now appears to have been recreated.
+        fixture.db.run("UPDATE consumer_tables SET table_id = 'orders'::regclass").await;
+        fixture.db.until("SELECT count(*) FROM consumer_tables WHERE table_id = 'ledger'::regclass", 1).await;
+    }
     projection.stop().await.unwrap();
 }
 
