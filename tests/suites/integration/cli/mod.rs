@@ -9,6 +9,7 @@ pub mod logs;
 pub mod mistakes;
 pub mod outbox;
 pub mod projections;
+mod rebuild;
 mod retire;
 pub mod shards;
 pub mod subscriptions;

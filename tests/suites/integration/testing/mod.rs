@@ -15,3 +15,4 @@ mod mistakes;
 mod problems;
 mod rebuilds;
 mod reset;
+mod versions;
