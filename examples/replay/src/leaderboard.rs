@@ -22,9 +22,18 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// Configures the projection, for both the service and a rebuild. A rebuild clears the declared table.
-pub fn configure(projection: ProjectionBuilder) -> ProjectionBuilder {
-    projection.entity(Entity).on(score).batch_size(64)
+pub fn configure_old(projection: ProjectionBuilder) -> ProjectionBuilder {
+    projection.entity(Entity).on(score_whole_dollars).batch_size(64)
+}
+
+/// Configures the fix. Its higher version clears and refills the table once the old release has stopped.
+pub fn configure_new(projection: ProjectionBuilder) -> ProjectionBuilder {
+    projection.version(2).entity(Entity).on(score).batch_size(64)
+}
+
+/// Scores a purchase with a deliberate bug: the cents are dropped.
+async fn score_whole_dollars(purchase: PurchaseMade, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    score(PurchaseMade { cents: purchase.cents / 100 * 100, ..purchase }, delivery, tx).await
 }
 
 async fn score(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> anyhow::Result<()> {

@@ -1,14 +1,15 @@
-//! Rebuilds one read model and replaces another, using the quickstart's purchases.
+//! Fixes two read models that drop the cents of the quickstart's purchases.
 //!
 //! ```text
-//! purchases ─► feed ─┬─► leaderboard: depends on their order ─► identical after a rebuild
-//!                    ├─► revenue_v1: drops the cents         ─► reads, until revenue_v2 has caught up
-//!                    └─► revenue_v2: added in a rollout      ─► reads, from then on
+//!               faulty release    fixed release
+//! leaderboard   version 1      ─► version 2, which rebuilds the table in place
+//! revenue       revenue_v1     ─► revenue_v2, a new table that is filled before it is read
 //! ```
 //!
 //! **Start with `leaderboard` and `revenue`, which contain the application.** `harness` runs it in two child processes,
-//! with concurrent writers, random kills, failing handlers and a rollout. It fails if the rebuild changes a row, a read
-//! sees a partial model, or the totals differ from the input file. The injected failures appear in the log.
+//! with concurrent writers, random kills and failing handlers. It aborts a rollout, completes one, rolls it back and
+//! repeats it. It fails if the totals then differ from the input file, or another rebuild changes a row. The injected
+//! failures appear in the log.
 //!
 //! ```text
 //! cargo run -p replay                                                            # a temporary SQLite file

@@ -1,7 +1,7 @@
-//! Two versions of a monthly revenue report, and the switch between them.
+//! A monthly revenue report that is replaced in one deployment, without interrupting reads.
 //!
 //! Fixing a handler does not correct the rows that it has written. The fix is therefore a projection with a new name
-//! and a new table, which starts at the beginning of the log while the old one keeps serving.
+//! and a new table, which starts at the beginning of the log while the old release keeps serving.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,9 +19,6 @@ pub const OLD: &str = "revenue_v1";
 /// The name of its replacement, and of that one's table.
 pub const NEW: &str = "revenue_v2";
 
-/// How stale the new table may be. This exceeds the time of a restart, so that reads do not switch back during one.
-const MAX_LAG: Duration = Duration::from_mins(2);
-
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Total {
     pub purchases: i64,
@@ -35,14 +32,17 @@ pub fn configure_old(projection: ProjectionBuilder) -> ProjectionBuilder {
     projection.table(OLD).on(add_whole_dollars).batch_size(64)
 }
 
-/// Configures the replacement. The release with the fix runs both projections, and a later one can remove the old one.
+/// Configures the replacement. The release with the fix runs only this projection, and reads only its table.
 pub fn configure_new(projection: ProjectionBuilder) -> ProjectionBuilder {
     projection.table(NEW).on(add_exact_amount).batch_size(64)
 }
 
-/// Returns the table that reads should use. The new one is incomplete until its projection has caught up.
-pub async fn current_table(db: &DatabaseConnection) -> Result<&'static str> {
-    Ok(if Projection::is_caught_up(db, NEW, MAX_LAG).await? { NEW } else { OLD })
+/// Waits until the new table has been filled for the first time. The fixed release must not read it earlier.
+pub async fn wait_until_filled(db: &DatabaseConnection) -> Result<()> {
+    while !Projection::has_caught_up_once(db, NEW).await? {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
 }
 
 /// Adds a purchase with a deliberate bug: the cents are dropped.

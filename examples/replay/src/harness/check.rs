@@ -3,68 +3,42 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
-use outbox_runtime::{Projection, consumer::RebuildReport};
+use outbox_runtime::{
+    Service,
+    admin::{Rebuild, RebuildReport},
+};
 use sea_orm::{DatabaseConnection, EntityTrait as _, QueryOrder as _, sea_query::Expr};
-use tokio::time::sleep;
 
-use super::POLL_INTERVAL;
+use super::{AUDIT, catch_up};
 use crate::{
     input::Purchase,
     leaderboard,
-    revenue::{self, NEW, OLD, Report},
+    revenue::{self, NEW, Report},
 };
 
-/// Reads the report continuously, until it comes from the new table and has `all` purchases. Fails if a read lacks one
-/// of the `earlier` purchases, which precede the rollout.
-pub async fn watch_reads(db: &DatabaseConnection, earlier: &[Purchase], all: &[Purchase]) -> Result<()> {
-    let earlier = expected_revenue(earlier);
-    let total = i64::try_from(all.len())?;
-    let mut previous = OLD;
-    let mut reads = 0;
-    let mut reads_in_catch_up = 0;
-    loop {
-        let table = revenue::current_table(db).await?;
-        check_complete(table, &revenue::read(db, table).await?, &earlier)?;
-        let applied = count_applied(db, NEW).await?;
-        reads += 1;
-        reads_in_catch_up += u32::from((1..count(&earlier)).contains(&applied));
-        if table != previous {
-            ensure!(table == NEW, "reads switched back to {OLD}");
-            println!("reads switched to {NEW} at {applied} purchases");
-            previous = table;
-        }
-        if table == NEW && applied >= total {
-            break;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    ensure!(reads_in_catch_up > 0, "no read overlapped the catch-up");
-    println!("none of {reads} reads saw a partial model; {reads_in_catch_up} ran during the catch-up");
-    Ok(())
-}
-
-/// Fails if a month lacks purchases from before the deployment. Later ones may lag, as in any read model.
-fn check_complete(table: &str, report: &Report, earlier: &Report) -> Result<()> {
-    for (month, minimum) in earlier {
+/// Reads the new table as soon as the fixed release may. Fails if it lacks one of the `earlier` purchases, which
+/// precede the rollout. Later ones may lag, as in any read model.
+pub async fn check_first_read(db: &DatabaseConnection, earlier: &[Purchase]) -> Result<()> {
+    revenue::wait_until_filled(db).await?;
+    let report = revenue::read(db, NEW).await?;
+    for (month, minimum) in &expected_revenue(earlier) {
         let total = report.get(month).copied().unwrap_or_default();
         ensure!(
-            total.purchases >= minimum.purchases && (table == OLD || total.cents >= minimum.cents),
-            "a read of {table} saw a partial model: {month} has {total:?}, expected at least {minimum:?}"
+            total.purchases >= minimum.purchases && total.cents >= minimum.cents,
+            "a read of {NEW} saw a partial model: {month} has {total:?}, expected at least {minimum:?}"
         );
     }
     Ok(())
 }
 
 pub async fn compare_revenue(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<()> {
-    let old = revenue::read(db, OLD).await?;
     let new = revenue::read(db, NEW).await?;
     let all = expected_revenue(purchases);
-    for (name, report) in [(OLD, &old), (NEW, &new), ("input file", &all)] {
+    for (name, report) in [(NEW, &new), ("input file", &all)] {
         let cents: i64 = report.values().map(|total| total.cents).sum();
         println!("{name}: {} purchases, ${}.{:02}", count(report), cents / 100, cents % 100);
     }
     ensure!(new == all, "{NEW} differs from the input file: {new:?}, expected {all:?}");
-    ensure!(count(&old) == count(&all) && old != all, "{OLD} must have every purchase, with wrong amounts");
     Ok(())
 }
 
@@ -85,8 +59,10 @@ pub async fn compare_rebuild(db: &DatabaseConnection) -> Result<()> {
     let live = read_leaderboard(db).await?;
     // Otherwise a rebuild that changes nothing would pass.
     leaderboard::Entity::update_many().col_expr(leaderboard::Column::Points, Expr::value(-1_i64)).exec(db).await?;
-    let projection = leaderboard::configure(Projection::builder(db.clone(), leaderboard::NAME));
-    let report = Box::pin(projection.rebuild()).await?;
+    let service = Service::builder(db.clone()).projection(leaderboard::NAME, leaderboard::configure_new);
+    let service = Box::pin(service.start()).await?;
+    catch_up(db, leaderboard::NAME).await?;
+    let report = Box::pin(service.run_until(Rebuild::new(leaderboard::NAME).run(db, AUDIT))).await??;
     ensure!(report == RebuildReport::default(), "the rebuild did not apply every event as it was saved: {report:?}");
 
     let rebuilt = read_leaderboard(db).await?;
@@ -96,6 +72,11 @@ pub async fn compare_rebuild(db: &DatabaseConnection) -> Result<()> {
     }
     println!("all {} rows are identical", live.len());
     Ok(())
+}
+
+/// Returns whether version 2 has written to the leaderboard. Version 1 writes only whole dollars.
+pub async fn has_cents(db: &DatabaseConnection) -> Result<bool> {
+    Ok(read_leaderboard(db).await?.iter().any(|row| row.spent_cents % 100 != 0))
 }
 
 pub async fn read_leaderboard(db: &DatabaseConnection) -> Result<Vec<leaderboard::Model>> {

@@ -1,4 +1,4 @@
-//! Runs two replicas through kills, handler failures and a rollout, while concurrent writers save the purchases.
+//! Runs two replicas through kills, failures, rollouts and a rollback, while concurrent writers save the purchases.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 mod check;
@@ -8,14 +8,19 @@ mod writers;
 use std::{ops::Range, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use outbox_runtime::admin::{self, WaitError};
+use outbox_runtime::admin::{
+    self, AdminError, WaitError,
+    repair::Audit,
+    unstable::{InboxPolicy, remove_consumer},
+};
 use sea_orm::{
     ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, Schema,
+    sea_query::Table,
     sqlx::sqlite::{SqliteJournalMode, SqliteSynchronous},
 };
 use tokio::time::{sleep, timeout};
 
-use self::replica::{Release, Replica};
+use self::replica::{LEASE, Release, Replica};
 use crate::{
     customer,
     input::{self, Purchase},
@@ -24,12 +29,11 @@ use crate::{
 };
 
 /// The number of the purchase at which the leaderboard halts until the rollout.
-const REJECTED_PURCHASE: usize = 3_601;
-/// The number of purchases that are made before the rollout.
-const EARLIER_PURCHASES: usize = 3_800;
+const REJECTED_PURCHASE: usize = 1_601;
 const PURCHASES_PER_KILL: usize = 1_200;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const TIMEOUT: Duration = Duration::from_mins(4);
+const AUDIT: Audit<'static> = Audit::new("replay", "count the cents");
 
 pub async fn run(url: &str) -> Result<()> {
     timeout(TIMEOUT, Box::pin(run_steps(url))).await.with_context(|| format!("timed out after {TIMEOUT:?}"))?
@@ -37,29 +41,44 @@ pub async fn run(url: &str) -> Result<()> {
 
 async fn run_steps(url: &str) -> Result<()> {
     let all = input::purchases()?;
-    let (earlier, later) = all.split_at(EARLIER_PURCHASES);
-    let (accepted, blocked) = earlier.split_at(REJECTED_PURCHASE - 1);
+    let (accepted, remaining) = all.split_at(REJECTED_PURCHASE - 1);
+    let (earlier, beside_canary) = accepted.split_at(800);
+    let (blocked, remaining) = remaining.split_at(100);
+    let (after_rollback, remaining) = remaining.split_at(400);
     let db = connect(url).await?;
     Box::pin(create_tables(&db)).await?;
 
     println!("1. Run two replicas of the faulty release, with kills and failing handlers");
     let mut deployment = Box::pin(Deployment::start(url, &db)).await?;
-    Box::pin(deployment.save_with_kills(accepted, Release::Faulty)).await?;
+    Box::pin(deployment.save_with_kills(earlier, Release::Faulty)).await?;
     catch_up(&db, leaderboard::NAME).await?;
 
-    println!("\n2. Save a purchase that this release cannot add to the leaderboard");
+    println!("\n2. Upgrade one replica, and abort the rollout");
+    revenue::create_table(&db, NEW).await?;
+    tokio::try_join!(
+        Box::pin(deployment.abort_rollout(beside_canary)),
+        Box::pin(check::check_first_read(&db, earlier))
+    )?;
+
+    println!("\n3. Save a purchase that the faulty release cannot add to the leaderboard");
     Box::pin(deployment.halt_leaderboard(blocked)).await?;
 
-    println!("\n3. Roll out the fixed release, while purchases and reads continue");
-    revenue::create_table(&db, NEW).await?;
-    tokio::try_join!(Box::pin(deployment.roll_out(later)), Box::pin(check::watch_reads(&db, earlier, &all)))?;
+    println!("\n4. Roll out the fixed release");
+    Box::pin(deployment.roll_out()).await?;
+
+    println!("\n5. Roll it back");
+    Box::pin(deployment.roll_back(after_rollback)).await?;
+
+    println!("\n6. Roll it out again while purchases continue, and remove {OLD}");
+    Box::pin(deployment.save_with_kills(remaining, Release::Fixed)).await?;
+    Box::pin(remove_old_revenue(&db)).await?;
     Box::pin(deployment.finish()).await?;
 
-    println!("\n4. Compare the tables with the input file");
+    println!("\n7. Compare the tables with the input file");
     Box::pin(check::compare_revenue(&db, &all)).await?;
     Box::pin(check::compare_leaderboard(&db, &all)).await?;
 
-    println!("\n5. Rebuild the leaderboard");
+    println!("\n8. Request another rebuild of the leaderboard");
     Box::pin(check::compare_rebuild(&db)).await
 }
 
@@ -86,7 +105,7 @@ impl<'a> Deployment<'a> {
             let kill = async {
                 sleep_randomly(200..2_000).await;
                 oldest.restart(release)?;
-                println!("killed a replica with {} purchases in {OLD}", check::count_applied(self.db, OLD).await?);
+                println!("killed a replica, and started the release {release:?}");
                 anyhow::Ok(())
             };
             tokio::try_join!(writers::save(&self.writer_db, chunk), kill)?;
@@ -103,7 +122,7 @@ impl<'a> Deployment<'a> {
         writers::save(&self.writer_db, others).await?;
         catch_up(self.db, OLD).await?;
         match admin::wait_until_caught_up(self.db, leaderboard::NAME, Duration::from_secs(1)).await {
-            Err(WaitError::Parked { .. } | WaitError::Behind { .. }) => {}
+            Err(WaitError::Parked { .. } | WaitError::Behind { .. } | WaitError::Waiting { .. }) => {}
             Err(error) => return Err(error.into()),
             Ok(()) => bail!("the leaderboard counts as caught up without purchase {REJECTED_PURCHASE}"),
         }
@@ -113,38 +132,70 @@ impl<'a> Deployment<'a> {
         Ok(())
     }
 
-    /// Upgrades one replica, kills it during the catch-up of the new projection, and then upgrades the other.
-    async fn roll_out(&mut self, purchases: &[Purchase]) -> Result<()> {
-        let (first, remaining) = purchases.split_at(PURCHASES_PER_KILL);
-        let [oldest, _] = &mut self.replicas;
-        oldest.restart(Release::Fixed)?;
-        let kill = async {
-            let threshold: i64 = rand::random_range(1_000..3_000);
-            while check::count_applied(self.db, NEW).await? < threshold {
-                sleep(POLL_INTERVAL).await;
-            }
-            oldest.restart(Release::Fixed)?;
-            println!(
-                "killed the upgraded replica with {} purchases in {NEW}",
-                check::count_applied(self.db, NEW).await?
-            );
-            anyhow::Ok(())
-        };
-        tokio::try_join!(writers::save(&self.writer_db, first), kill)?;
-        self.replicas.reverse();
-        // The leaderboard must continue although the faulty release is still running.
+    /// Runs the fixed release beside the faulty one, and withdraws it. Checks that version 1 keeps the leaderboard.
+    async fn abort_rollout(&mut self, purchases: &[Purchase]) -> Result<()> {
+        // The oldest replica stays alive. Without it, version 2 would rebuild the leaderboard after three leases.
+        let [_, canary] = &mut self.replicas;
+        canary.restart(Release::Fixed)?;
+        tokio::join!(writers::save(&self.writer_db, purchases), sleep(LEASE * 4)).0?;
+        revenue::wait_until_filled(self.db).await?;
+        canary.restart(Release::Faulty)?;
+        ensure!(!check::has_cents(self.db).await?, "version 2 wrote to the leaderboard while version 1 was running");
         catch_up(self.db, leaderboard::NAME).await?;
-        Box::pin(self.save_with_kills(remaining, Release::Fixed)).await
+        println!("version 1 has kept the leaderboard, and {NEW} was filled");
+        Ok(())
+    }
+
+    /// Upgrades both replicas, and kills them once version 2 has begun to refill the leaderboard.
+    async fn roll_out(&mut self) -> Result<()> {
+        self.restart_all(Release::Fixed)?;
+        while !check::has_cents(self.db).await? {
+            sleep(POLL_INTERVAL * 4).await;
+        }
+        sleep_randomly(0..300).await;
+        self.restart_all(Release::Fixed)?;
+        println!("killed both replicas with {} rows rebuilt", check::read_leaderboard(self.db).await?.len());
+        catch_up(self.db, leaderboard::NAME).await
+    }
+
+    /// Returns to the faulty release. Checks that it continues its own revenue table, but leaves the leaderboard alone.
+    async fn roll_back(&mut self, purchases: &[Purchase]) -> Result<()> {
+        let before = check::read_leaderboard(self.db).await?;
+        let expected = check::count_applied(self.db, OLD).await? + i64::try_from(purchases.len())?;
+        self.restart_all(Release::Faulty)?;
+        Box::pin(self.save_with_kills(purchases, Release::Faulty)).await?;
+        catch_up(self.db, OLD).await?;
+        ensure!(check::count_applied(self.db, OLD).await? == expected, "{OLD} must have {expected} purchases");
+        ensure!(check::read_leaderboard(self.db).await? == before, "version 1 wrote to the leaderboard of version 2");
+        println!("the leaderboard is unchanged, while {OLD} has continued");
+        Ok(())
+    }
+
+    fn restart_all(&mut self, release: Release) -> Result<()> {
+        self.replicas.iter_mut().try_for_each(|replica| replica.restart(release))
     }
 
     /// Ends the replicas once they have applied every purchase, and no queued duplicate can change a table.
     async fn finish(mut self) -> Result<()> {
-        tokio::try_join!(catch_up(self.db, leaderboard::NAME), catch_up(self.db, OLD), catch_up(self.db, NEW))?;
+        tokio::try_join!(catch_up(self.db, leaderboard::NAME), catch_up(self.db, NEW))?;
         while admin::subscriptions(self.db).await?.iter().any(|queue| queue.backlog > 0) {
             sleep(POLL_INTERVAL).await;
         }
         self.replicas.iter_mut().try_for_each(Replica::kill)
     }
+}
+
+/// Removes the old projection once its killed instances count as stopped, and drops its table.
+async fn remove_old_revenue(db: &DatabaseConnection) -> Result<()> {
+    while let Err(error) = remove_consumer(db, OLD, InboxPolicy::Delete, AUDIT).await {
+        if !matches!(error, AdminError::ConsumerRunning(_) | AdminError::SubscriptionInUse { .. }) {
+            return Err(error.into());
+        }
+        sleep(LEASE).await;
+    }
+    let drop_table = Table::drop().table(OLD).to_owned();
+    db.execute(&drop_table).await?;
+    Ok(())
 }
 
 /// Waits until the projection has applied every purchase that is committed by now.

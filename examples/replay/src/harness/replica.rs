@@ -16,11 +16,11 @@ use super::{REJECTED_PURCHASE, connect};
 use crate::{leaderboard, revenue};
 
 /// Kept short, because a replica must wait for the leases of a killed one to expire.
-const LEASE: Duration = Duration::from_secs(2);
+pub const LEASE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
-    /// Drops the cents from the revenue, and cannot add [`REJECTED_PURCHASE`] to the leaderboard.
+    /// Drops the cents in both read models, and cannot add [`REJECTED_PURCHASE`] to the leaderboard.
     Faulty,
     Fixed,
 }
@@ -61,15 +61,16 @@ pub async fn serve(url: &str, release: Release) -> Result<()> {
         process::exit(1);
     });
     let db = connect(url).await?;
-    let mut service = Service::builder(db.clone())
-        .transport(DatabaseBus::new(db).lease(LEASE))
-        .projection(leaderboard::NAME, |projection| {
-            with_failures(leaderboard::configure(projection), release).lease(LEASE)
-        })
-        .projection(revenue::OLD, |projection| revenue::configure_old(projection).lease(LEASE));
-    if release == Release::Fixed {
-        service = service.projection(revenue::NEW, |projection| revenue::configure_new(projection).lease(LEASE));
-    }
+    let service = Service::builder(db.clone()).transport(DatabaseBus::new(db).lease(LEASE));
+    let unreliable = |projection| with_failures(projection, release).lease(LEASE);
+    let service = match release {
+        Release::Faulty => service
+            .projection(leaderboard::NAME, |projection| unreliable(leaderboard::configure_old(projection)))
+            .projection(revenue::OLD, |projection| revenue::configure_old(projection).lease(LEASE)),
+        Release::Fixed => service
+            .projection(leaderboard::NAME, |projection| unreliable(leaderboard::configure_new(projection)))
+            .projection(revenue::NEW, |projection| revenue::configure_new(projection).lease(LEASE)),
+    };
     let service = Box::pin(service.start()).await?;
     Ok(Box::pin(service.run_until(pending::<()>())).await?)
 }
