@@ -317,8 +317,21 @@ impl ServiceBuilder {
     /// The service's consumers and projections that read this log keep their inbox rows equally long, and for at least
     /// seven days. That excludes those with an [`inbox_retention`](ConsumerBuilder::inbox_retention), and those that
     /// have ever been unordered or accepted foreign events.
+    ///
+    /// A rebuild needs the log, so [`start`](Self::start) refuses a finite retention if a projection reads this log
+    /// without [`allow_log_expiry`](ConsumerBuilder::allow_log_expiry). To keep the log, use
+    /// [`inbox_retention`](Self::inbox_retention) instead.
     pub fn retention(self, retention: Retention) -> Self {
         self.set_retention("retention", |settings| settings.policy = Some(retention))
+    }
+
+    /// Sets how long the service's consumers and projections keep their inbox rows, without expiring the log.
+    ///
+    /// They inherit this instead of the log's [`retention`](Self::retention), with the same minimum of seven days and
+    /// the same exclusions. In particular, it applies only to those that read just the log in their own database.
+    pub fn inbox_retention(mut self, retention: Duration) -> Self {
+        self.components.inbox_retention = Some(retention);
+        self
     }
 
     /// Sets the interval, batch size and throttling of the log's cleanup. See [`CleanupConfig`] for the defaults.
@@ -553,6 +566,7 @@ impl ServiceBuilder {
             let source = source.map_or_else(|| transport.source(consumer.first_name()), Ok);
             self.components.add_consumer(consumer, source.map_err(ServiceError::Transport)?);
         }
+        self.components.check_retention().await?;
         Ok(self.components)
     }
 
@@ -616,6 +630,10 @@ async fn check_default_transport(db: &DatabaseConnection, consumer: &str) -> Res
         )));
     }
     Ok(())
+}
+
+async fn is_same_outbox(left: &DatabaseConnection, right: &DatabaseConnection) -> Result<bool, StoreError> {
+    Ok(database::is_same(left, right).await? && producer::id(left).await? == producer::id(right).await?)
 }
 
 /// Returns whether `db` has an outbox. Waits during an outage, like the consumers of a service that has only an inbox.
@@ -747,6 +765,9 @@ struct Components {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
     /// The databases of the relays without `beside_feed`.
     relayed: Vec<DatabaseConnection>,
+    /// The logs to which the service or one of its relays applies a finite retention.
+    expiring: Vec<DatabaseConnection>,
+    inbox_retention: Option<Duration>,
     consumers: Vec<AddedConsumer>,
     recurring: Vec<Declaration>,
     #[cfg(feature = "testing")]
@@ -768,7 +789,10 @@ struct Components {
 }
 
 impl Components {
-    fn add_relay(&mut self, relay: RelayBuilder) {
+    fn add_relay(&mut self, mut relay: RelayBuilder) {
+        if relay.retention_mut().is_finite() {
+            self.expiring.push(relay.database().clone());
+        }
         #[cfg(feature = "testing")]
         self.duties.push(relay.validate().map(|()| (relay.database().clone(), Duty::Relay)));
         #[cfg(feature = "testing")]
@@ -792,11 +816,35 @@ impl Components {
         Box::pin(async move {
             for db in &relayed {
                 for feed in &feeds {
-                    let is_same =
-                        database::is_same(db, feed).await? && producer::id(db).await? == producer::id(feed).await?;
-                    if is_same && !feed_state(db).await?.has_fanout {
+                    if is_same_outbox(db, feed).await? && !feed_state(db).await?.has_fanout {
                         let problem = "a consumer of this service reads the database transport";
                         return Err(RelayError::OtherTransport(problem.into()).into());
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Refuses a retention that would delete the events which a projection needs for its rebuilds.
+    fn check_retention(&self) -> BoxFuture<'static, Result<(), ServiceError>> {
+        let expiring = self.expiring.clone();
+        let mut needed = Vec::new();
+        for consumer in self.consumers.iter().filter(|consumer| consumer.builder.keeps_log()) {
+            let (_, _, mut logs) = consumer.builder.verification_target();
+            logs.extend(consumer.feed.clone());
+            needed.extend(logs.into_iter().map(|log| (consumer.builder.name().to_owned(), log)));
+        }
+        Box::pin(async move {
+            for db in &expiring {
+                for (name, log) in &needed {
+                    // The outage of another log must not prevent the start. An unusable `db` fails a later check.
+                    if is_same_outbox(db, log).await.unwrap_or(false) {
+                        return Err(ServiceError::InvalidConfig(format!(
+                            "the retention would delete events that a rebuild of projection `{name}` needs; \
+                             replace `retention` with `inbox_retention` on the service to keep the log, or call \
+                             `allow_log_expiry` on the projection, which gives up rebuilds"
+                        )));
                     }
                 }
             }
@@ -807,6 +855,9 @@ impl Components {
     fn add_retention(&mut self, db: DatabaseConnection, retention: LogRetention) -> Result<(), ServiceError> {
         retention.validate().map_err(ServiceError::InvalidConfig)?;
         let Some(policy) = retention.policy else { return Ok(()) };
+        if retention.is_finite() {
+            self.expiring.push(db.clone());
+        }
         let connected = self.connected.clone();
         self.helpers.push(Box::pin(async move {
             check_outbox(&db).await?;
@@ -837,7 +888,8 @@ impl Components {
         // The feed may be in another database than the service's.
         logs.extend(source.database());
         self.verify_targets.push(Target { db, consumer: name, logs });
-        let builder = consumer.inherit_retention().publish_to_feed_after(self.feed_connected.clone());
+        let builder =
+            consumer.inherit_retention(self.inbox_retention).publish_to_feed_after(self.feed_connected.clone());
         self.consumers.push(AddedConsumer { builder, feed: source.database(), source });
     }
 

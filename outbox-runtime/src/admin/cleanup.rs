@@ -49,7 +49,7 @@ impl Cleanup {
     /// Returns the age that currently applies, which is the longest of this pass's and the live processes' retentions.
     ///
     /// # Errors
-    /// Returns [`CleanupError::RetainedForever`] or [`CleanupError::Store`].
+    /// Returns [`CleanupError::RetainedForever`], [`CleanupError::KeptForProjection`] or [`CleanupError::Store`].
     pub async fn effective_age(&self, db: &DatabaseConnection) -> Result<Duration, CleanupError> {
         Ok(Duration::from_millis(self.runner(db)?.effective_retention_ms().await?.unsigned_abs()))
     }
@@ -59,7 +59,7 @@ impl Cleanup {
     /// A pass deletes fewer events if some were published late.
     ///
     /// # Errors
-    /// Returns [`CleanupError::RetainedForever`] or [`CleanupError::Store`].
+    /// Returns [`CleanupError::RetainedForever`], [`CleanupError::KeptForProjection`] or [`CleanupError::Store`].
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, CleanupError> {
         let runner = self.runner(db)?;
         let retention = TimeDelta::milliseconds(runner.effective_retention_ms().await?);

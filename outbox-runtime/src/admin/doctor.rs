@@ -17,7 +17,9 @@ use super::{
 };
 use crate::{
     db::StoreError,
+    retention::policy::is_forever,
     store::{
+        cleanup::{lease::log_retention_ms, projections},
         inbox::{
             erasure::doubtful_omission,
             instances::{ConsumerState, HEARTBEAT_TIMEOUT},
@@ -285,8 +287,30 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             let health = consumers.iter().find(|consumer| consumer.name == subscription.consumer);
             findings.push(check_subscription(subscription, health));
         }
+        findings
+            .extend(Box::pin(check_retention(db)).await.unwrap_or_else(|error| vec![not_checked("retention", &error)]));
     }
     Ok((findings, tables))
+}
+
+/// Reports the projections that keep a live process from applying its retention.
+async fn check_retention(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
+    // Other findings report an inbox that cannot be read.
+    let names = projections::keeping_log(db).await.unwrap_or_default();
+    let retention_ms = if names.is_empty() { 0 } else { log_retention_ms(db).await? };
+    if retention_ms == 0 || is_forever(retention_ms) {
+        return Ok(Vec::new());
+    }
+    let describe = |name: &String| {
+        let quoted = shell_word(name);
+        let found = format!("projection `{name}` overrides the retention, so no events are deleted");
+        let remedy = format!(
+            "replace `retention` with `inbox_retention`, or deploy the projection with `allow_log_expiry`, which \
+             gives up rebuilds. If it is obsolete, run `outbox consumers remove {quoted} --reason TEXT`"
+        );
+        finding("retention", Severity::Problem, found, &remedy)
+    };
+    Ok(names.iter().map(describe).collect())
 }
 
 /// Returns the consumers that read this outbox through a broker, if nothing publishes it.

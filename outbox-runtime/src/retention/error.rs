@@ -12,6 +12,12 @@ pub enum CleanupError {
     /// A live service or relay is configured with [`Retention::Forever`](crate::retention::Retention::Forever).
     #[error("cleanup is disabled by a running process with `Retention::Forever`; stop it or change its retention")]
     RetainedForever,
+    /// The projection with this name needs the log for its rebuilds.
+    #[error(
+        "cleanup is disabled by projection `{0}`, whose rebuilds need the log; deploy it with `allow_log_expiry`, \
+         which gives up rebuilds, or remove it if it is obsolete"
+    )]
+    KeptForProjection(String),
     /// [Debezium](crate::admin::debezium) publishes the outbox and may still need the events. Nothing was deleted.
     #[error("cleanup is paused because Debezium's slot `{slot}` {problem}")]
     #[non_exhaustive]

@@ -1,28 +1,40 @@
-//! The retention that an inbox inherits from the event log in the same database.
+//! The retention that an inbox inherits from its service, or from the event log in the same database.
+
+use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use super::policy::is_forever;
+use super::policy::{is_forever, retention_millis};
 use crate::{
     db::StoreError,
     event::{FOREIGN_PRODUCER, UNREADABLE_EVENT},
-    store::{cleanup::lease::log_retention_ms, inbox::registry::Registry, outbox::producer, stats::verify},
+    store::{
+        cleanup::lease::log_retention_ms, inbox::registry::Registry, migrations::has_outbox, outbox::producer,
+        stats::verify,
+    },
 };
 
 /// Seven days. Inbox rows also serve verifications and erasure reports, however short the log's retention is.
 const MIN_RETENTION_MS: i64 = 7 * 24 * 3_600 * 1_000;
 
 /// Returns the retention that `consumer` currently inherits, or `None` if it must keep its rows.
-pub(super) async fn retention_ms(db: &DatabaseConnection, consumer: &str) -> Result<Option<i64>, StoreError> {
+pub(super) async fn retention_ms(
+    db: &DatabaseConnection,
+    consumer: &str,
+    of_service: Option<Duration>,
+) -> Result<Option<i64>, StoreError> {
     // An outbox that the role cannot read belongs to another service.
-    let longest = StoreError::unless_denied(log_retention_ms(db).await)?;
+    let longest = match of_service {
+        Some(retention) => has_outbox(db).await?.then_some(retention_millis(retention).max(MIN_RETENTION_MS)),
+        None => StoreError::unless_denied(log_retention_ms(db).await)?,
+    };
     let Some(retention_ms) = longest.and_then(inherit) else { return Ok(None) };
     let record = Registry::of(db, consumer)?.load(db).await?.record;
     // No position protects these events from being applied again.
     if record.policy.is_unordered || record.policy.accepts_foreign_events {
         return Ok(None);
     }
-    let own_id = producer::id(db).await?;
+    let Some(own_id) = StoreError::unless_denied(producer::id(db).await)? else { return Ok(None) };
     let mut received = verify::received_names(db, consumer).await?;
     // Foreign and unreadable messages come from no log, and this consumer does not apply them.
     received.retain(|(id, name)| id != FOREIGN_PRODUCER && name != UNREADABLE_EVENT);

@@ -39,6 +39,10 @@ impl LogRetention {
         }
     }
 
+    pub(crate) fn is_finite(&self) -> bool {
+        self.policy.is_some_and(|policy| !is_forever(policy.retention_ms()))
+    }
+
     /// Returns the runner that deletes expired events, if the retention is finite.
     pub(crate) async fn runner(
         &self,

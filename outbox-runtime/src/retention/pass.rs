@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -10,7 +11,7 @@ use crate::{
     db::{PoolQuota, StoreError},
     fault::{FaultPoint, reach},
     store::{
-        cleanup::{inbox, lease::CleanupLease, log, scan::Cursor},
+        cleanup::{inbox, lease::CleanupLease, log, projections, scan::Cursor},
         migrations::Schema,
         outbox::debezium,
     },
@@ -58,6 +59,8 @@ pub(super) async fn run(
         }
         let started_at = Instant::now();
         let batch = if is_log {
+            // A projection can register during the pass.
+            check_projections(lease.db()).await?;
             quiet(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?
         } else {
             quiet(inbox::scan(lease, retention_ms, &cursor, config.delete_batch_size)).await?
@@ -118,6 +121,14 @@ async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken)
         return Err(CleanupError::Paused { slot: state.slot, problem });
     }
     Ok(None)
+}
+
+/// Fails if a projection needs the log in `db` for its rebuilds.
+pub(super) async fn check_projections(db: &DatabaseConnection) -> Result<(), CleanupError> {
+    match quiet(Box::pin(projections::keeping_log(db))).await?.into_iter().next() {
+        Some(name) => Err(CleanupError::KeptForProjection(name)),
+        None => Ok(()),
+    }
 }
 
 async fn renew(lease: &CleanupLease<'_>) -> Result<(), CleanupError> {

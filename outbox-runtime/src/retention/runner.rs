@@ -31,6 +31,8 @@ pub(crate) struct CleanupRunner {
     retention_ms: i64,
     /// Whether each periodic pass uses the log's current retention instead of `retention_ms`.
     inherits: bool,
+    /// The service's inbox retention, which is inherited instead of the log's.
+    of_service: Option<Duration>,
     config: CleanupConfig,
     /// The value of the `database` label on the metrics for periodic cleanup of the event log.
     pub(super) database: Arc<str>,
@@ -38,12 +40,12 @@ pub(crate) struct CleanupRunner {
 
 impl CleanupRunner {
     pub(crate) fn new(task: CleanupTask, retention_ms: i64, config: CleanupConfig) -> Self {
-        Self { task, retention_ms, inherits: false, config, database: Arc::default() }
+        Self { task, retention_ms, inherits: false, of_service: None, config, database: Arc::default() }
     }
 
     /// Returns a runner for an inbox that has no retention of its own.
-    pub(crate) fn inheriting(task: CleanupTask, config: CleanupConfig) -> Self {
-        Self { inherits: true, ..Self::new(task, Retention::Forever.retention_ms(), config) }
+    pub(crate) fn inheriting(task: CleanupTask, of_service: Option<Duration>, config: CleanupConfig) -> Self {
+        Self { inherits: true, of_service, ..Self::new(task, Retention::Forever.retention_ms(), config) }
     }
 
     /// Reads the task's state, and fails if a manual pass may delete nothing.
@@ -52,6 +54,7 @@ impl CleanupRunner {
         if is_forever(state.longest_retention_ms) {
             return Err(CleanupError::RetainedForever);
         }
+        pass::check_projections(self.task.db()).await?;
         Ok(state)
     }
 
@@ -119,7 +122,7 @@ impl CleanupRunner {
         reporter: &mut StatusReporter,
     ) -> Result<Duration, StoreError> {
         let retention_ms = if self.inherits {
-            quiet(Box::pin(inherited::retention_ms(self.task.db(), self.task.name()))).await?
+            quiet(Box::pin(inherited::retention_ms(self.task.db(), self.task.name(), self.of_service))).await?
         } else {
             Some(self.retention_ms)
         };
@@ -172,6 +175,7 @@ impl CleanupRunner {
             self.report_failure(reporter, "failed to clean up the event log", error);
         }
         // A lost lease has no source. It is not a failure, because the new owner continues the work.
+        // Neither is a projection that keeps the log, which `doctor` reports.
         if let Err(error) = &result
             && let Some(source) = error.source()
         {

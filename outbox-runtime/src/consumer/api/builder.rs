@@ -317,6 +317,16 @@ impl From<ConsumerBuilder<ByAggregate>> for ProjectionBuilder {
 }
 
 impl<K: HasTables> ConsumerBuilder<K> {
+    /// Lets a [retention](crate::ServiceBuilder::retention) delete the events of this projection's logs. **Once events
+    /// of a handled type have expired, it cannot be rebuilt without losing their data.**
+    ///
+    /// By default, a service refuses to start with both a retention and a projection of that log, and no cleanup
+    /// deletes from a log whose database has such a projection.
+    pub fn allow_log_expiry(mut self) -> Self {
+        self.config.allows_log_expiry = true;
+        self
+    }
+
     /// Declares a table that only this projection writes, as `name` or `schema.name` without quotes. Call this for each
     /// one.
     ///
@@ -602,7 +612,12 @@ impl<K: 'static> ConsumerBuilder<K> {
         &self.name
     }
 
-    pub(crate) fn inherit_retention(mut self) -> Self {
+    pub(crate) fn keeps_log(&self) -> bool {
+        self.config.keeps_log()
+    }
+
+    pub(crate) fn inherit_retention(mut self, of_service: Option<Duration>) -> Self {
+        self.config.retention.of_service = of_service;
         self.config.retention.inherits = true;
         self
     }

@@ -63,6 +63,7 @@ pub(crate) struct Config {
     /// `None` accepts every producer.
     pub(crate) accepted_producers: Option<Vec<String>>,
     pub(crate) accept_partial_history: bool,
+    pub(crate) allows_log_expiry: bool,
     pub(crate) concurrency: Option<usize>,
     pub(crate) rate_limit: Option<u32>,
     pub(crate) handler_timeout: Duration,
@@ -103,6 +104,16 @@ impl Config {
     /// Returns whether a failure halts all later events, so that the tables reflect a prefix of the feed.
     pub(crate) fn keeps_feed_order(&self) -> bool {
         self.is_projection && !self.orders_by_aggregate
+    }
+
+    /// Returns whether this is a projection that keeps the feed's order, and not an index.
+    pub(crate) fn is_default_projection(&self) -> bool {
+        self.keeps_feed_order() && !self.is_index
+    }
+
+    /// Returns whether its logs must keep their events for a rebuild.
+    pub(crate) fn keeps_log(&self) -> bool {
+        self.is_projection && !self.is_index && !self.allows_log_expiry
     }
 
     pub(crate) fn joins_mid_stream(&self, record: &Record) -> bool {
@@ -201,6 +212,7 @@ impl Default for Config {
             effects_for_erased_events: false,
             accepted_producers: None,
             accept_partial_history: false,
+            allows_log_expiry: false,
             concurrency: None,
             rate_limit: None,
             handler_timeout: Duration::from_secs(30),

@@ -20,6 +20,8 @@ pub(crate) struct InboxRetention {
     pub(crate) duration: Option<Duration>,
     /// Whether the retention of the log in the same database can apply if there is no `duration`.
     pub(crate) inherits: bool,
+    /// The service's inbox retention, which is inherited instead of the log's.
+    pub(crate) of_service: Option<Duration>,
     pub(crate) cleanup: CleanupConfig,
 }
 
@@ -41,7 +43,7 @@ impl InboxRetention {
         let task = CleanupTask::inbox(db, consumer).map_err(ConsumerError::Tables)?;
         let runner = match self.duration {
             Some(duration) => CleanupRunner::new(task, retention_millis(duration), self.cleanup),
-            None if self.inherits => CleanupRunner::inheriting(task, self.cleanup),
+            None if self.inherits => CleanupRunner::inheriting(task, self.of_service, self.cleanup),
             None => return Ok(None),
         };
         let mut previous = 0_u64;

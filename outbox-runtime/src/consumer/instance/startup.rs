@@ -185,6 +185,7 @@ pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry,
 fn declare(config: &Config, record: &mut Record) {
     record.set_kind(config.kind());
     record.set_tables(&config.tables.iter().map(ToString::to_string).collect());
+    record.keeps_log = config.keeps_log();
 }
 
 /// Returns whether this release adds an event type or an aggregate to the record.

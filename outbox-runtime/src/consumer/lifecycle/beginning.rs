@@ -96,6 +96,7 @@ pub(crate) fn restart(
         missing_log: None,
         table_conflict: None,
         lost_messages_at: None,
+        keeps_log: config.keeps_log(),
         verification: None,
         ..old
     };

@@ -267,6 +267,8 @@ pub(crate) struct Record {
     /// Whether the first events of an aggregate may be unavailable or precede the start.
     pub(crate) joins_mid_stream: bool,
     pub(crate) policy: Policy,
+    /// Whether cleanup must keep the events of its logs for a rebuild.
+    pub(crate) keeps_log: bool,
     // The reasons of the corresponding variants of `ConsumerProgress`.
     pub(crate) waiting: Option<WaitReason>,
     pub(crate) table_conflict: Option<TableConflict>,

@@ -1,0 +1,37 @@
+//! Finds the projections that keep cleanup from deleting events.
+
+use sea_orm::DatabaseConnection;
+
+use crate::{
+    db::{Dialect, StoreError, autocommit},
+    store::{
+        inbox::{record::Stage, registry},
+        outbox::producer,
+    },
+};
+
+/// Returns the names of the projections in `db` whose rebuilds need its log.
+pub(crate) async fn keeping_log(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut names = Vec::new();
+    if autocommit::query_one(db, &dialect.table_exists("consumer_registry")).await?.is_none() {
+        return Ok(names);
+    }
+    let mut entries = registry::list(db).await?;
+    entries.retain(|entry| entry.record.keeps_log);
+    for entry in entries {
+        let record = &entry.record;
+        let id = producer::id(db).await?;
+        // A new projection has yet to record its logs.
+        let reads_log = record.stage == Stage::New
+            || record.input.feed_producer() == Some(&id)
+            || record.catch_up.logs.contains_key(&id);
+        // A removed projection keeps its record, but has no heartbeats.
+        let sql = "SELECT 1 FROM consumer_instances WHERE consumer_name = $1 LIMIT 1";
+        let heartbeat = dialect.statement(sql, [entry.name.as_str().into()]);
+        if reads_log && autocommit::query_one(db, &heartbeat).await?.is_some() {
+            names.push(entry.name);
+        }
+    }
+    Ok(names)
+}
