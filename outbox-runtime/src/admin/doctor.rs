@@ -22,6 +22,7 @@ use crate::{
         cleanup::{lease::log_retention_ms, projections},
         inbox::{
             erasure::doubtful_omission,
+            halts,
             instances::{ConsumerState, HEARTBEAT_TIMEOUT},
             record::{ConsumerProgress, Verdict},
             registry,
@@ -30,13 +31,14 @@ use crate::{
             Schema,
             indexes::{self, Defect, Index},
         },
-        outbox::{debezium, owner::OTHER_BROKER},
+        outbox::{debezium, history, owner::OTHER_BROKER},
         stats::{
             consumers::{self, ConsumerHealth, Inputs},
             doctor,
             overview::{self, ParkedCount, RelayInfo},
             slots::{SlotInfo, SlotState},
             subscriptions::{self, SubscriptionInfo},
+            verify,
         },
     },
     telemetry::{self, shell_word},
@@ -178,6 +180,8 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
             findings.push(numbers);
         }
     }
+    // A halt is a problem already, and so is a table that cannot be read.
+    findings.extend(Box::pin(check_delayed_erasures(db)).await.unwrap_or_default());
     // If the sizes cannot be read, `status` has failed too, which is already a finding.
     findings.extend(Box::pin(check_disk(db)).await.unwrap_or_default());
     Ok(findings)
@@ -926,10 +930,40 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     Some(finding("consumers", severity, found, remedy))
 }
 
+/// Counts the erasures that each halted projection has yet to apply. Scans the log if there is such a projection.
+async fn check_delayed_erasures(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
+    let mut findings = Vec::new();
+    for entry in registry::list(db).await? {
+        if entry.record.is_index() || halts::find(db, &entry).await?.is_none() {
+            continue;
+        }
+        let mut markers = history::markers(db).await?;
+        markers.retain(|marker| entry.record.reads(&marker.sequence_name));
+        let mut delayed = 0;
+        for page in markers.chunks(500) {
+            let keys: Vec<_> =
+                page.iter().map(|marker| (marker.key().to_string(), marker.aggregate_sequence)).collect();
+            // Unlike inbox rows, positions never expire.
+            let spans = verify::spans(db, &entry.name, &keys).await?;
+            for (marker, span) in page.iter().zip(spans) {
+                delayed += u64::from(span.is_none_or(|(_, position)| position < marker.aggregate_sequence));
+            }
+        }
+        if delayed > 0 {
+            let found =
+                format!("the halt of projection `{}` delays {} behind it", entry.name, count(delayed, "erasure"));
+            let remedy = "end the halt, because the tables may keep personal data until then. If a handler rejects \
+                an erased event, make it check `is_erased`";
+            findings.push(finding("consumers", Severity::Problem, found, remedy));
+        }
+    }
+    Ok(findings)
+}
+
 async fn check_omissions(db: &DatabaseConnection, name: &str) -> Result<Option<Finding>, StoreError> {
     let Some(Some(event_id)) = StoreError::unless_denied(doubtful_omission(db, name).await)? else { return Ok(None) };
     let quoted = shell_word(name);
-    let found = format!("projection `{name}` has omitted the erased event {event_id}, on which its handler failed");
+    let found = format!("projection `{name}` has omitted the erased event {event_id}, which it failed to apply");
     let remedy = format!(
         "if that error was temporary or later events need the event's rows, fix the cause and {REBUILD}. \
          Otherwise run `outbox verify --consumer {quoted} --dismiss --event {event_id} --reason TEXT`"

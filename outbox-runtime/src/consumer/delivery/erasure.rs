@@ -1,7 +1,7 @@
 //! Decides whether a failure omits an erased event, and repeats the erasure pass to clear late writes.
 //!
 //! An erased event runs no effects by default, and is omitted if a handler rejects it, so that it cannot delay the
-//! erasure's marker.
+//! erasure's marker. A default projection halts instead, because its later events may need the rows.
 
 use std::{error::Error, io, time::Duration};
 
@@ -14,15 +14,16 @@ use uuid::Uuid;
 use crate::{
     consumer::{
         base::{
-            error::{HandlerError, causes},
+            error::{HandlerError, causes, safe_text},
             types::{FailedAttempt, Failure, key_of},
         },
         effects::EffectError,
         instance::shared::Instance,
     },
     db::{StoreError, Tx, is_invalid_data, read_committed},
-    event::{BoxError, DecodeError},
-    telemetry::{chain, quiet},
+    event::{BoxError, DecodeError, Envelope},
+    store::parked::handler_error,
+    telemetry::{chain, quiet, shell_word},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_mins(1);
@@ -45,7 +46,8 @@ pub(crate) async fn rejection(
 ) -> Result<Option<Rejection>, DbErr> {
     let config = &instance.config;
     let rejection = match classify(&failed.failure) {
-        // A projection repeats the attempt in place, because parking would delay a rebuild and reorder its events.
+        _ if config.is_default_projection() && !matches!(failed.failure, Failure::Decode(_)) => None,
+        // Other projections repeat the attempt in place, because parking would delay a rebuild and reorder its events.
         Some(Rejection::IfRepeated) if !config.is_projection => {
             config.retries.delay_after(failed.info.attempt).is_none().then_some(Rejection::Final)
         }
@@ -53,6 +55,21 @@ pub(crate) async fn rejection(
     };
     let Some((rejection, event)) = rejection.zip(failed.info.event()) else { return Ok(None) };
     Ok(Box::pin(instance.store.erasures.is_omittable(db, event)).await?.then_some(rejection))
+}
+
+/// Returns the error to store if a handler has halted its projection by rejecting an erased event. The remedy is safe
+/// text, because the other errors of such an event are redacted.
+pub(crate) fn describe_halt(instance: &Instance, event: &Envelope, failure: &Failure) -> Option<String> {
+    let Failure::Handler(error) = failure else { return None };
+    if !instance.config.is_default_projection() || !event.is_erased() || classify(failure).is_none() {
+        return None;
+    }
+    let event_id = event.context.event_id;
+    let quoted = shell_word(&instance.name);
+    let skip = format!("`outbox parked skip {event_id} --consumer {quoted} --reason TEXT`");
+    let own = safe_text(&**error).unwrap_or_default();
+    let remedy = format!("erased event: check `is_erased` in the handler, or run {skip}. {own}");
+    Some(handler_error(chain(&**error), Some(remedy.trim_end())))
 }
 
 pub(crate) fn classify(failure: &Failure) -> Option<Rejection> {

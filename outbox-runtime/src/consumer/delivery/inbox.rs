@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use sea_orm::{DbErr, SqlErr};
 use uuid::Uuid;
 
-use super::erasure::{Rejection, classify};
+use super::erasure::{Rejection, classify, describe_halt};
 use crate::{
     consumer::{
         base::{
@@ -241,10 +241,11 @@ impl<'a> InboxTx<'a> {
             }
             let consumer = &*self.instance.name;
             let event_id = ready.event.context.event_id;
-            if rejection.and_then(classify) == Some(Rejection::IfRepeated)
-                && !self.has_repair(event_id, "dismiss").await?
-            {
-                // The error may have been transient, so an operator must run or dismiss the event.
+            let is_doubtful = rejection
+                .and_then(classify)
+                .is_some_and(|kind| kind == Rejection::IfRepeated || self.instance.config.is_default_projection());
+            if is_doubtful && !self.has_repair(event_id, "dismiss").await? {
+                // The error may have been transient, or later events may need the rows, so an operator must decide.
                 self.store.processed.mark_unhandled(self.tx, &ready.event.event_type, event_id).await?;
             }
             let only_effects = rejection.is_none();
@@ -261,7 +262,8 @@ impl<'a> InboxTx<'a> {
     ) -> BoxFuture<'a, Result<Outcome, AttemptError>> {
         let ParkedRetry { ready, info, previous_reason, age, .. } = retry;
         let info = AttemptInfo::new(&ready.event, info.attempt);
-        let state = park_state_after(failure, info.attempt, age, &self.instance.config);
+        let mut state = park_state_after(failure, info.attempt, age, &self.instance.config);
+        state.error = describe_halt(self.instance, &ready.event, failure).or(state.error);
         Box::pin(async move {
             self.store.parked.update(self.tx, info.event_id, &state).await?;
             self.record_attempt(&ready, failure).await?;
@@ -540,7 +542,8 @@ impl<'a> InboxTx<'a> {
     /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
     async fn first_attempt(self, ready: ReadyEvent, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
         let Some(failed) = failed else { return Ok(Plan::Apply(ready)) };
-        let state = park_state_after(&failed.failure, 1, Duration::ZERO, &self.instance.config);
+        let mut state = park_state_after(&failed.failure, 1, Duration::ZERO, &self.instance.config);
+        state.error = describe_halt(self.instance, &ready.event, &failed.failure).or(state.error);
         let outcome = self.park(&ready.event, state).await?;
         self.record_attempt(&ready, &failed.failure).await?;
         Ok(Plan::Commit(outcome))

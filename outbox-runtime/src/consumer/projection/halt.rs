@@ -68,7 +68,7 @@ pub(crate) fn next_attempt(instance: &Instance, halt: &Halt) -> Option<Duration>
 }
 
 /// Clears the inbox's copies if the event's aggregate has been erased. The marker would not arrive until the halt ends,
-/// and may be what ends it: the event becomes due if it can now be omitted.
+/// and may be what ends it: the erased event becomes due for another attempt.
 ///
 /// The marker's handler still runs at its place in the feed.
 async fn apply_erasures(instance: &Instance, log: &DatabaseConnection, halt: &Halt) -> Result<(), StoreError> {

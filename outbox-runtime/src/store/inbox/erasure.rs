@@ -329,7 +329,7 @@ impl Erasures {
         format!("consumer_name = $1{} AND aggregate_key = $2", self.scope.dialect().bytewise())
     }
 
-    /// Erases the parked events that precede `marker`. If it `is_new`, failed events that can be omitted become due.
+    /// Erases the parked events that precede `marker`. If it `is_new`, the failed ones that it affects become due.
     ///
     /// Returns whether there are any, and the sequences of those whose payload is intact.
     async fn erase_parked(

@@ -245,6 +245,28 @@ pub(crate) async fn read_selected(
     payloads::load(db, route, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
 }
 
+/// The place of an erasure marker in its sequence.
+#[derive(Debug, crate::db::FromRow)]
+pub(crate) struct Marker {
+    producer_id: String,
+    pub(crate) sequence_name: String,
+    sequence_id: String,
+    pub(crate) aggregate_sequence: i64,
+}
+
+impl Marker {
+    pub(crate) fn key(&self) -> OrderingKey<'_> {
+        OrderingKey { producer_id: &self.producer_id, name: &self.sequence_name, id: &self.sequence_id }
+    }
+}
+
+/// Returns all erasure markers. Scans the whole log.
+pub(crate) async fn markers(db: &DatabaseConnection) -> Result<Vec<Marker>, StoreError> {
+    let sql = "SELECT producer_id, sequence_name, sequence_id, aggregate_sequence FROM outbox_events
+               WHERE event_type = 'outbox.erased'";
+    autocommit::fetch_all(db, &Dialect::of(db)?.statement(sql, [])).await
+}
+
 /// Returns the erasure markers that follow the number `after` in a sequence, in order.
 pub(crate) async fn erasures_after(
     db: &DatabaseConnection,
