@@ -8,7 +8,7 @@ use sea_orm::DatabaseConnection;
 use crate::{
     consumer::instance::shared::Instance,
     db::{Dialect, StoreError, autocommit},
-    event::ANY_EVENT_TYPE,
+    event::{ANY_EVENT_TYPE, Erased, Payload as _},
     store::{
         inbox::{
             record::{BEGINNING, Record},
@@ -31,6 +31,8 @@ pub(crate) struct Logs {
     all: BTreeMap<String, DatabaseConnection>,
     /// The log of the database transport.
     feed: Option<DatabaseConnection>,
+    /// Whether the reader has only declared tables, which are empty before its first catch-up and after a reset.
+    starts_empty: bool,
 }
 
 impl Logs {
@@ -60,7 +62,9 @@ impl Logs {
         {
             logs.insert(id.clone(), instance.db.clone());
         }
-        Ok(Self { all: logs, feed: transport.cloned() })
+        let config = &instance.config;
+        let starts_empty = config.is_projection && !config.is_index && !config.has_unmanaged_tables;
+        Ok(Self { all: logs, feed: transport.cloned(), starts_empty })
     }
 
     pub(crate) fn feed(&self) -> Option<&DatabaseConnection> {
@@ -92,6 +96,13 @@ impl Logs {
             return Ok(());
         }
         let start = record.start.unwrap_or(BEGINNING);
+        // The events before an expired marker are erased, or have expired under their own type, so they put no personal
+        // data into empty tables. A broker may still have the originals.
+        let needs_markers = !self.starts_empty
+            || self.feed.is_none()
+            || self.all.len() > 1
+            || record.catch_up.is_repeated
+            || record.event_types.keys().all(|name| name == Erased::TYPE);
         for (id, db) in &self.all {
             let unread = record.catch_up.logs.get(id).and_then(Option::as_deref);
             let has_begun = unread.is_some();
@@ -102,7 +113,9 @@ impl Logs {
             };
             let expired = history::expired(db, since).await?;
             // A manual `EventSet` may list no types.
-            let is_needed = |name: &str| record.handles(name) || record.event_types.is_empty();
+            let is_needed = |name: &str| {
+                (record.handles(name) || record.event_types.is_empty()) && (needs_markers || name != Erased::TYPE)
+            };
             if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
                 let remedy = if record.is_rebuilding() {
                     ExpiryRemedy::RequestPartialRebuild
