@@ -245,6 +245,11 @@ impl Reader {
             }
             return;
         }
+        if error.is_connection_lost() {
+            // A crash can change the order at the end of the feed, on which an exclusive source relies.
+            self.subscribers.iter_mut().filter(|one| one.consumer.is_exclusive).for_each(Subscriber::reset);
+            (self.poll_at, self.paced_until, self.store_at) = (Instant::now(), Instant::now(), Instant::now());
+        }
         for subscriber in &self.subscribers {
             subscriber.buffer.set_outage(Some(&error));
         }
@@ -295,7 +300,13 @@ impl Reader {
         self.subscribers.iter().filter_map(Subscriber::demand).filter(is_due).min()
     }
 
-    /// Passes a page to the sources that need it, and returns the position reached. Returns only permanent errors.
+    fn is_needed_in_order(&self, position: i64) -> bool {
+        self.subscribers.iter().any(|one| one.consumer.is_exclusive && one.position() == Some(position))
+    }
+
+    /// Passes a page to the sources that need it, and returns the position reached.
+    ///
+    /// Returns only permanent errors, and a lost connection at the position of an exclusive source.
     async fn read(&mut self, start: i64) -> Result<i64, StoreError> {
         let error = match step(Box::pin(page::read(&self.db, &self.last, start))).await {
             Ok(Some((entries, end))) => {
@@ -313,8 +324,13 @@ impl Reader {
                 StoreError::RowMissing { table: "outbox_feed" }
             }
             Err(error) if is_permanent(&error) => return Err(error),
+            // Another source's page may keep breaking the connection, which must not hold back a projection.
+            Err(error) if error.is_connection_lost() && self.is_needed_in_order(start) => return Err(error),
             Err(error) => error,
         };
+        if error.is_connection_lost() {
+            (self.poll_at, self.paced_until) = (Instant::now(), Instant::now());
+        }
         self.failed_reads.insert(start, (Instant::now(), Arc::new(error)));
         Ok(start)
     }

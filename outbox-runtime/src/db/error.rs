@@ -107,6 +107,10 @@ impl StoreError {
         }
     }
 
+    pub(crate) fn is_connection_lost(&self) -> bool {
+        self.database_error().is_some_and(super::classify::is_connection_lost)
+    }
+
     /// Converts a permission error to `Ok(None)`.
     pub(crate) fn unless_denied<T>(result: Result<T, Self>) -> Result<Option<T>, Self> {
         match result {

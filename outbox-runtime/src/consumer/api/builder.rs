@@ -1194,6 +1194,7 @@ impl ConsumerBuilder {
             store,
             turn,
             last_failed: Mutex::default(),
+            last_disconnected: Mutex::default(),
             suspects,
             tracked_version,
             sagas,

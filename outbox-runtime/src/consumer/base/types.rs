@@ -362,7 +362,7 @@ impl<E: Into<StoreError>> From<E> for AttemptError {
 #[derive(Debug)]
 pub(crate) enum Abort {
     Shutdown,
-    /// A new generation, a failover or a halt has ended the turn, but not the instance.
+    /// A new generation, a failover, a lost connection or a halt has ended the turn, but not the instance.
     Superseded,
     /// The instance has stopped taking work while the job was suspended. The source repeats its delivery.
     Abandoned,

@@ -567,7 +567,7 @@ impl Processor {
     /// The caller must process all remaining events individually, which also reveals any error.
     pub(crate) async fn park_blocked(&self, events: &[Arc<Envelope>]) -> Vec<Outcome> {
         let Ok(()) = self.store_unlogged_types(events).await else { return Vec::new() };
-        let Some((_connection, tx)) = self.begin_bulk().await else { return Vec::new() };
+        let Ok(Some((_connection, tx))) = self.begin_bulk().await else { return Vec::new() };
         let Ok(outcomes) = Box::pin(InboxTx::new(&self.instance, &tx).park_blocked(events)).await else {
             tx.abort().await;
             return Vec::new();
@@ -584,15 +584,15 @@ impl Processor {
         Ok(())
     }
 
-    /// Begins a transaction for several events. Returns `None` on an error or shutdown.
-    async fn begin_bulk(&self) -> Option<(ConnectionPermit<'_>, Tx)> {
+    /// Begins a transaction for several events. Returns `None` on shutdown.
+    async fn begin_bulk(&self) -> Result<Option<(ConnectionPermit<'_>, Tx)>, StoreError> {
         let Instance { db, quota, shutdown, .. } = &*self.instance;
         let connection = tokio::select! {
             biased;
             permit = quota.acquire() => permit,
-            () = shutdown.cancelled() => return None,
+            () = shutdown.cancelled() => return Ok(None),
         };
-        Some((connection, Tx::open_without_calls(db, default_options(db)).await.ok()?))
+        Ok(Some((connection, Tx::open_without_calls(db, default_options(db)).await?)))
     }
 
     /// Calls the handlers for an event that `tx` has recorded as processed.
@@ -644,23 +644,39 @@ impl Processor {
     /// transaction failed. The caller must process all remaining events individually.
     ///
     /// Each group holds the events of one aggregate, or all events of a serial projection.
-    pub(crate) async fn process_batch(&self, groups: Vec<Vec<Arc<Envelope>>>) -> Vec<Vec<Outcome>> {
+    pub(crate) async fn process_batch(&self, groups: Vec<Vec<Arc<Envelope>>>) -> Result<Vec<Vec<Outcome>>, Abort> {
+        let failed = |is_connection_lost: bool| match groups.iter().flatten().next() {
+            Some(first) if is_connection_lost => self.instance.return_to_cursor(first).map(|()| Vec::new()),
+            _ => Ok(Vec::new()),
+        };
         for events in &groups {
-            let Ok(()) = self.store_unlogged_types(events).await else { return Vec::new() };
+            let Ok(()) = self.store_unlogged_types(events).await else { return Ok(Vec::new()) };
         }
         if let Some(indexer) = &self.indexer {
             indexer.send_batch(self.unsent(&groups)).boxed().await;
         }
-        let Some((_connection, tx)) = self.begin_bulk().await else { return Vec::new() };
+        let (_connection, tx) = match self.begin_bulk().await {
+            Ok(Some(begun)) => begun,
+            Ok(None) => return Ok(Vec::new()),
+            Err(error) => return failed(error.is_connection_lost()),
+        };
         let error = match self.apply_batch(&tx, &groups).await {
             #[cfg(feature = "testing")]
             Ok(outcomes) if outcomes.iter().any(|group| self.instance.probe.veto(group).is_some()) => {
                 BatchError::Failed
             }
-            Ok(outcomes) => return tx.finish().await.map(|()| outcomes).unwrap_or_default(),
+            Ok(outcomes) => {
+                return match tx.finish().await {
+                    Ok(()) => Ok(outcomes),
+                    Err(error) => failed(StoreError::from(error).is_connection_lost()),
+                };
+            }
             Err(error) => error,
         };
         let is_timeout = matches!(error, BatchError::TimedOut(_));
+        let is_connection_lost = !is_timeout
+            && self.instance.config.is_default_projection()
+            && tx.execute_unprepared(PROBE).await.is_err_and(|error| is_outage(&error));
         if is_timeout || tx.saw_transient_failure() || tx.saw_failed_statement() {
             // The batch itself may have made a statement fail, which skips a handler's cleanup like a cancellation.
             tx.discard_connection();
@@ -673,7 +689,7 @@ impl Processor {
             BatchError::TimedOut(Some(session)) => Box::pin(terminate(&self.instance, tx, session)).await,
             _ => tx.abort().await,
         }
-        Vec::new()
+        failed(is_connection_lost)
     }
 
     fn unsent(&self, groups: &[Vec<Arc<Envelope>>]) -> Vec<Arc<Envelope>> {

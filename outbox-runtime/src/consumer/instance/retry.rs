@@ -82,6 +82,18 @@ pub(crate) enum Setback<'a> {
     Rejected(StoreError),
 }
 
+impl Setback<'_> {
+    /// Returns whether the connection was lost, unless the timeout of this or the `prior` attempt may be the cause.
+    pub(crate) fn is_connection_lost(&self, prior: &PriorAttempt) -> bool {
+        let (failed, error) = match self {
+            Self::Error { error: AttemptError::Disconnected(failed, error), .. } => (Some(failed), error),
+            Self::Error { error: AttemptError::Store(error), .. } => (prior.failed(), error),
+            _ => return false,
+        };
+        error.is_connection_lost() && !failed.is_some_and(|failed| failed.failure.is_timeout())
+    }
+}
+
 impl From<AttemptError> for Setback<'_> {
     fn from(error: AttemptError) -> Self {
         Self::Error { error, is_transient: false, connection: None }

@@ -82,6 +82,8 @@ pub(crate) struct Instance {
     pub(crate) turn: Mutex<(Turn, Record)>,
     /// The latest event that this instance could not apply, and whether it needs a newer release for that.
     pub(crate) last_failed: Mutex<Option<(Uuid, bool)>>,
+    /// The latest event at which a lost connection has ended a turn.
+    pub(crate) last_disconnected: Mutex<Option<Uuid>>,
     pub(crate) suspects: Mutex<Suspects>,
     /// The stored version of the running events. Locked during a write, so that an older list cannot arrive last.
     pub(crate) tracked_version: tokio::sync::Mutex<u64>,
@@ -120,6 +122,22 @@ impl Instance {
     /// Records the declared tables that a migration has recreated. Returns the row if it has changed.
     pub(crate) async fn find_recreated_tables(&self) -> Result<Option<Entry>, StoreError> {
         Box::pin(self.store.tables.find_recreated(&self.db, &self.store.registry, &self.config.tables)).await
+    }
+
+    /// Ends the live turn of a default projection that has lost its connection at `event`. A crash of the server may
+    /// have lost the end of the feed, whose events are then published again in another order.
+    ///
+    /// This happens once per event. A handler that breaks its own connection would otherwise never be parked.
+    pub(crate) fn return_to_cursor(&self, event: &Envelope) -> Result<(), Abort> {
+        if !self.config.is_default_projection() || self.turn().is_catch_up || self.shutdown.is_cancelled() {
+            return Ok(());
+        }
+        let event_id = event.context.event_id;
+        if self.last_disconnected.lock().unwrap_or_else(PoisonError::into_inner).replace(event_id) == Some(event_id) {
+            return Ok(());
+        }
+        tracing::warn!(consumer = &*self.name, %event_id, "lost a connection; returning to the stored cursor");
+        Err(Abort::Superseded)
     }
 
     pub(crate) fn turn(&self) -> Turn {

@@ -84,9 +84,9 @@ pub(crate) fn run(context: Arc<JobContext>, permit: Permit, job: Job) -> BoxFutu
         Job::Batch(batches) => Box::pin(async move {
             let _permit = permit;
             let size: usize = batches.iter().map(|batch| batch.deliveries.len()).sum();
-            let unprocessed = run_batch(&context, batches).await;
+            let (unprocessed, abort) = run_batch(&context, batches).await;
             let time_per_event = started_at.elapsed() / u32::try_from(size.max(1)).unwrap_or(u32::MAX);
-            JobEnd { unprocessed, time_per_event, ..JobEnd::default() }
+            JobEnd { unprocessed, abort, time_per_event, ..JobEnd::default() }
         }),
         Job::Park(batch) => Box::pin(async move {
             let _permit = permit;
@@ -208,6 +208,12 @@ async fn process_until_committed(
             Ok(outcome) => break Ok(outcome),
             Err(setback) => setback,
         };
+        if let WorkItem::Delivery(event) = item
+            && setback.is_connection_lost(&prior)
+            && let Err(abort) = instance.return_to_cursor(event)
+        {
+            break Err(abort);
+        }
         match Box::pin(retry.decide(setback, &mut prior, admission.is_isolated())).await {
             Ok(Next::Attempt | Next::RecordFailure) => {}
             Ok(Next::Protect(info, precaution)) => suspect = Some((info, precaution)),
@@ -237,20 +243,23 @@ async fn process_until_committed(
 }
 
 /// Applies and acknowledges as many deliveries as possible in one transaction, and returns the others.
-async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
+async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> (Vec<AggregateBatch>, Option<Abort>) {
     let processor = &context.processor;
     // With a rate limit, only events without a handler are batched.
     context.resources.throttle.refund();
-    let Ok(guard) = isolation::admit(processor.instance(), None).await else { return batches };
+    let Ok(guard) = isolation::admit(processor.instance(), None).await else { return (batches, None) };
     batches.sort_by(|left, right| left.key.cmp(&right.key));
     let groups: Vec<Vec<_>> =
         batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
-    let Ok(tracked) = isolation::track(processor, &groups.concat()).await else { return batches };
+    let Ok(tracked) = isolation::track(processor, &groups.concat()).await else { return (batches, None) };
     let processor = Arc::clone(processor);
     let attempt = Box::pin(async move { processor.process_batch(groups).await });
-    let outcomes = supervise(attempt).await.unwrap_or_default();
+    let result = supervise(attempt).await.transpose();
     drop((tracked, guard));
-    acknowledge(context.processor.instance(), batches, outcomes).await
+    match result {
+        Ok(outcomes) => (acknowledge(context.processor.instance(), batches, outcomes.unwrap_or_default()).await, None),
+        Err(abort) => (batches, Some(abort)),
+    }
 }
 
 /// Acknowledges the leading deliveries of each batch that have an outcome, and returns the others.

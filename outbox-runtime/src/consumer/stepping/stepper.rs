@@ -248,8 +248,11 @@ impl Stepper {
         let Instance { probe, status, .. } = self.instance();
         probe.begin(faults);
         loop {
-            let outcomes =
-                Box::pin(self.processor.process_batch(vec![events.to_vec()])).await.pop().unwrap_or_default();
+            let outcomes = Box::pin(self.processor.process_batch(vec![events.to_vec()]))
+                .await
+                .unwrap_or_default()
+                .pop()
+                .unwrap_or_default();
             if probe.take_intervention().is_none() {
                 for outcome in &outcomes {
                     status.record(outcome);
