@@ -5,8 +5,8 @@ use std::sync::Arc;
 use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
 
 use super::classify::{
-    is_permission_denied, is_prepared_statement_conflict, is_rolled_back, is_startup_parameter_refused, is_transient,
-    may_lack_producer_id,
+    is_connection_lost, is_permission_denied, is_prepared_statement_conflict, is_rolled_back,
+    is_startup_parameter_refused, is_transient, may_lack_producer_id,
 };
 
 /// Returns a suffix for an error message if the setup of the database caused `error`, and otherwise an empty string.
@@ -108,7 +108,7 @@ impl StoreError {
     }
 
     pub(crate) fn is_connection_lost(&self) -> bool {
-        self.database_error().is_some_and(super::classify::is_connection_lost)
+        self.database_error().is_some_and(is_connection_lost)
     }
 
     /// Converts a permission error to `Ok(None)`.

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     db::{
-        Dialect, Row as _, StoreError,
+        Dialect, FromRow, Row as _, StoreError,
         autocommit::{self, Plan},
         dialect::mysql,
         with_timeout, without_deadlines,
@@ -246,7 +246,7 @@ pub(crate) async fn read_selected(
 }
 
 /// The place of an erasure marker in its sequence.
-#[derive(Debug, crate::db::FromRow)]
+#[derive(Debug, FromRow)]
 pub(crate) struct Marker {
     producer_id: String,
     pub(crate) sequence_name: String,
