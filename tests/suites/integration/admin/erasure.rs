@@ -29,6 +29,7 @@ use outbox_test_support::{
         Address, Admitted, Diet, Examined, Fed, Guest, Insurance, Patient, SECRET, admit, admitted, erase, examine,
         original_and_marker, publish,
     },
+    projection::rebuild_on,
     publisher::{Failing, Gated, Recorder},
     relay::long_lease_relay,
     replace,
@@ -1385,7 +1386,9 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
     admit(&db, 2, &[1]).await;
     publish(&db, 2).await;
 
-    let omitted = within(projection().on(add_contact).rebuild()).await.unwrap().omitted;
+    let (_broker, source) = Broker::new();
+    let omitted =
+        rebuild_on(&clinic.db.conn, projection().on(add_contact), source, |rebuild| rebuild).await.unwrap().omitted;
     let omitted: Vec<_> = omitted.iter().map(|one| (one.event_id, one.only_effects)).collect();
     assert_eq!(omitted, [(events[0].context.event_id, false)]);
     assert_eq!((clinic.db.rows("contacts").await, clinic.db.rows("consumer_parked").await), (1, 0));
@@ -1395,7 +1398,8 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
             if delivery.is_erased() { Ok(()) } else { add_contact(event, delivery, tx).await }
         },
     );
-    assert!(within(tolerant.rebuild()).await.unwrap().omitted.is_empty());
+    let (_broker, source) = Broker::new();
+    assert!(rebuild_on(&clinic.db.conn, tolerant, source, |rebuild| rebuild).await.unwrap().omitted.is_empty());
     assert_eq!(clinic.db.rows("contacts").await, 1);
 }
 

@@ -26,6 +26,7 @@ use outbox_test_support::{
         shop::{book, publish, raise, shop},
     },
     fixtures::order::{OrderPlaced, OrderRaised},
+    projection::rebuild_on,
     verify::{AUDIT, assert_report, resolve, verification, verify},
     wait::within,
 };
@@ -185,7 +186,8 @@ async fn rebuild_clears_a_stored_loss(db: TestDb) {
     assert_eq!(verify(&db).await.verdict(), Verdict::Lost);
     assert!(admin::consumer_health(&db.conn).await.unwrap()[0].verification.is_some());
 
-    let omitted = within(projection().rebuild()).await.unwrap().omitted;
+    let (_broker, source) = Broker::new();
+    let omitted = rebuild_on(&db.conn, projection(), source, |rebuild| rebuild).await.unwrap().omitted;
     assert!(omitted.is_empty());
     assert_eq!(admin::consumer_health(&db.conn).await.unwrap()[0].verification, None);
 }

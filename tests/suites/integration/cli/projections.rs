@@ -152,7 +152,7 @@ async fn lag_of_a_projection_is_shown_and_causes_a_warning(db: TestDb) {
 async fn subscription_that_protects_the_log_is_reported_once_it_is_old_or_abandoned(db: TestDb) {
     seed(&db, 1).await;
     db.run("INSERT INTO totals VALUES (7, 0)").await;
-    let projection = start(&db, totals(&db.conn)).await;
+    let projection = start(&db, totals(&db.conn).allow_log_expiry()).await;
     until_health(&db, |health| health.state == ConsumerState::Waiting).await;
     let protection = "has protected the whole log";
     assert_eq!(finding(&db, protection).await, None);

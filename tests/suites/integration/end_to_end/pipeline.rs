@@ -574,7 +574,10 @@ impl Pipeline {
 
     fn projection(&self, reference: &Reference, role: Role) -> ProjectionBuilder {
         // All roles share one table.
-        let mut builder = Projection::builder(self.db.conn.clone(), name(role)).unmanaged_tables().order_by_aggregate();
+        let mut builder = Projection::builder(self.db.conn.clone(), name(role))
+            .unmanaged_tables()
+            .allow_log_expiry()
+            .order_by_aggregate();
         if !reference.reads_feed(role) {
             builder = builder.outbox(self.db.conn.clone());
         }

@@ -176,7 +176,7 @@ async fn consumer_that_waits_for_a_start_protects_the_log(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn service_deletes_nothing_until_all_its_readers_have_subscribed(db: TestDb) {
     seed_old_log(&db).await;
-    let witness = start(&db, journal(&db)).await;
+    let witness = start(&db, journal(&db).allow_log_expiry()).await;
     caught_up(&witness).await;
     db.until(PROTECTIONS, 0).await;
     let (is_reachable, source) = IdleSource::new(false);

@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod completeness;
+mod erased;
 mod halting;
 mod history;
 mod index;
@@ -10,9 +11,11 @@ pub mod journal;
 mod pricing;
 mod progress;
 mod rebuild;
+mod reconnecting;
 pub mod repairs;
 mod replacing;
 mod requests;
+mod retention;
 mod rollback;
 mod starts;
 mod switching;

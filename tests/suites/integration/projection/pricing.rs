@@ -195,7 +195,11 @@ async fn rebuild_whose_handler_fails_on_old_events_names_the_first(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn advised_dismissal_of_a_rejected_erased_event_outlasts_rebuilds(db: TestDb) {
-    let (_journal, _instance) = open_shop(&db).await;
+    let journal = Journal::create(&db).await;
+    begin_price(&db, 100).await.0.commit().await.unwrap();
+    // A default projection would halt instead.
+    let instance = start(&db, journal.projection(&db, Release::Old).order_by_aggregate()).await;
+    caught_up(&instance).await;
     let sales = sell(&db, 1..=2).await;
     until_current(&db).await;
     let erase = async |tx: &Tx| {

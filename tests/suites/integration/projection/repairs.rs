@@ -42,7 +42,7 @@ pub struct Housed {
 pub struct Renter;
 
 /// Creates the table, and one event for each of the renters 1 to 3.
-async fn house_renters(db: &TestDb) {
+pub async fn house_renters(db: &TestDb) {
     make_ledger(&db.conn).await;
     let events = [(1_i64, "Ash"), (2, "Birch"), (3, "Cedar")].map(|(id, name)| (id, Housed { street: name.into() }));
     let tx = db.begin().await;
@@ -148,7 +148,6 @@ async fn running_instance_finishes_a_halted_rebuild_after_the_repair(db: TestDb)
 #[databases(sqlite, postgres, mariadb)]
 async fn halted_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
     house_renters(&db).await;
-    // An I/O error is not caused by the content, so the erased event is not omitted.
     let broken = streets(&db, |street| (street != "Ash").then(|| std::io::Error::other("reset").into()));
     let instance = start(&db, broken).await;
     let event = until_halted(&db, 2, Reason::Failing).await;
@@ -171,18 +170,21 @@ async fn halted_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn erasure_is_not_blocked_by_the_event_that_it_erases(db: TestDb) {
+async fn erasure_follows_the_skip_of_the_event_that_it_erases(db: TestDb) {
     house_renters(&db).await;
     let strict = streets(&db, |street| (!matches!(street, "Ash" | "Cedar")).then(|| permanent("unknown street")));
     let _instance = start(&db, strict).await;
     let event = until_halted(&db, 2, Reason::Quarantined).await;
     erase(&db, "2").await;
+    db.until("SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%`is_erased`%'", 1).await;
+    assert_eq!(applied(&db).await, "Ash");
+    repair_event(&db, event, Change::Skip).await;
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     until_current(&db).await;
     assert_eq!(applied(&db).await, "Ash Cedar");
     let progress = erasure_of(&db, "2").await;
     assert_eq!(progress.state, Some(ErasureState::Erasing));
-    assert_eq!(progress.omissions.iter().map(|omission| omission.event_id).collect::<Vec<_>>(), [event]);
+    assert!(progress.omissions.is_empty());
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -217,7 +217,18 @@ pub async fn assert_waits_for(db: &TestDb, expected: &str) {
     assert!(progress.to_string().contains(expected), "{progress}");
 }
 
-/// Deletes the events that were published long ago, and returns their number.
+/// Deletes the events that were published long ago, even if a projection keeps the log, and returns their number.
 pub async fn expire(db: &TestDb) -> u64 {
-    Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted
+    let allow = r#"UPDATE consumer_registry SET record = REPLACE(record, '"keeps_log":true', '"keeps_log":false')"#;
+    within(Box::pin(async {
+        loop {
+            db.run(allow).await;
+            match Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await {
+                // A running instance has stored its setting again.
+                Err(admin::CleanupError::KeptForProjection(_)) => {}
+                result => return result.unwrap().deleted,
+            }
+        }
+    }))
+    .await
 }

@@ -96,7 +96,7 @@ pub async fn deploy(db: &TestDb, broker: Option<&Broker>) -> Service {
                 .backoff(Duration::from_millis(10), Duration::from_millis(100))
         });
     }
-    within(service.projection("journal", |_| journal(db)).start()).await.unwrap()
+    within(service.projection("journal", |_| journal(db).allow_log_expiry()).start()).await.unwrap()
 }
 
 pub async fn start_beside_feed(db: &TestDb, broker: &Broker) -> Relay {
