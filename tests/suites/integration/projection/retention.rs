@@ -33,7 +33,7 @@ async fn service_refuses_a_retention_unless_its_projection_gives_up_rebuilds(db:
     {
         assert!(error.to_string().contains(phrase), "{error}");
     }
-    let in_test = Box::pin(TestService::new(refused())).await.map(drop);
+    let in_test = Box::pin(TestService::new(refused())).await.map(drop).map_err(anyhow::Error::from);
     assert!(format!("{in_test:?}").contains("gives up rebuilds"), "{in_test:?}");
 
     let keeping = within(service(totals(&db.conn), Retention::Forever).start()).await.unwrap();
@@ -69,7 +69,7 @@ async fn other_processes_keep_the_log_until_the_projection_is_removed(db: TestDb
     let other = Service::builder(db.conn.clone()).retention(Retention::For(HOUR)).cleanup_config(fast_cleanup());
     let _other = within(other.start()).await.unwrap();
     // The second pass has begun, so the first one has ended.
-    db.until("SELECT count(*) FROM outbox_cleanup_leases WHERE TOKEN > 1", 1).await;
+    db.until("SELECT count(*) FROM outbox_cleanup_leases WHERE fence > 1", 1).await;
     assert_eq!(db.rows("outbox_events").await, 2);
     let findings = Box::pin(examine_quickly(&db.conn)).await.unwrap();
     let finding = findings.iter().find(|finding| finding.found.contains("overrides the retention")).unwrap();
