@@ -86,7 +86,7 @@ pub(crate) fn run(context: Arc<JobContext>, permit: Permit, job: Job) -> BoxFutu
             let size: usize = batches.iter().map(|batch| batch.deliveries.len()).sum();
             let (unprocessed, abort) = run_batch(&context, batches).await;
             let time_per_event = started_at.elapsed() / u32::try_from(size.max(1)).unwrap_or(u32::MAX);
-            JobEnd { unprocessed, abort, time_per_event, ..JobEnd::default() }
+            JobEnd { unprocessed, time_per_event, abort, ..JobEnd::default() }
         }),
         Job::Park(batch) => Box::pin(async move {
             let _permit = permit;
