@@ -180,6 +180,9 @@ impl Reset<'_> {
         {
             return Ok(false);
         }
+        if self.request.is_none() {
+            self.check_new_tables(tx).await?;
+        }
         if !is_mutated(Mutation::ResetKeepsProgress) {
             store.registry.clear_progress(tx).await?;
             store.erasures.undo_omissions(tx).await?;
@@ -211,6 +214,19 @@ impl Reset<'_> {
             && record.pending_request(self.instance.config.version) == self.request;
         Ok(is_unchanged
             && (self.request.is_some() || may_replace(lower_versions(self.instance, tx).await?, self.is_steady)))
+    }
+
+    /// Fails if this version adds a table with rows. As at a first start, they may be the application's own data.
+    async fn check_new_tables(&self, tx: &Tx) -> Result<(), ResetError> {
+        for table in &self.instance.config.tables {
+            if !self.loaded.tables.contains_key(&table.to_string()) && table.contents(tx).await? == Contents::Rows {
+                return Err(ResetError::Refused(Refusal::Reset(format!(
+                    "the newly declared table `{table}` has rows; use a new table, or request a rebuild if the log can \
+                     restore them"
+                ))));
+            }
+        }
+        Ok(())
     }
 
     /// Fails unless the declared tables are empty and the projection's own afterwards.

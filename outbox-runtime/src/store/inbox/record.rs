@@ -261,7 +261,7 @@ pub(crate) struct Record {
     pub(crate) unlogged_types: BTreeMap<String, BTreeSet<String>>,
     /// The keys of `unlogged_types` that the last rebuild did not need. Their sequences are joined mid-stream.
     pub(crate) unneeded: BTreeSet<String>,
-    /// The tables that a projection has declared since its last reset, and whether each needs a rebuild.
+    /// The tables that a projection has ever declared, and whether each needs a rebuild.
     pub(crate) tables: BTreeMap<String, bool>,
     pub(crate) accepts_partial_history: bool,
     /// Whether the first events of an aggregate may be unavailable or precede the start.

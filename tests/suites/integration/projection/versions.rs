@@ -310,3 +310,16 @@ async fn higher_version_keeps_rows_that_the_projection_never_owned(db: TestDb) {
     db.run("DELETE FROM totals").await;
     until_model(&db, (2, 4)).await;
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn higher_version_keeps_the_rows_of_a_newly_declared_table(db: TestDb) {
+    run_first_version(&db).await;
+    db.run("CREATE TABLE seeded (id bigint NOT NULL)").await;
+    db.run("INSERT INTO seeded VALUES (1)").await;
+    let _new = start(&db, release(&db.conn, 2).table("seeded")).await;
+    until_reported(&db, "`seeded` has rows").await;
+    assert_eq!((db.rows("seeded").await, model(&db).await), (1, (2, 2)));
+
+    within(Rebuild::new("totals").run(&db.conn, AUDIT)).await.unwrap();
+    assert_eq!((db.rows("seeded").await, model(&db).await), (0, (2, 4)));
+}
