@@ -40,7 +40,11 @@ pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Abort>>
         with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
         let journal = store.effects(Uuid::nil());
         with_retry(instance, || journal.get(db, "")).await?;
-        if !instance.config.tables.is_empty() {
+        // After a rollback, the tables of a version that only stands by may have been dropped.
+        let is_lower = |entry: Entry| instance.config.version < entry.record.version();
+        if !instance.config.tables.is_empty()
+            && !with_retry(instance, || registry::find(db, &instance.name)).await?.is_some_and(is_lower)
+        {
             let pool = ConnectionRef::pool(db);
             try_with_retry(instance, || store.tables.check(&pool, &instance.config.tables)).await?.map_err(
                 |error| {

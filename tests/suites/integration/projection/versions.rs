@@ -323,3 +323,11 @@ async fn higher_version_keeps_the_rows_of_a_newly_declared_table(db: TestDb) {
     within(Rebuild::new("totals").run(&db.conn, AUDIT)).await.unwrap();
     assert_eq!((db.rows("seeded").await, model(&db).await), (0, (2, 4)));
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn lower_version_starts_although_its_table_was_dropped(db: TestDb) {
+    seed(&db, 2).await;
+    catch_up(&db, release(&db.conn, 2)).await;
+    let old = start(&db, release(&db.conn, 1).table("dropped")).await;
+    until_standby(&db, &old, 1).await;
+}
