@@ -14,7 +14,7 @@ use crate::{
         history::logs::Logs,
         instance::shared::Instance,
     },
-    db::{ConnectionRef, PROBE, StoreError, Tx, is_outage, is_transient, read_committed, without_deadlines},
+    db::{ConnectionRef, PROBE, StoreError, Tx, begin, is_outage, is_transient, read_committed, without_deadlines},
     event::{ANY_EVENT_TYPE, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
     store::{
@@ -113,6 +113,10 @@ pub(super) async fn lower_versions(
 
 async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry: &Entry) -> Result<(), ResetError> {
     let instance @ Instance { name, db, config, presence, .. } = processor.instance();
+    // During another instance's slow reset, this one must neither scan the logs nor expire the request.
+    if is_locked(instance).await? {
+        return Ok(());
+    }
     let request = entry.record.pending_request(config.version);
     if let Some(request) = request {
         check_request(instance, entry, request).await?;
@@ -144,6 +148,14 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     *instance.last_failed() = None;
     tracing::info!(consumer = &**name, version = config.version, "projection was reset for a rebuild");
     Ok(())
+}
+
+async fn is_locked(instance: &Instance) -> Result<bool, StoreError> {
+    let Instance { db, config, store, .. } = instance;
+    let tx = begin(db, read_committed(db)).await?;
+    let is_free = store.registry.try_exclude(&tx, config.handler_timeout).await?;
+    tx.rollback().await?;
+    Ok(!is_free)
 }
 
 async fn check_request(instance: &Instance, entry: &Entry, request: &RebuildRequest) -> Result<(), ResetError> {

@@ -377,10 +377,12 @@ impl<'a> Lifecycle<'a> {
                 facts.is_steady = presence.covers_reset_window(Instant::now());
             }
             Action::Reset => {
+                let began = Instant::now();
                 let refusal = rebuild::run(self.processor, self.findings.feed.as_ref(), entry).await?;
                 if let Some(refusal) = refusal.filter(|_| config.version > entry.record.version()) {
                     status.set_refusal(Some(refusal.to_string()));
-                    *refused_until = Some(Instant::now() + presence.reset_window());
+                    // The attempt may have deleted a large inbox before it was rolled back.
+                    *refused_until = Some(Instant::now() + presence.reset_window().max(began.elapsed() * 20));
                 }
             }
             Action::ClaimTables => facts.owns_tables = Box::pin(self.claim_tables(entry)).await?,

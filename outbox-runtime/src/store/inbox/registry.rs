@@ -388,14 +388,17 @@ impl Registry {
     }
 
     /// Like [`exclude`](Self::exclude), but returns `false` instead of waiting. Sets the idle timeout of a delivery,
-    /// but no statement timeout, because clearing a large table is slow.
+    /// and lifts the statement timeout on PostgreSQL, because clearing a large table is slow.
     pub(crate) async fn try_exclude(
         &self,
         tx: &impl ConnectionTrait,
         handler_timeout: Duration,
     ) -> Result<bool, DbErr> {
         if self.scope.dialect() == Dialect::Postgres {
-            let sql = format!("SELECT {}", idle_timeout_sql(handler_timeout.saturating_mul(2)));
+            let sql = format!(
+                "SELECT set_config('statement_timeout', '0', true), {}",
+                idle_timeout_sql(handler_timeout.saturating_mul(2))
+            );
             tx.execute_raw(Dialect::Postgres.statement(sql, [])).await?;
         }
         let is_locked = self.try_lock_generation(tx).await?;
