@@ -296,9 +296,13 @@ async fn check_history(
     }
     let accepts_partial_history = request.is_some_and(|request| request.accepts_partial_history);
     entry.record.unneeded = find_unneeded(instance, logs, &entry, accepts_partial_history).await?;
+    let is_owner = instance.config.has_version_of(&entry.record);
     restart(&instance.config, request, logs.ids(), &mut entry.record, entry.now);
     logs.check(&mut entry.record).await?;
     if let Some(problem) = entry.record.waiting {
+        if !is_owner {
+            return Err(Refusal::IncompleteHistory(problem.to_string()).into());
+        }
         let quoted = shell_word(&instance.name);
         return Err(ResetError::Refused(Refusal::IncompleteHistory(format!(
             "{problem}. A rebuild deletes the current rows; to keep them, fill new tables under a new name, or waive a \
