@@ -41,10 +41,10 @@ async fn deliveries_are_counted_by_outcome() {
         metrics::CONSUMER_APPLIED,
         metrics::CONSUMER_DUPLICATES,
         metrics::CONSUMER_FAILURES,
-        metrics::CONSUMER_UNHANDLED,
         metrics::CONSUMER_LAG_SECONDS,
         metrics::CONSUMER_NEWER_VERSION,
         metrics::CONSUMER_QUARANTINED,
+        metrics::CONSUMER_UNHANDLED,
     ];
     let mut expected = names.map(|name| (name.to_owned(), billing_labels(&db), 1)).to_vec();
     let labels = [billing_labels(&db), vec!["event_type=(other)".to_owned()]].concat();

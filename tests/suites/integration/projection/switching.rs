@@ -251,7 +251,7 @@ async fn local_readers_do_not_wait_for_a_source_that_cannot_connect(db: TestDb) 
 async fn projection_that_returns_to_the_order_of_the_feed_reports_no_loss(db: TestDb) {
     start_on_feed(&db, &db, totals(&db.conn).order_by_aggregate()).await.stop().await.unwrap();
     let returned = start(&db, totals(&db.conn)).await;
-    db.until("SELECT count(*) FROM consumer_registry WHERE record LIKE '%it has run with%'", 1).await;
+    db.until("SELECT count(*) FROM consumer_registry WHERE record LIKE '%lost_order%'", 1).await;
     returned.stop().await.unwrap();
     for command in [&["verify", "--consumer=totals"][..], &["doctor"]] {
         let text = outbox(&db, command).await.stdout;
