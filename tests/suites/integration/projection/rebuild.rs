@@ -36,6 +36,8 @@ async fn refusal(db: &TestDb, name: &str) -> RebuildError {
     let without_request = |text: String| {
         let mut record: serde_json::Value = serde_json::from_str(&text).unwrap();
         record.as_object_mut().unwrap().remove("rebuild");
+        // The instance releases its lease to serve the request, and claiming it again starts a generation.
+        record.as_object_mut().unwrap().remove("generation");
         record
     };
     let state = async || {
