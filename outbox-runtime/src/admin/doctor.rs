@@ -127,8 +127,9 @@ impl Finding {
                 format!("find the error with {show} and restore the dependency; the event is retried automatically")
             }
             Reason::Failing => format!(
-                "find the error with {show} and fix its cause; the event is retried automatically. If it needs \
-                 table rows of an erased event that was omitted, {REBUILD}. {alternative}"
+                "find the error with {show} and fix its cause; the event is retried automatically. If it is erased, \
+                 check `is_erased` in the handler. If it needs table rows of an erased event that was omitted, \
+                 {REBUILD}. {alternative}"
             ),
             _ => format!("find the error with {show}, fix its cause and run {retry}. {alternative}"),
         };

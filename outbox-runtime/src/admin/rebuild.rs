@@ -47,8 +47,8 @@ pub struct RebuildReport {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RebuildError {
-    /// No projection with this name has subscribed. Nothing was changed.
-    #[error("cannot rebuild `{0}`: no projection with this name has subscribed; a new one catches up when it starts")]
+    /// No projection with this name has begun to read. Nothing was changed.
+    #[error("cannot rebuild `{0}`: no projection with this name has begun to read; see `outbox consumers list`")]
     NotFound(String),
     /// The projection has no running instance. Nothing was changed.
     #[error("cannot change projection `{0}`: no instance is running; start one first")]

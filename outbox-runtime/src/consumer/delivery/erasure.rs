@@ -69,7 +69,7 @@ pub(crate) fn describe_halt(instance: &Instance, event: &Envelope, failure: &Fai
     let skip = format!("`outbox parked skip {event_id} --consumer {quoted} --reason TEXT`");
     let own = safe_text(&**error).unwrap_or_default();
     let remedy = format!("erased event: check `is_erased` in the handler, or run {skip}. {own}");
-    Some(handler_error(chain(&**error), Some(remedy.trim_end())))
+    Some(handler_error(chain(&**error), Some(remedy.trim_end_matches(['.', ' ']))))
 }
 
 pub(crate) fn classify(failure: &Failure) -> Option<Rejection> {

@@ -300,10 +300,11 @@ async fn check_history(
     restart(&instance.config, request, logs.ids(), &mut entry.record, entry.now);
     logs.check(&mut entry.record).await?;
     if let Some(problem) = entry.record.waiting {
-        if !is_owner {
-            return Err(Refusal::IncompleteHistory(problem.to_string()).into());
-        }
         let quoted = shell_word(&instance.name);
+        let problem = problem.to_string().replace(" NAME ", &format!(" {quoted} "));
+        if !is_owner {
+            return Err(Refusal::IncompleteHistory(problem).into());
+        }
         return Err(ResetError::Refused(Refusal::IncompleteHistory(format!(
             "{problem}. A rebuild deletes the current rows; to keep them, fill new tables under a new name, or waive a \
              reported need for it with `outbox verify --consumer {quoted} --accept-loss --reason TEXT`"

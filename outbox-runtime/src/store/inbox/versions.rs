@@ -144,7 +144,8 @@ impl Mismatch {
             );
             (format!("version {version} cannot rebuild: {refusal}"), remedy)
         } else {
-            let remedy = "finish the rollout; unless it is paused, the projection then rebuilds in about 30 seconds";
+            let remedy = "an unpaused projection attempts its rebuild about 30 seconds after the last instance of a \
+                          lower version has ended";
             (format!("version {version} waits for version {}", self.awaited.unwrap_or(*stored)), remedy.to_owned())
         }
     }

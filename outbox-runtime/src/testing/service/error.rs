@@ -82,7 +82,7 @@ pub enum TestError {
         trace: Trace,
     },
     /// A projection could not be rebuilt.
-    #[error("failed to rebuild projection `{name}`; to omit it, exclude all of its tables")]
+    #[error("failed to rebuild projection `{name}`; fix the cause, or exclude its tables if it is never rebuilt")]
     #[non_exhaustive]
     Rebuild {
         /// The projection's name.
