@@ -162,6 +162,9 @@ async fn rebuild(
     for (label, events) in [("Omitted", &omitted), ("Skipped", &skipped), ("Replaced", &replaced)] {
         if !events.is_empty() {
             let _ = write!(text, "\n{label} events: {}", events.len());
+            for event_id in events {
+                let _ = write!(text, "\n  {event_id}");
+            }
         }
     }
     let fields = [
