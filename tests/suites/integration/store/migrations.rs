@@ -253,7 +253,9 @@ async fn schema_stores_no_transaction_ids_or_snapshots() {
         )
         .await;
     assert!(types.contains(&"uuid".into()));
-    let portable = ["bool", "bytea", "int2", "int4", "int8", "int8multirange", "jsonb", "text", "timestamptz", "uuid"];
+    // A dump has the name of a `regclass` value, which the restore resolves to the new table.
+    let portable =
+        ["bool", "bytea", "int2", "int4", "int8", "int8multirange", "jsonb", "regclass", "text", "timestamptz", "uuid"];
     assert!(types.iter().all(|found| portable.contains(&found.as_str())), "{types:?}");
     let defaults = db
         .count(
