@@ -183,6 +183,7 @@ async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     let books = || {
         Projection::builder(combined.db.clone(), "books")
             .table("ledger")
+            .allow_log_expiry()
             .order_by_aggregate()
             .outbox(db.clone())
             .on(handle)
