@@ -27,7 +27,6 @@ pub use api::{
     settings::ConsumerSettings,
 };
 pub use base::{
-    config::OrderPolicy,
     delivery::Delivery,
     error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for},
     key::{FromAggregateId, KeyError},

@@ -20,7 +20,7 @@ use crate::{
     backoff::RetryPolicy,
     consumer::{
         base::{
-            config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY, OrderPolicy},
+            config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY},
             delivery::Delivery,
             error::{ConsumerError, HandlerError},
             memory::MemoryBudget,
@@ -469,9 +469,38 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the policy for events that arrive out of order. Defaults to [`OrderPolicy::Ordered`].
-    pub fn order(mut self, order: OrderPolicy) -> Self {
-        self.config.order = order;
+    /// Applies events in any order, so that a failure delays only that event. Use this for work such as emails and
+    /// webhooks. By default, the later events of an aggregate wait for one that is failing, quarantined or missing.
+    ///
+    /// Each event is still applied once. Only its ID detects a duplicate, so the inbox inherits no retention, and a
+    /// duplicate that arrives after an explicit [`inbox_retention`](Self::inbox_retention) **is applied again**.
+    /// Batching is disabled.
+    ///
+    /// A participant of a [saga](crate::saga) must stay ordered, because a compensation could otherwise overtake its
+    /// command. An unordered consumer therefore quarantines a command for whose type it has a handler or effects.
+    ///
+    /// If you remove this call, parked events that have been overtaken become sequence conflicts.
+    ///
+    /// ```
+    /// # use outbox_runtime::prelude::*;
+    /// # async fn notify(_: Envelope, _: Delivery, _: Effects) -> anyhow::Result<()> { Ok(()) }
+    /// fn notifications(consumer: ConsumerBuilder) -> ConsumerBuilder {
+    ///     consumer.unordered().effects(notify)
+    /// }
+    /// ```
+    #[doc(alias("out of order", "job queue"))]
+    pub fn unordered(mut self) -> Self {
+        self.config.is_unordered = true;
+        self
+    }
+
+    /// Sets whether to quarantine an event whose predecessor is missing. Defaults to `false`, which parks it until the
+    /// predecessor arrives. This has no effect on an [unordered](Self::unordered) consumer.
+    ///
+    /// The missing events are still applied if they arrive, but the quarantined event then needs a
+    /// [repair](crate::admin::repair). It blocks the later events of its aggregate until then.
+    pub fn quarantine_gaps(mut self, enabled: bool) -> Self {
+        self.config.quarantines_gaps = enabled;
         self
     }
 
@@ -481,8 +510,7 @@ impl ConsumerBuilder {
     /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
     /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
     /// restored. If a replay delivers them later, they are [dropped](ConsumerStatus::before_start). If they arrive
-    /// live, they are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the
-    /// [order policy](Self::order).
+    /// live, they are sequence conflicts, except with [`StartFrom::Now`]. Later gaps are still detected.
     ///
     /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
     /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
@@ -691,7 +719,8 @@ impl<K: 'static> ConsumerBuilder<K> {
         );
         let config = &mut self.config;
         config.concurrency = settings.concurrency.map(|deliveries| deliveries.max(1)).or(config.concurrency);
-        config.order = settings.order.unwrap_or(config.order);
+        config.is_unordered = settings.unordered.unwrap_or(config.is_unordered);
+        config.quarantines_gaps = settings.quarantine_gaps.unwrap_or(config.quarantines_gaps);
         config.start_from = settings.start_from.or(config.start_from);
         config.join_mid_stream = settings.join_mid_stream.or(config.join_mid_stream);
         config.accept_partial_history = settings.accept_partial_history.unwrap_or(config.accept_partial_history);
@@ -861,8 +890,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Defaults to `false`, which quarantines them. They can be retried after enabling this option.
     ///
     /// Foreign events are deduplicated by `source` and `id`, which are in [`Delivery::headers`]. They have no sequence,
-    /// so they are processed as with [`OrderPolicy::Ignore`], while other events still follow the
-    /// [order policy](Self::order). They are in no log, so a rebuild cannot restore them.
+    /// so they are processed as by an [unordered](Self::unordered) consumer, while other events keep their order.
+    /// They are in no log, so a rebuild cannot restore them.
     #[doc(alias = "CloudEvents")]
     pub fn accept_foreign_events(mut self, enabled: bool) -> Self {
         self.config.accept_foreign_events = enabled;
@@ -1118,9 +1147,10 @@ impl ConsumerBuilder {
         let Self { db, name, mut config, status, mut handlers, .. } = self;
         handlers.skips_older_versions = config.skips_older_versions;
         let acts = handlers.has_effects() || !config.sagas.is_empty();
-        let may_skip = config.order != OrderPolicy::Ordered || config.join_mid_stream.is_some();
+        let may_skip = config.is_unordered || config.quarantines_gaps || config.join_mid_stream.is_some();
         if config.is_projection && (acts || may_skip || config.start_from != Some(StartFrom::Beginning)) {
-            let problem = "a projection cannot have `effects`, `saga`, `order`, `start_from` or `join_mid_stream`";
+            let problem = "a projection cannot have `effects`, `saga`, `unordered`, `quarantine_gaps`, `start_from` or \
+                           `join_mid_stream`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
         }
         let has_tables = !config.tables.is_empty() || config.has_unmanaged_tables;

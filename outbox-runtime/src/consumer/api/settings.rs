@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::{
-    backoff::RetrySettings, consumer::base::config::OrderPolicy, retention::CleanupSettings,
-    settings::optional_duration, transport::StartFrom,
-};
+use crate::{backoff::RetrySettings, retention::CleanupSettings, settings::optional_duration, transport::StartFrom};
 
 /// A consumer's options from a configuration file, for
 /// [`ConsumerBuilder::settings`](crate::consumer::ConsumerBuilder::settings).
 ///
-/// Each key is the name of a builder method that takes a plain value. Durations are strings such as `"30s"` or
-/// `"1h 30m"`, and policies are in lowercase. All keys are optional, and an unknown key is an error.
+/// Each key is the name of a builder method that takes a plain value, or is `unordered` with a boolean. Durations are
+/// strings such as `"30s"` or `"1h 30m"`, and starts are in lowercase. All keys are optional, and an unknown key is an
+/// error.
 ///
 /// ```
 /// let settings: outbox_runtime::consumer::ConsumerSettings = serde_json::from_value(serde_json::json!({
@@ -28,7 +26,8 @@ use crate::{
 #[serde(default, deny_unknown_fields)]
 pub struct ConsumerSettings {
     pub(crate) retries: Option<RetrySettings>,
-    pub(crate) order: Option<OrderPolicy>,
+    pub(crate) unordered: Option<bool>,
+    pub(crate) quarantine_gaps: Option<bool>,
     pub(crate) park_unknown_types: Option<bool>,
     pub(crate) skip_older_versions: Option<bool>,
     #[serde(deserialize_with = "optional_duration")]

@@ -1,9 +1,8 @@
-//! Consumer settings and policies.
+//! Consumer settings.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
-use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -55,7 +54,8 @@ pub(crate) struct Config {
     pub(crate) upgrade_retry_interval: Duration,
     pub(crate) parks_unknown_types: bool,
     pub(crate) skips_older_versions: bool,
-    pub(crate) order: OrderPolicy,
+    pub(crate) is_unordered: bool,
+    pub(crate) quarantines_gaps: bool,
     pub(crate) start_from: Option<StartFrom>,
     pub(crate) join_mid_stream: Option<bool>,
     pub(crate) accept_foreign_events: bool,
@@ -158,7 +158,7 @@ impl Config {
     }
 
     pub(crate) fn is_ordered(&self) -> bool {
-        self.order != OrderPolicy::Ignore
+        !self.is_unordered
     }
 
     /// Returns the configured batch size, or 1 if another option disables batching.
@@ -205,7 +205,8 @@ impl Default for Config {
             upgrade_retry_interval: Duration::from_mins(1),
             parks_unknown_types: false,
             skips_older_versions: false,
-            order: OrderPolicy::default(),
+            is_unordered: false,
+            quarantines_gaps: false,
             start_from: None,
             join_mid_stream: None,
             accept_foreign_events: false,
@@ -224,30 +225,4 @@ impl Default for Config {
             sagas: Vec::new(),
         }
     }
-}
-
-/// How a consumer treats events that arrive out of order.
-///
-/// This happens when a producer or broker loses events, or when several instances receive events of one aggregate.
-///
-/// Sequences start at 1, so any other first event follows a gap, unless
-/// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream) is set. All policies except
-/// `Ignore` park an unknown event at or below the position as a sequence conflict.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum OrderPolicy {
-    /// Parks an event that follows a gap, and all later events of its aggregate, until the missing events arrive.
-    #[default]
-    Ordered,
-    /// Quarantines an event that follows a gap, which blocks later events of its aggregate. Missing events are still
-    /// applied if they arrive, but the quarantined event needs a [repair](crate::admin::repair).
-    Reject,
-    /// Applies events as they arrive, with **no ordering guarantee**. A failed event does not block later ones. Use
-    /// this only for commutative handlers, such as counters.
-    ///
-    /// Duplicates are detected by event ID alone, so a duplicate that arrives after the
-    /// [`inbox_retention`](crate::consumer::ConsumerBuilder::inbox_retention) **is applied again**. Batching is
-    /// disabled. After a switch to another policy, parked events that were overtaken become sequence conflicts.
-    Ignore,
 }

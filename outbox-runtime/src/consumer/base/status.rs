@@ -97,8 +97,8 @@ pub struct ConsumerStatus {
     pub lag: Option<u64>,
     /// Events that were handled and committed.
     pub applied: u64,
-    /// Applied events that were not next in sequence, as with
-    /// [`OrderPolicy::Ignore`](crate::consumer::OrderPolicy::Ignore).
+    /// Applied events that were not next in sequence, as in an
+    /// [unordered](crate::consumer::ConsumerBuilder::unordered) consumer.
     pub out_of_order: u64,
     /// Aggregates whose first events were skipped because of
     /// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream).

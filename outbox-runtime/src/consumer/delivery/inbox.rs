@@ -19,7 +19,6 @@ use crate::{
     consumer::{
         base::{
             arrival::{self, Arrival, DeliveryDecision, RetryDecision, Route},
-            config::OrderPolicy,
             memory::Reservation,
             types::{
                 Abort, AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Outcome,
@@ -399,7 +398,7 @@ impl<'a> InboxTx<'a> {
             DeliveryDecision::Gap if !self.instance.config.accepts_producer(&event.context.producer_id) => {
                 return self.first_attempt(ready, failed).await;
             }
-            DeliveryDecision::Gap if self.instance.config.order == OrderPolicy::Reject => {
+            DeliveryDecision::Gap if self.instance.config.quarantines_gaps => {
                 (ParkReason::Quarantined, Some(gap_error(position, sequence)))
             }
             DeliveryDecision::Gap => (ParkReason::Gap, None),
@@ -637,7 +636,7 @@ impl<'a> InboxTx<'a> {
                 }
                 if joins || !self.instance.config.accepts_producer(&info.producer_id) {
                     return self.next_attempt(head, position, failed).await;
-                } else if self.instance.config.order == OrderPolicy::Reject {
+                } else if self.instance.config.quarantines_gaps {
                     self.quarantine(info, gap_error(position, head.sequence)).await?
                 } else {
                     self.keep_parked(&head, ParkReason::Gap).await?

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     consumer::{
-        base::{config::OrderPolicy, error::ConsumerError, types::Abort},
+        base::{error::ConsumerError, types::Abort},
         delivery::{erasure::run_erasure_passes, isolation, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
@@ -488,7 +488,8 @@ impl<'a> Lifecycle<'a> {
         let overlap = (config.is_projection && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
         ConsumerInfo {
             inbox_id: self.findings.inbox_id.clone(),
-            allows_reordering: config.order == OrderPolicy::Ordered
+            allows_reordering: config.is_ordered()
+                && !config.quarantines_gaps
                 && !config.joins_mid_stream(record)
                 && record.added_aggregates.is_empty(),
             is_exclusive: config.is_serial(),

@@ -82,7 +82,8 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 /// | Others | Random | Random |
 ///
 /// Only undelivered events can change places, so save them without settling in between. Aggregates, shared sequences
-/// and default projections keep their order, unless a consumer [ignores](crate::consumer::OrderPolicy::Ignore) it.
+/// and default projections keep their order, except in an
+/// [unordered](crate::consumer::ConsumerBuilder::unordered) consumer.
 /// Deliveries precede the timers and saga deadlines of the same time; to act after a timer has fired, use
 /// [`fire_next_timer`](crate::testing::TestService::fire_next_timer).
 ///

@@ -15,7 +15,7 @@ use outbox_runtime::{
         verify::Verify,
     },
     aggregate::{NotCancelSafe, SaveError, with_tenant},
-    consumer::{OrderPolicy, effects::CallError, permanent},
+    consumer::{effects::CallError, permanent},
     event::Erased,
     prelude::*,
     replay::{Replay, Selection},
@@ -157,7 +157,7 @@ impl Clinic {
 
     /// Returns a consumer without ordering or handlers.
     fn unordered(&self) -> ConsumerBuilder {
-        Consumer::builder(self.db.conn.clone(), "clinic").order(OrderPolicy::Ignore)
+        Consumer::builder(self.db.conn.clone(), "clinic").unordered()
     }
 
     /// Delivers `events`, and waits until the parked events of aggregate 1 are the `expected` ones.
@@ -644,7 +644,7 @@ async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 
     let unordered = Box::pin(Clinic::new(kind)).await;
-    Box::pin(unordered.run(unordered.consumer().order(OrderPolicy::Ignore), &events, &[])).await;
+    Box::pin(unordered.run(unordered.consumer().unordered(), &events, &[])).await;
     assert_eq!(*unordered.seen.lock().unwrap(), [""]);
     assert_eq!(leaks(&unordered.db).await, NOWHERE);
 }
@@ -1066,7 +1066,10 @@ async fn step_that_starts_while_the_marker_is_uncommitted_is_cleared(kind: Kind)
 
 #[databases(postgres, mariadb)]
 async fn step_that_a_joining_marker_overtakes_is_cleared(kind: Kind) {
-    let joining = |consumer: ConsumerBuilder| consumer.order(OrderPolicy::Ordered).join_mid_stream(true);
+    let joining = |consumer: ConsumerBuilder| {
+        let ordered = serde_json::from_value(serde_json::json!({ "unordered": false })).unwrap();
+        consumer.settings(ordered).join_mid_stream(true)
+    };
     Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
 }
 

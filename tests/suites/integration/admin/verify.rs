@@ -17,7 +17,7 @@ use outbox_runtime::{
         self, AdminError, Cleanup, ConsumerProgress,
         verify::{Action, EventState, Report, Verdict, Verify},
     },
-    consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
+    consumer::{ConsumerBuilder, effects::Effects},
     replay::Selection,
     retention::CleanupConfig,
     transport::{DatabaseBus, StartFrom},
@@ -452,7 +452,7 @@ async fn expired_events_are_unrecoverable_until_accepted(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn position_of_unordered_consumer_proves_nothing(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
-    let consumer = || billing(&db).order(OrderPolicy::Ignore);
+    let consumer = || billing(&db).unordered();
     run_and_stop(consumer(), &numbered(&live, &[1, 3])).await;
     let (report, queued) = repair(&db).await;
     assert_eq!(ranges(&report), ["missing 2..=2"]);
@@ -464,7 +464,7 @@ async fn position_of_unordered_consumer_proves_nothing(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn expired_evidence_is_unknown_until_accepted(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
-    let consumer = || billing(&db).order(OrderPolicy::Ignore);
+    let consumer = || billing(&db).unordered();
     run_and_stop(consumer(), &live).await;
     expire(&db, consumer()).await;
     let (report, queued) = repair(&db).await;
@@ -476,7 +476,7 @@ async fn expired_evidence_is_unknown_until_accepted(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn accepting_expired_evidence_is_refused_while_an_event_is_missing(db: TestDb) {
     let (ids, live) = shop(&db, 1, 3).await;
-    let consumer = || billing(&db).order(OrderPolicy::Ignore);
+    let consumer = || billing(&db).unordered();
     run_and_stop(consumer(), &live).await;
     expire(&db, consumer()).await;
     raise(&db.conn, ids[0], 1).await;
@@ -495,7 +495,7 @@ async fn accepting_expired_evidence_is_refused_while_an_event_is_missing(db: Tes
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn regular_verification_stays_complete_across_both_cleanups(db: TestDb) {
     let (ids, mut live) = shop(&db, 1, 1).await;
-    let consumer = || billing(&db).order(OrderPolicy::Ignore);
+    let consumer = || billing(&db).unordered();
     for _ in 0..2 {
         run_and_stop(consumer(), &live).await;
         assert_report(&verify(&db).await, Verdict::Complete, &[]);

@@ -44,7 +44,7 @@ fn from_beginning(db: sea_orm::DatabaseConnection, name: &str) -> ConsumerBuilde
     Consumer::builder(db, name).start_from(StartFrom::Beginning)
 }
 
-/// Describes a consumer with the default order policy.
+/// Describes an ordered consumer.
 fn reordering(name: &str) -> outbox_runtime::transport::ConsumerInfo {
     let mut consumer = outbox_runtime::transport::ConsumerInfo::new(name);
     consumer.allows_reordering = true;

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use outbox_runtime::{
-    consumer::OrderPolicy,
-    transport::{ConsumerInfo, Source as _, StartFrom},
-};
+use outbox_runtime::transport::{ConsumerInfo, Source as _, StartFrom};
 use outbox_test_support::{
     TestDb,
     bus::{
@@ -95,7 +92,7 @@ async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: T
     for live in [1, 2] {
         let new = consumer(&db.conn, "new").start_from(StartFrom::Now);
         let mut consumers = Vec::new();
-        for builder in [new, expiring("ordered"), expiring("unordered").order(OrderPolicy::Ignore)] {
+        for builder in [new, expiring("ordered"), expiring("unordered").unordered()] {
             consumers.push(builder.start(bus(&db).source()).await.unwrap());
         }
         until_instances(&db, 3).await;

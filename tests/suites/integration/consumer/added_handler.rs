@@ -8,7 +8,7 @@ use outbox_runtime::{
         self, Consumption,
         repair::{Change, EventRepair, Target},
     },
-    consumer::{ConsumerError, OrderPolicy, permanent},
+    consumer::{ConsumerError, permanent},
     event::SKIPPED_EVENT,
     prelude::*,
     retention::CleanupConfig,
@@ -168,8 +168,8 @@ async fn unhandled_event_is_recorded_and_outlives_retention_once_its_type_has_a_
 #[databases(sqlite, postgres, mariadb)]
 async fn skipped_failure_is_unhandled_but_a_skipped_conflict_is_not(db: TestDb) {
     make_ledger(&db.conn).await;
-    for (aggregate, order) in [("ordered", OrderPolicy::Ordered), ("unordered", OrderPolicy::Ignore)] {
-        let builder = billing(&db).order(order).on(async |_: Refunded, _: Delivery, _: &Tx| Err(permanent("closed")));
+    for (aggregate, builder) in [("ordered", billing(&db)), ("unordered", billing(&db).unordered())] {
+        let builder = builder.on(async |_: Refunded, _: Delivery, _: &Tx| Err(permanent("closed")));
         let (consumer, mut broker) = start(builder).await;
         let skip = |id| EventRepair::new(Target::Consumer("billing"), id, Change::Skip).apply(&db.conn, AUDIT);
         let failing = event_of("ledger.refunded", 1, aggregate, 1);

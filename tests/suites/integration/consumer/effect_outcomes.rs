@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use outbox_runtime::{
-    consumer::{ConsumerError, Next, OrderPolicy, OutcomeHandler, effects::CallError},
+    consumer::{ConsumerError, Next, OutcomeHandler, effects::CallError},
     prelude::*,
 };
 use outbox_test_support::{
@@ -172,7 +172,7 @@ async fn assert_withheld<E: EventSet + Send + 'static>(
     let db = TestDb::new(kind).await;
     let probe = Probe::default();
     let gate = Gate::new(|_| true);
-    let instance = || start(configure(probe.gated::<E>(&db, gate.clone()).order(OrderPolicy::Ignore)));
+    let instance = || start(configure(probe.gated::<E>(&db, gate.clone()).unordered()));
     let mut first = instance();
     first.deliver(&events[0]).await;
     gate.wait_for_arrivals(1).await;

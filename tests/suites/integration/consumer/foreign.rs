@@ -8,7 +8,7 @@ use outbox_runtime::{
         RebuildError,
         repair::{self, Audit, Change, EventRepair, RepairFilter, Target},
     },
-    consumer::{ConsumerStatus, OrderPolicy},
+    consumer::{ConsumerBuilder, ConsumerStatus},
     event::{CloudEventError, CloudEvents},
 };
 use outbox_test_support::{
@@ -40,10 +40,9 @@ fn foreign(id: &str) -> Envelope {
     decode(&json!({ "id": id, "subject": "f", "data": { "amount": 1 } })).unwrap()
 }
 
-fn start(db: &TestDb, order: OrderPolicy) -> (Broker, watch::Receiver<ConsumerStatus>) {
-    let consumer = Consumer::builder(db.conn.clone(), "billing")
+fn start(db: &TestDb, configure: fn(ConsumerBuilder) -> ConsumerBuilder) -> (Broker, watch::Receiver<ConsumerStatus>) {
+    let consumer = configure(Consumer::builder(db.conn.clone(), "billing"))
         .accept_foreign_events(true)
-        .order(order)
         .batch_size(8)
         .retries(fast_retries())
         .on(async |event: Added, delivery: Delivery, tx: &Tx| {
@@ -104,7 +103,7 @@ fn damaged_outbox_event_is_not_foreign() {
 #[databases(sqlite, postgres, mariadb)]
 async fn foreign_events_are_independent_while_others_stay_ordered(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+    let (mut broker, mut status) = start(&db, |consumer| consumer);
     broker.settle(&event("a", 2)).await;
     for id in ["broken 1", "broken 2", "flaky", "1", "2", "1", "broken 1"] {
         broker.settle(&foreign(id)).await;
@@ -120,8 +119,8 @@ async fn foreign_events_are_independent_while_others_stay_ordered(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn concurrent_instances_apply_a_foreign_event_once(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (mut first, _) = start(&db, OrderPolicy::Reject);
-    let (mut second, _) = start(&db, OrderPolicy::Ignore);
+    let (mut first, _) = start(&db, |consumer| consumer.quarantine_gaps(true));
+    let (mut second, _) = start(&db, ConsumerBuilder::unordered);
     for event in ["1", "2", "3"].map(foreign) {
         tokio::join!(first.settle(&event), second.settle(&event));
     }
@@ -148,7 +147,7 @@ async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence > 0").await, 0);
 
     assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default(), RETRY).await.unwrap(), 2);
-    let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+    let (mut broker, mut status) = start(&db, |consumer| consumer);
     until(&mut status, |status| status.applied == 2).await;
     broker.settle(&foreign("1")).await;
     assert_eq!(effects(&db.conn, "f").await.len(), 2);
@@ -208,7 +207,7 @@ async fn quarantine_log_does_not_report_a_blocked_aggregate() {
     let db = TestDb::new(Kind::Sqlite).await;
     let log = tempfile::NamedTempFile::new().unwrap();
     let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false).finish().set_default();
-    let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+    let (mut broker, mut status) = start(&db, |consumer| consumer);
     broker.settle(&foreign("broken")).await;
     until(&mut status, |status| status.quarantined == 1).await;
     let text = std::fs::read_to_string(log.path()).unwrap();
@@ -218,7 +217,7 @@ async fn quarantine_log_does_not_report_a_blocked_aggregate() {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn concurrent_duplicates_with_different_subjects_are_not_write_errors(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (mut broker, status) = start(&db, OrderPolicy::Ordered);
+    let (mut broker, status) = start(&db, |consumer| consumer);
     for id in 0..20 {
         for subject in ["a", "b"] {
             let event = json!({ "id": id.to_string(), "subject": subject, "data": { "amount": 1 } });

@@ -1,4 +1,4 @@
-//! Handling of out-of-order events under each `OrderPolicy`.
+//! Handling of out-of-order events by ordered and unordered consumers.
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
@@ -6,7 +6,6 @@ use outbox_runtime::{
         AdminError,
         repair::{Audit, Change, EventRepair, Target},
     },
-    consumer::OrderPolicy,
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, RETRY, TestDb,
@@ -19,7 +18,7 @@ use outbox_test_support::{
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").order(OrderPolicy::Reject).on(add::<1>);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").quarantine_gaps(true).on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
@@ -47,7 +46,7 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     within(run).await.unwrap().unwrap();
 
     // Neither a restart nor the arrival of the missing event lifts the quarantine.
-    let consumer = Consumer::builder(db.connect().await, "billing").order(OrderPolicy::Reject).on(add::<1>);
+    let consumer = Consumer::builder(db.connect().await, "billing").quarantine_gaps(true).on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
@@ -81,7 +80,7 @@ async fn ignore_policy_applies_each_event_once_on_arrival(db: TestDb) {
     drop(broker);
     within(run).await.unwrap().unwrap();
 
-    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).order(OrderPolicy::Ignore).on(
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).unordered().on(
         async |event: Added, delivery: Delivery, tx: &Tx| {
             let fails = delivery.aggregate_sequence() == 7 && delivery.attempt() < 3;
             if fails || delivery.aggregate_sequence() == 8 {
@@ -112,8 +111,7 @@ async fn ignore_policy_applies_each_event_once_on_arrival(db: TestDb) {
 
     // Deduplication survives a restart.
     let (mut broker, source) = Broker::new();
-    let order = OrderPolicy::Ignore;
-    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").order(order).on(add::<1>).run(source));
+    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").unordered().on(add::<1>).run(source));
     broker.settle(&late).await;
     assert_eq!(effects(&db.conn, "a").await.len(), 7);
 }
@@ -122,11 +120,12 @@ async fn ignore_policy_applies_each_event_once_on_arrival(db: TestDb) {
 async fn competing_instances_apply_reordered_events_once(db: TestDb) {
     make_ledger(&db.conn).await;
     let events: Vec<_> = (1..=12).map(|sequence| event("a", sequence)).collect();
-    for (name, order) in [("ignoring", OrderPolicy::Ignore), ("ordered", OrderPolicy::Ordered)] {
+    for (name, is_unordered) in [("unordered", true), ("ordered", false)] {
         let mut brokers = Vec::new();
         for instance in 0..2 {
             let (broker, source) = Broker::new();
-            let consumer = Consumer::builder(db.connect().await, name).order(order).on(add::<1>);
+            let consumer = Consumer::builder(db.connect().await, name).on(add::<1>);
+            let consumer = if is_unordered { consumer.unordered() } else { consumer };
             tokio::spawn(consumer.run(source));
             brokers.push((instance, broker));
         }
@@ -156,7 +155,7 @@ async fn competing_instances_apply_reordered_events_once(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn gap_ends_with_the_order_policy(db: TestDb) {
+async fn gap_ends_when_the_consumer_becomes_unordered(db: TestDb) {
     use outbox_runtime::transport::Publisher as _;
 
     make_ledger(&db.conn).await;
@@ -169,7 +168,7 @@ async fn gap_ends_with_the_order_policy(db: TestDb) {
     run.abort();
     let _ = run.await;
 
-    let unordered = Consumer::builder(db.conn.clone(), "billing").order(OrderPolicy::Ignore).on(add::<1>);
+    let unordered = Consumer::builder(db.conn.clone(), "billing").unordered().on(add::<1>);
     tokio::spawn(unordered.run(bus.source("billing").unwrap()));
     db.until("SELECT count(*) FROM ledger", 1).await;
 }

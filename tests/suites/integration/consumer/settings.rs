@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Consumer, RetryPolicy,
-    consumer::{ConsumerBuilder, ConsumerSettings, OrderPolicy},
+    consumer::{ConsumerBuilder, ConsumerSettings},
     retention::CleanupConfig,
     transport::StartFrom,
 };
@@ -24,7 +24,8 @@ fn every_key_has_the_effect_of_its_method() {
     let seconds = Duration::from_secs;
     let expected = billing()
         .retries(RetryPolicy::default().max_attempts(2))
-        .order(OrderPolicy::Reject)
+        .unordered()
+        .quarantine_gaps(true)
         .park_unknown_types(true)
         .skip_older_versions(true)
         .upgrade_retry_interval(seconds(4))
@@ -42,7 +43,8 @@ fn every_key_has_the_effect_of_its_method() {
         .cleanup_config(CleanupConfig::default().interval(seconds(12)));
     let settings = json!({
         "retries": { "max_attempts": 2 },
-        "order": "reject",
+        "unordered": true,
+        "quarantine_gaps": true,
         "park_unknown_types": true,
         "skip_older_versions": true,
         "upgrade_retry_interval": "4s",
@@ -71,11 +73,10 @@ fn omitted_keys_keep_their_defaults_and_values_are_clamped() {
 }
 
 #[test]
-fn unknown_keys_and_policies_are_errors() {
-    for (settings, expected) in [
-        (json!({ "timeout": "1s" }), "unknown field `timeout`"),
-        (json!({ "order": "sorted" }), "unknown variant `sorted`"),
-    ] {
+fn unknown_keys_and_invalid_values_are_errors() {
+    for (settings, expected) in
+        [(json!({ "timeout": "1s" }), "unknown field `timeout`"), (json!({ "unordered": "yes" }), "expected a boolean")]
+    {
         let error = from_value::<ConsumerSettings>(settings).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }

@@ -5,7 +5,7 @@ use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time
 use outbox_runtime::{
     __private::test_hooks::{Mutation, enable_mutation},
     Consumer, Delivery, Envelope, HandlerError, Projection, Relay, RetryPolicy, Tx,
-    consumer::{ConsumerBuilder, OrderPolicy, ProjectionBuilder, kind::HasHandlers},
+    consumer::{ConsumerBuilder, ProjectionBuilder, kind::HasHandlers},
     replay::{Replay, Selection},
     retention::{CleanupConfig, Retention},
     testing::{
@@ -116,7 +116,7 @@ async fn run(role: &str) {
         }
         "reader" => {
             let source = database_bus(&producer).source();
-            let result = Box::pin(consumer(producer).order(OrderPolicy::Reject).run(source)).await;
+            let result = Box::pin(consumer(producer).quarantine_gaps(true).run(source)).await;
             panic!("{result:?}");
         }
         "all" => {
@@ -263,8 +263,9 @@ fn projection(db: DatabaseConnection, log: DatabaseConnection) -> ProjectionBuil
 }
 
 fn consumer(db: DatabaseConnection) -> ConsumerBuilder {
-    let order = if setting("REJECT").is_some() { OrderPolicy::Reject } else { OrderPolicy::Ordered };
-    let consumer = configure(Consumer::builder(db, "orders").start_from(StartFrom::Beginning).order(order));
+    let consumer = configure(
+        Consumer::builder(db, "orders").start_from(StartFrom::Beginning).quarantine_gaps(setting("REJECT").is_some()),
+    );
     match numeric_setting("BATCH") {
         // With one transaction at a time, deliveries queue up and form batches.
         Some(batch) => consumer.concurrency(1).batch_size(batch.try_into().unwrap()),

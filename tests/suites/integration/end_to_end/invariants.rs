@@ -14,7 +14,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Relay, RetryPolicy, Tx, TxError,
     aggregate::TxPolicy,
-    consumer::{ConsumerStatus, OrderPolicy},
+    consumer::ConsumerStatus,
     relay::DEFAULT_LANES,
     replay::{Replay, Selection},
     testing::LocalBus,
@@ -90,7 +90,7 @@ fn start_consumers(db: &DatabaseConnection, bus: &impl Transport) -> [RunningCon
             )
             .concurrency(4)
             // Reordering in the consumer would hide ordering bugs in the relay.
-            .order(OrderPolicy::Reject)
+            .quarantine_gaps(true)
             .batch_size(16)
             .on(async move |_: OrderEvent, delivery: Delivery, tx: &Tx| {
                 record_effect(name, &delivery, tx).await?;

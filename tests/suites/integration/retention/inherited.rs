@@ -6,7 +6,6 @@ use chrono::TimeDelta;
 use outbox_runtime::{
     Consumer, Service,
     admin::{self, Consumption},
-    consumer::OrderPolicy,
     retention::Retention,
     testing::LocalBus,
 };
@@ -41,7 +40,7 @@ async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db:
         run_and_stop(consumer(name), &live).await;
     }
     // The settings of an earlier release count too.
-    run_and_stop(consumer("unordered").order(OrderPolicy::Ignore), &live).await;
+    run_and_stop(consumer("unordered").unordered(), &live).await;
     run_and_stop(consumer("foreign").accept_foreign_events(true), &live).await;
     run_and_stop(consumer("remote").on(add::<1>), &[event("a", 1)]).await;
     run_and_stop(consumer("mixed").on(add::<1>), &[live[0].clone(), event("b", 1)]).await;
@@ -125,7 +124,7 @@ async fn consumer_that_becomes_unordered_does_not_repeat_an_expired_event(db: Te
 
     raise(&db.conn, ids[0], 1).await;
     old.extend(publish(&db).await);
-    run_and_stop(billing().order(OrderPolicy::Ignore), &old).await;
+    run_and_stop(billing().unordered(), &old).await;
     assert_eq!(parked(&db.conn, &order).await, ["1 quarantined 0"]);
     assert_eq!(effects(&db.conn, &order).await, [1, 2]);
 }
@@ -141,6 +140,6 @@ async fn wait_ends_if_the_position_has_passed_an_expired_event(db: TestDb) {
     assert_eq!(within(wait(0, HOUR)).await.unwrap(), Consumption::Expired);
     assert_eq!(wait(1, Duration::ZERO).await.unwrap(), Consumption::TimedOut);
 
-    run_and_stop(billing().order(OrderPolicy::Ignore), &[]).await;
+    run_and_stop(billing().unordered(), &[]).await;
     assert_eq!(wait(0, Duration::ZERO).await.unwrap(), Consumption::TimedOut);
 }

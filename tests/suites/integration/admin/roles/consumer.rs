@@ -7,10 +7,7 @@ use outbox_runtime::{
     __private::test_hooks::advance_clock,
     Consumer, Delivery, Envelope, HandlerError, Projection, Tx,
     admin::{Rebuild, Sampler},
-    consumer::{
-        OrderPolicy,
-        effects::{CallError, Effects},
-    },
+    consumer::effects::{CallError, Effects},
     retention::CleanupConfig,
 };
 use outbox_test_support::{
@@ -61,8 +58,7 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     within(running).await.unwrap().unwrap();
 
     // Repeat without ordering.
-    let consumer =
-        Consumer::builder(db.clone(), "search").order(OrderPolicy::Ignore).retries(fast_retries()).on(handle);
+    let consumer = Consumer::builder(db.clone(), "search").unordered().retries(fast_retries()).on(handle);
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
     for event in events.iter().rev() {
