@@ -250,6 +250,18 @@ tests:
       - { expr: *firing, eval_time: 15m, exp_samples: [] }
       - { expr: *firing, eval_time: 18m, exp_samples: [{ labels: '{alertname="OutboxConsumerDependencyUnavailable"}', value: 1 }] }
 
+  - name: a failing event fires after three minutes, unless it halts a projection
+    interval: 15s
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="mail",reason="failing"}', values: 0+15x20 }
+      - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="totals",reason="failing"}', values: 0+15x20 }
+      - { series: 'outbox_projection_halted_seconds{job="depot",consumer="totals",event_id="7"}', values: 0+15x20 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m, exp_samples: [] }
+      - { expr: 'max by (alertname, consumer) (ALERTS{alertstate="firing"})', eval_time: 4m, exp_samples: [
+          { labels: '{alertname="OutboxConsumerFailing",consumer="mail"}', value: 1 }] }
+
   - name: a pause fires after an hour, and its lag does not
     interval: 1m
     input_series:

@@ -215,6 +215,18 @@ groups:
           summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has waited for a dependency for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerdependencyunavailable
 
+      # By default, a failing event is quarantined only after about twelve hours. Two minutes allow for seven attempts.
+      # A halted projection has its own alert.
+      - alert: OutboxConsumerFailing
+        expr: |
+          max without (instance, pod, reason) (outbox_consumer_oldest_parked_seconds{reason="failing"}) > 120
+          unless max without (instance, pod, event_id) (outbox_projection_halted_seconds) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been retrying an event for {{ $value | humanizeDuration }}
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerfailing
+
       # Quarantined events need an operator.
       - alert: OutboxConsumerQuarantined
         expr: max without (instance, pod, reason) (outbox_consumer_parked_events{reason="quarantined"}) > 0

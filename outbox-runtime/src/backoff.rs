@@ -24,13 +24,14 @@ impl Backoff {
     pub(crate) fn new(min: Duration, max: Duration) -> Self {
         const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
         let (min, max) = (min.clamp(Duration::from_millis(1), TEN_YEARS), max.min(TEN_YEARS));
-        let delays = ExponentialBuilder::new()
-            .with_min_delay(min)
+        let delays = ExponentialBuilder::new().with_min_delay(min).without_max_times();
+        let delays = if clock::simulated().is_some() {
+            // A test's retries must be due at the same times in every run. They last as long as real ones on average.
+            delays.with_max_delay((max / 4 * 3).max(min))
+        } else {
             // Jitter can double a delay.
-            .with_max_delay((max / 2).max(min))
-            .without_max_times();
-        // A test's retries must be due at the same times in every run.
-        let delays = if clock::simulated().is_some() { delays } else { delays.with_jitter() };
+            delays.with_max_delay((max / 2).max(min)).with_jitter()
+        };
         Self { delays: delays.build(), max }
     }
 
@@ -78,8 +79,14 @@ impl FailureBackoff {
 
 /// The number of attempts, and the backoff between them, for a failing handler or a rejected publish.
 ///
-/// Defaults to 8 attempts, with delays from 1 second to 5 minutes. Retry times are stored in the database and use its
-/// clock, so they survive a restart.
+/// A value that you do not set has the default of the consumer or relay that uses the policy:
+///
+/// | Used by | Attempts | Delays | The attempts last |
+/// | --- | --- | --- | --- |
+/// | A consumer | 27 | 1 second to 1 hour | About twelve hours |
+/// | A relay, or a consumer for an [erased](crate::Delivery::is_erased) event | 8 | 1 second to 5 minutes | Two to five minutes |
+///
+/// Retry times are stored in the database and use its clock, so they survive a restart.
 ///
 /// ```
 /// use std::time::Duration;
@@ -90,44 +97,59 @@ impl FailureBackoff {
 #[derive(Clone, Copy, Debug)]
 #[doc(alias("backoff", "redelivery policy"))]
 pub struct RetryPolicy {
-    max_attempts: u32,
+    max_attempts: Option<u32>,
     min_delay: Duration,
-    max_delay: Duration,
+    max_delay: Option<Duration>,
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        Self { max_attempts: 8, min_delay: Duration::from_secs(1), max_delay: Duration::from_mins(5) }
+        Self { max_attempts: None, min_delay: Duration::from_secs(1), max_delay: None }
     }
 }
 
 impl RetryPolicy {
+    /// The defaults outside [`for_consumer`](Self::for_consumer).
+    pub(crate) const SHORT_ATTEMPTS: u32 = 8;
+    const SHORT_DELAY: Duration = Duration::from_mins(5);
+
     /// Sets the maximum number of attempts per event, including the first. 0 is treated as 1.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
-        self.max_attempts = attempts.max(1);
+        self.max_attempts = Some(attempts.max(1));
         self
     }
 
     /// Sets the initial and maximum delay. The delay doubles after each attempt, with jitter.
     pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.min_delay = min;
-        self.max_delay = max.max(min);
+        self.max_delay = Some(max.max(min));
         self
+    }
+
+    /// Fills in a consumer's defaults. Whatever the jitter, their attempts end within the 24 hours for which payment
+    /// services commonly keep an idempotency key.
+    pub(crate) fn for_consumer(self) -> Self {
+        let max_delay = self.max_delay.unwrap_or(Duration::from_hours(1));
+        self.max_attempts(self.max_attempts.unwrap_or(27)).backoff(self.min_delay, max_delay)
+    }
+
+    fn max_delay(&self) -> Duration {
+        self.max_delay.unwrap_or(Self::SHORT_DELAY).max(self.min_delay)
     }
 
     /// Returns the delay after failed attempt number `attempt`, or `None` if that was the last.
     pub(crate) fn delay_after(&self, attempt: u32) -> Option<Duration> {
-        (attempt < self.max_attempts).then(|| self.delay_forever(attempt))
+        (attempt < self.max_attempts.unwrap_or(Self::SHORT_ATTEMPTS)).then(|| self.delay_forever(attempt))
     }
 
     /// Limits `delay` to the bounds of the backoff.
     pub(crate) fn bounded(&self, delay: Duration) -> Duration {
-        delay.min(self.max_delay).max(self.min_delay)
+        delay.min(self.max_delay()).max(self.min_delay)
     }
 
     /// Like [`delay_after`](Self::delay_after), but ignores the attempt limit.
     pub(crate) fn delay_forever(&self, attempt: u32) -> Duration {
-        let mut backoff = Backoff::new(self.min_delay, self.max_delay);
+        let mut backoff = Backoff::new(self.min_delay, self.max_delay());
         // Every delay reaches its maximum within 64 doublings.
         for _ in 1..attempt.min(64) {
             backoff.next();
@@ -147,8 +169,8 @@ pub(crate) struct RetrySettings {
 impl RetrySettings {
     pub(crate) fn apply_to(self, mut policy: RetryPolicy) -> RetryPolicy {
         apply_settings!(policy, self, [max_attempts]);
-        let (min, max) = self.backoff.or(policy.min_delay, policy.max_delay);
-        policy.backoff(min, max)
+        policy.min_delay = self.backoff.min.unwrap_or(policy.min_delay);
+        self.backoff.max.or(policy.max_delay).map_or(policy, |max| policy.backoff(policy.min_delay, max))
     }
 }
 
@@ -160,6 +182,42 @@ mod tests {
     fn maximum_duration_does_not_overflow() {
         let mut backoff = Backoff::new(Duration::MAX, Duration::MAX);
         assert!((0..5).all(|_| backoff.next() > Duration::from_hours(1)));
+    }
+
+    fn delays(policy: RetryPolicy) -> Vec<Duration> {
+        (1..).map_while(|attempt| policy.delay_after(attempt)).collect()
+    }
+
+    #[test]
+    fn consumer_retries_last_twelve_hours_on_average_and_never_a_day() {
+        let mut sum = Duration::ZERO;
+        for _ in 0..1_000 {
+            let delays = delays(RetryPolicy::default().for_consumer());
+            assert!(delays.iter().all(|delay| *delay <= Duration::from_hours(1)), "{delays:?}");
+            let total: Duration = delays.iter().sum();
+            assert!((Duration::from_hours(8)..Duration::from_hours(17)).contains(&total), "{total:?}");
+            sum += total;
+        }
+        assert_eq!((sum / 1_000 + Duration::from_mins(30)).as_secs() / 3_600, 12);
+    }
+
+    #[test]
+    fn relay_retries_last_less_than_five_minutes() {
+        let delays = delays(RetryPolicy::default());
+        assert!(delays.len() == 7 && delays.iter().sum::<Duration>() < Duration::from_mins(5), "{delays:?}");
+    }
+
+    #[test]
+    fn setting_one_value_keeps_the_other_defaults_of_a_consumer() -> serde_json::Result<()> {
+        let configured = |json| {
+            serde_json::from_str::<RetrySettings>(json)
+                .map(|settings| delays(settings.apply_to(RetryPolicy::default()).for_consumer()))
+        };
+        for (json, count) in [("{}", 26), (r#"{"backoff":{"min":"2s"}}"#, 26), (r#"{"max_attempts":40}"#, 39)] {
+            let delays = configured(json)?;
+            assert!(delays.len() == count && delays.last() >= Some(&Duration::from_mins(30)), "{json}: {delays:?}");
+        }
+        Ok(())
     }
 
     #[test]

@@ -24,9 +24,9 @@ pub(crate) use apply_settings;
 #[serde(default, deny_unknown_fields, expecting = "a map with the keys `min` and `max`")]
 pub(crate) struct Bounds {
     #[serde(deserialize_with = "optional_duration")]
-    min: Option<Duration>,
+    pub(crate) min: Option<Duration>,
     #[serde(deserialize_with = "optional_duration")]
-    max: Option<Duration>,
+    pub(crate) max: Option<Duration>,
 }
 
 impl Bounds {

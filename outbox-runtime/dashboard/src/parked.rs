@@ -250,7 +250,7 @@ async fn render(
             dd {
                 @if consumer.is_empty() { a href=(event_url(id)) { "See the aggregate's timeline" } }
                 @else if halts_projection { "The projection is halted, so later events of all aggregates wait. " }
-                @else if blocked.is_empty() { span.muted { "No later event has arrived." } }
+                @else if blocked.is_empty() { span.muted { "No event waits for it." } }
                 @for (sequence, blocked_id) in &blocked { span.badge.warning title=(blocked_id) { "#" (sequence) } " " }
                 @if blocked.len() == MAX_BLOCKED as usize { "…" }
             }
@@ -332,7 +332,7 @@ fn forms(
                 (form(Action::Discard, "discard", "Discard", text, Some("This event will never be processed")))
             }
             @if event.reason != Reason::Gap {
-                @let text = help("Replaces the event with a marker, so that later events can proceed.");
+                @let text = help("Replaces the event with a marker, so that any events behind it can proceed.");
                 (form(Action::Skip, "skip", "Skip", text, Some("This event will never be processed")))
             }
         }

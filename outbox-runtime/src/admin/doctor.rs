@@ -48,6 +48,8 @@ use crate::{
 const SLOW_THRESHOLD: Duration = Duration::from_secs(30);
 /// The delay after which publishing is considered stuck.
 const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
+/// How long a consumer's event may keep failing before it is a problem. Matches the alert `OutboxConsumerFailing`.
+const FAILING_THRESHOLD: Duration = Duration::from_mins(2);
 /// A replication slot is reported once it uses this fraction of its retention limit.
 const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
 const MAX_SLOT_LAG_BYTES: u64 = 1 << 30;
@@ -887,7 +889,8 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
         );
     }
     let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
-    let severity = if needs_operator { Severity::Problem } else { Severity::Warning };
+    let keeps_failing = *reason == Reason::Failing && parked.oldest >= FAILING_THRESHOLD;
+    let severity = if needs_operator || keeps_failing { Severity::Problem } else { Severity::Warning };
     Some(finding("consumers", severity, found, &remedy))
 }
 

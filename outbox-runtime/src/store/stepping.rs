@@ -36,6 +36,7 @@ pub(crate) struct Parked {
     pub(crate) retry_at: Option<DateTime<Utc>>,
     pub(crate) last_error: Option<String>,
     pub(crate) since: DateTime<Utc>,
+    pub(crate) changed_at: DateTime<Utc>,
 }
 
 async fn fetch<T: FromRow>(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<Vec<T>, StoreError> {
@@ -114,7 +115,7 @@ pub(crate) async fn saga_deadlines(db: &DatabaseConnection, saga: &str) -> Resul
 /// Returns a consumer's parked events in the order of their creation, except those that only wait for another one.
 pub(crate) async fn parked(db: &DatabaseConnection, consumer: &str) -> Result<Vec<Parked>, StoreError> {
     let sql = "SELECT event_id, event_type, aggregate_type, aggregate_id, ordering_key, reason, attempt_count,
-                 retry_at, last_error, since
+                 retry_at, last_error, since, changed_at
                FROM consumer_parked WHERE consumer_name = $1 AND (reason <> 'behind_parked' OR retry_at IS NOT NULL)
                ORDER BY event_id";
     fetch(db, sql, vec![consumer.into()]).await

@@ -733,8 +733,11 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Sets how a failed event is retried before it is quarantined. Defaults to 8 attempts, with delays from 1 second
-    /// to 5 minutes.
+    /// Sets how a failed event is retried before it is quarantined. Defaults to 27 attempts over about twelve hours,
+    /// with delays from 1 second to 1 hour. An [erased](Delivery::is_erased) event gets 8 attempts by default.
+    ///
+    /// A starting instance also tries each failing event at once, so that a deployed fix needs no repair. If that
+    /// fails, it counts as no attempt, and the event keeps its retry time.
     ///
     /// A [`Projection`] that halts at a failure has no limit on attempts. It waits at most 30 seconds between them, or
     /// the minimum delay if that is longer.
@@ -1200,6 +1203,7 @@ impl ConsumerBuilder {
         config.has_unlisted_types = handlers.has_unlisted_types;
         config.aggregates = config.resolve_aggregates();
         steps.iter().try_for_each(|step| step.upcaster().map(drop))?;
+        status.set_ordered(config.is_ordered());
         let quota = PoolShare::new(&db);
         let memory = MemoryBudget::new(config.max_buffer_bytes);
         let retry_order = match (config.is_ordered(), config.accept_foreign_events) {

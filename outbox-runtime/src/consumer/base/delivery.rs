@@ -117,7 +117,8 @@ impl Delivery {
         self.headers().get(COMMAND_HEADER)?.parse().ok()
     }
 
-    /// Returns the attempt number, starting at 1. Retries after a deadlock or serialization failure do not count.
+    /// Returns the attempt number, starting at 1. Retries after a deadlock or serialization failure do not count, nor
+    /// does the extra attempt of a [starting instance](crate::consumer::ConsumerBuilder::retries).
     pub fn attempt(&self) -> u32 {
         self.attempt
     }

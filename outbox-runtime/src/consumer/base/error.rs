@@ -113,7 +113,7 @@ pub(crate) fn is_permanent(error: &(dyn Error + 'static)) -> bool {
 ///
 /// The consumer parks the event and retries it without counting attempts, so an outage of any length quarantines
 /// nothing. The delay grows with the time that the event has been parked, up to 30 seconds and within the bounds of the
-/// [`RetryPolicy`](crate::RetryPolicy). Later events of its aggregate wait.
+/// [`RetryPolicy`](crate::RetryPolicy). Later events of its aggregate wait, unless the consumer is unordered.
 ///
 /// Other aggregates continue, and each gets its first attempt. In each instance, about 20 retries may fail per second,
 /// or per minimum backoff if that is shorter, so the delays are longer while many events wait.

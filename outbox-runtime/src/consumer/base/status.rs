@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
+    backoff::RetryPolicy,
     db::StoreError,
     event::FOREIGN_PRODUCER,
     store::{
@@ -198,6 +199,8 @@ pub(crate) struct Incidents {
 struct Observed {
     /// The first reading of the database clock.
     started_at: Option<DateTime<Utc>>,
+    /// Whether a parked event blocks the later ones of its aggregate.
+    is_ordered: bool,
     /// Like `drained_at`, but inferred from an estimated lag. This instance has processed that many events, and was
     /// then idle.
     idle_at: Option<DateTime<Utc>>,
@@ -407,6 +410,10 @@ impl StatusReporter {
         self.observed().producers.clone()
     }
 
+    pub(crate) fn set_ordered(&self, is_ordered: bool) {
+        self.observed().is_ordered = is_ordered;
+    }
+
     pub(crate) fn set_refusal(&self, refusal: Option<String>) {
         self.observed().incidents.refusal = refusal;
     }
@@ -573,10 +580,15 @@ impl StatusReporter {
         if !matches!(reason, ParkReason::Gap | ParkReason::BehindParked) {
             self.record_error(&format!("event {event_id} was parked with reason `{}`", reason.into_str()));
         }
+        let is_ordered = self.observed().is_ordered;
         match reason {
             ParkReason::Quarantined if producer_id == FOREIGN_PRODUCER => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, attempt, error,
                 "foreign event quarantined; other events are not affected"
+            ),
+            ParkReason::Quarantined if !is_ordered => tracing::error!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
+                "event quarantined; other events are not affected"
             ),
             ParkReason::Quarantined => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
@@ -589,6 +601,11 @@ impl StatusReporter {
             ParkReason::NewerVersion => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, error,
                 "event parked until a newer version of this consumer is deployed"
+            ),
+            // The quarantine is hours away, so an alert on errors must not wait for it.
+            ParkReason::Failing if *attempt >= RetryPolicy::SHORT_ATTEMPTS => tracing::error!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
+                "handler keeps failing; event parked for retry"
             ),
             ParkReason::Failing => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,

@@ -26,7 +26,7 @@ use crate::{
             },
         },
         instance::{
-            retry::park_state_after,
+            retry::{Circumstances, park_state_after},
             shared::{Instance, Turn},
         },
     },
@@ -103,7 +103,7 @@ pub(crate) struct ParkedRetry {
     pub(crate) ready: ReadyEvent,
     info: AttemptInfo,
     previous_reason: Option<ParkReason>,
-    age: Duration,
+    circumstances: Circumstances,
     _memory: Reservation,
 }
 
@@ -259,9 +259,9 @@ impl<'a> InboxTx<'a> {
         retry: ParkedRetry,
         failure: &'a Failure,
     ) -> BoxFuture<'a, Result<Outcome, AttemptError>> {
-        let ParkedRetry { ready, info, previous_reason, age, .. } = retry;
+        let ParkedRetry { ready, info, previous_reason, circumstances, .. } = retry;
         let info = AttemptInfo::new(&ready.event, info.attempt);
-        let mut state = park_state_after(failure, info.attempt, age, &self.instance.config);
+        let mut state = park_state_after(failure, info.attempt, circumstances, &self.instance.config);
         state.error = describe_halt(self.instance, &ready.event, failure).or(state.error);
         Box::pin(async move {
             self.store.parked.update(self.tx, info.event_id, &state).await?;
@@ -541,7 +541,8 @@ impl<'a> InboxTx<'a> {
     /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
     async fn first_attempt(self, ready: ReadyEvent, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
         let Some(failed) = failed else { return Ok(Plan::Apply(ready)) };
-        let mut state = park_state_after(&failed.failure, 1, Duration::ZERO, &self.instance.config);
+        let circumstances = Circumstances { is_erased: ready.event.is_erased(), ..Circumstances::default() };
+        let mut state = park_state_after(&failed.failure, 1, circumstances, &self.instance.config);
         state.error = describe_halt(self.instance, &ready.event, &failed.failure).or(state.error);
         let outcome = self.park(&ready.event, state).await?;
         self.record_attempt(&ready, &failed.failure).await?;
@@ -664,12 +665,14 @@ impl<'a> InboxTx<'a> {
         };
         let via = if entry.is_late { ReadyVia::Late } else { ReadyVia::Parked };
         let size = envelope.memory_size();
+        let early_by = entry.due_in.filter(|delay| !delay.is_zero() && entry.reason == Some(ParkReason::Failing));
+        let circumstances = Circumstances { age: entry.age, early_by, is_erased: envelope.is_erased() };
         let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via, is_unhandled: false };
         let retry = ParkedRetry {
             ready,
             info,
             previous_reason: entry.reason,
-            age: entry.age,
+            circumstances,
             _memory: self.instance.memory.reserve(size),
         };
         let Some(failed) = failed else { return Ok(Plan::Retry(retry)) };

@@ -56,7 +56,7 @@ use crate::{
         ConnectionPermit, ConnectionRef, PROBE, Session, StoreError, Tx, TxError, copy, default_options, in_effects,
         is_outage, without_deadlines,
     },
-    event::{ANY_EVENT_TYPE, DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
+    event::{ANY_EVENT_TYPE, DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, reply_to},
     fault::{FaultPoint, reach},
     store::inbox::record::Record,
     telemetry::{chain, propagation::without_cause, span},
@@ -531,6 +531,10 @@ impl Processor {
                 "the consumer does not accept producer `{producer}`; skip the event, or add the producer to \
                  `ConsumerBuilder::accept_producers` and retry it"
             ))
+        } else if !config.is_ordered() && is_saga_command(event) && config.event_types.contains(&*event.event_type) {
+            let problem =
+                "an unordered consumer cannot handle a saga's command, because a compensation could overtake it";
+            refuse(format!("{problem}; remove `ConsumerBuilder::unordered` and retry it"))
         } else if self.watchdog.has_blocked(event.context.event_id) {
             Some(SpecialCase::Blocking)
         } else {
@@ -840,6 +844,11 @@ impl Processor {
         }
         Ok(prefix)
     }
+}
+
+/// A command has its own ID in the header that links its replies to it.
+fn is_saga_command(event: &Envelope) -> bool {
+    reply_to(&event.context.headers) == Some(event.context.event_id)
 }
 
 /// Returns whether a batch must fail although its handler has succeeded: a root is unsaved, or the handler may have

@@ -85,8 +85,9 @@ impl Effects {
 
     /// Calls a service that deduplicates requests by the [key](Self::key) passed to `call`.
     ///
-    /// The service must return the original response for a repeated key. It must retain keys through all retries,
-    /// including the time that an event may spend in quarantine.
+    /// The service must return the original response for a repeated key. It must retain keys through all retries, which
+    /// last about twelve hours by default. **A pause, an outage or a quarantine can outlast a key**, and the effect
+    /// then happens again. Use [`reconciled`](Self::reconciled) if that is not acceptable.
     ///
     /// If another instance is making the call, the event waits until that call ends or times out, or until the
     /// instance's heartbeat [expires](crate::consumer::ConsumerBuilder::lease).
@@ -154,7 +155,7 @@ impl Effects {
     /// Calls a service that cannot deduplicate requests, so the effect **may happen more than once**.
     ///
     /// The call is repeated unless its success was recorded. A crash, a timeout, a lost connection or a shutdown during
-    /// a database outage can prevent that.
+    /// a database outage can prevent that. If the service acts but keeps timing out, **every attempt** repeats the effect.
     ///
     /// If another instance is making the call, the event waits until that call ends or times out, or until the
     /// instance has stopped or has sent no heartbeat for a whole [lease](crate::consumer::ConsumerBuilder::lease).

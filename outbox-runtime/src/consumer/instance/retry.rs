@@ -9,7 +9,8 @@
 //! | Unavailable dependency of a handler | The event is parked and retried without a limit |
 //! | Failure of the event or its handler | The event is parked; see [`park_state_after`] |
 //!
-//! Only the last kind uses up an event's attempts.
+//! Only the last kind uses up an event's attempts. The extra attempt of a starting instance does not, and keeps the
+//! event's retry time. Restarts therefore neither shorten nor extend the retries.
 
 use std::time::Duration;
 
@@ -357,8 +358,23 @@ where
     try_with_retry(instance, operation).await?.map_err(|error| Abort::Fatal(ConsumerError::Tables(error)))
 }
 
-/// Returns the state in which to park an event after the given attempt failed. It has been parked for `age`.
-pub(crate) fn park_state_after(failure: &Failure, attempt: u32, age: Duration, config: &Config) -> ParkState {
+/// The circumstances of a failed attempt.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Circumstances {
+    /// How long the event has been parked.
+    pub(crate) age: Duration,
+    /// The remaining backoff, if the attempt preceded the event's retry time.
+    pub(crate) early_by: Option<Duration>,
+    pub(crate) is_erased: bool,
+}
+
+/// Returns the state in which to park an event after the given attempt failed.
+pub(crate) fn park_state_after(
+    failure: &Failure,
+    attempt: u32,
+    Circumstances { age, early_by, is_erased }: Circumstances,
+    config: &Config,
+) -> ParkState {
     if let Some(requested) = failure.outage_delay() {
         // Waiting as long again doubles the delay without a count of retries.
         let retry_after = Some(config.retries.bounded(age.min(MAX_OUTAGE_DELAY)).max(requested).max(MIN_OUTAGE_DELAY));
@@ -369,13 +385,19 @@ pub(crate) fn park_state_after(failure: &Failure, attempt: u32, age: Duration, c
     let delay = if config.keeps_feed_order() {
         // A quarantine would free no other event, and would need an operator even after the cause has ended.
         Some(config.retries.bounded(config.retries.delay_forever(attempt).min(MAX_OUTAGE_DELAY)))
-    } else {
+    } else if is_erased {
+        // Hours of retries would delay the erasure's marker.
         config.retries.delay_after(attempt)
+    } else {
+        config.retries.for_consumer().delay_after(attempt)
     };
     let (reason, attempts, retry_after) = match delay {
         // The event is not at fault, so the attempt does not count.
         _ if failure.needs_upgrade() => {
             (ParkReason::NewerVersion, attempt.saturating_sub(1), Some(config.upgrade_retry_interval))
+        }
+        _ if early_by.is_some() && !failure.is_permanent() => {
+            (ParkReason::Failing, attempt.saturating_sub(1), early_by)
         }
         Some(delay) if !failure.is_permanent() => (ParkReason::Failing, attempt, Some(delay)),
         _ => (ParkReason::Quarantined, attempt, None),
@@ -391,7 +413,7 @@ mod tests {
     use crate::event::DecodeError;
 
     fn parked_as(failure: &Failure, attempt: u32) -> (ParkReason, u32, bool) {
-        let state = park_state_after(failure, attempt, Duration::ZERO, &Config::default());
+        let state = park_state_after(failure, attempt, Circumstances::default(), &Config::default());
         (state.reason, state.attempts, state.retry_after.is_some())
     }
 
@@ -418,8 +440,25 @@ mod tests {
     #[test]
     fn handler_failure_is_quarantined_after_last_attempt() {
         let failure = Failure::Handler("failed".into());
-        assert_eq!(parked_as(&failure, 7), (ParkReason::Failing, 7, true));
-        assert_eq!(parked_as(&failure, 8), (ParkReason::Quarantined, 8, false));
+        assert_eq!(parked_as(&failure, 26), (ParkReason::Failing, 26, true));
+        assert_eq!(parked_as(&failure, 27), (ParkReason::Quarantined, 27, false));
+    }
+
+    #[test]
+    fn erased_event_is_quarantined_after_eight_attempts() {
+        let erased = Circumstances { is_erased: true, ..Circumstances::default() };
+        let reason =
+            |attempt| park_state_after(&Failure::Handler("failed".into()), attempt, erased, &Config::default()).reason;
+        assert_eq!([reason(7), reason(8)], [ParkReason::Failing, ParkReason::Quarantined]);
+    }
+
+    #[test]
+    fn early_attempt_keeps_the_schedule_unless_its_failure_is_permanent() {
+        let early = Circumstances { early_by: Some(Duration::from_secs(90)), ..Circumstances::default() };
+        let state = park_state_after(&Failure::Handler("failed".into()), 27, early, &Config::default());
+        assert_eq!((state.reason, state.attempts, state.retry_after), (ParkReason::Failing, 26, early.early_by));
+        let state = park_state_after(&Failure::Unreadable("crashed".into()), 2, early, &Config::default());
+        assert_eq!(state.reason, ParkReason::Quarantined);
     }
 
     #[test]
@@ -427,7 +466,8 @@ mod tests {
         let delay = |requested, age| {
             let failure =
                 Failure::from_handler(crate::consumer::unavailable_for(Duration::from_secs(requested), "down"));
-            let state = park_state_after(&failure, 8, Duration::from_secs(age), &Config::default());
+            let circumstances = Circumstances { age: Duration::from_secs(age), ..Circumstances::default() };
+            let state = park_state_after(&failure, 8, circumstances, &Config::default());
             assert_eq!((state.reason, state.attempts), (ParkReason::Unavailable, 7));
             state.retry_after.map(|delay| delay.as_secs())
         };

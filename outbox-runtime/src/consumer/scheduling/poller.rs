@@ -39,6 +39,8 @@ pub(crate) struct Poller<'a> {
 #[derive(Default)]
 struct Findings<'a> {
     has_backlog: bool,
+    /// Whether every event that had failed before this instance started has had another attempt.
+    has_retried_earlier_failures: bool,
     outage: Option<OutageGuard<'a>>,
     starvation: Option<OutageGuard<'a>>,
 }
@@ -65,7 +67,9 @@ impl<'a> Poller<'a> {
         let mut findings = self.previous.lock().await;
         let connection = self.stop.run_until_cancelled(timeout(MAX_QUOTA_WAIT, quota.acquire())).await?;
         findings.starvation = (connection.is_err() && quota.is_crowded_out()).then(|| status.stall_guard());
-        let mut query = pin!(quiet(self.query(limit, findings.has_backlog)));
+        let findings = &mut *findings;
+        let query = self.query(limit, findings.has_backlog, &mut findings.has_retried_earlier_failures);
+        let mut query = pin!(quiet(query));
         let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
             result
         } else {
@@ -89,7 +93,12 @@ impl<'a> Poller<'a> {
     }
 
     /// Returns the due aggregates, and the delay before the next poll.
-    async fn query(&self, limit: u32, has_backlog: bool) -> Result<(Vec<AggregateKey>, Duration), StoreError> {
+    async fn query(
+        &self,
+        limit: u32,
+        has_backlog: bool,
+        has_retried_earlier_failures: &mut bool,
+    ) -> Result<(Vec<AggregateKey>, Duration), StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         // During a backlog, this saves the query for the next due time. No event is due during a pause.
         if has_backlog {
@@ -102,6 +111,11 @@ impl<'a> Poller<'a> {
         status.set_paused(schedule.is_paused);
         let remaining = schedule.next_due.map_or(IDLE_INTERVAL, |remaining| remaining.min(INTERVAL));
         if !remaining.is_zero() {
+            if !*has_retried_earlier_failures && !schedule.is_paused {
+                let keys = store.parked.due_early(db, limit).await?;
+                *has_retried_earlier_failures = keys.is_empty();
+                return Ok((keys, remaining));
+            }
             return Ok((Vec::new(), remaining));
         }
         let keys = store.parked.due_aggregates(db, limit).await?;

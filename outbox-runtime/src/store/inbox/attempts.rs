@@ -23,7 +23,7 @@ const DELETE_BATCH: u64 = 1_000;
 #[derive(Clone, derive_more::Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Attempt {
-    /// The number of the attempt. Retries during an outage share one, and a repair restarts the count.
+    /// The number of the attempt. Retries during an outage or at a start share one, and a repair restarts the count.
     #[row("attempt_number")]
     pub number: u32,
     /// When the failure was recorded, by the database clock.

@@ -1,6 +1,6 @@
 //! Events that a consumer has acknowledged but cannot apply yet (`consumer_parked`).
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, sync::OnceLock, time::Duration};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
@@ -75,6 +75,8 @@ pub(crate) struct ParkedEntry {
     #[row("attempt_count")]
     pub(crate) attempts: u32,
     pub(crate) is_due: bool,
+    /// The time until the retry time. An event can be [due before that](ParkedEvents::retry_failures_before).
+    pub(crate) due_in: Option<Duration>,
     /// Whether the event is applied regardless of its aggregate's position.
     #[row("late")]
     pub(crate) is_late: bool,
@@ -119,11 +121,12 @@ pub(crate) struct ParkedEvents {
     order: RetryOrder,
     /// Identifies the event types and versions that this instance can apply.
     release: Option<i64>,
+    started_at: OnceLock<DateTime<Utc>>,
 }
 
 impl ParkedEvents {
     pub(super) fn new(scope: ConsumerScope, order: RetryOrder) -> Self {
-        Self { scope, order, release: None }
+        Self { scope, order, release: None, started_at: OnceLock::new() }
     }
 
     pub(super) fn for_release(self, release: i64) -> Self {
@@ -134,6 +137,33 @@ impl ParkedEvents {
     fn declined_by_another(&self) -> String {
         // Unlike `<>`, two ranges can use the index.
         self.release.map_or_else(|| "1 = 0".to_owned(), |own| format!("(declined_by < {own} OR declined_by > {own})"))
+    }
+
+    /// Makes the events whose last failure precedes `start` due for this instance, which may contain a fix. Only the
+    /// first call has an effect.
+    ///
+    /// This writes nothing. In a rollout, an instance of the old release would otherwise take the attempt.
+    pub(crate) fn retry_failures_before(&self, start: DateTime<Utc>) {
+        let _ = self.started_at.set(start);
+    }
+
+    /// Returns the argument of [`retry_failures_before`](Self::retry_failures_before), or a time before every failure.
+    pub(crate) fn started_at(&self) -> DateTime<Utc> {
+        self.started_at.get().copied().unwrap_or_default()
+    }
+
+    /// Returns the condition that an event last failed before this instance started, and the value of its `$3`.
+    fn failed_before_start(&self) -> (String, Value) {
+        let dialect = self.scope.dialect();
+        // If the clock were set back, a new failure would match again.
+        let condition = format!("(reason = 'failing' AND changed_at < $3 AND $3 <= {})", dialect.now());
+        (condition, dialect.timestamp(self.started_at()))
+    }
+
+    /// Returns the condition that this instance should attempt an event, and the value of its `$3`.
+    fn due(&self) -> (String, Value) {
+        let (failed, start) = self.failed_before_start();
+        (format!("(retry_at <= {} OR {} OR {failed})", self.scope.dialect().now(), self.declined_by_another()), start)
     }
 
     /// Returns this release if `state` means that it declines the event.
@@ -247,8 +277,8 @@ impl ParkedEvents {
         tx: &impl ConnectionTrait,
         event_id: Uuid,
     ) -> Result<Option<ParkedEntry>, StoreError> {
-        let sql = self.select("envelope", "consumer_name = $1 AND event_id = $2");
-        Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?.decode()?)
+        let (sql, start) = self.select("envelope", "consumer_name = $1 AND event_id = $2");
+        Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, [start])).await?.decode()?)
     }
 
     /// Returns the aggregate's parked event with the lowest sequence.
@@ -274,9 +304,8 @@ impl ParkedEvents {
         tx: &impl ConnectionTrait,
         key: &str,
     ) -> Result<Option<ParkedEntry>, StoreError> {
-        let now = self.scope.dialect().now();
-        let declined = self.declined_by_another();
-        self.first(tx, key, "envelope", &format!("AND (retry_at <= {now} OR {declined}) ORDER BY retry_at")).await
+        let (due, _) = self.due();
+        self.first(tx, key, "envelope", &format!("AND {due} ORDER BY retry_at")).await
     }
 
     /// Like [`head`](Self::head), but does not read the envelope.
@@ -297,19 +326,20 @@ impl ParkedEvents {
         clauses: &str,
     ) -> Result<Option<ParkedEntry>, StoreError> {
         let parked = parked_for(self.scope.dialect(), "$2");
-        let sql = self.select(envelope, &format!("{parked} {clauses}, event_id LIMIT 1"));
-        Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [])).await?.decode()?)
+        let (sql, start) = self.select(envelope, &format!("{parked} {clauses}, event_id LIMIT 1"));
+        Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [start])).await?.decode()?)
     }
 
-    fn select(&self, envelope: &str, filter: &str) -> String {
-        let now = self.scope.dialect().now();
-        let since = self.scope.dialect().millis_until("since");
-        let declined = self.declined_by_another();
-        format!(
+    /// Returns a query for [`ParkedEntry`], and the value of its `$3`.
+    fn select(&self, envelope: &str, filter: &str) -> (String, Value) {
+        let [since, due_in] = ["since", "retry_at"].map(|column| self.scope.dialect().millis_until(column));
+        let (due, start) = self.due();
+        let sql = format!(
             "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {envelope}, reason, attempt_count,
-               COALESCE(retry_at <= {now} OR {declined}, 1 = 0) AS is_due, -{since} AS age, late
+               COALESCE({due}, 1 = 0) AS is_due, {due_in} AS due_in, -{since} AS age, late
              FROM consumer_parked q WHERE {filter}"
-        )
+        );
+        (sql, start)
     }
 
     /// Makes the aggregate's [head](Self::head) due if it was waiting for another parked event, or for a gap that
@@ -363,6 +393,19 @@ impl ParkedEvents {
         }
         keys.extend(due);
         Ok(keys)
+    }
+
+    /// Returns the ordering keys of up to `limit` aggregates with an event that is
+    /// [due early](Self::retry_failures_before). The query reads all failing events, so stop repeating it once it finds
+    /// none.
+    pub(crate) async fn due_early(&self, db: &DatabaseConnection, limit: u32) -> Result<Vec<String>, StoreError> {
+        let (failed, start) = self.failed_before_start();
+        let eligible = self.eligible_for_retry();
+        let sql = format!(
+            "SELECT ordering_key FROM consumer_parked p WHERE {HAS_OWN_PROBLEM} AND {failed} AND {eligible}
+             GROUP BY ordering_key LIMIT $2"
+        );
+        autocommit::fetch_all(db, &self.scope.statement(sql, [i64::from(limit).into(), start])).await
     }
 
     /// Returns the next retry and whether the consumer is paused, so that an idle consumer needs only one query.

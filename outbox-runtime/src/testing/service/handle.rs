@@ -81,8 +81,8 @@ use crate::{
 /// # Deployments
 ///
 /// To test a new release, start another `TestService` on the same database and stop using this one. It continues with
-/// the unfinished work, a millisecond later. While neither exists, `now()` returns the real time. The replaced
-/// service is unusable, because it has lost its leases.
+/// the unfinished work a millisecond later, and retries failing events at once. While neither exists, `now()` returns
+/// the real time. The replaced service is unusable, because it has lost its leases.
 ///
 /// # Limits
 ///

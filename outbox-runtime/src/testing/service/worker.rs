@@ -289,8 +289,14 @@ impl Worker {
     }
 
     async fn load_parked(&mut self) -> Result<(), StoreError> {
-        let Instance { name, db, .. } = self.stepper.instance();
+        let Instance { name, db, store, .. } = self.stepper.instance();
         self.parked = stepping::parked(db, name).await?;
+        let started_at = store.parked.started_at();
+        for row in &mut self.parked {
+            if reason_of(row) == ParkReason::Failing && row.changed_at < started_at {
+                row.retry_at = Some(started_at);
+            }
+        }
         Ok(())
     }
 

@@ -37,6 +37,7 @@ pub mod plans;
 pub mod procedures;
 pub mod producers;
 pub mod readiness;
+pub mod recovery;
 pub mod resources;
 pub mod restarts;
 pub mod retries;

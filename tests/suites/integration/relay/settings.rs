@@ -86,7 +86,7 @@ fn values_are_clamped_like_arguments() {
         "max_in_flight": 0,
         "rejection_threshold": 0,
         "backoff": { "min": "1h" },
-        "retries": { "max_attempts": 0, "backoff": { "min": "1h" } },
+        "retries": { "max_attempts": 0, "backoff": { "min": "1h", "max": "1m" } },
         "cleanup_config": { "interval": "0s" },
     });
     assert_eq!(configured(settings), format!("{expected:?}"));

@@ -84,9 +84,11 @@ async fn retries_follow_their_backoff_until_the_quarantine(kind: Kind) {
     let app = deploy(&db, [billing]).await.unwrap();
     let start = now();
     open(&db, 1).await;
-    let trace = assert_problem(app.advance(DAY).await, "billing", ProblemKind::Quarantined, "attempt 8");
+    let trace = assert_problem(app.advance(DAY).await, "billing", ProblemKind::Quarantined, "attempt 27");
     let times: Vec<_> = trace.deliveries().iter().map(|delivery| delivery.at).collect();
-    assert_eq!(times, [0, 1, 3, 7, 15, 31, 63, 127].map(|seconds| start + Duration::from_secs(seconds)));
+    assert_eq!(times[..8], [0, 1, 3, 7, 15, 31, 63, 127].map(|seconds| start + Duration::from_secs(seconds)));
+    assert!(times.windows(2).all(|pair| pair[1] <= pair[0] + HOUR), "{times:?}");
+    assert_eq!((times.len(), (times[26] - start).num_minutes()), (27, 11 * 60 + 38));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

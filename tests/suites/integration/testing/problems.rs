@@ -136,7 +136,7 @@ async fn refused_payload_rolls_back_children_and_timers(kind: Kind) {
         consumer(&db, "carts").on(async move |_: Opened, _: Delivery, tx: &Tx| Box::pin(fill_cart(tx, sku)).await)
     };
     let app = deploy(&db, [carts("\0")]).await.unwrap();
-    let trace = assert_problem(app.advance(HOUR).await, "carts", ProblemKind::Quarantined, "invalid payload");
+    let trace = assert_problem(app.advance(DAY).await, "carts", ProblemKind::Quarantined, "invalid payload");
     assert_eq!((db.rows("cart_lines").await, db.rows("outbox_events").await), (0, 1));
     assert_eq!(db.rows("outbox_timers").await, 0);
 
