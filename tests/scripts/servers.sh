@@ -156,7 +156,7 @@ require_kafka() {
   await_server kafka
 }
 
-# The other areas use neither a broker nor the Python packages.
+# The other areas use neither a broker nor its Python packages.
 needs_brokers() { [[ ${area:-brokers} == brokers ]]; }
 
 # Some tests start servers of their own, so these are needed even if every shared server is external.
@@ -172,6 +172,7 @@ require_service_programs() {
 require_services() {
   require_service_programs
   require_databases
+  if [[ ${area:-end_to_end} == end_to_end ]]; then require_aiosmtpd; fi
   if needs_brokers; then
     require_python_packages
     require_brokers

@@ -81,6 +81,16 @@ require_python_packages() {
     --target "$OUTBOX_TEST_PYTHON" "cloudevents==$cloudevents" "jsonschema==$jsonschema"
 }
 
+# The SMTP server of the email recipe.
+require_aiosmtpd() {
+  local version=1.4.6
+  require_packages python3-pip:pip3
+  export OUTBOX_TEST_AIOSMTPD=$TOOLS/aiosmtpd-$version
+  install_once "$OUTBOX_TEST_AIOSMTPD" env PIP_ROOT_USER_ACTION=ignore \
+    pip3 install --quiet --disable-pip-version-check --no-warn-conflicts \
+    --target "$OUTBOX_TEST_AIOSMTPD" "aiosmtpd==$version"
+}
+
 # An emulator of SNS and SQS. Its `server` extra would add the dependencies of every other AWS service.
 require_moto() {
   local version=5.2.7

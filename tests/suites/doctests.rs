@@ -81,6 +81,12 @@ struct FixingAReadModel;
 #[doc = include_str!("../../book/src/search-index.md")]
 struct SearchIndex;
 
+#[doc = include_str!("../../book/src/sending-email.md")]
+struct SendingEmail;
+
+#[doc = include_str!("../../book/src/sending-webhooks.md")]
+struct SendingWebhooks;
+
 #[doc = include_str!("../../book/src/external-effects.md")]
 struct ExternalEffects;
 

@@ -1,0 +1,143 @@
+//! Sending email with `lettre`, to a real SMTP server.
+
+// ANCHOR: imports
+use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor, message::header::ContentType};
+use outbox_runtime::{consumer::permanent, prelude::*};
+
+// ANCHOR_END: imports
+use outbox_runtime::testing::{ProblemKind, TestService};
+use outbox_test_support::{
+    TestDb,
+    test_service::{DAY, HOUR, assert_problem, service},
+    wait::within,
+};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+// ANCHOR: events
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "member.registered", version = 1, redact(email))]
+pub struct Registered {
+    pub email: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "member.password_changed", version = 1, redact(email))]
+pub struct PasswordChanged {
+    pub email: String,
+}
+// ANCHOR_END: events
+
+#[aggregate(name = "member", key = i64, events(Registered, PasswordChanged))]
+pub struct Member;
+
+// ANCHOR: consumer
+type Smtp = AsyncSmtpTransport<Tokio1Executor>;
+
+fn mail(consumer: ConsumerBuilder, smtp: Smtp) -> ConsumerBuilder {
+    consumer.unordered().effects(move |event: MemberEvent, _: Delivery, effects: Effects| send(smtp, event, effects))
+}
+
+async fn send(smtp: Smtp, event: MemberEvent, effects: Effects) -> anyhow::Result<()> {
+    let (address, subject, body) = match event {
+        MemberEvent::Registered(event) => (event.email, "Welcome", "Your account is ready."),
+        MemberEvent::PasswordChanged(event) => (event.email, "Security notice", "Your password was changed."),
+    };
+    let message = Message::builder()
+        .message_id(Some(format!("<{}@shop.example>", effects.key("send"))))
+        .from("Shop <hello@shop.example>".parse()?)
+        .to(address.parse().map_err(permanent)?)
+        .subject(subject)
+        .header(ContentType::TEXT_PLAIN)
+        .body(body.to_owned())?;
+    effects.at_least_once("send", async move || Ok(smtp.send(message).await.map(drop)?)).await?;
+    Ok(())
+}
+// ANCHOR_END: consumer
+
+struct Server {
+    dir: tempfile::TempDir,
+    smtp: Smtp,
+    _process: tokio::process::Child,
+}
+
+impl Server {
+    async fn start() -> Self {
+        let packages = std::env::var("OUTBOX_TEST_AIOSMTPD").expect("tests/run installs aiosmtpd");
+        let dir = tempfile::tempdir().unwrap();
+        let mut process = tokio::process::Command::new("python3")
+            .args(["-c", include_str!("smtp_server.py")])
+            .env("PYTHONPATH", packages)
+            .current_dir(&dir)
+            .stdout(std::process::Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let line = within(BufReader::new(process.stdout.take().unwrap()).lines().next_line()).await.unwrap();
+        let port = line.expect("the server should print its port").parse().unwrap();
+        Self { dir, smtp: Smtp::builder_dangerous("127.0.0.1").port(port).build(), _process: process }
+    }
+
+    async fn deploy(&self, db: &TestDb) -> TestService {
+        let smtp = self.smtp.clone();
+        Box::pin(TestService::new(service(db).consumer("mail", move |consumer| mail(consumer, smtp)))).await.unwrap()
+    }
+
+    fn set(&self, file: &str, text: Option<&str>) {
+        let path = self.dir.path().join(file);
+        text.map_or_else(|| std::fs::remove_file(&path), |text| std::fs::write(&path, text)).unwrap();
+    }
+
+    /// Returns a header of each message that the server has accepted.
+    fn received(&self, header: &str) -> Vec<String> {
+        let text = std::fs::read_to_string(self.dir.path().join("received")).unwrap_or_default();
+        text.lines().filter_map(|line| line.strip_prefix(header)?.strip_prefix(": ")).map(str::to_owned).collect()
+    }
+}
+
+async fn register(db: &TestDb, email: &str) {
+    Box::pin(Member::append(&db.conn, 1, Registered { email: email.into() })).await.unwrap();
+}
+
+async fn change_password(db: &TestDb) {
+    Box::pin(Member::append(&db.conn, 1, PasswordChanged { email: "ada@example.com".into() })).await.unwrap();
+}
+
+#[databases(postgres, mariadb)]
+async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
+    let server = Server::start().await;
+    let app = server.deploy(&db).await;
+    server.set("down", Some(""));
+    register(&db, "ada@example.com").await;
+    let trace = assert_problem(app.advance(HOUR / 6).await, "mail", ProblemKind::Failing, "Try again later");
+    server.set("down", None);
+    app.advance(7 * DAY).await.unwrap();
+    change_password(&db).await;
+    app.settle().await.unwrap();
+    assert_eq!(server.received("Subject"), ["Welcome", "Security notice"]);
+    assert_eq!(server.received("To"), ["ada@example.com"; 2]);
+    assert_eq!(server.received("Message-ID")[0], format!("<{}@shop.example>", trace.calls()[0].key));
+}
+
+#[databases(postgres)]
+async fn refused_email_delays_no_other_email_of_its_member(db: TestDb) {
+    let server = Server::start().await;
+    let app = server.deploy(&db).await;
+    server.set("refused", Some("Welcome"));
+    register(&db, "ada@example.com").await;
+    change_password(&db).await;
+    assert_problem(app.settle().await, "mail", ProblemKind::Failing, "Message refused");
+    assert_eq!(server.received("Subject"), ["Security notice"]);
+    assert_problem(app.advance(DAY).await, "mail", ProblemKind::Quarantined, "Message refused");
+    change_password(&db).await;
+    app.expect_problem("mail").settle().await.unwrap();
+    assert_eq!(server.received("Subject"), ["Security notice"; 2]);
+}
+
+#[databases(postgres)]
+async fn malformed_address_is_quarantined_at_once(db: TestDb) {
+    let server = Server::start().await;
+    let app = server.deploy(&db).await;
+    register(&db, "ada").await;
+    let trace = assert_problem(app.settle().await, "mail", ProblemKind::Quarantined, "permanent error");
+    assert!(trace.calls().is_empty());
+}

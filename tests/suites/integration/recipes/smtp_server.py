@@ -1,0 +1,30 @@
+"""An SMTP server for `email.rs`. Prints its port, and appends each message to the file `received` in its directory.
+
+It refuses every message while the file `down` exists, and one whose subject is in the file `refused`.
+"""
+
+import asyncio
+from email import message_from_bytes
+from pathlib import Path
+
+from aiosmtpd.smtp import SMTP
+
+
+class Handler:
+    async def handle_DATA(self, _server, _session, envelope):
+        if Path("down").exists():
+            return "451 4.3.0 Try again later"
+        if Path("refused").exists() and message_from_bytes(envelope.content)["Subject"] == Path("refused").read_text():
+            return "554 5.7.1 Message refused"
+        with open("received", "ab") as file:
+            file.write(envelope.content)
+        return "250 OK"
+
+
+async def main():
+    server = await asyncio.get_running_loop().create_server(lambda: SMTP(Handler(), hostname="test"), "127.0.0.1", 0)
+    print(server.sockets[0].getsockname()[1], flush=True)
+    await server.serve_forever()
+
+
+asyncio.run(main())
