@@ -401,9 +401,12 @@ impl ParkedEvents {
     pub(crate) async fn due_early(&self, db: &DatabaseConnection, limit: u32) -> Result<Vec<String>, StoreError> {
         let (failed, start) = self.failed_before_start();
         let eligible = self.eligible_for_retry();
+        let now = self.scope.dialect().stable_now();
+        // Only one event of an ordered aggregate is eligible, and grouping would check all rows despite the limit.
+        let group = if self.order == RetryOrder::Sequence { "" } else { "GROUP BY ordering_key" };
         let sql = format!(
-            "SELECT ordering_key FROM consumer_parked p WHERE {HAS_OWN_PROBLEM} AND {failed} AND {eligible}
-             GROUP BY ordering_key LIMIT $2"
+            "SELECT ordering_key FROM consumer_parked p
+             WHERE {HAS_OWN_PROBLEM} AND retry_at > {now} AND {failed} AND {eligible} {group} LIMIT $2"
         );
         autocommit::fetch_all(db, &self.scope.statement(sql, [i64::from(limit).into(), start])).await
     }
