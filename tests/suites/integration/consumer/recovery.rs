@@ -65,7 +65,7 @@ async fn default_retries_outlast_an_outage(db: TestDb) {
 async fn restarts_neither_shorten_nor_extend_the_retries(db: TestDb) {
     let restart = async || deploy(&db, [mail(&db).on(fail::<Opened>)]).await.unwrap();
     let mut app = restart().await;
-    open(&db).await;
+    drop(open(&db).await);
     // The last of the 27 attempts is due after 11 hours and 38 minutes.
     for _ in 0..34 {
         assert_problem(app.advance(HOUR / 3).await, "mail", ProblemKind::Failing, "down");

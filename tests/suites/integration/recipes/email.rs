@@ -95,11 +95,13 @@ impl Server {
 }
 
 async fn register(db: &TestDb, email: &str) {
-    Box::pin(Member::append(&db.conn, 1, Registered { email: email.into() })).await.unwrap();
+    let event = Registered { email: email.into() };
+    Box::pin(transact(&db.conn, async |tx| anyhow::Ok(Member::append(tx, 1, event.clone()).await?))).await.unwrap();
 }
 
 async fn change_password(db: &TestDb) {
-    Box::pin(Member::append(&db.conn, 1, PasswordChanged { email: "ada@example.com".into() })).await.unwrap();
+    let event = PasswordChanged { email: "ada@example.com".into() };
+    Box::pin(transact(&db.conn, async |tx| anyhow::Ok(Member::append(tx, 1, event.clone()).await?))).await.unwrap();
 }
 
 #[databases(postgres, mariadb)]

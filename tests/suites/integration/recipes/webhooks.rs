@@ -165,7 +165,8 @@ impl Receiver {
 
 async fn pay(db: &TestDb, invoices: impl IntoIterator<Item = i64>) {
     for id in invoices {
-        Box::pin(Invoice::append(&db.conn, id, InvoicePaid { customer_id: 7 })).await.unwrap();
+        let pay = async |tx: &Tx| anyhow::Ok(Invoice::append(tx, id, InvoicePaid { customer_id: 7 }).await?);
+        Box::pin(transact(&db.conn, pay)).await.unwrap();
     }
 }
 
