@@ -374,8 +374,7 @@ impl ServiceBuilder {
         self.index_with(name, index, |index| index)
     }
 
-    /// Like [`index`](Self::index), with the options that `configure` sets. With a broker, give the index a
-    /// [log](ConsumerBuilder::outbox) and call `order_by_aggregate`.
+    /// Like [`index`](Self::index), with the options that `configure` sets.
     pub fn index_with(
         mut self,
         name: &str,

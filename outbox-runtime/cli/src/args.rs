@@ -599,6 +599,18 @@ pub(super) enum ConsumersCommand {
         #[arg(long)]
         reveal: bool,
     },
+    /// List the documents that an index has failed to send
+    #[command(after_help = example("consumers documents search --reveal"))]
+    Documents {
+        /// Name of the index
+        name: String,
+        /// Maximum number of documents to list, starting with the most attempts
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+        /// Show error messages, which may quote the documents
+        #[arg(long)]
+        reveal: bool,
+    },
     /// Stop a consumer from processing events, even after a restart
     #[command(after_help = example(r#"consumers pause billing --reason "provider maintenance""#))]
     Pause(ConsumerArgs),
@@ -640,6 +652,9 @@ pub(super) enum ConsumersCommand {
     /// Give a projection's tables to its running version without a rebuild
     #[command(after_help = example(r#"consumers keep-tables revenue --reason "old events have expired""#))]
     KeepTables(ConsumerArgs),
+    /// Make an index send the documents of all rows again
+    #[command(after_help = example(r#"consumers fill search --reason "documents have a new field""#))]
+    Fill(ConsumerArgs),
     /// Remove a stopped consumer and its subscription to the database transport
     #[command(after_help = example(r#"consumers remove billing --reason "service retired""#))]
     Remove {

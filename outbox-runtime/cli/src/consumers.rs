@@ -25,37 +25,30 @@ use super::{
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> Result<Output, CliError> {
-    use ConsumersCommand::{Attempts, DropType, KeepTables, List, Pause, Rebuild, Remove, Resume, Start};
+    use ConsumersCommand::{
+        Attempts, Documents, DropType, Fill, KeepTables, List, Pause, Rebuild, Remove, Resume, Start,
+    };
 
     let consumers = admin::consumer_health(db).await?;
     let (action, ConsumerArgs { name, args }) = match command {
         List if consumers.is_empty() => return Ok(Output::new("No consumers.", json!([]))),
         List => return Ok(list(&consumers)),
         Attempts { name, event_id, reveal } => return Box::pin(attempts(db, name, *event_id, *reveal)).await,
+        Documents { name, limit, reveal } => return Box::pin(documents(db, name, *limit, *reveal)).await,
         Pause(consumer) => ("pause", consumer),
         Resume(consumer) => ("resume", consumer),
         Start { consumer, .. } => ("start", consumer),
         DropType { consumer, .. } => ("drop_type", consumer),
         Rebuild { consumer, .. } => ("rebuild", consumer),
         KeepTables(consumer) => ("keep_tables", consumer),
+        Fill(consumer) => ("fill", consumer),
         Remove { consumer, .. } => ("remove", consumer),
         ConsumersCommand::ResetPositions { consumer, .. } => ("reset_positions", consumer),
     };
     let audit = args.audit();
     audit.validate()?;
     let name = names::check_consumer(db, name).await?;
-    match (command, consumers.iter().find(|consumer| consumer.name == name)) {
-        (Pause(_) | Resume(_) | Remove { delete_inbox: false, .. }, None) => {
-            return Err(AdminError::UnknownConsumer(name).into());
-        }
-        (Remove { .. }, Some(found)) if !found.instances.is_empty() => {
-            return Err(AdminError::ConsumerRunning(name).into());
-        }
-        (Start { .. } | ConsumersCommand::ResetPositions { .. }, Some(found)) if found.is_projection => {
-            return Err(AdminError::IsProjection(name).into());
-        }
-        _ => {}
-    }
+    check_applies(command, &name, consumers.iter().find(|consumer| consumer.name == name))?;
     let plan = describe(command, action, &name);
     let json = json!({ "consumer": name, "action": action, "dry_run": args.mode.dry_run });
     if args.mode.dry_run {
@@ -67,7 +60,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
             admin::pause_consumer(db, &name, audit).await?,
             "is paused. Its instances notice within about two seconds, and running handlers finish",
         ),
-        List | Attempts { .. } => (false, ""),
+        List | Attempts { .. } | Documents { .. } => (false, ""),
         Resume(_) => (admin::resume_consumer(db, &name, audit).await?, "is resumed"),
         Start { from, .. } => {
             admin::start_consumer(db, &name, *from, audit).await?;
@@ -96,6 +89,10 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
             (true, "has a rebuild requested. Follow it with `outbox consumers list`")
         }
         KeepTables(_) => (admin::keep_tables(db, &name, audit).await?, "keeps its tables for the running version"),
+        Fill(_) => {
+            admin::fill_index(db, &name, audit).await?;
+            (true, "has a fill requested. Follow it with `outbox consumers list`")
+        }
         Remove { delete_inbox, .. } => {
             let inbox = if *delete_inbox { InboxPolicy::Delete } else { InboxPolicy::Keep };
             admin::unstable::remove_consumer(db, &name, inbox, audit).await?;
@@ -121,8 +118,24 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     Ok(Output::new(text, with_fields(json, [("changed", is_changed.into())])))
 }
 
+/// Refuses a command that does not apply to the consumer, so that a dry run fails too.
+fn check_applies(command: &ConsumersCommand, name: &str, found: Option<&ConsumerHealth>) -> Result<(), AdminError> {
+    use ConsumersCommand::{Fill, Pause, Remove, Resume, Start};
+
+    let name = name.to_owned();
+    match (command, found) {
+        (Pause(_) | Resume(_) | Remove { delete_inbox: false, .. }, None) => Err(AdminError::UnknownConsumer(name)),
+        (Remove { .. }, Some(found)) if !found.instances.is_empty() => Err(AdminError::ConsumerRunning(name)),
+        (Start { .. } | ConsumersCommand::ResetPositions { .. }, Some(found)) if found.is_projection => {
+            Err(AdminError::IsProjection(name))
+        }
+        (Fill(_), Some(found)) if !found.is_index => Err(AdminError::NotAnIndex(name)),
+        _ => Ok(()),
+    }
+}
+
 fn describe(command: &ConsumersCommand, action: &str, name: &str) -> String {
-    use ConsumersCommand::{DropType, KeepTables, Rebuild, Remove, Start};
+    use ConsumersCommand::{DropType, Fill, KeepTables, Rebuild, Remove, Start};
 
     match command {
         Start { from: StartFrom::At(time), .. } => format!("start consumer `{name}` at {}", format_time(*time)),
@@ -134,6 +147,7 @@ fn describe(command: &ConsumersCommand, action: &str, name: &str) -> String {
         }
         Rebuild { .. } => format!("clear and rebuild projection `{name}`"),
         KeepTables(_) => format!("give the tables of projection `{name}` to its running version without a rebuild"),
+        Fill(_) => format!("send all documents of index `{name}` again"),
         Remove { delete_inbox: true, .. } => format!("remove consumer `{name}` and delete its inbox"),
         ConsumersCommand::ResetPositions { .. } => format!("reset the positions of consumer `{name}`"),
         _ => format!("{action} consumer `{name}`"),
@@ -187,6 +201,20 @@ async fn attempts(db: &DatabaseConnection, name: &str, event_id: Uuid, reveal: b
     Ok(history(attempts))
 }
 
+async fn documents(db: &DatabaseConnection, name: &str, limit: u32, reveal: bool) -> Result<Output, CliError> {
+    let name = names::check_consumer(db, name).await?;
+    let mut rows = Vec::new();
+    let mut entries = Vec::new();
+    for admin::FailingDocument { id, attempts, error, .. } in admin::failing_documents(db, &name, limit).await? {
+        let error = if reveal { error } else { admin::unstable::redacted_error(None, &error) };
+        entries.push(json!({ "id": id, "attempts": attempts, "error": error }));
+        rows.push(vec![id, attempts.to_string(), error]);
+    }
+    let text =
+        if rows.is_empty() { "No failing documents.".to_owned() } else { table(&["ID", "ATTEMPTS", "ERROR"], rows) };
+    Ok(Output::new(text, entries.into()))
+}
+
 /// Renders failed attempts. The caller must have redacted their errors.
 pub(super) fn history(attempts: Vec<admin::unstable::Attempt>) -> Output {
     let mut rows = Vec::new();
@@ -234,17 +262,13 @@ async fn open_logs(db: &DatabaseConnection, urls: &[String]) -> Result<Vec<Datab
     Ok(if logs.is_empty() { vec![db.clone()] } else { logs })
 }
 
-fn kind(consumer: &ConsumerHealth) -> &'static str {
-    if consumer.is_projection { "projection" } else { "consumer" }
-}
-
 pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
     let rows = consumers.iter().map(|consumer| {
         let duration = consumer.stopped_for.map_or_else(String::new, |time| format!(" for {}", format_age(time)));
         let alias = consumer.alias.as_ref().map_or_else(String::new, |alias| format!(" (now {alias})"));
         vec![
             format!("{}{alias}", consumer.name),
-            kind(consumer).to_owned(),
+            consumer.kind().to_owned(),
             format!("{}{duration}", consumer.state),
             format!("{} of {}", consumer.ready_instances(), consumer.instances.len()),
             consumer.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
@@ -255,11 +279,19 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
     for consumer in consumers {
         let ConsumerHealth { name, progress, instances, paused_for, last_error, has_lost_messages, .. } = consumer;
         let name = escape(name);
-        if consumer.is_projection || !matches!(progress, ConsumerProgress::Live { .. }) {
+        if consumer.is_projection || consumer.is_index || !matches!(progress, ConsumerProgress::Live { .. }) {
             let _ = write!(text, "\n\n`{name}`: {}", escape(&progress.to_string()));
         }
         if let Some(halt) = Finding::for_halted_projection(&consumer.name, progress) {
             let _ = write!(text, "\n  → {}", escape(&halt.remedy));
+        }
+        if consumer.failing_documents > 0 {
+            let documents = plural(consumer.failing_documents, "document", "documents");
+            let quoted = shell_word(&name);
+            let _ = write!(
+                text,
+                "\n\nIndex `{name}` has failed to send {documents}; run `outbox consumers documents {quoted}`."
+            );
         }
         if let Some(notice) = consumer.version_notice() {
             let _ = write!(text, "\n\n`{name}`: {}", escape(&notice));
@@ -294,7 +326,8 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
         json!({
             "consumer": consumer.name,
             "alias": consumer.alias,
-            "kind": kind(consumer),
+            "kind": consumer.kind(),
+        "failing_documents": consumer.failing_documents,
             "progress": progress_json(&consumer.progress),
             "version_notice": consumer.version_notice(),
             "state": consumer.state.to_string(),
@@ -328,6 +361,9 @@ pub(super) fn progress_json(progress: &ConsumerProgress) -> Value {
         ConsumerProgress::CatchingUp { read, total, remaining, .. } => {
             let remaining = remaining.map(|time| time.as_secs());
             json!({ "state": "catching_up", "read": read, "total": total, "remaining_seconds": remaining })
+        }
+        ConsumerProgress::Filling { documents, error, .. } => {
+            json!({ "state": "filling", "documents": documents, "error": error })
         }
         ConsumerProgress::Live { lag, .. } => {
             json!({ "state": "live", "lag_seconds": lag.map(|lag| lag.as_secs_f64()) })

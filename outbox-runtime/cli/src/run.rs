@@ -340,6 +340,9 @@ fn revealed_subject(command: &DatabaseCommand) -> Option<String> {
         DatabaseCommand::Consumers(ConsumersCommand::Attempts { event_id, reveal, .. }) => {
             reveal.then(|| format!("the errors of event {event_id}"))
         }
+        DatabaseCommand::Consumers(ConsumersCommand::Documents { name, reveal, .. }) => {
+            reveal.then(|| format!("the errors of index {name}"))
+        }
         DatabaseCommand::Replay(args) => args.reveal.then(|| "the errors of replayed events".to_owned()),
         DatabaseCommand::Saga(SagaCommand::Show { instance, display }) => {
             display.reveal.then(|| format!("saga {}/{}", instance.name, instance.key))

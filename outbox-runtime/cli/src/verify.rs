@@ -100,12 +100,11 @@ async fn resolve(
     let selection = || since.into_iter().fold(configure(db, outboxes, args), Verify::since);
     let consumer = &args.consumer;
     let mut report = verify(selection()).await?;
-    let remedy = if report.is_index { "fill a new index under a new name" } else { "rebuild it" };
     if args.run_unhandled && report.is_projection {
-        return Err(format!("cannot run events out of order for projection `{consumer}`; {remedy} instead").into());
+        return Err(format!("cannot run events out of order for projection `{consumer}`; rebuild it instead").into());
     }
     if args.repair && report.keeps_feed_order {
-        return Err(format!("cannot apply missing events late in projection `{consumer}`; {remedy} instead").into());
+        return Err(format!("cannot apply missing events late in projection `{consumer}`; rebuild it instead").into());
     }
     if !args.events.is_empty() {
         select_events(&mut report, action, &args.events)?;
@@ -172,17 +171,6 @@ async fn verify(verify: Verify) -> Result<Report, CliError> {
 
 fn explain(state: EventState, report: &Report) -> &'static str {
     match state {
-        EventState::Missing if report.is_index && report.keeps_feed_order => {
-            "published, but never received. Fill a new index under a new name"
-        }
-        EventState::Unhandled | EventState::Skipped if report.is_index => {
-            "not applied to the index. Emit another event for its documents, or erase the ID again if it was an \
-             erasure. Then use --dismiss --reason TEXT"
-        }
-        EventState::Unrecoverable if report.is_index => {
-            "not in the log. First emit another event for each affected document, and then use --accept-loss \
-             --reason TEXT, or fill a new index under a new name"
-        }
         EventState::Missing if report.keeps_feed_order => "published, but never received. Rebuild the projection",
         EventState::Missing => "published, but never received. Use --repair --reason TEXT",
         EventState::Unhandled if report.is_projection => {
@@ -272,7 +260,6 @@ fn describe(consumer: &str, report: &Report) -> Output {
     }
     if let Some(progress) = &report.progress {
         let condition = match progress {
-            ConsumerProgress::NeedsRebuild { .. } if report.is_index => "you have replaced it under a new name",
             ConsumerProgress::NeedsRebuild { .. } => "you have rebuilt it",
             ConsumerProgress::Halted { .. } => "you have repaired the event",
             _ => "it has caught up",

@@ -77,7 +77,7 @@ fn handled_by(handlers: &[ConsumerHealth]) -> Markup {
                 @for (index, consumer) in handlers.iter().enumerate() {
                     @if index > 0 { ", " }
                     a href=(url("consumer", &[("name", consumer.name.as_str())])) { (consumers::names(consumer)) }
-                    @if consumer.is_projection { " (projection)" }
+                    @if consumer.is_projection || consumer.is_index { " (" (consumer.kind()) ")" }
                 }
             }
         }

@@ -60,14 +60,17 @@ pub(super) const SUMMARY: [&str; 5] = ["Kind", "State", "Ready", "Lag", "Last pr
 pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
     let is_live = matches!(consumer.progress, ConsumerProgress::Live { .. });
     html! {
-        td { @if consumer.is_projection { "projection" } @else { "consumer" } }
+        td { (consumer.kind()) }
         td {
             (state_badge(consumer.state))
             @if let Some(time) = consumer.stopped_for { " for " (duration(time)) }
             @if let Some(event_id) = halted_at(consumer) {
                 div { a href=(parked_event_url(&consumer.name, event_id)) { (consumer.progress.to_string()) } }
-            } @else if consumer.is_projection || !is_live {
+            } @else if consumer.is_projection || consumer.is_index || !is_live {
                 div.muted { (consumer.progress.to_string()) }
+            }
+            @if consumer.failing_documents > 0 {
+                div { (badge("warning", "failing documents")) " " (number(consumer.failing_documents)) }
             }
         }
         td { (consumer.ready_instances()) " of " (consumer.instances.len()) }
@@ -105,6 +108,12 @@ pub(super) async fn show(
             div.notice.problem {
                 p { strong { "Problem: " } (message(&halt.found)) }
                 p.muted { (message(&halt.remedy)) }
+            }
+        }
+        @if consumer.failing_documents > 0 {
+            p.notice.warning {
+                "The index is retrying documents that it has failed to send. List them with "
+                code { "outbox consumers documents " (shell_word(&consumer.name)) } "."
             }
         }
         @if consumer.has_lost_messages {

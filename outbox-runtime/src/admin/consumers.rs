@@ -9,6 +9,7 @@ use crate::{
     db::{Dialect, StoreError, TxError, begin, execute_audited, read_committed},
     store::{
         inbox::{
+            documents::{Documents, FailingDocument},
             record::{Record, Stage},
             registry::{self, Entry, Registry},
             repair::{self, audit_statement},
@@ -85,7 +86,7 @@ pub async fn start_consumer(
 ) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     let entry = find(db, name).await?;
-    if entry.record.kind != Kind::Consumer {
+    if !matches!(entry.record.kind, Kind::Consumer | Kind::Index) {
         return Err(AdminError::IsProjection(name.to_owned()));
     }
     let change = |record: &mut Record, now| record.set_start(start.resolve(now));
@@ -114,6 +115,48 @@ pub async fn drop_event_type(
     let is_dropped = Box::pin(update(db, &name, ["drop_type", event_type], audit, &change)).await?;
     Box::pin(repair::retry_unhandled(db, &name)).await?;
     Ok(is_dropped.then_some(parked))
+}
+
+/// Makes an index send the documents of all rows again, and records this in the audit log. Does not wait for the fill,
+/// and restarts an unfinished one.
+///
+/// The active instance runs the fill, so finish the rollout of a changed document first. Live changes continue
+/// meanwhile. A document that has no row stays in the index.
+///
+/// # Errors
+/// Returns [`AdminError::NotAnIndex`], [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or
+/// [`AdminError::Store`].
+#[doc(alias("reindex", "backfill"))]
+pub async fn fill_index(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<(), AdminError> {
+    audit.validate_for(db)?;
+    let name = find_index(db, name).await?;
+    let change = |record: &mut Record, _| {
+        record.begin_fill();
+        true
+    };
+    Box::pin(update(db, &name, ["fill", "all documents"], audit, &change)).await?;
+    Ok(())
+}
+
+/// Returns up to `limit` documents that an index has failed to load or send, starting with the most attempts.
+///
+/// A document leaves the list once it is sent or deleted. An outage also adds a document every few seconds.
+///
+/// # Errors
+/// Returns [`AdminError::NotAnIndex`], [`AdminError::UnknownConsumer`] or [`AdminError::Store`].
+pub async fn failing_documents(
+    db: &DatabaseConnection,
+    name: &str,
+    limit: u32,
+) -> Result<Vec<FailingDocument>, AdminError> {
+    let documents = Documents::of(db, &find_index(db, name).await?)?;
+    Ok(Box::pin(documents.failing(db, limit)).await?)
+}
+
+/// Returns the stored name of an index.
+async fn find_index(db: &DatabaseConnection, name: &str) -> Result<String, AdminError> {
+    let entry = find(db, name).await?;
+    if entry.record.is_index() { Ok(entry.name) } else { Err(AdminError::NotAnIndex(name.to_owned())) }
 }
 
 /// Removes a stopped consumer or projection, and records this in the audit log.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -12,6 +13,7 @@ use crate::{
     db::{ConnectionRef, StoreError, with_timeout},
     store::{
         inbox::{
+            documents::Documents,
             halts,
             lookup::{self, Recorded},
             record::Stage,
@@ -36,7 +38,8 @@ const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[non_exhaustive]
 #[must_use = "the consumer may not have applied the event"]
 pub enum Consumption {
-    /// The consumer has committed the event.
+    /// The consumer has committed the event. In a wait, an index has also finished its first fill, and has sent
+    /// the event's documents unless they were rejected.
     Applied,
     /// The consumer had no handler for the event's type when it passed the event, or it filters out the aggregate.
     Unhandled,
@@ -49,6 +52,7 @@ pub enum Consumption {
     /// The consumer has passed the event, but the record of whether it was applied has expired.
     Expired,
     /// The consumer has no record of the event. It may be behind, be stopped, have started after it or not exist.
+    /// An index may also have unsent documents.
     TimedOut,
 }
 
@@ -136,6 +140,8 @@ pub async fn wait_for_consumer(
     let mut has_started = false;
     let mut can_halt = false;
     let mut has_checked_expiry = false;
+    let mut is_index = false;
+    let mut marked_by = None;
     loop {
         // A new consumer has not stored its aggregates yet.
         if !has_started
@@ -145,7 +151,7 @@ pub async fn wait_for_consumer(
             if with_timeout(limit(), Box::pin(quiet(lookup::is_filtered(db, &entry.record, event_id)))).await? {
                 return Ok(Consumption::Unhandled);
             }
-            can_halt = entry.record.keeps_feed_order();
+            (can_halt, is_index) = (entry.record.keeps_feed_order(), entry.record.is_index());
             (name, has_started) = (entry.name, entry.record.stage != Stage::New);
         }
         // This is read first, because the projection may apply the event and then halt at a later one.
@@ -155,7 +161,13 @@ pub async fn wait_for_consumer(
             None
         };
         let query = Box::pin(quiet(lookup::find(db, &name, event_id)));
-        let state = Consumption::from(with_timeout(limit(), query).await?);
+        let mut state = Consumption::from(with_timeout(limit(), query).await?);
+        if is_index
+            && state == Consumption::Applied
+            && with_timeout(limit(), Box::pin(quiet(is_sending(db, &name, &mut marked_by)))).await?
+        {
+            (state, has_checked_expiry) = (Consumption::TimedOut, true);
+        }
         let is_retried = |reason: &Reason| matches!(reason, Reason::Gap | Reason::Failing | Reason::Unavailable);
         let may_progress = match &state {
             Consumption::TimedOut => halt.as_ref().is_none_or(|halt| is_retried(&halt.reason)),
@@ -180,6 +192,23 @@ pub async fn wait_for_consumer(
         let max = if started.elapsed() < EARLY_PERIOD { MAX_EARLY_POLL_INTERVAL } else { MAX_POLL_INTERVAL };
         sleep(backoff.next().min(max).min(remaining())).await;
     }
+}
+
+/// Returns whether an index has yet to send a document that was marked before the first of these calls.
+async fn is_sending(
+    db: &DatabaseConnection,
+    index: &str,
+    marked_by: &mut Option<DateTime<Utc>>,
+) -> Result<bool, StoreError> {
+    if marked_by.is_none() {
+        // The first fill replaces the marks of the earliest events.
+        let entry = registry::find_in(&ConnectionRef::pool(db), index).await?;
+        if entry.is_some_and(|entry| entry.record.fill.is_some() && !entry.has_caught_up_once()) {
+            return Ok(true);
+        }
+        *marked_by = Some(verify::now(db).await?);
+    }
+    Documents::of(db, index)?.has_stale(db, *marked_by).await
 }
 
 /// Returns whether the consumer's position has passed an event whose inbox row cleanup has deleted.

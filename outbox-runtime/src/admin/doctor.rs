@@ -60,7 +60,6 @@ const MAX_LOG_PROTECTION: Duration = Duration::from_hours(24);
 /// The number of recent events whose sequences are compared with the log.
 const SEQUENCE_CHECK_EVENTS: u32 = 100_000;
 const MAX_LISTED_SEQUENCES: usize = 5;
-const REBUILD: &str = "rebuild the projection (for an external index, fill a new one under a new name)";
 /// The growing tables that no retention applies to.
 const PERMANENT_TABLES: [&str; 7] = [
     "outbox_sequences",
@@ -123,7 +122,9 @@ impl Finding {
                  that type any more, run `outbox consumers drop-type {quoted} TYPE --reason TEXT`"
             ),
             Reason::SequenceConflict => {
-                format!("check the event with {show}. If it is a duplicate, run {skip}. Otherwise {REBUILD}")
+                format!(
+                    "check the event with {show}. If it is a duplicate, run {skip}. Otherwise rebuild the projection"
+                )
             }
             Reason::Unavailable => {
                 format!("find the error with {show} and restore the dependency; the event is retried automatically")
@@ -131,7 +132,7 @@ impl Finding {
             Reason::Failing => format!(
                 "find the error with {show} and fix its cause; the event is retried automatically. If it is erased, \
                  check `is_erased` in the handler. If it needs table rows of an erased event that was omitted, \
-                 {REBUILD}. {alternative}"
+                 rebuild the projection. {alternative}"
             ),
             _ => format!("find the error with {show}, fix its cause and run {retry}. {alternative}"),
         };
@@ -268,6 +269,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.consumers.iter().filter_map(check_progress));
             findings.extend(status.consumers.iter().filter_map(check_versions));
+            findings.extend(status.consumers.iter().filter_map(check_documents));
             findings.extend(status.consumers.iter().filter_map(check_projection_lag));
             for projection in status.consumers.iter().filter(|consumer| consumer.is_projection) {
                 findings.extend(Box::pin(check_omissions(db, &projection.name)).await?);
@@ -372,11 +374,12 @@ fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerH
         );
         finding("subscriptions", severity, format!("consumer `{consumer}` is not running and {condition}"), &remedy)
     } else if age > STUCK_THRESHOLD || protection > MAX_LOG_PROTECTION {
-        let action = if protects_log_for.is_some() || health.is_some_and(|health| health.is_projection) {
-            "check its progress with `outbox consumers list`"
-        } else {
-            "check the consumer's health, or add instances"
-        };
+        let action =
+            if protects_log_for.is_some() || health.is_some_and(|health| health.is_projection || health.is_index) {
+                "check its progress with `outbox consumers list`"
+            } else {
+                "check the consumer's health, or add instances"
+            };
         let found = format!("consumer `{consumer}` {condition}");
         finding("subscriptions", Severity::Warning, found, &format!("{action}. {retention}"))
     } else {
@@ -814,7 +817,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
             report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
         }
         state if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() && state != ConsumerState::Waiting => {
-            let remedy = if consumer.is_projection {
+            let remedy = if consumer.is_projection || consumer.is_index {
                 "if the lag does not shrink, speed up the handlers or use batches"
             } else {
                 "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`"
@@ -912,7 +915,7 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     let quoted = shell_word(name);
     let verify = format!("check it with `outbox verify --consumer {quoted}`");
     let rebuild = format!(
-        "if none of its events have expired, {REBUILD}. Otherwise keep its data: correct it with snapshot events, or \
+        "if none of its events have expired, rebuild the projection. Otherwise keep its data: correct it with snapshot events, or \
          repeat any missed erasures with `erase --from`. Then run \
          `outbox verify --consumer {quoted} --accept-loss --reason TEXT`"
     );
@@ -929,16 +932,30 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
         ConsumerProgress::CatchingUp { total: 1.., .. } | ConsumerProgress::CatchingUp { read: 1.., .. } => {
             (Severity::Note, "wait for the catch-up to finish")
         }
+        ConsumerProgress::Filling { error: Some(_), .. } => {
+            (Severity::Problem, "fix the cause, and the fill continues automatically")
+        }
+        ConsumerProgress::Filling { .. } => (Severity::Note, "wait for the fill to finish"),
         _ => return None,
     };
     Some(finding("consumers", severity, found, remedy))
+}
+
+fn check_documents(ConsumerHealth { name, failing_documents, .. }: &ConsumerHealth) -> Option<Finding> {
+    let found = format!("index `{name}` has failed to send {}", count(*failing_documents, "document"));
+    let remedy = format!(
+        "find the errors with `outbox consumers documents {} --reveal`, and correct the rows or restore the index; \
+         the documents are retried automatically",
+        shell_word(name)
+    );
+    (*failing_documents > 0).then(|| finding("consumers", Severity::Warning, found, &remedy))
 }
 
 /// Counts the erasures that each halted projection has yet to apply. Scans the log if there is such a projection.
 async fn check_delayed_erasures(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
     let mut findings = Vec::new();
     for entry in registry::list(db).await? {
-        if entry.record.is_index() || halts::find(db, &entry).await?.is_none() {
+        if halts::find(db, &entry).await?.is_none() {
             continue;
         }
         let mut markers = history::markers(db).await?;
@@ -969,7 +986,7 @@ async fn check_omissions(db: &DatabaseConnection, name: &str) -> Result<Option<F
     let quoted = shell_word(name);
     let found = format!("projection `{name}` has omitted the erased event {event_id}, which it failed to apply");
     let remedy = format!(
-        "if that error was temporary or later events need the event's rows, fix the cause and {REBUILD}. \
+        "if that error was temporary or later events need the event's rows, fix the cause and rebuild the projection. \
          Otherwise run `outbox verify --consumer {quoted} --dismiss --event {event_id} --reason TEXT`"
     );
     Ok(Some(finding("consumers", Severity::Problem, found, &remedy)))
@@ -979,11 +996,16 @@ fn check_projection_lag(consumer: &ConsumerHealth) -> Option<Finding> {
     let ConsumerProgress::Live { lag: Some(lag), .. } = consumer.progress else { return None };
     let name = &consumer.name;
     let quoted = shell_word(name);
-    let found = format!("projection `{name}` may lack the events of the last {}", format_age(lag));
+    let found = format!("{} `{name}` may lack the events of the last {}", consumer.kind(), format_age(lag));
     let remedy = format!(
         "find parked events with `outbox parked list --consumer {quoted}`, and unpublished ones with \
-         `outbox status` on the producer's database. If there are none and the projection is running, speed up its \
-         handlers or use batches"
+         `outbox status` on the producer's database. If there are none and the {} is running, {}",
+        consumer.kind(),
+        if consumer.is_index {
+            "check its errors and the speed of `send`"
+        } else {
+            "speed up its handlers or use batches"
+        }
     );
     (lag > MAX_PROJECTION_LAG && consumer.paused_for.is_none())
         .then(|| finding("consumer health", Severity::Warning, found, &remedy))

@@ -114,6 +114,9 @@ pub enum AdminError {
          which permanently deletes the data that came from all lost or expired events"
     )]
     IsProjection(String),
+    /// The name belongs to a consumer or a projection.
+    #[error("`{0}` is not an index; see `outbox consumers list`")]
+    NotAnIndex(String),
     /// The saga instance has changed or was deleted since it was read.
     #[error("cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again")]
     #[non_exhaustive]

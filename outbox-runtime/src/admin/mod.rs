@@ -35,7 +35,7 @@ mod wait;
 
 #[doc(hidden)]
 pub use cleanup::Cleanup;
-pub use consumers::{drop_event_type, pause_consumer, resume_consumer, start_consumer};
+pub use consumers::{drop_event_type, failing_documents, fill_index, pause_consumer, resume_consumer, start_consumer};
 pub use consumption::{Consumption, wait_for_consumer};
 pub use copy::set_copy;
 pub use decoding::{DecodeCount, DecodeReport, check_events};
@@ -52,9 +52,9 @@ pub use wait::{WaitError, wait_until_caught_up, wait_until_caught_up_with};
 
 #[doc(hidden)]
 pub use crate::retention::{error::CleanupError, status::CleanupReport};
+pub use crate::store::{inbox::documents::FailingDocument, migrations::Schema, stats::subscriptions::SubscriptionInfo};
 #[doc(hidden)]
 pub use crate::store::{
     inbox::{instances::ConsumerState, record::ConsumerProgress},
     stats::consumers::{ConsumerHealth, ConsumerInstance, list as consumer_health},
 };
-pub use crate::store::{migrations::Schema, stats::subscriptions::SubscriptionInfo};

@@ -50,6 +50,11 @@ pub enum RebuildError {
     /// No projection with this name has begun to read. Nothing was changed.
     #[error("cannot rebuild `{0}`: no projection with this name has begun to read; see `outbox consumers list`")]
     NotFound(String),
+    /// The name belongs to an index. Nothing was changed.
+    #[error(
+        "`{0}` is an index, which has no tables; to send its documents again, run `outbox consumers fill NAME --reason TEXT`"
+    )]
+    IsIndex(String),
     /// The projection has no running instance. Nothing was changed.
     #[error("cannot change projection `{0}`: no instance is running; start one first")]
     NotRunning(String),
@@ -271,6 +276,7 @@ fn update<'a>(
             let result = match entry.record.upgrade_reason() {
                 Some(reason) => Err(RebuildError::Interrupted(reason)),
                 None if matches!(entry.record.kind, Kind::Projection { .. }) => change(&mut entry, &fleet),
+                None if entry.record.is_index() => Err(RebuildError::IsIndex(name.to_owned())),
                 None => Err(not_found()),
             };
             if let Ok(Some(subject)) = &result {

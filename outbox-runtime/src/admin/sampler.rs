@@ -147,7 +147,8 @@ fn status_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
         values.push(((names::OLDEST_PARKED_SECONDS, labels), parked.oldest.as_secs_f64()));
     }
     values.extend(status.consumers.iter().flat_map(consumer_gauges));
-    values.extend(status.consumers.iter().filter(|consumer| consumer.is_projection).flat_map(projection_gauges));
+    let read_models = status.consumers.iter().filter(|consumer| consumer.is_projection || consumer.is_index);
+    values.extend(read_models.flat_map(read_model_gauges));
     for saga in &status.sagas {
         let labels = vec![("saga", saga.name.clone())];
         values.push(((names::STUCK_SAGAS, labels.clone()), to_f64(saga.stuck)));
@@ -191,8 +192,12 @@ fn outbox_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
 }
 
 fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
-    let needs_attention =
-        matches!(consumer.progress, ConsumerProgress::Waiting { .. } | ConsumerProgress::NeedsRebuild { .. });
+    let needs_attention = matches!(
+        consumer.progress,
+        ConsumerProgress::Waiting { .. }
+            | ConsumerProgress::NeedsRebuild { .. }
+            | ConsumerProgress::Filling { error: Some(_), .. }
+    );
     let verify_result = consumer.verification.as_ref().map_or(f64::NAN, |last| match last.verdict {
         Verdict::Complete => 0.0,
         Verdict::Unknown => 1.0,
@@ -213,14 +218,16 @@ fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
     gauges.into_iter().map(|(name, value)| ((name, vec![("consumer", consumer.name.clone())]), value)).collect()
 }
 
-fn projection_gauges(projection: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
-    let consumer = ("consumer", projection.name.clone());
-    let lag = match projection.progress {
+fn read_model_gauges(reader: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
+    let consumer = ("consumer", reader.name.clone());
+    let lag = match reader.progress {
         ConsumerProgress::Live { lag: Some(lag), .. } => lag.as_secs_f64(),
         _ => f64::NAN,
     };
     let mut values = vec![((names::PROJECTION_LAG_SECONDS, vec![consumer.clone()]), lag)];
-    if let ConsumerProgress::Halted { event_id, age, .. } = &projection.progress {
+    if reader.is_index {
+        values.push(((names::INDEX_FAILING_DOCUMENTS, vec![consumer]), to_f64(reader.failing_documents)));
+    } else if let ConsumerProgress::Halted { event_id, age, .. } = &reader.progress {
         let labels = vec![consumer, ("event_id", event_id.to_string())];
         values.push(((names::PROJECTION_HALTED_SECONDS, labels), age.as_secs_f64()));
     }

@@ -4,7 +4,7 @@
 //! The wait checks those places in the same order, so it cannot overlook an event that moves between two queries. Each
 //! goal is fixed once the previous one is reached, so continuous traffic cannot postpone it.
 //!
-//! A projection's instances take the steps after the timers themselves, on any transport, and store the result.
+//! The instances of a projection or index take the steps after the timers themselves, on any transport, and store the result.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use crate::{
     db::{ConnectionRef, StoreError, with_timeout},
     store::{
         inbox::{
+            documents::Documents,
             halts, lookup,
             record::{ConsumerProgress, Record},
             registry::{self, Entry},
@@ -60,6 +61,18 @@ pub enum WaitError {
         /// Why that event is parked.
         reason: Reason,
     },
+    /// The index has unsent documents, and calls have failed.
+    #[error(
+        "`{name}` has not caught up: it has unsent documents, and {count} are failing; see \
+         `outbox consumers documents NAME`. If the index rejects a document, return `permanent` from `send`"
+    )]
+    #[non_exhaustive]
+    FailingDocuments {
+        /// The index's name.
+        name: String,
+        /// The number of [failing documents](super::failing_documents).
+        count: u64,
+    },
     /// The reader needs a start, a table, or events that its logs lack, or another version owns its tables.
     #[error("`{name}` has not caught up, because it is waiting: {reason}")]
     #[non_exhaustive]
@@ -76,7 +89,8 @@ pub enum WaitError {
         /// The reader's name.
         name: String,
     },
-    /// The projection or index needs a rebuild, or cannot establish that it has all earlier events.
+    /// The projection needs a rebuild, the fill of the index fails, or the reader cannot
+    /// establish that it has all earlier events.
     #[error("`{name}` has not caught up, because it may lack earlier events: {reason}")]
     #[non_exhaustive]
     Incomplete {
@@ -126,6 +140,7 @@ pub enum WaitError {
 /// The wait does not cover:
 ///
 /// - Events that the reader does not need, because they precede its start, have no handler or were skipped.
+/// - Documents that an index has rejected as [`permanent`](crate::consumer::permanent). It does cover the fill.
 /// - Events that handlers emit during the wait. For a chain of readers, wait for each in turn.
 /// - The deadlines of sagas, and recurring events whose type none of the reader's event sets lists.
 ///
@@ -270,7 +285,7 @@ impl<'a> Wait<'a> {
     async fn after_firing(&self, entry: &Entry) -> Result<Option<Goal>, StoreError> {
         Ok(if self.due_timer(entry).await?.is_some() {
             None
-        } else if entry.record.is_projection() {
+        } else if entry.record.is_read_model() {
             Some(Goal::Applied(now(self.db).await?))
         } else {
             self.feed(entry).await?.map(|feed| Goal::InFeed(feed.queue))
@@ -337,9 +352,19 @@ impl<'a> Wait<'a> {
             ConsumerProgress::NeedsRebuild { reason } | ConsumerProgress::Unknown { reason } => {
                 return Ok(WaitError::Incomplete { name, reason });
             }
+            progress @ ConsumerProgress::Filling { error: Some(_), .. } => {
+                return Ok(WaitError::Incomplete { name, reason: progress.to_string() });
+            }
             _ => {}
         }
-        if entry.record.is_projection() || matches!(self.goal, Goal::Unparked(_)) {
+        if entry.record.is_index() {
+            let documents = Documents::of(self.db, &entry.name)?;
+            let count = documents.count_failing(self.db).await?;
+            if count > 0 && documents.has_stale(self.db, None).await? {
+                return Ok(WaitError::FailingDocuments { name, count });
+            }
+        }
+        if entry.record.is_read_model() || matches!(self.goal, Goal::Unparked(_)) {
             let failure = halts::first_failure(self.db, &entry.name).await?;
             if let Some(first) = failure.or(halts::first_gap(self.db, &entry.name).await?) {
                 let count = lookup::count_parked(self.db, &entry.name).await?;

@@ -30,6 +30,10 @@ pub(super) async fn retention_ms(
     };
     let Some(retention_ms) = longest.and_then(inherit) else { return Ok(None) };
     let record = Registry::of(db, consumer)?.load(db).await?.record;
+    // A duplicate only makes an index send its documents again.
+    if record.is_index() {
+        return Ok(Some(retention_ms));
+    }
     // No position protects these events from being applied again.
     if record.policy.is_unordered || record.policy.accepts_foreign_events {
         return Ok(None);

@@ -11,16 +11,16 @@ use super::outbox::{
 };
 use crate::db::{Dialect, FromRow, StoreError, autocommit};
 
-/// A timer or a saga's deadline.
+/// A timer, a saga's deadline, or the next call for a document.
 #[derive(Debug, FromRow)]
 pub(crate) struct Deadline {
-    /// The name of the timer or saga.
+    /// The name of the timer, saga or index.
     pub(crate) name: String,
-    /// The aggregate's ID or the saga's key.
+    /// The aggregate's ID, the saga's key or the document's ID.
     pub(crate) subject: String,
     pub(crate) due_at: Option<DateTime<Utc>>,
     pub(crate) last_error: Option<String>,
-    /// A timer's original due time, or the time of a saga's first failure.
+    /// A timer's original due time, the time of a saga's first failure, or since when a document is stale.
     pub(crate) since: DateTime<Utc>,
 }
 
@@ -66,6 +66,14 @@ pub(crate) async fn published(db: &DatabaseConnection, since: DateTime<Utc>) -> 
     let sql = "SELECT event_id FROM outbox_events WHERE event_id NOT IN (SELECT event_id FROM outbox_pending)
                  AND recorded_at >= $1 ORDER BY recorded_at, aggregate_sequence, event_id";
     fetch(db, sql, vec![Dialect::of(db)?.timestamp(since)]).await
+}
+
+/// Returns the documents that an index has yet to send.
+pub(crate) async fn documents(db: &DatabaseConnection, index: &str) -> Result<Vec<Deadline>, StoreError> {
+    let sql = "SELECT consumer_name AS name, document_id AS subject, due_at, last_error,
+                 COALESCE(stale_since, due_at) AS since
+               FROM consumer_documents WHERE consumer_name = $1 ORDER BY document_id";
+    fetch(db, sql, vec![index.into()]).await
 }
 
 /// Deletes pending rows without a lease.

@@ -207,7 +207,11 @@ define_metrics! {
     /// Typically a few seconds, even without events. NaN unless the projection is
     /// [live](crate::admin::ConsumerProgress::Live).
     PROJECTION_LAG_SECONDS: Gauge("outbox_projection_lag_seconds", ["database", "consumer"]),
-        "Age of the time until which a projection has applied every committed event.";
+        "Age of the time until which a projection or index has applied every committed event.";
+
+    /// An outage of the index also raises it, by one every few seconds.
+    INDEX_FAILING_DOCUMENTS: Gauge("outbox_index_failing_documents", ["database", "consumer"]),
+        "Documents that an index has failed to load or send, and is retrying.";
 
     /// Capped at 20,000 across all consumers. Events with the reason `behind_parked` have their own cap of that size.
     PARKED: Gauge("outbox_consumer_parked_events", ["database", "consumer", "reason"]),

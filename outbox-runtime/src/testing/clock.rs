@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 16] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 17] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_fanout", &["relay_since"]),
     ("outbox_feed", &["oldest_at"]),
@@ -29,6 +29,7 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 16] = [
     ("consumer_effects", &["started_at", "ended_at"]),
     ("consumer_attempts", &["failed_at", "expires_at"]),
     ("consumer_erasures", &["received_at", "next_pass_at"]),
+    ("consumer_documents", &["stale_since", "due_at", "repeat_at"]),
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
     ("consumer_saga_buffer", &["deadline", "retry_at"]),
 ];

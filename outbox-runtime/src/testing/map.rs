@@ -41,7 +41,11 @@ impl EventMap {
     pub fn service(mut self, service: &ServiceBuilder) -> Self {
         for consumer in service.consumers() {
             let (config, readers) = consumer.outline();
-            let kind = if config.is_projection { Kind::Projection } else { Kind::Consumer };
+            let kind = match (config.is_projection, config.is_index) {
+                (true, _) => Kind::Projection,
+                (false, true) => Kind::Index,
+                (false, false) => Kind::Consumer,
+            };
             self.add_readers(&Node::new(kind, consumer.name()), readers);
             for saga in &config.sagas {
                 let node = Node::new(Kind::Saga, saga.name());
@@ -99,6 +103,7 @@ enum Kind {
     Event,
     Consumer,
     Projection,
+    Index,
     Saga,
 }
 
@@ -140,6 +145,7 @@ impl Node {
             Kind::Event => format!("([\"{name}\"])"),
             Kind::Consumer => format!("[[\"consumer {name}\"]]"),
             Kind::Projection => format!("[(\"projection {name}\")]"),
+            Kind::Index => format!("[(\"index {name}\")]"),
             Kind::Saga => format!("{{{{\"saga {name}\"}}}}"),
         }
     }

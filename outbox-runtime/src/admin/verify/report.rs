@@ -127,9 +127,6 @@ pub struct Report {
     pub as_of: DateTime<Utc>,
     /// Whether the consumer is a projection, which needs a rebuild to apply missing or unhandled events.
     pub is_projection: bool,
-    /// Whether the projection maintains an external index, which is replaced instead of rebuilt.
-    #[doc(hidden)]
-    pub is_index: bool,
     /// Whether the projection applies events in the order of the feed, so that missing ones need a rebuild too.
     #[doc(hidden)]
     pub keeps_feed_order: bool,

@@ -54,7 +54,6 @@ impl Subject {
     pub(super) fn empty_report(&self) -> Report {
         let mut report = Report { as_of: self.as_of, is_projection: self.record.is_projection(), ..Report::default() };
         report.keeps_feed_order = self.record.keeps_feed_order();
-        report.is_index = self.record.is_index();
         report.candidates.owner = (self.name.clone(), self.record.catch_up.finished_at);
         report
     }

@@ -233,13 +233,14 @@ impl Projection {
 /// A reader that keeps an [`ExternalIndex`] up to date. Add one with
 /// [`ServiceBuilder::index`](crate::ServiceBuilder::index).
 ///
-/// It makes one call at a time. A backlog uses full batches of [`batch_size`](ConsumerBuilder::batch_size) events, 256
-/// by default, however long a call takes. The [`handler_timeout`](ConsumerBuilder::handler_timeout) applies to each call
-/// of a method. A timeout or a failed call is an outage, which is retried without a limit. Neither outages nor crashes
-/// quarantine an event. Nothing is sent from a [copy](crate::admin::set_copy) of the database.
+/// It reads no history and needs no order. A new index subscribes from now, and is then filled from the current rows.
+/// [`admin::fill_index`](crate::admin::fill_index) repeats that, as does a release that adds an event type.
 ///
-/// It catches up, halts and reports its progress like a [`Projection`], but has no handlers or tables. To rebuild an
-/// index, fill a new one under a new name.
+/// One instance is active, and the others stand by. It makes one call at a time, with up to
+/// [`batch_size`](ConsumerBuilder::batch_size) documents, 256 by default. The
+/// [`handler_timeout`](ConsumerBuilder::handler_timeout) applies to each call of a method. Failed documents are retried
+/// without a limit, with the backoff of [`retries`](ConsumerBuilder::retries). Nothing is sent from a
+/// [copy](crate::admin::set_copy) of the database.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Index;
@@ -251,10 +252,16 @@ impl Index {
         name: impl Into<String>,
         index: impl ExternalIndex,
     ) -> ConsumerBuilder<Self> {
-        let mut builder = Projection::builder(db, name).batch_size(MAX_BATCH_SIZE);
+        let config = Config {
+            is_index: true,
+            is_unordered: true,
+            start_from: Some(StartFrom::Now),
+            batch_size: Some(MAX_BATCH_SIZE),
+            ..Config::default()
+        };
+        let mut builder = ConsumerBuilder::new(db, name.into().into(), config);
         builder.handlers.add_index(index);
-        builder.config.is_index = true;
-        builder.into_kind()
+        builder
     }
 }
 
@@ -434,22 +441,6 @@ impl<K: HasTables> ConsumerBuilder<K> {
     pub fn reset(mut self, reset: impl ResetHandler) -> Self {
         self.handlers.set_reset(reset);
         self
-    }
-}
-
-impl ConsumerBuilder<Index> {
-    /// Lets a failure delay one aggregate instead of halting the index. The documents are equally correct.
-    ///
-    /// Without this, startup refuses a broker, a second [log](Self::outbox), and an inbox outside the database of the
-    /// transport.
-    pub fn order_by_aggregate(self) -> Self {
-        self.into_kind::<Projection>().order_by_aggregate().into_kind()
-    }
-
-    /// Sets whether to catch up although the logs lack events, for example after retention. Defaults to `false`. A row
-    /// without an event in the logs then has no document until its next event.
-    pub fn accept_partial_history(self, accept: bool) -> Self {
-        self.into_kind::<Projection>().accept_partial_history(accept).into_kind()
     }
 }
 
@@ -1157,11 +1148,13 @@ impl ConsumerBuilder {
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
         }
         let has_tables = !config.tables.is_empty() || config.has_unmanaged_tables;
-        if handlers.index.is_some() && !config.is_serial() {
-            let problem = "`index` cannot be combined with a `concurrency` above 1; remove that option";
-            return Err(ConsumerError::InvalidConfig(problem.into()));
+        let is_plain =
+            !config.is_ordered() && config.start_from == Some(StartFrom::Now) && config.max_concurrency() == 1;
+        if config.is_index && (acts || !is_plain || config.join_mid_stream.is_some() || config.rate_limit.is_some()) {
+            let options = "`effects`, `saga`, an order, `start_from`, `join_mid_stream`, `rate_limit` or `concurrency`";
+            return Err(ConsumerError::InvalidConfig(format!("`index` cannot be combined with {options}")));
         }
-        if config.is_projection && !has_tables && handlers.index.is_none() {
+        if config.is_projection && !has_tables {
             let problem = "the projection declares no tables; call `entity` or `table` for each table that it writes";
             return Err(ConsumerError::InvalidConfig(format!(
                 "{problem}, or `unmanaged_tables` if they are seeded or shared"

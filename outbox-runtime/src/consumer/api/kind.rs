@@ -48,7 +48,7 @@ pub trait HasHandlers: 'static {}
 #[diagnostic::on_unimplemented(
     message = "`{Self}` does not have the options of a projection",
     label = "only for projections",
-    note = "use a projection to derive tables from events; to rebuild an index, fill a new one under a new name"
+    note = "use a projection to derive tables from events; an index needs no history, and is filled from the current rows"
 )]
 pub trait HasTables: HasHandlers {}
 

@@ -81,10 +81,15 @@ impl Config {
     pub(crate) fn kind(&self) -> Kind {
         let order = if self.orders_by_aggregate { Order::Aggregate } else { Order::Feed };
         match (self.is_projection, self.is_index) {
-            (false, _) => Kind::Consumer,
-            (true, false) => Kind::Projection { order },
-            (true, true) => Kind::Index { order },
+            (true, _) => Kind::Projection { order },
+            (false, true) => Kind::Index,
+            (false, false) => Kind::Consumer,
         }
+    }
+
+    /// See [`Record::is_read_model`].
+    pub(crate) fn is_read_model(&self) -> bool {
+        self.is_projection || self.is_index
     }
 
     /// Returns `false` if another version owns the projection's tables. An instance then writes only its heartbeat.
@@ -93,7 +98,7 @@ impl Config {
     }
 
     pub(crate) fn max_concurrency(&self) -> usize {
-        self.concurrency.unwrap_or(if self.is_projection { 1 } else { DEFAULT_CONCURRENCY })
+        self.concurrency.unwrap_or(if self.is_read_model() { 1 } else { DEFAULT_CONCURRENCY })
     }
 
     /// Returns whether one instance applies all events, in the order in which it receives them.
@@ -101,19 +106,24 @@ impl Config {
         self.is_projection && self.max_concurrency() == 1
     }
 
+    /// Returns whether only the holder of the lease takes live events.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.is_serial() || self.is_index
+    }
+
     /// Returns whether a failure halts all later events, so that the tables reflect a prefix of the feed.
     pub(crate) fn keeps_feed_order(&self) -> bool {
         self.is_projection && !self.orders_by_aggregate
     }
 
-    /// Returns whether this is a projection that keeps the feed's order, and not an index.
-    pub(crate) fn is_default_projection(&self) -> bool {
-        self.keeps_feed_order() && !self.is_index
+    /// Returns whether only a permanent error quarantines an event.
+    pub(crate) fn retries_forever(&self) -> bool {
+        self.keeps_feed_order() || self.is_index
     }
 
     /// Returns whether its logs must keep their events for a rebuild.
     pub(crate) fn keeps_log(&self) -> bool {
-        self.is_projection && !self.is_index && !self.allows_log_expiry
+        self.is_projection && !self.allows_log_expiry
     }
 
     pub(crate) fn joins_mid_stream(&self, record: &Record) -> bool {
@@ -163,7 +173,7 @@ impl Config {
 
     /// Returns the configured batch size, or 1 if another option disables batching.
     pub(crate) fn max_batch_size(&self) -> usize {
-        if self.is_ordered() && self.rate_limit.is_none() { self.batch_size.unwrap_or(1) } else { 1 }
+        if (self.is_ordered() || self.is_index) && self.rate_limit.is_none() { self.batch_size.unwrap_or(1) } else { 1 }
     }
 
     /// Returns the number of queued tasks and suspended jobs at which reading pauses. Reading ahead keeps a busy

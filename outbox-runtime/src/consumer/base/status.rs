@@ -444,7 +444,7 @@ impl StatusReporter {
         let progress = entry.progress();
         let record = &entry.record;
         self.set_clock(entry.now);
-        let caught_up = if record.is_projection() {
+        let caught_up = if record.is_read_model() {
             self.observed().started_at.is_some_and(|time| entry.has_applied_until(time))
         } else {
             matches!(progress, ConsumerProgress::Live { .. })

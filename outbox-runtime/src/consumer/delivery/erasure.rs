@@ -46,7 +46,7 @@ pub(crate) async fn rejection(
 ) -> Result<Option<Rejection>, DbErr> {
     let config = &instance.config;
     let rejection = match classify(&failed.failure) {
-        _ if config.is_default_projection() && !matches!(failed.failure, Failure::Decode(_)) => None,
+        _ if config.keeps_feed_order() && !matches!(failed.failure, Failure::Decode(_)) => None,
         // Other projections repeat the attempt in place, because parking would delay a rebuild and reorder its events.
         Some(Rejection::IfRepeated) if !config.is_projection => {
             // This omits `for_consumer`, because hours of retries would delay the marker.
@@ -62,7 +62,7 @@ pub(crate) async fn rejection(
 /// text, because the other errors of such an event are redacted.
 pub(crate) fn describe_halt(instance: &Instance, event: &Envelope, failure: &Failure) -> Option<String> {
     let Failure::Handler(error) = failure else { return None };
-    if !instance.config.is_default_projection() || !event.is_erased() || classify(failure).is_none() {
+    if !instance.config.keeps_feed_order() || !event.is_erased() || classify(failure).is_none() {
         return None;
     }
     let event_id = event.context.event_id;
@@ -153,7 +153,13 @@ async fn lock_and_run_pass(instance: &Instance, tx: &Tx, marker_id: Uuid) -> Res
     let Some(marker) = store.erasures.due_marker(tx, marker_id).await? else { return Ok(()) };
     store.positions.lock(tx, &key_of(&marker)).await?;
     // Another instance may have come first.
-    if store.erasures.due_marker(tx, marker_id).await?.is_some() {
+    if store.erasures.due_marker(tx, marker_id).await?.is_none() {
+        return Ok(());
+    }
+    if instance.config.is_index && store.documents.has_unsent_erasure(tx).await? {
+        // This schedules another pass, so that the erasure does not count as finished.
+        store.erasures.apply(tx, &marker).await?;
+    } else {
         store.erasures.repeat(tx, &marker).await?;
     }
     Ok(())

@@ -17,7 +17,7 @@ use std::{
 use futures_util::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
 use tracing::{Instrument as _, Span};
 
-use super::index::{ExternalIndex, Refresh};
+use super::index::{AnyIndex, ExternalIndex, mark_affected, mark_erased};
 #[cfg(feature = "testing")]
 use crate::event::Reader;
 use crate::{
@@ -265,12 +265,14 @@ pub(crate) trait Collect: Send {
     fn call<'t>(&mut self, tx: &'t Tx) -> Output<'t>;
 }
 
-struct Collected<E, H> {
-    handler: Arc<H>,
+type BatchFn<E> = Arc<dyn for<'t> Fn(Vec<(E, Delivery)>, &'t Tx) -> Output<'t> + Send + Sync>;
+
+struct Collected<E> {
+    handler: BatchFn<E>,
     events: Vec<(E, Delivery)>,
 }
 
-impl<E: EventSet + Send + 'static, H: BatchHandler<E>> Collect for Collected<E, H> {
+impl<E: EventSet + Send + 'static> Collect for Collected<E> {
     fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError> {
         self.events.extend(with_deliveries(E::decode(delivery.event())?, delivery));
         Ok(())
@@ -288,7 +290,7 @@ impl<E: EventSet + Send + 'static, H: BatchHandler<E>> Collect for Collected<E, 
     }
 
     fn call<'t>(&mut self, tx: &'t Tx) -> Output<'t> {
-        H::handle_batch(&self.handler, mem::take(&mut self.events), tx)
+        (self.handler)(mem::take(&mut self.events), tx)
     }
 }
 
@@ -355,8 +357,7 @@ pub(crate) struct Handlers {
     pub(super) reset: Option<ResetFn>,
     effects: Vec<Prepare<EffectsCall>>,
     has_split_effects: bool,
-    /// The processor takes this at startup.
-    pub(crate) index: Option<Box<dyn Refresh>>,
+    pub(crate) index: Option<Arc<dyn AnyIndex>>,
     middleware: Vec<Middleware>,
     external_steps: Vec<ExternalStep>,
     handler_types: Vec<&'static str>,
@@ -386,15 +387,19 @@ impl Handlers {
     pub(crate) fn add_batch<E: EventSet + Send + 'static, H: BatchHandler<E>>(&mut self, handler: H) {
         #[cfg(feature = "testing")]
         self.readers.push(Reader::of::<E>(std::any::type_name::<H>()));
+        let handler = Arc::new(handler);
+        self.add_batch_fn::<E>(Arc::new(move |events, tx| H::handle_batch(&handler, events, tx)));
+    }
+
+    fn add_batch_fn<E: EventSet + Send + 'static>(&mut self, handler: BatchFn<E>) {
         self.handler_types.extend(types_of::<E>());
         self.add_set::<E>();
-        let handler = Arc::new(handler);
         let shared = Arc::clone(&handler);
         self.on_batch =
-            Some(Box::new(move || Box::new(Collected::<E, H> { handler: Arc::clone(&shared), events: Vec::new() })));
+            Some(Box::new(move || Box::new(Collected { handler: Arc::clone(&shared), events: Vec::new() })));
         let bind = move |parts: Vec<E>| -> HandlerCall {
             let handler = Arc::clone(&handler);
-            Box::new(move |delivery, _, tx| H::handle_batch(&handler, with_deliveries(parts, &delivery), tx))
+            Box::new(move |delivery, _, tx| handler(with_deliveries(parts, &delivery), tx))
         };
         self.on_event.push(prepare_together(bind));
     }
@@ -449,16 +454,20 @@ impl Handlers {
     pub(crate) fn add_index<I: ExternalIndex>(&mut self, index: I) {
         #[cfg(feature = "testing")]
         self.readers.push(Reader::of::<I::Event>(std::any::type_name::<I>()));
-        self.accept::<I::Event>();
-        self.accept::<Erased>();
-        self.index = Some(Box::new(index));
-    }
-
-    /// Makes the events of a set count as handled once they decode.
-    fn accept<E: EventSet + 'static>(&mut self) {
-        self.handler_types.extend(types_of::<E>());
-        self.add_set::<E>();
-        self.on_event.push(Box::new(|event| E::decode(event).map(|_| Vec::new())));
+        let index = Arc::new(index);
+        self.index = Some(index.clone());
+        let shared = Arc::clone(&index);
+        self.add_batch_fn::<I::Event>(Arc::new(move |events, tx| {
+            let index = Arc::clone(&shared);
+            Box::pin(async move { mark_affected(&*index, events, tx).await })
+        }));
+        // Erasures are never batched.
+        self.handler_types.extend(types_of::<Erased>());
+        self.add_set::<Erased>();
+        self.on_event.push(prepare(move |_: Erased| -> HandlerCall {
+            let index = Arc::clone(&index);
+            Box::new(move |delivery, _, tx| Box::pin(async move { mark_erased(&*index, &delivery, tx).await }))
+        }));
     }
 
     pub(crate) fn set_reset(&mut self, reset: impl ResetHandler) {
@@ -474,7 +483,10 @@ impl Handlers {
         if self.has_split_effects {
             return Err(ConsumerError::InvalidConfig(SPLIT_EFFECTS.into()));
         }
-        if self.on_batch.is_some() && (self.on_event.len() > 1 || !self.middleware.is_empty() || has_sagas) {
+        if self.on_batch.is_some()
+            && self.index.is_none()
+            && (self.on_event.len() > 1 || !self.middleware.is_empty() || has_sagas)
+        {
             let problem = "`on_batch` cannot be combined with another handler, `middleware` or `saga`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use one `EventSet`, or separate consumers")));
         }

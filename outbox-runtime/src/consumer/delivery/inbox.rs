@@ -242,7 +242,7 @@ impl<'a> InboxTx<'a> {
             let event_id = ready.event.context.event_id;
             let is_doubtful = rejection
                 .and_then(classify)
-                .is_some_and(|kind| kind == Rejection::IfRepeated || self.instance.config.is_default_projection());
+                .is_some_and(|kind| kind == Rejection::IfRepeated || self.instance.config.keeps_feed_order());
             if is_doubtful && !self.has_repair(event_id, "dismiss").await? {
                 // The error may have been transient, or later events may need the rows, so an operator must decide.
                 self.store.processed.mark_unhandled(self.tx, &ready.event.event_type, event_id).await?;
@@ -281,10 +281,12 @@ impl<'a> InboxTx<'a> {
     /// Keeps a projection from being reset or taken over until the transaction ends, and fails if it has been.
     /// Only a retry may proceed while the projection is halted.
     async fn check_generation(self, is_retry: bool) -> Result<(), AttemptError> {
+        if self.instance.config.is_read_model() {
+            self.tx.refuse_appends();
+        }
         if !self.instance.config.is_projection {
             return Ok(());
         }
-        self.tx.refuse_appends();
         let may_overtake = is_retry || !self.instance.config.keeps_feed_order();
         match Box::pin(self.store.registry.share_generation(self.tx)).await? {
             Some(fence) if fence.generation == self.turn.generation && (may_overtake || !fence.has_failure) => Ok(()),
@@ -468,6 +470,8 @@ impl<'a> InboxTx<'a> {
             {
                 arrival.route = Route::Repeated;
             }
+            // A duplicate only makes an index send its documents again.
+            arrival.evidence.may_have_expired &= !self.instance.config.is_index;
         }
         Ok(arrival)
     }

@@ -1,44 +1,37 @@
 //! The application's side of a read model outside the database.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Debug,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt::Debug, time::Duration};
 
 use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
-use tokio::time::{Instant, sleep, timeout};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::timeout;
 
 use crate::{
     consumer::base::{
         delivery::Delivery,
-        error::{HandlerError, into_boxed, is_marked, is_permanent, safe, unavailable},
-        types::Failure,
+        error::{HandlerError, permanent, safe, unavailable},
     },
-    event::{BoxError, EventSet, is_erasure},
+    db::Tx,
+    event::{EventSet, is_erasure},
+    store::inbox::documents::Documents,
 };
 
-/// The delays before a failed call is repeated, if giving up would waste the attempt's earlier calls.
-const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(5)];
-const MAX_LISTED_IDS: usize = 20;
-
-/// A read model outside the database, such as a search index or a cache. Pass it to
+/// A copy of current rows in another system, such as a search engine or a cache. Pass it to
 /// [`ServiceBuilder::index`](crate::ServiceBuilder::index).
 ///
-/// Events only identify the documents that are out of date. For each batch of events, the projection takes a new
-/// version, [loads](Self::load) those documents from the current rows, and [sends](Self::send) them. The result
-/// therefore does not depend on the order of events, and an old event cannot restore old data.
+/// A new index is *filled* with the documents that [`ids`](Self::ids) lists. From then on, events only identify the
+/// documents that are out of date. The service [loads](Self::load) those from the current rows, and
+/// [sends](Self::send) them. The result therefore does not depend on the order of events.
 ///
-/// No transaction is open during any method. Each can be repeated, or cancelled at any `await`, and must not write to
-/// the projection's database. Errors are logged and stored with an event, so they must not quote personal data.
+/// Each method can be repeated, or cancelled at any `await`, and must not write to the service's database.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use anyhow::Result;
 /// use outbox_runtime::{consumer::{ExternalIndex, IndexWrite}, prelude::*};
 /// use sea_orm::{ColumnTrait as _, DatabaseConnection, EntityTrait as _, QueryFilter as _};
+/// use sea_orm::{QueryOrder as _, QuerySelect as _, QueryTrait as _};
 /// # async fn set_if_newer(_: Vec<IndexWrite<i64, i64>>) -> Result<()> { Ok(()) }
 ///
 /// struct TotalsCache;
@@ -48,12 +41,18 @@ const MAX_LISTED_IDS: usize = 20;
 ///     type Id = i64;
 ///     type Document = i64;
 ///
-///     async fn affected(&self, _: OrderEvent, delivery: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+///     async fn affected(&self, _: OrderEvent, delivery: &Delivery, _: &Tx) -> Result<Vec<i64>> {
 ///         Ok(vec![delivery.aggregate_key()?])
 ///     }
 ///
-///     async fn erased(&self, delivery: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+///     async fn erased(&self, delivery: &Delivery, _: &Tx) -> Result<Vec<i64>> {
 ///         Ok(if delivery.aggregate_type() == "order" { vec![delivery.aggregate_key()?] } else { vec![] })
+///     }
+///
+///     async fn ids(&self, after: Option<i64>, limit: u64, db: &DatabaseConnection) -> Result<Vec<i64>> {
+///         let id = order::Column::Id;
+///         let rest = order::Entity::find().apply_if(after, |query, after| query.filter(id.gt(after)));
+///         Ok(rest.select_only().column(id).order_by_asc(id).limit(limit).into_tuple().all(db).await?)
 ///     }
 ///
 ///     async fn load(&self, ids: &[i64], db: &DatabaseConnection) -> Result<Vec<(i64, i64)>> {
@@ -67,38 +66,54 @@ const MAX_LISTED_IDS: usize = 20;
 /// }
 /// # fn main() {}
 /// ```
-#[doc(alias("search", "cache", "Elasticsearch"))]
+#[doc(alias("search", "cache", "Elasticsearch", "Meilisearch"))]
 pub trait ExternalIndex: Send + Sync + 'static {
     /// The events that can change a document. The set must not list [`Erased`](crate::event::Erased).
     type Event: EventSet + Send + 'static;
     /// Identifies a document. Include the tenant if several tenants can have the same key.
-    type Id: Clone + Debug + Ord + Send + Sync;
+    ///
+    /// IDs are stored and logged as JSON. To change their format, add the index under a new name.
+    type Id: Clone + Debug + Ord + Serialize + DeserializeOwned + Send + Sync;
     /// The content of a document.
     type Document: Send;
 
     /// Returns the IDs of the documents that the event creates, changes or deletes. Additional IDs are harmless.
     ///
+    /// `tx` is the transaction that stores the IDs.
+    ///
     /// # Errors
     ///
-    /// An error is treated like that of a handler.
+    /// An error delays only this event, which is retried without a limit unless the error is [`permanent`].
     fn affected(
         &self,
         event: Self::Event,
         delivery: &Delivery,
-        db: &DatabaseConnection,
+        tx: &Tx,
     ) -> impl Future<Output = Result<Vec<Self::Id>, HandlerError>> + Send;
 
     /// Returns the IDs of the documents that contain data of the erased aggregate, which `delivery` names.
     ///
     /// This is called for every [aggregate type](Delivery::aggregate_type). The documents are loaded again like any
-    /// others, so clear or delete their rows no later than in the transaction of the erasure.
+    /// others, so clear or delete their rows no later than in the transaction of the erasure. They are sent a second
+    /// time after five minutes, which overwrites any delayed call.
     ///
     /// # Errors
     ///
-    /// An error is treated like that of a handler.
-    fn erased(
+    /// An error is treated like that of [`affected`](Self::affected).
+    fn erased(&self, delivery: &Delivery, tx: &Tx) -> impl Future<Output = Result<Vec<Self::Id>, HandlerError>> + Send;
+
+    /// Returns the first `limit` IDs that follow `after`, **in ascending order**. An empty list ends the fill.
+    ///
+    /// `after` is `None` for the first page, and then the last ID of the previous one. The database's order counts, so
+    /// it need not match the `Ord` of the type.
+    ///
+    /// # Errors
+    ///
+    /// The page is retried without a limit. So is one that contains `after`, or whose numbers do not ascend.
+    fn ids(
         &self,
-        delivery: &Delivery,
+        after: Option<Self::Id>,
+        limit: u64,
         db: &DatabaseConnection,
     ) -> impl Future<Output = Result<Vec<Self::Id>, HandlerError>> + Send;
 
@@ -108,7 +123,8 @@ pub trait ExternalIndex: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// An error is treated like that of a handler. So is a result that repeats an ID, or has one that is not in `ids`.
+    /// An error is treated like that of [`send`](Self::send). So is a result that repeats an ID, or has one that is
+    /// not in `ids`.
     #[allow(clippy::type_complexity, reason = "an alias would hide what to return")]
     fn load(
         &self,
@@ -116,16 +132,20 @@ pub trait ExternalIndex: Send + Sync + 'static {
         db: &DatabaseConnection,
     ) -> impl Future<Output = Result<Vec<(Self::Id, Self::Document)>, HandlerError>> + Send;
 
-    /// Applies each write whose [version](IndexWrite::version) is higher than the stored one, and ignores the others.
-    /// Returns once the writes are durable. They need not be atomic together.
+    /// Applies the writes, and returns once they are durable. They need not be atomic together. If possible, ignore a
+    /// write whose [version](IndexWrite::version) is not higher than the stored one.
     ///
     /// There are between 1 and [`batch_size`](crate::consumer::ConsumerBuilder::batch_size) writes, with distinct IDs.
+    /// One call runs at a time, and no transaction is open meanwhile.
     ///
     /// # Errors
     ///
-    /// Every error counts as [`unavailable`], unless it is [`permanent`](crate::consumer::permanent). After a permanent
-    /// error, smaller calls find the rejected documents. Their event is quarantined once its other documents are
-    /// written. If it is an erasure, the rejected documents are deleted first.
+    /// After any error, smaller calls find the documents that fail. Those are
+    /// [reported](crate::admin::failing_documents) and retried without a limit, while the others are sent. A failing
+    /// document of an erasure is deleted from the index until it succeeds.
+    ///
+    /// Return [`permanent`] if the index rejects a document's content. Any other error may be an outage, so it slows
+    /// down the calls, and the index does not count as caught up.
     fn send(
         &self,
         writes: Vec<IndexWrite<Self::Id, Self::Document>>,
@@ -137,244 +157,169 @@ pub trait ExternalIndex: Send + Sync + 'static {
 pub struct IndexWrite<Id, Document> {
     /// The document's ID.
     pub id: Id,
-    /// The index must compare and store this atomically with the write, and **keep it after a delete**. Otherwise a
-    /// delayed call can restore an old or erased document.
+    /// Increases with each load of the document, and is about the database's Unix time in microseconds.
     ///
-    /// It increases with each attempt, and is at least the database's Unix time in microseconds.
+    /// A call can arrive after its sender has timed out or died. To ignore it, the index must compare and store the
+    /// version atomically with the write, and keep it after a delete.
     pub version: i64,
     /// The whole document, or `None` to delete it.
     pub document: Option<Document>,
 }
 
-/// Limits each call of an [`ExternalIndex`]. One event can need any number of them.
-pub(crate) struct Calls {
-    max_writes: usize,
-    /// The current limit, which is below `max_writes` after a timeout.
-    size: AtomicUsize,
-    timeout: Duration,
-    has_progressed: AtomicBool,
-}
-
-impl Calls {
-    pub(crate) fn new(max_writes: usize, timeout: Duration) -> Self {
-        Self { max_writes, size: AtomicUsize::new(max_writes), timeout, has_progressed: AtomicBool::new(false) }
-    }
-
-    /// Returns whether a call has started or ended since the last check.
-    pub(crate) fn take_progress(&self) -> bool {
-        self.has_progressed.swap(false, Ordering::Relaxed)
-    }
-
-    fn size(&self) -> usize {
-        self.size.load(Ordering::Relaxed)
-    }
-
-    /// Adjusts the limit after loading and sending `writes` documents.
-    fn resize(&self, writes: usize, elapsed: Duration, has_succeeded: bool) {
-        if has_succeeded {
-            // Even a slow call raises the limit, because its duration may not depend on its size.
-            let growth = if elapsed < self.timeout / 2 { writes } else { writes.div_ceil(16) };
-            self.size.fetch_max((writes + growth).min(self.max_writes), Ordering::Relaxed);
-        } else if elapsed >= self.timeout && writes > 1 {
-            self.size.store(writes / 2, Ordering::Relaxed);
+/// Marks the documents that the events affect.
+pub(super) async fn mark_affected<I: ExternalIndex>(
+    index: &I,
+    events: Vec<(I::Event, Delivery)>,
+    tx: &Tx,
+) -> Result<(), HandlerError> {
+    let Some((_, first)) = events.first() else { return Ok(()) };
+    let first = first.clone();
+    let mut ids = Vec::new();
+    for (event, delivery) in events {
+        // A set of all events also accepts erasures.
+        if !is_erasure(delivery.envelope()) {
+            ids.extend(encode(&index.affected(event, &delivery, tx).await?)?);
         }
     }
-
-    async fn run<T>(&self, method: &str, call: BoxFuture<'_, Result<T, HandlerError>>) -> Result<T, HandlerError> {
-        let limit = self.timeout;
-        self.has_progressed.store(true, Ordering::Relaxed);
-        let result = timeout(limit, call).await;
-        self.has_progressed.store(true, Ordering::Relaxed);
-        result.map_err(|_| {
-            unavailable(safe(format!("`ExternalIndex::{method}` took longer than `handler_timeout` ({limit:?})")))
-        })?
-    }
+    mark(&first, ids, false, tx).await
 }
 
-/// Hides the types of an [`ExternalIndex`].
-pub(crate) trait Refresh: Send + Sync {
-    /// Loads and sends each document of the deliveries once.
-    fn refresh<'a>(
-        &'a self,
-        deliveries: &'a [Delivery],
-        version: i64,
-        calls: &'a Calls,
-        db: &'a DatabaseConnection,
-    ) -> BoxFuture<'a, Result<(), Failure>>;
+/// Marks the documents of an erasure.
+pub(super) async fn mark_erased<I: ExternalIndex>(index: &I, delivery: &Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let ids = encode(&index.erased(delivery, tx).await?)?;
+    mark(delivery, ids, true, tx).await
 }
 
-impl<I: ExternalIndex> Refresh for I {
-    fn refresh<'a>(
-        &'a self,
-        deliveries: &'a [Delivery],
-        version: i64,
-        calls: &'a Calls,
-        db: &'a DatabaseConnection,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
-        Box::pin(async move {
-            let mut stale = BTreeSet::<I::Id>::new();
-            for delivery in deliveries {
-                if is_erasure(delivery.envelope()) {
-                    let ids = calls.run::<Vec<I::Id>>("erased", Box::pin(self.erased(delivery, db))).await;
-                    stale.extend(ids.map_err(Failure::from_handler)?);
-                    continue;
-                }
-                // The transaction that records the event decodes it again, and parks it if that fails.
-                let parts = I::Event::decode(delivery.envelope()).unwrap_or_default();
-                for part in parts {
-                    let ids = calls.run::<Vec<I::Id>>("affected", Box::pin(self.affected(part, delivery, db))).await;
-                    stale.extend(ids.map_err(Failure::from_handler)?);
-                }
-            }
-            let ids: Vec<I::Id> = stale.into_iter().collect();
-            // A failed batch is divided by event first.
-            let writer = Writer { index: self, version, calls, db, isolates_rejections: deliveries.len() == 1 };
-            let (rejected, error) = writer.write_all(&ids, Content::Current).await?;
-            let Some(source) = error else { return Ok(()) };
-            let mut outcome = "";
-            if deliveries.iter().any(|delivery| is_erasure(delivery.envelope())) {
-                let (kept, _) = writer.write_all(&rejected, Content::Deleted).await?;
-                outcome = if kept.is_empty() { " and deleted instead" } else { " and may still contain erased data" };
-            }
-            let listed: Vec<_> = rejected.iter().take(MAX_LISTED_IDS).collect();
-            let summary =
-                format!("{} of {} documents rejected{outcome}, starting with {listed:?}", rejected.len(), ids.len());
-            Err(Failure::Handler(Box::new(RejectedDocuments { summary, source })))
-        })
-    }
+fn mark<'a>(
+    delivery: &'a Delivery,
+    ids: Vec<String>,
+    is_erasure: bool,
+    tx: &'a Tx,
+) -> BoxFuture<'a, Result<(), HandlerError>> {
+    Box::pin(async move { Ok(Documents::of(tx, delivery.consumer())?.mark(tx, &ids, is_erasure).await?) })
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{summary}")]
-struct RejectedDocuments {
-    summary: String,
-    source: BoxError,
-}
-
+/// What a call sends for each ID.
 #[derive(Clone, Copy)]
-enum Content {
+pub(crate) enum Content {
     Current,
     Deleted,
 }
 
-/// The IDs of the rejected documents, and the error of the first.
-type Rejections<Id> = (Vec<Id>, Option<BoxError>);
+/// Hides the types of an [`ExternalIndex`]. IDs are JSON texts, and `limit` applies to each call of a method.
+pub(crate) trait AnyIndex: Send + Sync {
+    /// Returns up to `size` distinct IDs that follow `after`.
+    fn page<'a>(
+        &'a self,
+        after: Option<&'a str>,
+        size: usize,
+        db: &'a DatabaseConnection,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<Vec<String>, HandlerError>>;
 
-/// Writes the documents of one attempt.
-struct Writer<'a, I> {
-    index: &'a I,
-    version: i64,
-    calls: &'a Calls,
-    db: &'a DatabaseConnection,
-    /// Whether a permanent error splits its call instead of ending the attempt.
-    isolates_rejections: bool,
+    /// Loads and sends the documents.
+    fn write<'a>(
+        &'a self,
+        ids: &'a [String],
+        version: i64,
+        content: Content,
+        db: &'a DatabaseConnection,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<(), HandlerError>>;
 }
 
-impl<I: ExternalIndex> Writer<'_, I> {
-    fn write_all<'a>(
+impl<I: ExternalIndex> AnyIndex for I {
+    fn page<'a>(
         &'a self,
-        ids: &'a [I::Id],
-        content: Content,
-    ) -> BoxFuture<'a, Result<Rejections<I::Id>, Failure>> {
+        after: Option<&'a str>,
+        size: usize,
+        db: &'a DatabaseConnection,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<Vec<String>, HandlerError>> {
         Box::pin(async move {
-            let mut rejected = Vec::new();
-            let mut first_error = None;
-            let mut delays: &[Duration] = &[];
-            let mut remaining = vec![ids];
-            while let Some(part) = remaining.pop() {
-                if part.is_empty() {
-                    continue;
-                }
-                let (ids, later) = part.split_at(part.len().min(self.calls.size()));
-                let started_at = Instant::now();
-                let result = self.write(ids, content).await;
-                self.calls.resize(ids.len(), started_at.elapsed(), result.is_ok());
-                match result {
-                    Ok(()) => remaining.push(later),
-                    Err(Failure::Handler(error)) if self.isolates_rejections && is_permanent(&*error) => {
-                        remaining.push(later);
-                        if let [id] = ids {
-                            rejected.push(id.clone());
-                            first_error = first_error.or(Some(error));
-                        } else {
-                            let (first, second) = ids.split_at(ids.len() / 2);
-                            remaining.extend([second, first]);
-                        }
-                    }
-                    Err(failure) => {
-                        let requested = failure.outage_delay().filter(|delay| *delay <= self.calls.timeout);
-                        let Some((requested, (delay, rest))) = requested.zip(delays.split_first()) else {
-                            return Err(failure);
-                        };
-                        delays = rest;
-                        remaining.push(part);
-                        sleep(requested.max(*delay)).await;
-                        continue;
-                    }
-                }
-                delays = &RETRY_DELAYS;
-            }
-            Ok((rejected, first_error))
+            let call = self.ids(after.map(decode).transpose()?, size as u64, db);
+            check_page(encode(&within::<Vec<I::Id>>("ids", limit, Box::pin(call)).await?)?, after, size)
         })
     }
 
-    fn write<'a>(&'a self, ids: &'a [I::Id], content: Content) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        ids: &'a [String],
+        version: i64,
+        content: Content,
+        db: &'a DatabaseConnection,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<(), HandlerError>> {
         Box::pin(async move {
+            let mut ids = ids.iter().map(|id| decode(id)).collect::<Result<Vec<I::Id>, _>>()?;
+            ids.sort();
+            // Different texts can decode to equal IDs.
+            ids.dedup();
             let documents = match content {
                 Content::Current => {
-                    self.calls.run::<Vec<(I::Id, I::Document)>>("load", Box::pin(self.index.load(ids, self.db))).await
+                    within::<Vec<(I::Id, I::Document)>>("load", limit, Box::pin(self.load(&ids, db))).await?
                 }
-                Content::Deleted => Ok(Vec::new()),
+                Content::Deleted => Vec::new(),
             };
-            let writes = into_writes(ids.to_vec(), documents.map_err(Failure::from_handler)?, self.version)?;
-            self.calls.run::<()>("send", Box::pin(self.index.send(writes))).await.map_err(send_failure)
+            let writes = into_writes(ids, documents, version)?;
+            within::<()>("send", limit, Box::pin(self.send(writes))).await
         })
     }
+}
+
+async fn within<T>(
+    method: &str,
+    limit: Duration,
+    call: BoxFuture<'_, Result<T, HandlerError>>,
+) -> Result<T, HandlerError> {
+    timeout(limit, call).await.map_err(|_| {
+        unavailable(safe(format!("`ExternalIndex::{method}` took longer than `handler_timeout` ({limit:?})")))
+    })?
+}
+
+fn encode<Id: Serialize>(ids: &[Id]) -> Result<Vec<String>, HandlerError> {
+    ids.iter().map(|id| serde_json::to_string(id).map_err(permanent)).collect()
+}
+
+fn decode<Id: DeserializeOwned>(id: &str) -> Result<Id, HandlerError> {
+    serde_json::from_str(id).map_err(|_| {
+        permanent(safe("a stored ID does not match `ExternalIndex::Id`; after changing that type, rename the index"))
+    })
+}
+
+/// Refuses a page that would make the fill skip rows or never end, and removes any surplus.
+fn check_page(mut ids: Vec<String>, after: Option<&str>, size: usize) -> Result<Vec<String>, HandlerError> {
+    // The order of other IDs depends on the database's collation.
+    let numbers = after.into_iter().chain(ids.iter().map(String::as_str)).filter_map(|id| id.parse::<i128>().ok());
+    if ids.iter().any(|id| Some(id.as_str()) == after) || !numbers.is_sorted() {
+        return Err(safe("`ExternalIndex::ids` must return only IDs that follow `after`, in ascending order"));
+    }
+    ids.truncate(size);
+    ids.dedup();
+    Ok(ids)
 }
 
 fn into_writes<Id: Ord, D>(
     ids: Vec<Id>,
     documents: Vec<(Id, D)>,
     version: i64,
-) -> Result<Vec<IndexWrite<Id, D>>, Failure> {
+) -> Result<Vec<IndexWrite<Id, D>>, HandlerError> {
     let loaded = documents.len();
     let mut documents: BTreeMap<_, _> = documents.into_iter().collect();
     let writes: Vec<_> =
         ids.into_iter().map(|id| IndexWrite { document: documents.remove(&id), id, version }).collect();
     // An ID that `load` spells differently would otherwise delete its document.
     if writes.iter().filter(|write| write.document.is_some()).count() < loaded {
-        let problem = "`ExternalIndex::load` returned a repeated or unrequested ID; return each given ID at most once";
-        return Err(Failure::Handler(problem.into()));
+        return Err(safe(
+            "`ExternalIndex::load` returned a repeated or unrequested ID; return each given ID at most once",
+        ));
     }
     Ok(writes)
-}
-
-fn send_failure(error: HandlerError) -> Failure {
-    let error = into_boxed(error);
-    if is_marked(&*error) { Failure::Handler(error) } else { Failure::from_handler(unavailable(error)) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consumer::base::error::{permanent, unavailable_for};
-
-    #[test]
-    fn call_size_halves_after_a_timeout_and_recovers() {
-        let calls = Calls::new(256, Duration::from_secs(30));
-        for (writes, seconds, has_succeeded, expected) in [
-            (256, 29, true, 256),
-            (256, 1, false, 256),
-            (1, 30, false, 256),
-            (256, 30, false, 128),
-            (1, 1, true, 128),
-            (128, 20, true, 136),
-            (136, 2, true, 256),
-        ] {
-            calls.resize(writes, Duration::from_secs(seconds), has_succeeded);
-            assert_eq!(calls.size(), expected, "{writes} writes in {seconds} s");
-        }
-    }
 
     #[test]
     fn missing_document_is_deleted_and_unexpected_one_fails() {
@@ -385,10 +330,17 @@ mod tests {
     }
 
     #[test]
-    fn failed_call_is_an_outage_unless_it_is_permanent() {
-        let delay = Duration::from_secs(7);
-        assert_eq!(send_failure(HandlerError::msg("reset")).outage_delay(), Some(Duration::ZERO));
-        assert_eq!(send_failure(unavailable_for(delay, "busy")).outage_delay(), Some(delay));
-        assert!(send_failure(permanent("too large")).is_permanent());
+    fn page_must_advance_in_order() {
+        for (ids, after, expected) in [
+            ("9 10 11 12", Some("8"), Some("9 10 11")),
+            ("9 9 10", None, Some("9 10")),
+            (r#""a" "B""#, None, Some(r#""a" "B""#)),
+            ("10 9", None, None),
+            ("1 2", Some("8"), None),
+            (r#""a" "b""#, Some(r#""a""#), None),
+        ] {
+            let page = check_page(ids.split(' ').map(str::to_owned).collect(), after, 3);
+            assert_eq!(page.ok().map(|ids| ids.join(" ")).as_deref(), expected, "{ids} after {after:?}");
+        }
     }
 }

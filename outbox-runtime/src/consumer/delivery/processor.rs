@@ -12,8 +12,6 @@
 //! retries and effects need no special case. It is its consumer's only handler, so a batch needs one call. That call
 //! has no single cause, so the batch is rolled back if it stores an event.
 //!
-//! The documents of an external index are sent at the same point as effects, or before the transaction of a batch.
-//!
 //! An interrupted handler's connection is closed, because a rollback does not release session locks.
 
 use std::{collections::HashSet, pin::pin, sync::Arc};
@@ -31,7 +29,7 @@ use super::{
     gate::GATE,
     handler::{BatchCall, Handlers, ResetFn},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
-    indexer::Indexer,
+    sender::Sender,
     timeout::{timed_out, with_pool_hint},
     watchdog::Watchdog,
 };
@@ -106,8 +104,6 @@ enum SpecialCase {
     OmittedEffects,
     /// Its effects run first unless they are omitted, and their handlers get the outcomes.
     Effects,
-    /// Its documents must first be sent to the external index.
-    Unsent,
     /// It clears the inbox's copies. If it was parked, earlier events may have stored errors and responses since.
     Erasure,
 }
@@ -137,29 +133,20 @@ impl From<DbErr> for BatchError {
 pub(crate) struct Processor {
     instance: Arc<Instance>,
     handlers: Handlers,
-    indexer: Option<Indexer>,
     batch_size: BatchSize,
     watchdog: Arc<Watchdog>,
 }
 
 impl Processor {
-    pub(crate) fn new(instance: Instance, mut handlers: Handlers) -> Self {
+    pub(crate) fn new(instance: Instance, handlers: Handlers) -> Self {
         let config = &instance.config;
         let batch_size = BatchSize::new(config.max_batch_size());
         let watchdog = Watchdog::start(instance.status.clone(), config.handler_timeout);
-        let instance = Arc::new(instance);
-        let indexer =
-            handlers.index.take().map(|index| Indexer::new(index, Arc::clone(&instance), Arc::clone(&watchdog)));
-        Self { instance, handlers, indexer, batch_size, watchdog }
+        Self { instance: Arc::new(instance), handlers, batch_size, watchdog }
     }
 
     /// Returns the current limits of a batch.
     pub(crate) fn batch_limits(&self) -> BatchLimits {
-        if self.indexer.is_some() {
-            // No lock is held during a call, so its duration does not matter.
-            let size = self.instance.config.max_batch_size();
-            return BatchLimits { min: size, max: size };
-        }
         self.batch_size.get(Instant::now())
     }
 
@@ -171,8 +158,10 @@ impl Processor {
         self.handlers.reset.as_ref()
     }
 
-    pub(crate) fn indexer(&self) -> Option<&Indexer> {
-        self.indexer.as_ref()
+    /// Returns the sender of an index for the turn that begins with `record`.
+    pub(crate) fn sender(&self, record: &Record) -> Option<Sender> {
+        let index = self.handlers.index.clone()?;
+        Some(Sender::new(index, Arc::clone(&self.instance), Arc::clone(&self.watchdog), record.clone()))
     }
 
     pub(crate) fn has_effects(&self) -> bool {
@@ -251,11 +240,6 @@ impl Processor {
     }
 
     async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<CompletedEffects, AttemptError> {
-        if let Some(indexer) = &self.indexer {
-            indexer.send_one(info, delivery).boxed().await?;
-            let event = Arc::clone(delivery.event());
-            return Ok(CompletedEffects { event, outcomes: EffectOutcomes::default(), observed_steps: Vec::new() });
-        }
         let instance = Arc::clone(&self.instance);
         let event = Arc::clone(delivery.event());
         let span = span::effects(&event.context, &event.event_type, info.attempt, &self.instance.name);
@@ -426,11 +410,6 @@ impl Processor {
                 }
                 SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
                 SpecialCase::Effects => effects = Box::pin(self.effect_outcomes(tx, &delivery, prior)).await?,
-                SpecialCase::Unsent => {
-                    if prior.completed_effects(event).is_none() {
-                        return Err(Rollback::EffectsPending { info: AttemptInfo::new(event, attempt), delivery });
-                    }
-                }
                 SpecialCase::Erasure => {
                     Box::pin(store.erasures.apply(tx, event)).await?;
                 }
@@ -504,13 +483,6 @@ impl Processor {
             cases.push(SpecialCase::OmittedEffects);
         }
         cases.extend(has_effects.then_some(SpecialCase::Effects));
-        if self.indexer.as_ref().is_some_and(|indexer| !indexer.has_sent(event))
-            && !is_skipped
-            && !copy::is_enabled()
-            && (interest == Interest::Handled || !self.handlers.is_unknown(event))
-        {
-            cases.push(SpecialCase::Unsent);
-        }
         cases.extend(is_erasure(event).then_some(SpecialCase::Erasure));
         cases
     }
@@ -544,10 +516,6 @@ impl Processor {
 
     /// Returns the precaution against a crash that the event still needs.
     pub(crate) fn precaution(&self, event: &Envelope) -> Option<Precaution> {
-        // An index spends most of its time in calls, so unrelated kills during an outage would all blame one event.
-        if self.indexer.is_some() {
-            return None;
-        }
         let precaution = self.instance.suspects().precaution(&event.context)?;
         (self.interest(event) != Interest::Unhandled && !GATE.is_isolating(event.context.event_id))
             .then_some(precaution)
@@ -656,9 +624,6 @@ impl Processor {
         for events in &groups {
             let Ok(()) = self.store_unlogged_types(events).await else { return Ok(Vec::new()) };
         }
-        if let Some(indexer) = &self.indexer {
-            indexer.send_batch(self.unsent(&groups)).boxed().await;
-        }
         let (_connection, tx) = match self.begin_bulk().await {
             Ok(Some(begun)) => begun,
             Ok(None) => return Ok(Vec::new()),
@@ -679,7 +644,7 @@ impl Processor {
         };
         let is_timeout = matches!(error, BatchError::TimedOut(_));
         let is_connection_lost = !is_timeout
-            && self.instance.config.is_default_projection()
+            && self.instance.config.keeps_feed_order()
             && tx.execute_unprepared(PROBE).await.is_err_and(|error| is_outage(&error));
         if is_timeout || tx.saw_transient_failure() || tx.saw_failed_statement() {
             // The batch itself may have made a statement fail, which skips a handler's cleanup like a cancellation.
@@ -694,14 +659,6 @@ impl Processor {
             _ => tx.abort().await,
         }
         failed(is_connection_lost)
-    }
-
-    fn unsent(&self, groups: &[Vec<Arc<Envelope>>]) -> Vec<Arc<Envelope>> {
-        let is_unsent = |event: &&Arc<Envelope>| {
-            !self.instance.is_for_another(event)
-                && self.special_cases(event).iter().any(|case| matches!(case, SpecialCase::Unsent))
-        };
-        groups.iter().flatten().filter(is_unsent).cloned().collect()
     }
 
     async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {

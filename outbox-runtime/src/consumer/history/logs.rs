@@ -61,9 +61,11 @@ impl Logs {
             && is_log_of(&instance.db, id).await?
         {
             logs.insert(id.clone(), instance.db.clone());
+        } else if instance.config.is_index && logs.is_empty() {
+            logs.insert(producer::id(&instance.db).await?, instance.db.clone());
         }
         let config = &instance.config;
-        let starts_empty = config.is_projection && !config.is_index && !config.has_unmanaged_tables;
+        let starts_empty = config.is_projection && !config.has_unmanaged_tables;
         Ok(Self { all: logs, feed: transport.cloned(), starts_empty })
     }
 
@@ -92,7 +94,8 @@ impl Logs {
     pub(crate) async fn check(&self, record: &mut Record) -> Result<(), StoreError> {
         let missing = record.catch_up.logs.keys().find(|id| !self.all.contains_key(*id));
         record.waiting = missing.map(|id| WaitReason::MissingLog { producer_id: id.clone() });
-        if record.waiting.is_some() || record.catch_up.is_covered {
+        // An index is filled again after it has lost its subscription.
+        if record.waiting.is_some() || record.catch_up.is_covered || record.is_index() {
             return Ok(());
         }
         let start = record.start.unwrap_or(BEGINNING);
@@ -164,7 +167,7 @@ impl Logs {
             for (name, since) in &record.event_types.clone() {
                 if added.contains(name)
                     && (name == ANY_EVENT_TYPE
-                        || (expired.contains_key(name) && !(record.is_index() && record.accepts_partial_history))
+                        || expired.contains_key(name)
                         || history::exists(db, "event_type", name, *since).await?)
                 {
                     record.require_rebuild(RebuildReason::AddedType { event_type: name.clone() });

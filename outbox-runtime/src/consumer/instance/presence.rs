@@ -22,6 +22,8 @@ pub(crate) struct Presence {
 #[derive(Debug, Default)]
 struct State {
     is_withdrawn: bool,
+    /// Whether a [`LeaseGuard`] exists.
+    is_sending: bool,
     written_at: Option<Instant>,
     /// The first heartbeat after the latest gap.
     regular_since: Option<Instant>,
@@ -36,7 +38,16 @@ impl Presence {
 
     /// Returns whether the instance is stopping or stalled, and therefore gives up its lease.
     pub(crate) fn is_withdrawn(&self) -> bool {
-        self.state().is_withdrawn
+        let state = self.state();
+        state.is_withdrawn && !state.is_sending
+    }
+
+    /// Postpones a withdrawal until the guard is dropped, so that the next holder of an index's lease does not send
+    /// while a call is running. Returns `None` if the instance has withdrawn.
+    pub(crate) fn keep_lease(&self) -> Option<LeaseGuard<'_>> {
+        let mut state = self.state();
+        state.is_sending = !state.is_withdrawn;
+        state.is_sending.then(|| LeaseGuard(self))
     }
 
     pub(crate) fn set_withdrawn(&self, is_withdrawn: bool) {
@@ -92,6 +103,15 @@ impl Presence {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[must_use]
+pub(crate) struct LeaseGuard<'a>(&'a Presence);
+
+impl Drop for LeaseGuard<'_> {
+    fn drop(&mut self) {
+        self.0.state().is_sending = false;
     }
 }
 

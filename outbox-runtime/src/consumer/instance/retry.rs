@@ -53,7 +53,7 @@ pub(crate) const SUSPECT_DELAY: Duration = Duration::from_secs(1);
 const MIN_OUTAGE_DELAY: Duration = Duration::from_millis(10);
 
 /// Limits how long an event waits after its dependency has recovered.
-const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(30);
+pub(crate) const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(30);
 
 /// Returns the delays for retrying an unavailable database or source.
 pub(crate) fn outage_backoff() -> Backoff {
@@ -382,7 +382,7 @@ pub(crate) fn park_state_after(
         let attempts = attempt.saturating_sub(1);
         return ParkState { reason, attempts, retry_after, error: Some(failure.describe()) };
     }
-    let delay = if config.keeps_feed_order() {
+    let delay = if config.retries_forever() {
         // A quarantine would free no other event, and would need an operator even after the cause has ended.
         Some(config.retries.bounded(config.retries.delay_forever(attempt).min(MAX_OUTAGE_DELAY)))
     } else if is_erased {

@@ -23,7 +23,7 @@ use crate::{
         },
         saga::SagaRunner,
     },
-    db::{PoolShare, Schemas, StoreError},
+    db::{PoolShare, Schemas, StoreError, autocommit},
     event::{Envelope, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER},
     store::inbox::{
         Inbox,
@@ -124,12 +124,20 @@ impl Instance {
         Box::pin(self.store.tables.find_recreated(&self.db, &self.store.registry, &self.config.tables)).await
     }
 
+    /// Makes the failed documents of an index due, because this release may be able to send them.
+    pub(crate) async fn reschedule_documents(&self) -> Result<(), StoreError> {
+        if self.config.is_index {
+            Box::pin(autocommit::execute(&self.db, &self.store.documents.reschedule())).await?;
+        }
+        Ok(())
+    }
+
     /// Ends the live turn of a default projection that has lost its connection at `event`. A crash of the server may
     /// have lost the end of the feed, whose events are then published again in another order.
     ///
     /// This happens once per event. A handler that breaks its own connection would otherwise never be parked.
     pub(crate) fn return_to_cursor(&self, event: &Envelope) -> Result<(), Abort> {
-        if !self.config.is_default_projection() || self.turn().is_catch_up || self.shutdown.is_cancelled() {
+        if !self.config.keeps_feed_order() || self.turn().is_catch_up || self.shutdown.is_cancelled() {
             return Ok(());
         }
         let event_id = event.context.event_id;
@@ -160,7 +168,8 @@ impl Instance {
     }
 
     pub(crate) fn begin_turn(&self, record: &Record, reads_database: bool) {
-        let start = record.start.filter(|start| *start > BEGINNING);
+        // A save that began before an index's start can commit after the fill has read its row.
+        let start = record.start.filter(|start| *start > BEGINNING && !record.is_index());
         let joining = match start {
             _ if !self.config.joins_mid_stream(record) => Joining::Never,
             None => Joining::Anywhere,

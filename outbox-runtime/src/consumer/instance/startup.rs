@@ -62,8 +62,16 @@ pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Abort>>
     })
 }
 
-/// Refuses a setup in which a default projection cannot keep the feed's order. `feed` is the database of its source.
-pub(crate) async fn check_order(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Abort> {
+/// Refuses a setup in which a default projection cannot keep the feed's order, or an index has no log. `feed` is the
+/// database of the source.
+pub(crate) async fn check_source(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Abort> {
+    if instance.config.is_index && feed.is_none() && instance.config.logs.is_empty() {
+        try_with_retry(instance, || producer::id(&instance.db)).await?.map_err(|error| {
+            let problem = "an index on a broker must read the outbox of its rows to know its progress";
+            let remedy = "run it in that database, or pass that to `outbox`";
+            Abort::Fatal(ConsumerError::InvalidConfig(format!("{problem}: {}; {remedy}", chain(&error))))
+        })?;
+    }
     if !instance.config.keeps_feed_order() {
         return Ok(());
     }
@@ -152,9 +160,9 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         if !entry.record.is_supported() {
             return Ok(entry);
         }
-        if entry.record.is_projection() != config.is_projection {
-            let kind = if config.is_projection { "consumer" } else { "projection" };
-            return Err(refuse(format!("`{name}` has run as a {kind}, which cannot change; use another name")));
+        if entry.record.kind.noun() != config.kind().noun() {
+            let kind = entry.record.kind.noun();
+            return Err(refuse(format!("`{name}` has run as {kind}, which cannot change; use another name")));
         }
         // Until the record listed the outside events, a consumer that starts at the same time could take a saga over.
         for saga in &instance.sagas {
@@ -171,17 +179,20 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         }
         let joins = config.joins_mid_stream(&entry.record);
         with_retry(instance, || store.parked.reschedule_on_startup(db, joins)).await?;
+        with_retry(instance, || instance.reschedule_documents()).await?;
         Ok(entry)
     })
 }
 
 /// Records the order and tables of the release that takes over a projection. Another release may have started since
-/// this one, during a rollout or a rollback.
+/// this one, during a rollout or a rollback. An index is filled again if this release has added an event type.
 pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry, StoreError> {
     let change = |entry: &mut Entry| {
         if entry.record.is_supported() && entry.record.is_projection() && instance.config.has_version_of(&entry.record)
         {
             declare(&instance.config, &mut entry.record);
+        } else if entry.record.is_index() {
+            entry.record.fill_for_added_types(&instance.config.event_types);
         }
     };
     let entry = instance.find_recreated_tables().await?.unwrap_or(entry);
@@ -213,7 +224,7 @@ fn merge(config: &Config, entry: &mut Entry) {
     if record.created_at == BEGINNING {
         record.created_at = now;
         record.version = Some(config.version);
-    } else if record.is_projection() != config.is_projection {
+    } else if record.kind.noun() != config.kind().noun() {
         return;
     }
     entry.alias = config.alias.clone().or(entry.alias.take());
@@ -229,9 +240,8 @@ fn merge(config: &Config, entry: &mut Entry) {
         record.set_start(start.resolve(now));
     }
     // The option must not cover a rebuild, during which any instance can restart.
-    let has_tables = config.is_projection && !config.is_index;
-    let accepts_partial_history =
-        config.accept_partial_history && !(has_tables && (record.stage == Stage::Live || record.is_rebuilding()));
+    let accepts_partial_history = config.accept_partial_history
+        && !(config.is_projection && (record.stage == Stage::Live || record.is_rebuilding()));
     if accepts_partial_history {
         record.join_mid_stream();
     }

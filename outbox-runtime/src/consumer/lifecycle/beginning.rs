@@ -55,7 +55,11 @@ impl Beginning {
             record.aggregates.clone_from(&config.aggregates);
         }
         let start = *record.start.get_or_insert(BEGINNING);
-        if self.logs.is_empty() || (is_first && is_complete && !record.is_projection()) {
+        // The subscription has every change that the fill does not read.
+        if record.is_index() {
+            record.begin_fill();
+        }
+        if self.logs.is_empty() || (is_first && (record.is_index() || (is_complete && !record.is_projection()))) {
             (record.stage, record.waiting) = (Stage::Live, None);
             if record.is_projection() {
                 record.missing_log = Some(MissingLog::All);

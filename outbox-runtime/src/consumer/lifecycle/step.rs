@@ -72,7 +72,7 @@ pub(crate) enum Action {
     MaintainLog,
     /// Searches the logs for earlier events of the types that a projection has gained.
     FindUnhandled,
-    /// Records the order and tables of this release.
+    /// Records the order and tables of this release, or begins the fill that its event types need.
     Activate,
     /// Sets [`Facts::has_older_events`].
     FindOlderEvents,
@@ -210,11 +210,11 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
     if let Some(delay) = facts.retry_in {
         return retry_halt(facts, delay);
     }
-    if config.is_serial() && !facts.claim_lease()? && !is_mutated(Mutation::NoLease) {
+    if config.is_exclusive() && !facts.claim_lease()? && !is_mutated(Mutation::NoLease) {
         return stand_by(config, record, facts);
     }
     let was_active = facts.lease == Lease::Own && !facts.was_standby && !facts.done.contains(&Action::ClaimLease);
-    facts.require_if(config.is_projection && !was_active, Action::Activate)?;
+    facts.require_if(config.is_read_model() && !was_active, Action::Activate)?;
 
     // Subscribing publishes the pending events, so the search for older ones must come first.
     facts.require_if(facts.was_undecided && facts.has_older_events.is_none(), Action::FindOlderEvents)?;
@@ -312,7 +312,7 @@ fn catch_up(facts: &Facts) -> Decision {
 
 fn run_live(config: &Config, record: &Record, facts: &Facts) -> Decision {
     facts.require_if(matches!(record.waiting, Some(WaitReason::Unknown(_))), Action::ClearUnknownWait)?;
-    if !config.is_serial() {
+    if !config.is_exclusive() {
         facts.release_lease()?;
     }
     facts.require_if(facts.subscription.is_some(), Action::UnprotectLog)?;

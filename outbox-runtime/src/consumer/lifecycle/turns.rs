@@ -6,13 +6,14 @@
 //! `StartFrom::Now` reaches a source only until the registry records a subscription, so losing it cannot skip events. A
 //! lost group resumes at the recorded time. A position would be exact, but would skip events in a recreated stream.
 
-use std::{future::pending, mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
+use std::{future::pending, mem, ops::ControlFlow, panic::resume_unwind, pin::pin, sync::Arc, time::Duration};
 
 use chrono::TimeDelta;
 use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture, join, join_all, join3};
 use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tracing::Instrument as _;
 
 use super::{
     beginning::Beginning,
@@ -131,7 +132,7 @@ async fn run_until_shutdown(
     reader.follow_server(entry.record.server);
     // Subscribing publishes the pending events, so the search for older ones must come first.
     let must_search = lifecycle.findings.feed.is_some() && entry.record.is_undecided();
-    if !config.is_serial() && config.logs.is_empty() && !must_search && lifecycle.findings.is_registered {
+    if !config.is_exclusive() && config.logs.is_empty() && !must_search && lifecycle.findings.is_registered {
         reader.prepare(lifecycle.describe(&entry.record), entry.record.is_undecided()).await;
     }
     let _running = status.running_guard();
@@ -229,7 +230,7 @@ impl<'a> Lifecycle<'a> {
             {
                 return Err(Abort::Fatal(ConsumerError::InvalidConfig(error.to_string())));
             }
-            startup::check_order(instance, feed.as_ref()).await?;
+            startup::check_source(instance, feed.as_ref()).await?;
             with_retry(instance, || autocommit::check_flush(&instance.db)).await?;
             self.findings.feed = feed;
             let entry = startup::register(instance).await?;
@@ -446,6 +447,7 @@ impl<'a> Lifecycle<'a> {
             }
             Action::RescheduleParked => {
                 store.parked.reschedule_on_startup(db, config.joins_mid_stream(&entry.record)).await?;
+                instance.reschedule_documents().await?;
             }
         }
         Ok(ControlFlow::Continue(()))
@@ -492,7 +494,7 @@ impl<'a> Lifecycle<'a> {
                 && !config.quarantines_gaps
                 && !config.joins_mid_stream(record)
                 && record.added_aggregates.is_empty(),
-            is_exclusive: config.is_serial(),
+            is_exclusive: config.is_exclusive(),
             expects_broker: self.findings.feed.is_none(),
             assignment: Some(Arc::clone(&self.instance.presence.assignment)),
             peers_connected: config.peers_connected.clone(),
@@ -568,13 +570,31 @@ impl<'a> Lifecycle<'a> {
                 pending::<()>().await;
             }
         };
-        self.work_during(reader, &record, &stop, Box::pin(watch)).await?;
+        let has_ended = stop.child_token();
+        let working = async {
+            let _ended = has_ended.clone().drop_guard();
+            self.work_during(reader, &record, &stop, Box::pin(watch)).await
+        };
+        join(working, self.send_documents(&record, has_ended.clone())).await.0?;
         if !stop.is_cancelled() || self.instance.shutdown.is_cancelled() {
             return Ok(Next::End);
         }
         // The dropped deliveries must come again before those that the source has buffered.
         let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
         Ok(Next::Turn)
+    }
+
+    /// Runs the sender of an index until `stop` is cancelled, and waits for its last call.
+    async fn send_documents(&self, record: &Record, stop: CancellationToken) {
+        let Some(sender) = self.processor.sender(record) else { return };
+        // In this task, an index that blocks its thread would also stop the heartbeat.
+        let sending = with_deadlines(sender.run(self.findings.feed.clone(), stop));
+        let task = AbortOnDropHandle::new(tokio::spawn(sending.in_current_span()));
+        if let Some(Err(error)) = self.instance.finish_within(self.instance.config.shutdown_timeout, task).await
+            && let Ok(panic) = error.try_into_panic()
+        {
+            resume_unwind(panic);
+        }
     }
 
     /// Reads the logs until they end or the record changes.
@@ -605,7 +625,7 @@ impl<'a> Lifecycle<'a> {
         working.await.map(|()| Some(output))
     }
 
-    /// Waits until a change of the record ends the turn. Keeps a projection's progress up to date.
+    /// Waits until a change of the record ends the turn. Keeps a read model's progress up to date.
     async fn watch(&self, turn: &Record, log: Option<&DatabaseConnection>) {
         let Instance { db, store, status, .. } = self.instance;
         let mut delays = self.poll_delays();
@@ -619,7 +639,7 @@ impl<'a> Lifecycle<'a> {
                 if !entry.record.is_same_turn(turn) {
                     return Ok(false);
                 }
-                if !turn.is_projection() {
+                if !turn.is_read_model() {
                     return Ok(true);
                 }
                 status.set_state(ConsumerState::Running, &entry);

@@ -2,7 +2,7 @@
 //!
 //! A *mark* is a time, and the queues of unpublished events just after it. Once those events have been published, the
 //! mark notes the end of the transport. Once the projection has acknowledged everything up to that end, each event is
-//! applied or parked. The time is stored when none of them is parked.
+//! applied or parked. The time is stored when none of them is parked, and an index has also sent their documents.
 //!
 //! Each step compares with what an earlier one saw, so a projection that is never idle makes progress too.
 
@@ -71,6 +71,8 @@ pub(crate) struct Progress<'a> {
     received: Option<DateTime<Utc>>,
     /// An earlier value of `received`, and a time by which its events had been parked.
     blocked: Option<(DateTime<Utc>, DateTime<Utc>)>,
+    /// A time before which every event has been applied, and a time by which their documents had been marked.
+    unsent: Option<(DateTime<Utc>, DateTime<Utc>)>,
     /// The producers that are known to have a log.
     producers: BTreeSet<String>,
 }
@@ -78,7 +80,15 @@ pub(crate) struct Progress<'a> {
 impl<'a> Progress<'a> {
     pub(crate) fn new(instance: &'a Instance, logs: Logs, record: &Record) -> Self {
         let received = record.catch_up.measured_at;
-        Self { instance, logs, marks: Marks::default(), received, blocked: None, producers: BTreeSet::new() }
+        Self {
+            instance,
+            logs,
+            marks: Marks::default(),
+            received,
+            blocked: None,
+            unsent: None,
+            producers: BTreeSet::new(),
+        }
     }
 
     /// Stores what the projection has applied or lacks. `entry` must have just been read, and is updated.
@@ -92,14 +102,17 @@ impl<'a> Progress<'a> {
         }
         // If these change the record, nothing is stored until the next call.
         if let Some(loss) = status.unstored_loss() {
-            store.registry.update(db, &|stored| stored.record.lost_messages_at = Some(stored.now)).await?;
+            store.registry.update(db, &|stored| stored.record.set_lost_messages(stored.now)).await?;
             status.set_stored_loss(loss);
         }
-        self.check_producers(entry).await?;
-        self.instance.find_recreated_tables().await?;
-        find_unhandled(self.instance, &self.logs, &entry.record).await?;
+        if entry.record.is_projection() {
+            self.check_producers(entry).await?;
+            self.instance.find_recreated_tables().await?;
+            find_unhandled(self.instance, &self.logs, &entry.record).await?;
+        }
         if self.received > entry.applied_until
-            && let Some(time) = self.applied().await?
+            && entry.record.fill.is_none()
+            && let Some(time) = self.sent().await?
         {
             store.registry.advance(db, entry, time).await?;
         }
@@ -141,6 +154,23 @@ impl<'a> Progress<'a> {
         }
         self.blocked = self.received.zip(Some(now(db).await?));
         Ok(unblocked)
+    }
+
+    /// Returns a time before which every event has been [applied](Self::applied), and an index has sent its documents.
+    async fn sent(&mut self) -> Result<Option<DateTime<Utc>>, StoreError> {
+        let Instance { db, config, store, .. } = self.instance;
+        if let Some((_, marked_by)) = self.unsent
+            && store.documents.has_stale(db, Some(marked_by)).await?
+        {
+            return Ok(None);
+        }
+        let sent = self.unsent.take().map(|(time, _)| time);
+        let applied = self.applied().await?;
+        if !config.is_index || !store.documents.has_stale(db, None).await? {
+            return Ok(applied.or(sent));
+        }
+        self.unsent = applied.zip(Some(now(db).await?));
+        Ok(sent)
     }
 
     /// Records if events have arrived from a producer whose log was not given.

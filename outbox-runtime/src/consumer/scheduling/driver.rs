@@ -22,7 +22,7 @@ use super::{
 use crate::{
     consumer::{
         base::{error::ConsumerError, types::Abort},
-        delivery::{indexer::Indexer, processor::Processor},
+        delivery::processor::Processor,
         instance::shared::Instance,
     },
     store::inbox::record::Record,
@@ -133,9 +133,6 @@ impl Driver<'_, '_, '_> {
 
     fn run_commands(&mut self) -> ControlFlow<()> {
         let processor = &self.context.processor;
-        if processor.indexer().is_some_and(Indexer::take_progress) {
-            self.state.record_progress();
-        }
         let capacity = Capacity { batch: processor.batch_limits(), parallelism: self.instance.parallelism() };
         while let Some(command) = self.state.next_command(capacity, Instant::now()) {
             match command {
@@ -172,10 +169,6 @@ impl Driver<'_, '_, '_> {
                 let memory = self.instance.memory.reserve(incoming.envelope().memory_size());
                 let mut delivery = UnackedDelivery::new(incoming, memory);
                 delivery.interest = self.context.processor.interest(&delivery.event());
-                // An index takes no content from events, and their expiry could restart a long batch indefinitely.
-                if self.context.processor.indexer().is_some() {
-                    delivery.read_at = None;
-                }
                 self.handle(Input::Received(delivery));
             }
             Ok(None) => self.handle(Input::SourceClosed),

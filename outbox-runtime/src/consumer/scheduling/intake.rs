@@ -33,7 +33,8 @@ impl<'a, 's> Intake<'a, 's> {
             None if instance.turn().is_catch_up => Origin::Logs,
             None => Origin::Broker,
         };
-        let monitor = LagMonitor::new(instance.status.clone(), instance.config.is_projection && origin != Origin::Feed);
+        let monitor =
+            LagMonitor::new(instance.status.clone(), instance.config.is_read_model() && origin != Origin::Feed);
         Self { instance, origin, monitor, reader: Some(reader), disconnecting: None }
     }
 

@@ -227,11 +227,6 @@ impl<'a> LoopState<'a> {
         }
     }
 
-    /// Postpones a stall, because a long job is advancing. Another instance would have to start it again.
-    pub(crate) fn record_progress(&mut self) {
-        self.stall_at = None;
-    }
-
     pub(crate) fn set_paused(&mut self, is_paused: bool, now: Instant) {
         match self.phase {
             Phase::Working | Phase::Stalled if is_paused => self.stop_working(Phase::Paused, now),

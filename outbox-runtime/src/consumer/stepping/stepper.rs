@@ -262,7 +262,20 @@ impl Stepper {
         }
     }
 
-    /// Runs the erasure passes that are due. With `is_drained`, also records that a projection has caught up.
+    /// Continues the fill of an index and sends its due documents. Returns how many it has sent.
+    pub(crate) async fn send_documents(&mut self) -> Result<usize, StoreError> {
+        let Some(sender) = self.processor.sender(&self.record).filter(|_| self.mode == Mode::Live) else {
+            return Ok(0);
+        };
+        let sent = Box::pin(sender.drain()).await?;
+        if self.record.fill.is_some() {
+            let Instance { db, store, .. } = self.instance();
+            self.record = store.registry.load(db).await?.record;
+        }
+        Ok(sent)
+    }
+
+    /// Runs the erasure passes that are due. With `is_drained`, also records that a read model has caught up.
     pub(crate) async fn maintain(&self, is_drained: bool) -> Result<(), StoreError> {
         let instance @ Instance { db, config, store, .. } = self.instance();
         if config.is_projection {
@@ -275,7 +288,10 @@ impl Stepper {
         for marker in store.erasures.due(db).await? {
             Box::pin(run_erasure_pass(instance, marker)).await?;
         }
-        if is_drained && config.is_projection && self.mode == Mode::Live && !self.logs.is_empty() {
+        if is_drained && config.is_read_model() && self.mode == Mode::Live && !self.logs.is_empty() {
+            if config.is_index && (self.record.fill.is_some() || store.documents.has_stale(db, None).await?) {
+                return Ok(());
+            }
             let mut entry = store.registry.load(db).await?;
             // The bound is exclusive, and the applied events have the current time.
             let until = entry.now + TimeDelta::microseconds(1);

@@ -7,6 +7,7 @@
 
 pub(crate) mod attempts;
 pub(crate) mod batch;
+pub(crate) mod documents;
 pub(crate) mod effects;
 pub(super) mod envelope;
 pub(crate) mod erasure;
@@ -34,9 +35,9 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use self::{
-    attempts::Attempts, batch::Batches, effects::EffectJournal, erasure::Erasures, instances::InstanceRow,
-    parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, registry::Registry, repeats::Repeats,
-    scope::ConsumerScope, tables::Tables,
+    attempts::Attempts, batch::Batches, documents::Documents, effects::EffectJournal, erasure::Erasures,
+    instances::InstanceRow, parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, registry::Registry,
+    repeats::Repeats, scope::ConsumerScope, tables::Tables,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
@@ -55,6 +56,7 @@ pub(crate) struct Inbox {
     pub(crate) erasures: Erasures,
     pub(crate) attempts: Attempts,
     pub(crate) batches: Batches,
+    pub(crate) documents: Documents,
     pub(crate) registry: Registry,
     pub(crate) repeats: Repeats,
     pub(crate) tables: Tables,
@@ -80,6 +82,7 @@ impl Inbox {
             erasures: Erasures::new(scope.clone()),
             attempts: Attempts::new(scope.clone(), heartbeat.id()),
             batches: Batches::new(scope.clone()),
+            documents: Documents::new(scope.clone()),
             registry: Registry::new(scope.clone(), heartbeat.clone()),
             repeats: Repeats::new(scope.clone()),
             tables: Tables::new(scope.clone()),

@@ -56,6 +56,14 @@ pub enum ConsumerProgress {
         /// The estimated time to read the rest, while an instance is doing so.
         remaining: Option<Duration>,
     },
+    /// The index is sending the documents of all rows. It also sends live changes meanwhile.
+    #[non_exhaustive]
+    Filling {
+        /// The number of IDs that the fill has passed.
+        documents: u64,
+        /// Why the next IDs cannot be listed, which is retried. Redacted like a log message.
+        error: Option<String>,
+    },
     /// The projection applies no further event until this one succeeds or is [repaired](crate::admin::repair).
     #[non_exhaustive]
     Halted {
@@ -71,7 +79,8 @@ pub enum ConsumerProgress {
     /// It processes live events while an instance is running.
     #[non_exhaustive]
     Live {
-        /// A projection has applied every event that was committed longer ago than this. `None` for a consumer.
+        /// A projection or index has applied every event that was committed longer ago than this, apart from rejected
+        /// documents. `None` for a consumer.
         lag: Option<Duration>,
     },
     /// The projection processes live events, but may lack earlier ones.
@@ -97,6 +106,10 @@ impl fmt::Display for ConsumerProgress {
             Self::CatchingUp { read, total, remaining } => {
                 write!(f, "catching up: {read} of {total} events")?;
                 remaining.map_or(Ok(()), |time| write!(f, ", about {} left", humantime::format_duration(time)))
+            }
+            Self::Filling { documents, error } => {
+                write!(f, "filling: {documents} documents so far")?;
+                error.as_ref().map_or(Ok(()), |error| write!(f, ", but `ids` fails: {error}"))
             }
             Self::Halted { event_id, reason, .. } => {
                 write!(f, "halted at event {event_id}, which is parked as `{}`", reason.as_str())
@@ -140,6 +153,23 @@ pub(crate) struct CatchUp {
     pub(crate) total: u64,
     pub(crate) micros_per_event: Option<u64>,
     pub(crate) finished_at: Option<DateTime<Utc>>,
+}
+
+/// The unfinished pass of an index through all of its IDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Fill {
+    /// The last ID that was sent or postponed, as JSON.
+    pub(crate) after: Option<String>,
+    pub(crate) documents: u64,
+    pub(crate) error: Option<String>,
+}
+
+impl Fill {
+    /// Returns the state after a page with this last ID and size.
+    pub(crate) fn advance(&self, last: &str, documents: usize) -> Self {
+        Self { after: Some(last.to_owned()), documents: self.documents.saturating_add(documents as u64), error: None }
+    }
 }
 
 /// The weakest guarantees that a consumer has run with, which decide what its positions and inbox prove.
@@ -239,18 +269,20 @@ pub(crate) struct Record {
     /// When a rebuild last forgot the repairs.
     pub(crate) repairs_forgotten_at: Option<DateTime<Utc>>,
     pub(crate) created_at: DateTime<Utc>,
-    /// Incremented when a projection is reset, is taken over, or gains an event type or an aggregate.
+    /// Incremented when a projection is reset, is taken over, or gains an event type or an aggregate, and when an index
+    /// is taken over or begins a fill.
     pub(crate) generation: i64,
     pub(crate) start: Option<DateTime<Utc>>,
     pub(crate) input: Input,
     pub(crate) stage: Stage,
     pub(crate) catch_up: CatchUp,
+    pub(crate) fill: Option<Fill>,
     /// Each handled type, and since when it is handled.
     pub(crate) event_types: BTreeMap<String, DateTime<Utc>>,
     /// By type, the unhandled events whose inbox rows have expired, until an operator accepts their loss. The types
     /// beyond [`MAX_EXPIRED_TYPES`] share the key [`ANY_EVENT_TYPE`].
     pub(crate) expired_unhandled: BTreeMap<String, ExpiredEvents>,
-    /// The types that a projection has gained, until its logs have been searched for their earlier events.
+    /// The types that a read model has gained, until a search of the logs or a fill has covered their earlier events.
     pub(crate) added_types: BTreeSet<String>,
     /// The sequence names that it has read from its start, or `None` for all. It filters out the events of others.
     pub(crate) aggregates: Option<BTreeSet<String>>,
@@ -320,7 +352,6 @@ impl Record {
             .or_else(|| self.waiting.as_ref().map(ToString::to_string))
     }
 
-    /// Returns whether it is a projection, which includes an index.
     pub(crate) fn is_projection(&self) -> bool {
         self.kind.order().is_some()
     }
@@ -374,7 +405,33 @@ impl Record {
     }
 
     pub(crate) fn is_index(&self) -> bool {
-        matches!(self.kind, Kind::Index { .. })
+        self.kind == Kind::Index
+    }
+
+    /// Returns whether it is a projection or an index. These emit no events, and store their progress.
+    pub(crate) fn is_read_model(&self) -> bool {
+        self.is_projection() || self.is_index()
+    }
+
+    /// Makes an index send all of its documents, starting with the first even if a fill is unfinished.
+    pub(crate) fn begin_fill(&mut self) {
+        self.fill = Some(Fill::default());
+        self.generation += 1;
+    }
+
+    /// Begins a fill if the active release handles a type whose earlier events the index has not received. An older
+    /// release would load documents without the data that these events change.
+    pub(crate) fn fill_for_added_types(&mut self, handled: &BTreeSet<&str>) {
+        if self.added_types.extract_if(.., |name| handled.contains(name.as_str())).count() > 0 {
+            self.begin_fill();
+        }
+    }
+
+    pub(crate) fn set_lost_messages(&mut self, now: DateTime<Utc>) {
+        self.lost_messages_at = Some(now);
+        if self.is_index() {
+            self.begin_fill();
+        }
     }
 
     pub(crate) fn keeps_feed_order(&self) -> bool {
@@ -525,7 +582,7 @@ impl Record {
     }
 
     pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
-        if self.is_projection() && self.has_begun() && !self.handles(event_type) {
+        if self.is_read_model() && self.has_begun() && !self.handles(event_type) {
             self.added_types.insert(event_type.to_owned());
         }
         self.event_types.entry(event_type.to_owned()).or_insert(now);
@@ -550,7 +607,7 @@ impl Record {
 
     /// Returns whether a new generation or a return to the feed can end a live turn.
     pub(crate) fn can_be_superseded(&self) -> bool {
-        self.is_projection() || self.input.former_subscription().is_some()
+        self.is_read_model() || self.input.former_subscription().is_some()
     }
 
     /// Returns whether work that began under `earlier` may continue.
@@ -696,17 +753,18 @@ impl Record {
             let seconds = |micros| total.saturating_sub(read).saturating_mul(micros).div_ceil(1_000_000);
             let remaining = micros_per_event.filter(|_| is_leased && total > 0).map(seconds).map(Duration::from_secs);
             ConsumerProgress::CatchingUp { read, total, remaining }
+        } else if let Some(Fill { documents, error, .. }) = self.fill.clone() {
+            ConsumerProgress::Filling { documents, error }
         } else if let Some(reason) = self.needs_rebuild.first().map(ToString::to_string) {
             ConsumerProgress::NeedsRebuild { reason }
         } else if let Some(reason) = self.missing_log.as_ref().map(ToString::to_string) {
             ConsumerProgress::Unknown { reason }
         } else if self.lost_messages_at.is_some() {
-            ConsumerProgress::Unknown {
-                reason: "its broker has dropped unread messages; verify or rebuild it".to_owned(),
-            }
-        } else if let Some(name) = self.added_types.first() {
+            let remedy = if self.is_index() { "verify it" } else { "verify or rebuild it" };
+            ConsumerProgress::Unknown { reason: format!("its broker has dropped unread messages; {remedy}") }
+        } else if let Some(name) = self.added_types.first().filter(|_| self.is_projection()) {
             ConsumerProgress::Unknown { reason: format!("it has yet to search its logs for earlier `{name}` events") }
-        } else if self.is_projection() && lag.is_none() {
+        } else if self.is_read_model() && lag.is_none() {
             ConsumerProgress::CatchingUp { read, total: 0, remaining: None }
         } else {
             ConsumerProgress::Live { lag }
@@ -776,7 +834,9 @@ mod tests {
     #[test]
     fn unknown_variants_are_kept_and_reported() -> serde_json::Result<()> {
         for (field, is_supported) in [("kind", false), ("input", false), ("waiting", true), ("table_conflict", true)] {
-            for value in [json!("novel"), json!({ "novel": { "id": 1 } }), json!({ "index": { "order": "novel" } })] {
+            for value in
+                [json!("novel"), json!({ "novel": { "id": 1 } }), json!({ "projection": { "order": "novel" } })]
+            {
                 let written = rewrite(&json!({ field: value }), |record| {
                     assert_eq!(record.is_supported(), is_supported);
                     assert_eq!(record.is_same_turn(&Record::default()), is_supported);

@@ -40,6 +40,8 @@ pub(crate) struct Entry {
     /// A projection has applied every event that was committed before this time.
     pub(crate) applied_until: Option<DateTime<Utc>>,
     pub(crate) is_paused: bool,
+    /// The latest version of an index's writes.
+    index_version: i64,
     /// The instance that has claimed the lease last, unless it has released it.
     reader: Option<Uuid>,
     /// When the heartbeat of `reader` expires, unless it has withdrawn. Always `None` with [`WITHOUT_LEASE`].
@@ -60,10 +62,20 @@ impl Entry {
             stored_record,
             applied_until: row.get("applied_until")?,
             is_paused: row.get("is_paused")?,
+            index_version: row.get("index_version")?,
             reader: row.get("reader_id")?,
             leased_until: row.get("leased_until")?,
             now: row.get("clock")?,
         })
+    }
+
+    fn encode_record(&self) -> Result<String, DbErr> {
+        self.record.encode(&self.stored_record).map_err(|error| DbErr::Json(error.to_string()))
+    }
+
+    /// Returns whether an index may have made a call.
+    pub(crate) fn has_taken_version(&self) -> bool {
+        self.index_version > 0
     }
 
     pub(crate) fn is_leased(&self) -> bool {
@@ -114,7 +126,7 @@ fn select(dialect: Dialect, lease: &str, filter: &str) -> String {
     let server = dialect.server();
     format!(
         "SELECT consumer_name, alias, record, applied_until, paused_at IS NOT NULL AS is_paused, reader_id,
-           {lease} AS leased_until, {now} AS clock, {server} AS server
+           index_version, {lease} AS leased_until, {now} AS clock, {server} AS server
          FROM {TABLE} {filter}"
     )
 }
@@ -208,7 +220,7 @@ impl Registry {
 
     /// Writes the record and alias of a [locked](Self::lock) row.
     pub(crate) async fn write(&self, tx: &impl ConnectionTrait, entry: &Entry) -> Result<(), DbErr> {
-        let record = entry.record.encode(&entry.stored_record).map_err(|error| DbErr::Json(error.to_string()))?;
+        let record = entry.encode_record()?;
         let sql = "UPDATE consumer_registry SET record = $2, alias = $3 WHERE consumer_name = $1";
         tx.execute_raw(self.scope.statement(sql, [record.into(), entry.alias.clone().into()])).await.map(drop)
     }
@@ -251,26 +263,13 @@ impl Registry {
         tx.execute_raw(self.scope.statement(sql, [entry.record.generation.into()])).await.map(drop)
     }
 
-    /// Commits and returns a version for the writes to a projection's external index, higher than all earlier ones.
+    /// Like [`write`](Self::write), but also stores and returns an index's next version, higher than all earlier ones.
     ///
-    /// It is at least the time in microseconds, so it also increases after a restore or the projection's removal.
-    pub(crate) async fn next_index_version(&self, db: &DatabaseConnection) -> Result<i64, StoreError> {
-        let dialect = self.scope.dialect();
-        let tx = begin(db, read_committed(db)).await?;
-        self.scope.set_timeouts(&tx).await?;
-        let sql = format!(
-            "SELECT index_version, {} AS clock FROM consumer_generations WHERE consumer_name = $1 {}",
-            dialect.now(),
-            dialect.for_update()
-        );
-        let row = tx.query_one_raw(self.scope.statement(sql, [])).await?;
-        let row = row.ok_or(StoreError::RowMissing { table: "consumer_generations" })?;
-        let previous: i64 = row.get("index_version")?;
-        let now: DateTime<Utc> = row.get("clock")?;
-        let version = previous.saturating_add(1).max(now.timestamp_micros());
-        let sql = "UPDATE consumer_generations SET index_version = $2 WHERE consumer_name = $1";
-        tx.execute_raw(self.scope.statement(sql, [version.into()])).await?;
-        tx.commit().await.map_err(TxError::from_commit)?;
+    /// It is at least the time in microseconds, so it also increases after a restore or the index's removal.
+    pub(crate) async fn write_with_next_version(&self, tx: &impl ConnectionTrait, entry: &Entry) -> Result<i64, DbErr> {
+        let version = entry.index_version.saturating_add(1).max(entry.now.timestamp_micros());
+        let sql = "UPDATE consumer_registry SET record = $2, index_version = $3 WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [entry.encode_record()?.into(), version.into()])).await?;
         Ok(version)
     }
 
@@ -347,8 +346,8 @@ impl Registry {
         Ok(self.is_reader(entry))
     }
 
-    /// Takes the lease and writes a [locked](Self::lock) row. For a projection, which must be
-    /// [excluded](Self::exclude), also starts a new generation.
+    /// Takes the lease and writes a [locked](Self::lock) row. For an index or a projection, also starts a new
+    /// generation. A projection must be [excluded](Self::exclude).
     pub(crate) async fn take_over(
         &self,
         tx: &impl ConnectionTrait,
@@ -357,6 +356,8 @@ impl Registry {
     ) -> Result<(), DbErr> {
         if entry.record.is_projection() {
             self.next_generation(tx, entry).await?;
+        } else if entry.record.is_index() {
+            entry.record.generation += 1;
         }
         entry.reader = Some(self.instance.id());
         tx.execute_raw(self.as_instance("UPDATE consumer_registry SET reader_id = $2 WHERE consumer_name = $1"))

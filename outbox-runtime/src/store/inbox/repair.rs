@@ -160,6 +160,7 @@ pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> 
     let tables: &[&str] = if deletes_inbox {
         &[
             "generations",
+            "documents",
             "positions",
             "parked",
             "processed",

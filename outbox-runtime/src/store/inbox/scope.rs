@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Statement, Value};
+use sea_orm::{ConnectionTrait, DbErr, Statement, Value};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -24,7 +24,7 @@ pub(super) struct ConsumerScope {
 }
 
 impl ConsumerScope {
-    pub(super) fn new(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
+    pub(super) fn new(db: &impl ConnectionTrait, consumer: &str) -> Result<Self, StoreError> {
         let dialect = Dialect::of(db)?;
         let timeouts = timeouts_sql(None).into();
         Ok(Self { dialect, consumer: consumer.into(), timeouts })

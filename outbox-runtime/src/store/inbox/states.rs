@@ -20,21 +20,28 @@ pub(crate) enum Kind {
     Projection {
         order: Order,
     },
-    /// A projection that maintains an external index.
-    Index {
-        order: Order,
-    },
+    Index,
     /// Instances of this release stand by.
     #[serde(untagged)]
     Unknown(Value),
 }
 
 impl Kind {
-    /// Returns `None` unless this is a projection or an index.
+    /// Returns the name of the kind, with its article.
+    pub(crate) fn noun(&self) -> &'static str {
+        match self {
+            Self::Consumer => "a consumer",
+            Self::Projection { .. } => "a projection",
+            Self::Index => "an index",
+            Self::Unknown(_) => "an unknown kind of reader",
+        }
+    }
+
+    /// Returns `None` unless this is a projection.
     pub(crate) fn order(&self) -> Option<Order> {
         match self {
-            Self::Projection { order } | Self::Index { order } => Some(*order),
-            Self::Consumer | Self::Unknown(_) => None,
+            Self::Projection { order } => Some(*order),
+            Self::Consumer | Self::Index | Self::Unknown(_) => None,
         }
     }
 }

@@ -88,8 +88,10 @@ CREATE TABLE consumer_registry (
   paused_at timestamptz,
   -- A projection has applied every event that was committed before this time.
   applied_until timestamptz,
-  -- The instance that reads the logs, or runs a projection without concurrency. Its heartbeat keeps this lease.
+  -- The instance that reads the logs, or runs an index or a serial projection. Its heartbeat keeps this lease.
   reader_id uuid,
+  -- The latest version of an index's writes.
+  index_version bigint NOT NULL DEFAULT 0,
   -- The lease and schedule of the inbox cleanup.
   owner text,
   lease_until timestamptz,
@@ -102,8 +104,7 @@ CREATE TABLE consumer_registry (
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
 CREATE TABLE consumer_generations (
   consumer_name text PRIMARY KEY NOT NULL,
-  generation bigint NOT NULL,
-  index_version bigint NOT NULL DEFAULT 0
+  generation bigint NOT NULL
 );
 
 -- The projection that writes each declared table.
@@ -113,6 +114,30 @@ CREATE TABLE consumer_tables (
   -- On PostgreSQL, shows that the table was dropped and created again.
   table_id regclass
 );
+
+-- The documents that an index has to send.
+CREATE TABLE consumer_documents (
+  consumer_name text COLLATE "C" NOT NULL,
+  -- A hash of the document's ID, which is JSON text.
+  document_key uuid NOT NULL,
+  document_id text NOT NULL,
+  -- A random number that changes with each event of the document.
+  mark bigint NOT NULL,
+  -- The time of the oldest unsent change. NULL if there is none, or if the index has rejected the document.
+  stale_since timestamptz,
+  due_at timestamptz NOT NULL,
+  -- Whether it has failed since its last event.
+  is_retry boolean NOT NULL DEFAULT false,
+  attempt_count integer NOT NULL DEFAULT 0,
+  last_error text,
+  -- An erasure sends the document twice. The first call sets the time of the second.
+  is_erased boolean NOT NULL DEFAULT false,
+  repeat_at timestamptz,
+  PRIMARY KEY (consumer_name, document_key)
+);
+-- The predicate is always true, but it makes this index inapplicable to lookups by key.
+CREATE INDEX consumer_documents_due ON consumer_documents (consumer_name, is_retry, due_at) WHERE due_at IS NOT NULL;
+CREATE INDEX consumer_documents_stale ON consumer_documents (consumer_name, stale_since) WHERE stale_since IS NOT NULL;
 
 -- History of repairs to parked events.
 CREATE TABLE consumer_repairs (
@@ -314,6 +339,7 @@ ALTER TABLE consumer_parked SET (vacuum_truncate = false);
 ALTER TABLE consumer_positions SET (vacuum_truncate = false);
 ALTER TABLE consumer_erasures SET (vacuum_truncate = false);
 ALTER TABLE consumer_attempts SET (vacuum_truncate = false);
+ALTER TABLE consumer_documents SET (vacuum_truncate = false);
 ALTER TABLE consumer_effects SET (vacuum_truncate = false);
 ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
 ALTER TABLE consumer_saga_keys SET (vacuum_truncate = false);
@@ -334,6 +360,8 @@ INSERT INTO consumer_attempts
    failed_at, expires_at)
 SELECT '', gen_random_uuid(), 0, '', 0, '', 0, repeat(' ', 1850), gen_random_uuid(), now(), now()
 FROM generate_series(1, 100);
+INSERT INTO consumer_documents (consumer_name, document_key, document_id, mark, due_at)
+SELECT '', gen_random_uuid(), repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100);
 INSERT INTO consumer_effects (consumer_name, event_id, step, state, call_id, busy_until, last_error)
 SELECT '', gen_random_uuid(), '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);

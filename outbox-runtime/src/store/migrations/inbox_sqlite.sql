@@ -86,8 +86,10 @@ CREATE TABLE consumer_registry (
   paused_at INTEGER,
   -- A projection has applied every event that was committed before this time.
   applied_until INTEGER,
-  -- The instance that reads the logs, or runs a projection without concurrency. Its heartbeat keeps this lease.
+  -- The instance that reads the logs, or runs an index or a serial projection. Its heartbeat keeps this lease.
   reader_id TEXT,
+  -- The latest version of an index's writes.
+  index_version INTEGER NOT NULL DEFAULT 0,
   -- The lease and schedule of the inbox cleanup.
   owner TEXT,
   lease_until INTEGER,
@@ -100,8 +102,7 @@ CREATE TABLE consumer_registry (
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
 CREATE TABLE consumer_generations (
   consumer_name TEXT PRIMARY KEY NOT NULL,
-  generation INTEGER NOT NULL,
-  index_version INTEGER NOT NULL DEFAULT 0
+  generation INTEGER NOT NULL
 );
 
 -- The projection that writes each declared table.
@@ -111,6 +112,30 @@ CREATE TABLE consumer_tables (
   -- On PostgreSQL, shows that the table was dropped and created again.
   table_id INTEGER
 );
+
+-- The documents that an index has to send.
+CREATE TABLE consumer_documents (
+  consumer_name TEXT NOT NULL,
+  -- A hash of the document's ID, which is JSON text.
+  document_key TEXT NOT NULL,
+  document_id TEXT NOT NULL,
+  -- A random number that changes with each event of the document.
+  mark INTEGER NOT NULL,
+  -- The time of the oldest unsent change. NULL if there is none, or if the index has rejected the document.
+  stale_since INTEGER,
+  due_at INTEGER NOT NULL,
+  -- Whether it has failed since its last event.
+  is_retry INTEGER NOT NULL DEFAULT 0,
+  attempt_count INTEGER NOT NULL DEFAULT 0,
+  last_error TEXT,
+  -- An erasure sends the document twice. The first call sets the time of the second.
+  is_erased INTEGER NOT NULL DEFAULT 0,
+  repeat_at INTEGER,
+  PRIMARY KEY (consumer_name, document_key)
+);
+-- The predicate is always true, but it makes this index inapplicable to lookups by key.
+CREATE INDEX consumer_documents_due ON consumer_documents (consumer_name, is_retry, due_at) WHERE due_at IS NOT NULL;
+CREATE INDEX consumer_documents_stale ON consumer_documents (consumer_name, stale_since) WHERE stale_since IS NOT NULL;
 
 -- History of repairs to parked events.
 CREATE TABLE consumer_repairs (

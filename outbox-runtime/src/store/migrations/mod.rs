@@ -60,6 +60,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_registry",
     "consumer_generations",
     "consumer_tables",
+    "consumer_documents",
     "consumer_repairs",
     "consumer_instances",
     "consumer_erasures",

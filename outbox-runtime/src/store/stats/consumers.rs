@@ -12,6 +12,7 @@ use super::{query::millis_since, verify::received_names};
 use crate::{
     db::{ConnectionRef, Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
+        documents::Documents,
         halts,
         instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, LIVENESS_PROBE},
         record::{ConsumerProgress, Stage, Verification},
@@ -33,6 +34,10 @@ pub struct ConsumerHealth {
     pub alias: Option<String>,
     /// Whether it is a projection.
     pub is_projection: bool,
+    /// Whether it is an index.
+    pub is_index: bool,
+    /// The number of an index's [failing documents](crate::admin::failing_documents).
+    pub failing_documents: u64,
     /// Whether it last subscribed to a broker instead of the database transport.
     #[doc(hidden)]
     pub uses_broker: bool,
@@ -65,6 +70,15 @@ pub struct ConsumerHealth {
 }
 
 impl ConsumerHealth {
+    /// Returns `consumer`, `projection` or `index`.
+    pub fn kind(&self) -> &'static str {
+        match (self.is_projection, self.is_index) {
+            (true, _) => "projection",
+            (false, true) => "index",
+            (false, false) => "consumer",
+        }
+    }
+
     /// Describes a version that stands by while `progress` is that of the version that owns the tables.
     #[doc(hidden)]
     pub fn version_notice(&self) -> Option<String> {
@@ -148,6 +162,8 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             name: row.consumer_name.clone(),
             alias: entry.and_then(|entry| entry.alias.clone()),
             is_projection: entry.is_some_and(|entry| entry.record.is_projection()),
+            is_index: entry.is_some_and(|entry| entry.record.is_index()),
+            failing_documents: 0,
             uses_broker: entry.is_some_and(|entry| entry.record.input.is_broker()),
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
@@ -176,6 +192,9 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
         } else if let Some(halt) = halts::find(db, entry).await? {
             consumer.progress = halt.progress();
         }
+    }
+    for index in consumers.values_mut().filter(|consumer| consumer.is_index) {
+        index.failing_documents = Documents::of(db, &index.name)?.count_failing(db).await?;
     }
     Ok(consumers.into_values().collect())
 }

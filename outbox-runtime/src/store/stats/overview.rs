@@ -18,7 +18,7 @@ const MONITORED_TABLES: &str = "'outbox_events', 'outbox_pending', 'outbox_publi
     'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'consumer_processed', 'consumer_parked',
     'consumer_positions', 'consumer_effects', 'consumer_sagas', 'consumer_repairs', 'outbox_feed', 'outbox_audit',
     'outbox_timers', 'outbox_repairs', 'consumer_saga_buffer', 'consumer_saga_keys', 'consumer_attempts',
-    'consumer_erasures', 'consumer_omissions'";
+    'consumer_erasures', 'consumer_omissions', 'consumer_documents'";
 
 #[derive(Debug, FromRow)]
 pub(crate) struct TableStats {

@@ -136,7 +136,7 @@ impl Engine {
         let steps = self.recorder.steps().len();
         let mut rounds = 0;
         while goal != Goal::OneStep || self.recorder.steps().len() == steps {
-            if Box::pin(self.deliver(|_| true)).await? {
+            if Box::pin(self.deliver(|_| true)).await? || Box::pin(self.send_documents()).await? {
                 continue;
             }
             rounds += 1;
@@ -158,7 +158,8 @@ impl Engine {
             if Box::pin(self.poll_sagas(&deadlines)).await? {
                 continue;
             }
-            let next = self.next_time(timers.iter().chain(&deadlines));
+            let next =
+                self.next_time(timers.iter().chain(&deadlines).chain(self.workers.iter().flat_map(Worker::documents)));
             self.clock.set(match (goal, next) {
                 (Goal::Time(end), _) if clock::now() < end => next.unwrap_or(end).min(end),
                 (Goal::NextTimer, Some(next)) if !timers.is_empty() => next,
@@ -231,6 +232,15 @@ impl Engine {
             self.publish(Some(&name)).await?;
         }
         Ok(true)
+    }
+
+    /// Lets the indexes send their due documents. Returns whether there were any.
+    async fn send_documents(&mut self) -> Result<bool, StoreError> {
+        let mut has_sent = false;
+        for worker in &mut self.workers {
+            has_sent |= worker.send_documents(&mut self.recorder).await?;
+        }
+        Ok(has_sent)
     }
 
     async fn timers(&self) -> Result<Vec<Deadline>, StoreError> {

@@ -18,7 +18,7 @@ pub struct Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// A handler, effect or timer has failed, and its retry is not due yet.
+    /// A handler, effect, timer or document has failed, and its retry is not due yet.
     Failing,
     /// An event needs a [repair](crate::admin::repair).
     Quarantined,

@@ -29,7 +29,7 @@ use crate::{
     event::{BoxError, Envelope},
     store::{
         inbox::ParkReason,
-        stepping::{self, Parked},
+        stepping::{self, Deadline, Parked},
     },
 };
 
@@ -58,6 +58,8 @@ pub(super) struct Worker {
     live: Queue,
     history: Queue,
     parked: Vec<Parked>,
+    /// The documents that an index has postponed, or sends again after an erasure.
+    documents: Vec<Deadline>,
     /// When each retry last changed nothing. Without a backoff, it would otherwise be repeated forever.
     retried_at: HashMap<Uuid, DateTime<Utc>>,
     /// The recorder's progress at each failure that another event may resolve.
@@ -72,6 +74,7 @@ impl Worker {
             live: Queue::default(),
             history: Queue::default(),
             parked: Vec::new(),
+            documents: Vec::new(),
             retried_at: HashMap::new(),
             failed_at: HashMap::new(),
         }
@@ -172,7 +175,7 @@ impl Worker {
 
     pub(super) fn retries_forever(&self, row: &Parked) -> bool {
         reason_of(row) != ParkReason::Failing
-            || self.instance().config.keeps_feed_order()
+            || self.instance().config.retries_forever()
             || row.attempt_count >= MAX_EXACT_ATTEMPTS
     }
 
@@ -282,6 +285,24 @@ impl Worker {
         Ok(outcome)
     }
 
+    /// Sends the due documents of an index. Returns whether it has sent any.
+    pub(super) async fn send_documents(&mut self, recorder: &mut Recorder) -> Result<bool, StoreError> {
+        if !self.instance().config.is_index {
+            return Ok(false);
+        }
+        let sent = self.stepper.send_documents().await?;
+        let Instance { name, db, .. } = self.stepper.instance();
+        self.documents = stepping::documents(db, name).await?;
+        if sent > 0 {
+            recorder.note(format!("{} sent {sent} document{}", self.name(), if sent == 1 { "" } else { "s" }));
+        }
+        Ok(sent > 0)
+    }
+
+    pub(super) fn documents(&self) -> &[Deadline] {
+        &self.documents
+    }
+
     /// Returns the queue of the current turn.
     fn queue(&mut self) -> (&mut Queue, &Stepper) {
         let queue = if self.stepper.mode() == Mode::CatchingUp { &mut self.history } else { &mut self.live };
@@ -316,6 +337,12 @@ impl Worker {
             found.push((ProblemKind::Waiting, reason));
         }
         found.extend(record.needs_rebuild.iter().map(|reason| (ProblemKind::NeedsRebuild, reason.to_string())));
+        if let Some(error) = record.fill.as_ref().and_then(|fill| fill.error.as_ref()) {
+            found.push((ProblemKind::Failing, format!("`ids`: {error}")));
+        }
+        for Deadline { subject, last_error, .. } in &self.documents {
+            found.extend(last_error.iter().map(|error| (ProblemKind::Failing, format!("document {subject}: {error}"))));
+        }
         for row in &self.parked {
             let kind = match reason_of(row) {
                 ParkReason::BehindParked => continue,

@@ -414,8 +414,10 @@ CREATE TABLE consumer_registry (
   paused_at datetime(6),
   -- A projection has applied every event that was committed before this time.
   applied_until datetime(6),
-  -- The instance that reads the logs, or runs a projection without concurrency. Its heartbeat keeps this lease.
+  -- The instance that reads the logs, or runs an index or a serial projection. Its heartbeat keeps this lease.
   reader_id char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  -- The latest version of an index's writes.
+  index_version bigint NOT NULL DEFAULT 0,
   -- The lease and schedule of the inbox cleanup.
   owner varchar(255),
   lease_until datetime(6),
@@ -429,8 +431,7 @@ CREATE TABLE consumer_registry (
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
 CREATE TABLE consumer_generations (
   consumer_name varchar(255) PRIMARY KEY NOT NULL,
-  generation bigint NOT NULL,
-  index_version bigint NOT NULL DEFAULT 0
+  generation bigint NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -440,6 +441,30 @@ CREATE TABLE consumer_tables (
   consumer_name varchar(255) NOT NULL,
   -- On PostgreSQL, shows that the table was dropped and created again.
   table_id bigint
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The documents that an index has to send.
+CREATE TABLE consumer_documents (
+  consumer_name varchar(255) NOT NULL,
+  -- A hash of the document's ID, which is JSON text.
+  document_key char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  document_id longtext NOT NULL,
+  -- A random number that changes with each event of the document.
+  mark bigint NOT NULL,
+  -- The time of the oldest unsent change. NULL if there is none, or if the index has rejected the document.
+  stale_since datetime(6),
+  due_at datetime(6) NOT NULL,
+  -- Whether it has failed since its last event.
+  is_retry boolean NOT NULL DEFAULT false,
+  attempt_count integer NOT NULL DEFAULT 0,
+  last_error longtext,
+  -- An erasure sends the document twice. The first call sets the time of the second.
+  is_erased boolean NOT NULL DEFAULT false,
+  repeat_at datetime(6),
+  PRIMARY KEY (consumer_name, document_key),
+  KEY consumer_documents_due (consumer_name, is_retry, due_at),
+  KEY consumer_documents_stale (consumer_name, stale_since)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

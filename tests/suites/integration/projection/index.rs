@@ -1,60 +1,62 @@
-//! A projection that maintains an index outside the database.
+//! An index copies current rows to another system.
 
 use std::{collections::BTreeMap, future::pending, ops::RangeInclusive, time::Duration};
 
 use anyhow::Result;
 use outbox_runtime::{
-    admin::{
-        ConsumerProgress,
-        repair::{Change, Reason},
-    },
-    consumer::{ConsumerError, ExternalIndex, Index, IndexWrite, permanent},
+    __private::test_hooks::advance_clock,
+    admin::{self, AdminError, ConsumerProgress, Consumption, Rebuild, RebuildError, WaitError},
+    consumer::{ConsumerError, ConsumerState, ExternalIndex, Index, IndexWrite, permanent, unavailable},
     prelude::*,
-    testing::TestService,
+    testing::{ProblemKind, TestService},
 };
 use outbox_test_support::{
     Failed, TestDb,
-    bus::bus,
+    bus::{bus, run_relay},
     cli::{outbox, outbox_ok},
-    consumer::fast_retries,
+    consumer::{AUDIT, Broker, fast_retries, until},
     fixtures::tally::{self, Tally},
     projection::{
-        Activity, Joined, LEASE, Ordered, User, Visited, expire, join, journal::record, order, start, until_progress,
+        Activity, Buy, Joined, LEASE, Ordered, User, Visited, expire, join, journal::record, order, start,
+        until_progress, visit,
     },
     retention::published_long_ago,
+    test_service::{DAY, assert_problem},
     wait::within,
 };
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
+use sea_orm::{ConnectionTrait, DatabaseConnection, Statement};
 use tokio::sync::watch;
 
-use super::journal::{concurrency, repair_event, until_current, until_halted};
+use super::journal::{TIMEOUT, assert_stays_behind, concurrency, event_of, until_current};
 
 type Writes = Vec<IndexWrite<i64, String>>;
+
+const FIVE_MINUTES: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Default)]
 enum Mode {
     #[default]
     Up,
-    Slow(Duration),
     Down,
-    Hanging,
+    Unavailable,
+    /// Holds each call after this many, until the mode changes.
+    Gated(usize),
     /// Fails the calls that have more writes.
     Limited(usize),
     /// Never answers the calls that have more writes.
     HangingAbove(usize),
-    /// Fails every third call.
-    Throttled,
 }
 
 #[derive(Default)]
 struct State {
     mode: Mode,
+    ignores_versions: bool,
     /// Includes the calls that have failed.
     calls: Vec<Writes>,
     documents: BTreeMap<i64, (i64, Option<String>)>,
 }
 
-/// An index of the table `people`. It rejects the name `invalid`.
+/// An index of the table `people`. It rejects the name `invalid`, and fails for `unmarked` without `permanent`.
 #[derive(Clone)]
 struct Search(watch::Sender<State>);
 
@@ -63,15 +65,26 @@ impl Search {
         Self(watch::Sender::new(State { mode, ..State::default() }))
     }
 
+    fn without_versions(mode: Mode) -> Self {
+        Self(watch::Sender::new(State { mode, ignores_versions: true, ..State::default() }))
+    }
+
     fn set_mode(&self, mode: Mode) {
         self.0.send_modify(|state| state.mode = mode);
+    }
+
+    /// Holds the next call and all later ones. Returns the number of that call.
+    fn hold(&self) -> usize {
+        let calls = self.call_sizes().len();
+        self.set_mode(Mode::Gated(calls));
+        calls + 1
     }
 
     fn store(&self, writes: Writes) {
         self.0.send_modify(|state| {
             for IndexWrite { id, version, document } in writes {
                 let stored = state.documents.entry(id).or_default();
-                if version > stored.0 {
+                if version > stored.0 || state.ignores_versions {
                     *stored = (version, document);
                 }
             }
@@ -90,8 +103,24 @@ impl Search {
         drop(within(self.0.subscribe().wait_for(|state| state.calls.len() >= count)).await.unwrap());
     }
 
-    fn projection(&self, db: &DatabaseConnection) -> ConsumerBuilder<Index> {
+    async fn until_name(&self, id: i64, expected: Option<&str>) {
+        let is_stored = |state: &State| state.documents.get(&id).is_some_and(|(_, name)| name.as_deref() == expected);
+        drop(within(self.0.subscribe().wait_for(is_stored)).await.unwrap());
+    }
+
+    fn builder(&self, db: &DatabaseConnection) -> ConsumerBuilder<Index> {
         Index::builder(db.clone(), "journal", self.clone()).retries(fast_retries())
+    }
+
+    /// Starts an instance, and waits for its fill.
+    async fn fill(&self, db: &TestDb) -> Consumer {
+        let instance = start(db, self.builder(&db.conn)).await;
+        self.assert_equals_table(db).await;
+        instance
+    }
+
+    async fn deploy(&self, db: &TestDb) -> TestService {
+        Box::pin(TestService::new(Service::builder(db.conn.clone()).index("journal", self.clone()))).await.unwrap()
     }
 
     async fn assert_equals_table(&self, db: &TestDb) {
@@ -100,46 +129,101 @@ impl Search {
     }
 }
 
+async fn select(db: &impl ConnectionTrait, filter: &str) -> Result<Vec<(i64, String)>> {
+    let sql = format!("SELECT id, name FROM people WHERE {filter}");
+    let rows = db.query_all_raw(Statement::from_string(db.get_database_backend(), sql)).await?;
+    Ok(rows.iter().map(|row| row.try_get_many_by_index().unwrap()).collect())
+}
+
 impl ExternalIndex for Search {
     type Event = Activity;
     type Id = i64;
     type Document = String;
 
-    async fn affected(&self, event: Activity, _: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+    async fn affected(&self, event: Activity, _: &Delivery, tx: &Tx) -> Result<Vec<i64>> {
         Ok(match event {
             Activity::Joined(Joined { user }) => vec![user],
-            Activity::Ordered(Ordered { user }) => (1..=user).collect(),
+            Activity::Ordered(Ordered { user }) => {
+                anyhow::ensure!(!select(tx, &format!("id = {user}")).await?.is_empty(), "the person is missing");
+                (1..=user).collect()
+            }
         })
     }
 
-    async fn erased(&self, delivery: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+    async fn erased(&self, delivery: &Delivery, _: &Tx) -> Result<Vec<i64>> {
         Ok((1..=delivery.aggregate_key::<i64, _>()?).collect())
+    }
+
+    async fn ids(&self, after: Option<i64>, limit: u64, db: &DatabaseConnection) -> Result<Vec<i64>> {
+        let rows = select(db, &format!("id > {} ORDER BY id LIMIT {limit}", after.unwrap_or(0))).await?;
+        Ok(rows.into_iter().map(|(id, _)| id).collect())
     }
 
     async fn load(&self, ids: &[i64], db: &DatabaseConnection) -> Result<Vec<(i64, String)>> {
         let ids = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let sql = format!("SELECT id, name FROM people WHERE id IN ({ids})");
-        let rows = db.query_all_raw(Statement::from_string(db.get_database_backend(), sql)).await?;
-        Ok(rows.iter().map(|row| row.try_get_many_by_index().unwrap()).collect())
+        select(db, &format!("id IN ({ids})")).await
     }
 
     async fn send(&self, writes: Writes) -> Result<()> {
-        let mode = self.0.borrow().mode;
         self.0.send_modify(|state| state.calls.push(writes.clone()));
+        let number = self.call_sizes().len();
+        let is_open = |state: &State| !matches!(state.mode, Mode::Gated(calls) if calls < number);
+        let mode = self.0.subscribe().wait_for(is_open).await?.mode;
         match mode {
             Mode::HangingAbove(limit) if writes.len() > limit => pending::<()>().await,
-            Mode::Up | Mode::HangingAbove(_) => {}
-            Mode::Slow(duration) => tokio::time::sleep(duration).await,
+            Mode::Up | Mode::Gated(_) | Mode::HangingAbove(_) => {}
             Mode::Down => anyhow::bail!("connection refused"),
-            Mode::Hanging => pending::<()>().await,
-            Mode::Throttled => anyhow::ensure!(!self.call_sizes().len().is_multiple_of(3), "too many requests"),
+            Mode::Unavailable => return Err(unavailable("overloaded")),
             Mode::Limited(limit) => anyhow::ensure!(writes.len() <= limit, "request too large"),
         }
-        if writes.iter().any(|write| write.document.as_deref() == Some("invalid")) {
-            return Err(permanent("mapping error"));
+        for write in &writes {
+            match write.document.as_deref() {
+                Some("invalid") => return Err(permanent("mapping error")),
+                Some("unmarked") => anyhow::bail!("mapping error"),
+                _ => {}
+            }
         }
         self.store(writes);
         Ok(())
+    }
+}
+
+/// A later release of [`Search`], in which visits change a document too.
+struct WithVisits(Search);
+
+#[derive(Debug, EventSet)]
+enum ActivityOrVisit {
+    Joined(Joined),
+    Ordered(Ordered),
+    Visited(Visited),
+}
+
+impl ExternalIndex for WithVisits {
+    type Event = ActivityOrVisit;
+    type Id = i64;
+    type Document = String;
+
+    async fn affected(&self, event: ActivityOrVisit, _: &Delivery, _: &Tx) -> Result<Vec<i64>> {
+        let (ActivityOrVisit::Joined(Joined { user })
+        | ActivityOrVisit::Ordered(Ordered { user })
+        | ActivityOrVisit::Visited(Visited { user })) = event;
+        Ok(vec![user])
+    }
+
+    async fn erased(&self, delivery: &Delivery, tx: &Tx) -> Result<Vec<i64>> {
+        self.0.erased(delivery, tx).await
+    }
+
+    async fn ids(&self, after: Option<i64>, limit: u64, db: &DatabaseConnection) -> Result<Vec<i64>> {
+        self.0.ids(after, limit, db).await
+    }
+
+    async fn load(&self, ids: &[i64], db: &DatabaseConnection) -> Result<Vec<(i64, String)>> {
+        Ok(self.0.load(ids, db).await?.into_iter().map(|(id, name)| (id, name.to_uppercase())).collect())
+    }
+
+    async fn send(&self, writes: Writes) -> Result<()> {
+        self.0.send(writes).await
     }
 }
 
@@ -148,6 +232,16 @@ async fn create_people(db: &TestDb, ids: RangeInclusive<i64>) {
     db.run("CREATE TABLE people (id bigint PRIMARY KEY, name varchar(32) NOT NULL)").await;
     let rows: Vec<_> = ids.map(|id| format!("({id}, 'person {id}')")).collect();
     db.run(&format!("INSERT INTO people VALUES {}", rows.join(", "))).await;
+}
+
+async fn rename(db: &TestDb, ids: RangeInclusive<i64>, name: &str) {
+    db.run(&format!("UPDATE people SET name = '{name}' WHERE id BETWEEN {} AND {}", ids.start(), ids.end())).await;
+    join(db, ids).await;
+}
+
+async fn delete(db: &TestDb, id: i64) {
+    db.run(&format!("DELETE FROM people WHERE id = {id}")).await;
+    join(db, id..=id).await;
 }
 
 async fn erase(db: &TestDb, id: i64) {
@@ -159,18 +253,146 @@ async fn erase(db: &TestDb, id: i64) {
     Box::pin(transact(&db.conn, erase)).await.unwrap();
 }
 
+async fn failing_ids(db: &TestDb) -> Vec<String> {
+    let documents = admin::failing_documents(&db.conn, "journal", 100).await.unwrap();
+    let mut ids: Vec<_> = documents.into_iter().map(|document| document.id).collect();
+    ids.sort();
+    ids
+}
+
+async fn until_failing(db: &TestDb, count: i64) {
+    db.until("SELECT count(*) FROM consumer_documents WHERE attempt_count > 0", count).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn fill_only_reads_the_existing_rows(db: TestDb) {
+    create_people(&db, 1..=1_000).await;
+    let search = Search::new(Mode::Up);
+    let _instance = search.fill(&db).await;
+    assert_eq!(search.call_sizes(), [256, 256, 256, 232]);
+    assert_eq!((db.rows("outbox_events").await, db.rows("consumer_documents").await), (0, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn new_index_reads_no_history(db: TestDb) {
+    create_people(&db, 1..=100).await;
+    join(&db, 1..=100).await;
+    published_long_ago(&db).await;
+    assert_eq!(expire(&db).await, 100);
+    join(&db, 1..=100).await;
+    published_long_ago(&db).await;
+    let search = Search::new(Mode::Up);
+    let _instance = search.fill(&db).await;
+    assert_eq!((search.call_sizes(), db.rows("consumer_processed").await), (vec![100], 0));
+    rename(&db, 7..=7, "Ada").await;
+    search.assert_equals_table(&db).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unpublished_events_add_no_calls_to_the_first_fill(db: TestDb) {
+    create_people(&db, 1..=100).await;
+    for _ in 0..10 {
+        join(&db, 1..=100).await;
+    }
+    let search = Search::new(Mode::Gated(0));
+    let _instance = start(&db, search.builder(&db.conn)).await;
+    search.until_calls(1).await;
+    let waited = admin::wait_for_consumer(&db.conn, "journal", event_of(&db, 1).await, Duration::ZERO).await;
+    assert_eq!(waited.unwrap(), Consumption::TimedOut);
+    search.set_mode(Mode::Up);
+    search.assert_equals_table(&db).await;
+    assert_eq!(search.call_sizes(), [100]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn fill_resumes_after_kills_while_rows_change(db: TestDb) {
+    create_people(&db, 1..=60).await;
+    let search = Search::without_versions(Mode::Gated(2));
+    let new = || search.builder(&db.conn).batch_size(10).lease(LEASE);
+    let killed = start(&db, new()).await;
+    search.until_calls(3).await;
+    until_progress(&db, |now| matches!(now, ConsumerProgress::Filling { documents: 20, .. })).await;
+    // These are before, in and after the page that is being sent.
+    for id in [1, 21, 41] {
+        rename(&db, id..=id, "Ada").await;
+        delete(&db, id + 1).await;
+    }
+    db.run("INSERT INTO people VALUES (2, 'Grace'), (99, 'Edsger')").await;
+    join(&db, 2..=2).await;
+    join(&db, 99..=99).await;
+    drop(killed);
+    search.set_mode(Mode::Up);
+    let _instance = start(&db, new()).await;
+    search.assert_equals_table(&db).await;
+    let sends_of = |id| search.0.borrow().calls.concat().iter().filter(|write| write.id == id).count();
+    assert_eq!([sends_of(20), sends_of(30), sends_of(60)], [1, 2, 1]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn live_change_waits_for_one_page_of_the_fill(db: TestDb) {
+    create_people(&db, 1..=60).await;
+    let search = Search::without_versions(Mode::Gated(0));
+    let instance = start(&db, search.builder(&db.conn).batch_size(10)).await;
+    search.until_calls(1).await;
+    rename(&db, 3..=3, "Ada").await;
+    until(&mut instance.status(), |status| status.applied == 1).await;
+    assert!(!Projection::is_caught_up(&db.conn, "journal", DAY).await.unwrap());
+    search.set_mode(Mode::Up);
+    search.assert_equals_table(&db).await;
+    assert_eq!(search.call_sizes(), [10, 1, 10, 10, 10, 10, 10]);
+}
+
+/// SQLite has one writer, so an index cannot subscribe during a save.
+#[databases(postgres, mariadb)]
+async fn save_that_commits_after_its_page_arrives(db: TestDb) {
+    create_people(&db, 1..=3).await;
+    let search = Search::new(Mode::Up);
+    let (opened, mut is_open) = watch::channel(false);
+    let pool = db.connect().await;
+    let save = transact(&pool, async |tx: &Tx| {
+        tx.execute_unprepared("UPDATE people SET name = 'Ada' WHERE id = 1").await.unwrap();
+        User::append_all(tx, [(1, Joined { user: 1 })]).await?;
+        opened.send_replace(true);
+        search.until_name(1, Some("person 1")).await;
+        Ok::<_, Failed>(())
+    });
+    let subscribe = async {
+        drop(is_open.wait_for(|is_open| *is_open).await);
+        start(&db, search.builder(&db.conn)).await
+    };
+    let (saved, _instance) = tokio::join!(Box::pin(save), Box::pin(subscribe));
+    saved.unwrap();
+    search.assert_equals_table(&db).await;
+    assert_eq!(search.names()[0], "Ada");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn change_during_a_call_is_sent_again(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let search = Search::without_versions(Mode::Up);
+    let instance = search.fill(&db).await;
+    let call = search.hold();
+    rename(&db, 1..=1, "Ada").await;
+    search.until_calls(call).await;
+    rename(&db, 1..=1, "Grace").await;
+    until(&mut instance.status(), |status| status.applied == 2).await;
+    let event = event_of(&db, 1).await;
+    let wait = async |limit| admin::wait_for_consumer(&db.conn, "journal", event, limit).await.unwrap();
+    assert_eq!(wait(Duration::ZERO).await, Consumption::TimedOut);
+    search.set_mode(Mode::Up);
+    assert_eq!(wait(TIMEOUT).await, Consumption::Applied);
+    assert_eq!(search.names(), ["Grace", "person 2"]);
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn late_calls_undo_no_change_delete_or_erasure(db: TestDb) {
     create_people(&db, 1..=4).await;
-    join(&db, 1..=4).await;
     let search = Search::new(Mode::Up);
-    let _instance = start(&db, search.projection(&db.conn)).await;
-    search.assert_equals_table(&db).await;
+    let _instance = search.fill(&db).await;
     let late = search.0.borrow().calls.concat();
-
-    db.run("UPDATE people SET name = 'Ada' WHERE id = 1").await;
-    db.run("DELETE FROM people WHERE id = 2").await;
-    join(&db, 1..=2).await;
+    rename(&db, 1..=1, "Ada").await;
+    delete(&db, 2).await;
+    join(&db, 3..=3).await;
     erase(&db, 3).await;
     search.assert_equals_table(&db).await;
     search.store(late);
@@ -178,248 +400,390 @@ async fn late_calls_undo_no_change_delete_or_erasure(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn no_connection_is_held_during_a_call(db: TestDb) {
-    create_people(&db, 1..=3).await;
-    join(&db, 1..=3).await;
-    let pool = db.connect_with(1).await;
-    let search = Search::new(Mode::Hanging);
-    let instance = start(&db, search.projection(&pool).handler_timeout(Duration::from_hours(1))).await;
-    search.until_calls(1).await;
-    within(pool.execute_unprepared("UPDATE consumer_generations SET index_version = index_version + 1")).await.unwrap();
-    assert_eq!(db.rows("consumer_processed").await, 0);
-    assert!(!instance.status().borrow().caught_up);
+async fn erasure_is_sent_again_after_five_minutes(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    join(&db, 1..=2).await;
+    let search = Search::without_versions(Mode::Up);
+    let app = search.deploy(&db).await;
+    app.settle().await.unwrap();
+    let late = search.0.borrow().calls.concat();
+    erase(&db, 1).await;
+    app.advance(Duration::from_mins(1)).await.unwrap();
+    // An ordinary change must not count as the second call.
+    join(&db, 1..=1).await;
+    app.advance(Duration::from_mins(3)).await.unwrap();
+    search.store(late);
+    assert_eq!(search.names(), ["person 1", "person 2"]);
+    app.advance(Duration::from_mins(1)).await.unwrap();
+    assert_eq!((search.names(), db.rows("consumer_documents").await), (vec!["person 2".to_owned()], 0));
+}
+
+/// Hands the lease to a second instance while the first is in a call, as after a freeze.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn call_of_a_former_holder_is_overwritten_without_versions(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let (frozen, search) = (Search::new(Mode::Up), Search::without_versions(Mode::Up));
+    let first = frozen.fill(&db).await;
+    let call = frozen.hold();
+    join(&db, 1..=2).await;
+    frozen.until_calls(call).await;
+    let _second = start(&db, search.builder(&db.conn)).await;
+    db.run("UPDATE consumer_registry SET reader_id = NULL").await;
+    rename(&db, 2..=2, "Ada").await;
+    erase(&db, 1).await;
+    search.assert_equals_table(&db).await;
+
+    let late = frozen.0.borrow().calls[call - 1].clone();
+    search.store(late.clone());
+    assert!(search.names().contains(&"person 1".to_owned()));
+    frozen.set_mode(Mode::Up);
+    until(&mut first.status(), |status| status.state() == ConsumerState::Standby).await;
+    join(&db, 9..=9).await;
+    search.assert_equals_table(&db).await;
+
+    // A sender that dies after its call cannot repair it.
+    search.store(late.into_iter().filter(|write| write.id == 1).collect());
+    advance_clock(&db.conn, FIVE_MINUTES).await.unwrap();
+    join(&db, 9..=9).await;
+    search.until_name(1, None).await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn stopping_instance_keeps_the_lease_until_its_call_ends(db: TestDb) {
+    create_people(&db, 1..=1).await;
+    let search = Search::without_versions(Mode::Up);
+    let first = search.fill(&db).await;
+    let _second = start(&db, search.builder(&db.conn)).await;
+    let call = search.hold();
+    rename(&db, 1..=1, "Ada").await;
+    search.until_calls(call).await;
+    let release = async {
+        rename(&db, 1..=1, "Grace").await;
+        assert_stays_behind(&db).await;
+        assert_eq!(search.call_sizes().len(), call);
+        search.set_mode(Mode::Up);
+    };
+    tokio::join!(within(first.stop()), Box::pin(release)).0.unwrap();
+    search.assert_equals_table(&db).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn outage_is_reported_and_quarantines_nothing(db: TestDb) {
-    create_people(&db, 1..=20).await;
-    join(&db, 1..=20).await;
-    let search = Search::new(Mode::Down);
-    let instance = start(&db, search.projection(&db.conn).retries(fast_retries().max_attempts(1))).await;
-    search.until_calls(5).await;
-    until_halted(&db, 1, Reason::Unavailable).await;
+async fn no_connection_is_held_during_a_call(db: TestDb) {
+    create_people(&db, 1..=3).await;
+    let pool = db.connect_with(1).await;
+    let search = Search::new(Mode::Gated(0));
+    let instance = start(&db, search.builder(&pool).handler_timeout(Duration::from_hours(1))).await;
+    search.until_calls(1).await;
+    within(pool.execute_unprepared("UPDATE consumer_registry SET index_version = index_version + 1")).await.unwrap();
+    assert!(!instance.status().borrow().caught_up);
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn outage_is_reported_and_its_backlog_is_sent_once(db: TestDb) {
+    create_people(&db, 1..=400).await;
+    let search = Search::new(Mode::Up);
+    let instance = search.fill(&db).await;
+    search.set_mode(Mode::Down);
+    for name in ["Ada", "Grace", "Edsger"] {
+        rename(&db, 1..=400, name).await;
+    }
+    until(&mut instance.status(), |status| status.applied == 1_200).await;
+    let error = assert_stays_behind(&db).await;
+    assert!(matches!(error, WaitError::FailingDocuments { count: 1..50, .. }), "{error:?}");
     let advice = outbox(&db, &["doctor"]).await.stdout;
-    assert!(advice.contains("restore the dependency") && !advice.contains("rebuild"), "{advice}");
+    assert!(advice.contains("consumers documents journal") && !advice.contains("rebuild"), "{advice}");
+    let failed_calls = search.call_sizes().len();
+    search.set_mode(Mode::Up);
+    search.assert_equals_table(&db).await;
+    let sizes = search.call_sizes().split_off(failed_calls);
+    assert!(sizes.len() < 50 && sizes.iter().sum::<usize>() <= 401, "{sizes:?}");
+    assert_eq!((instance.status().borrow().parked, db.rows("consumer_documents").await), (0, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_is_unfinished_during_an_outage_of_a_month(db: TestDb) {
+    create_people(&db, 1..=3).await;
+    join(&db, 1..=3).await;
+    let search = Search::new(Mode::Up);
+    let app = search.deploy(&db).await;
+    app.settle().await.unwrap();
+    search.set_mode(Mode::Unavailable);
     erase(&db, 1).await;
+    assert_problem(app.advance(30 * DAY).await, "journal", ProblemKind::Failing, "overloaded");
+    let unfinished = "SELECT count(*) FROM consumer_erasures WHERE next_pass_at IS NOT NULL";
+    app.expect_problem("journal").advance(FIVE_MINUTES).await.unwrap();
+    assert_eq!(db.count(unfinished).await, 1);
     search.set_mode(Mode::Up);
-    search.assert_equals_table(&db).await;
-    let status = *instance.status().borrow();
-    assert_eq!((status.parked, status.failures, status.quarantined), (1, 0, 0));
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn outage_does_not_park_the_backlog_with_order_by_aggregate(db: TestDb) {
-    create_people(&db, 1..=100).await;
-    join(&db, 1..=100).await;
-    let search = Search::new(Mode::Down);
-    let projection = search.projection(&db.conn).order_by_aggregate().retries(fast_retries().max_attempts(1));
-    let instance = start(&db, projection).await;
-    search.until_calls(4).await;
-    search.set_mode(Mode::Up);
-    search.assert_equals_table(&db).await;
-    let status = *instance.status().borrow();
-    assert_eq!((status.failures, status.quarantined), (0, 0));
-    assert!(status.parked < 20, "{status:?}");
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn timeout_is_an_outage(db: TestDb) {
-    create_people(&db, 1..=1).await;
-    join(&db, 1..=1).await;
-    let search = Search::new(Mode::Hanging);
-    let _instance = start(&db, search.projection(&db.conn).handler_timeout(Duration::from_millis(500))).await;
-    until_halted(&db, 1, Reason::Unavailable).await;
-    search.set_mode(Mode::Up);
-    search.assert_equals_table(&db).await;
+    app.advance(2 * FIVE_MINUTES).await.unwrap();
+    assert_eq!((search.names().len(), db.count(unfinished).await), (2, 0));
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn kills_during_calls_quarantine_nothing(db: TestDb) {
     create_people(&db, 1..=3).await;
-    join(&db, 1..=3).await;
-    let search = Search::new(Mode::Hanging);
+    let search = Search::new(Mode::Gated(0));
     for kills in 1..=8 {
-        let _killed = start(&db, search.projection(&db.conn).lease(LEASE)).await;
+        let _killed = start(&db, search.builder(&db.conn).lease(LEASE)).await;
+        join(&db, 1..=3).await;
         search.until_calls(kills).await;
     }
     search.set_mode(Mode::Up);
-    let instance = start(&db, search.projection(&db.conn)).await;
-    search.assert_equals_table(&db).await;
-    assert_eq!(instance.status().borrow().parked, 0);
+    let _instance = search.fill(&db).await;
+    assert_eq!(db.rows("consumer_parked").await, 0);
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn rejected_document_quarantines_only_its_event(db: TestDb) {
-    create_people(&db, 1..=60).await;
-    db.run("UPDATE people SET name = 'invalid' WHERE id = 50").await;
-    join(&db, 1..=60).await;
+async fn rejected_document_delays_nothing_and_is_reported_until_its_correction(db: TestDb) {
+    create_people(&db, 1..=50).await;
     let search = Search::new(Mode::Up);
-    let _instance = start(&db, search.projection(&db.conn)).await;
-    let event = until_halted(&db, 50, Reason::Quarantined).await;
+    let _instance = search.fill(&db).await;
+    rename(&db, 25..=25, "invalid").await;
+    rename(&db, 1..=24, "Ada").await;
+    rename(&db, 26..=50, "Ada").await;
+    erase(&db, 1).await;
+    until_current(&db).await;
+    assert_eq!(search.names().iter().filter(|name| *name != "Ada").collect::<Vec<_>>(), ["person 25"]);
+    assert_eq!((search.names().len(), failing_ids(&db).await), (49, vec!["25".to_owned()]));
+    assert!(outbox(&db, &["doctor"]).await.stdout.contains("index `journal` has failed to send 1 document"));
+    let list = ["consumers", "documents", "journal"];
+    assert!(!outbox_ok(&db, &list).await.stdout.contains("mapping error"));
+    assert!(outbox_ok(&db, &[&list[..], &["--reveal"]].concat()).await.stdout.contains("mapping error"));
+
+    rename(&db, 25..=25, "Grace").await;
+    search.assert_equals_table(&db).await;
+    assert!(failing_ids(&db).await.is_empty());
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn fill_passes_rejected_documents_whose_reports_end_by_themselves(db: TestDb) {
+    create_people(&db, 1..=9).await;
+    join(&db, 1..=1).await;
+    db.run("UPDATE people SET name = 'invalid' WHERE id IN (1, 4, 5, 9)").await;
+    let search = Search::new(Mode::Up);
+    let _instance = start(&db, search.builder(&db.conn)).await;
+    until_current(&db).await;
+    assert_eq!(search.names().len(), 5);
+    assert_eq!(failing_ids(&db).await, ["1", "4", "5", "9"]);
+    erase(&db, 1).await;
+    delete(&db, 4).await;
+    rename(&db, 5..=5, "Ada").await;
+    // A retry finds a correction that has no event.
+    db.run("UPDATE people SET name = 'Grace' WHERE id = 9").await;
+    until_failing(&db, 0).await;
+    search.assert_equals_table(&db).await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn document_that_fails_with_a_plain_error_delays_no_other(db: TestDb) {
+    create_people(&db, 1..=50).await;
+    db.run("UPDATE people SET name = 'unmarked' WHERE id = 25").await;
+    let search = Search::new(Mode::Up);
+    let _instance = start(&db, search.builder(&db.conn)).await;
+    search.until_name(50, Some("person 50")).await;
+    rename(&db, 1..=1, "Ada").await;
+    search.until_name(1, Some("Ada")).await;
+    let error = assert_stays_behind(&db).await;
+    assert!(error.to_string().contains("1 are failing") && error.to_string().contains("`permanent`"), "{error}");
     assert_eq!(search.names().len(), 49);
-    db.run("UPDATE people SET name = 'Ada' WHERE id = 50").await;
-    repair_event(&db, event, Change::Retry).await;
+    rename(&db, 25..=25, "Grace").await;
     search.assert_equals_table(&db).await;
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn failed_batch_continues_in_smaller_calls(db: TestDb) {
-    create_people(&db, 1..=200).await;
-    join(&db, 1..=200).await;
-    let search = Search::new(Mode::Limited(60));
-    let instance = start(&db, search.projection(&db.conn)).await;
-    search.assert_equals_table(&db).await;
-    assert_eq!(instance.status().borrow().parked, 0);
-    assert!(search.call_sizes().len() < 50, "{:?}", search.call_sizes());
-}
-
-/// Checks the calls for 800 events in a catch-up, and for as many live ones.
-async fn assert_full_batches(db: &TestDb, duration: Duration) {
-    create_people(db, 1..=800).await;
-    join(db, 1..=800).await;
-    published_long_ago(db).await;
-    let search = Search::new(Mode::Slow(duration));
-    let _instance = start(db, search.projection(&db.conn)).await;
-    search.assert_equals_table(db).await;
-    let catch_up_calls = search.call_sizes().len();
-    join(db, 1..=800).await;
-    until_current(db).await;
-    let sizes = search.call_sizes();
-    for part in [&sizes[..catch_up_calls], &sizes[catch_up_calls..]] {
-        // The first call starts before the backlog has been read.
-        assert!(part.len() <= 6 && part.iter().max() == Some(&256), "{sizes:?}");
-    }
-}
-
-#[databases(extended(sqlite, postgres, mariadb))]
-async fn calls_of_300_milliseconds_use_full_batches(db: TestDb) {
-    Box::pin(assert_full_batches(&db, Duration::from_millis(300))).await;
-}
-
-#[databases(extended(sqlite, postgres, mariadb))]
-async fn calls_of_two_seconds_use_full_batches(db: TestDb) {
-    Box::pin(assert_full_batches(&db, Duration::from_secs(2))).await;
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn documents_of_one_event_are_divided_into_calls(db: TestDb) {
-    create_people(&db, 1..=25).await;
-    order(&db, 25..=25).await;
-    let search = Search::new(Mode::Up);
-    let _instance = start(&db, search.projection(&db.conn).batch_size(10)).await;
-    search.assert_equals_table(&db).await;
-    assert_eq!(search.call_sizes(), [10, 10, 5]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn new_index_is_filled_in_batches_after_events_have_expired(db: TestDb) {
-    create_people(&db, 1..=100).await;
-    join(&db, 1..=100).await;
-    published_long_ago(&db).await;
-    assert_eq!(expire(&db).await, 100);
-    join(&db, 1..=100).await;
-    let search = Search::new(Mode::Slow(Duration::from_millis(100)));
-    let _instance = start(&db, search.projection(&db.conn).accept_partial_history(true)).await;
+async fn erasure_deletes_a_rejected_document_until_it_is_accepted(db: TestDb) {
+    create_people(&db, 1..=9).await;
+    join(&db, 9..=9).await;
+    let search = Search::without_versions(Mode::Up);
+    let app = search.deploy(&db).await;
+    app.settle().await.unwrap();
+    let late = search.0.borrow().calls.concat();
+    db.run("UPDATE people SET name = CASE id WHEN 2 THEN 'invalid' ELSE 'erased' END").await;
+    erase(&db, 9).await;
+    assert_problem(app.settle().await, "journal", ProblemKind::Failing, "document 2");
+    assert_eq!(search.names(), ["erased"; 7]);
+    app.expect_problem("journal").advance(FIVE_MINUTES - Duration::from_secs(1)).await.unwrap();
+    search.store(late);
+    app.expect_problem("journal").advance(Duration::from_secs(1)).await.unwrap();
+    assert_eq!(search.names(), ["erased"; 7]);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_erasures WHERE next_pass_at IS NOT NULL").await, 0);
+    rename(&db, 2..=2, "erased").await;
+    app.settle().await.unwrap();
+    assert_eq!((search.names().len(), db.rows("consumer_documents").await), (8, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn starting_instance_retries_rejected_documents_at_once(db: TestDb) {
+    create_people(&db, 1..=1).await;
+    db.run("UPDATE people SET name = 'invalid'").await;
+    let search = Search::new(Mode::Up);
+    let app = search.deploy(&db).await;
+    assert_problem(app.advance(DAY).await, "journal", ProblemKind::Failing, "mapping error");
+    db.run("UPDATE people SET name = 'Ada'").await;
+    drop(app);
+    search.deploy(&db).await.settle().await.unwrap();
+    assert_eq!(search.names(), ["Ada"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failing_event_delays_no_later_one_and_is_never_quarantined(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let search = Search::new(Mode::Up);
+    let app = search.deploy(&db).await;
+    app.settle().await.unwrap();
+    db.run("UPDATE people SET name = 'Ada'").await;
+    let append = async |tx: &Tx| Buy::append_all(tx, [3, 1].map(|user| (1, Ordered { user }))).await;
+    Box::pin(transact(&db.conn, append)).await.unwrap();
+    assert_problem(app.advance(3 * DAY).await, "journal", ProblemKind::Failing, "the person is missing");
+    assert_eq!(search.names(), ["Ada", "person 2"]);
+    db.run("INSERT INTO people VALUES (3, 'Ada')").await;
+    app.advance(DAY).await.unwrap();
+    assert_eq!(search.names(), ["Ada"; 3]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn calls_shrink_after_a_failure_and_grow_again(db: TestDb) {
+    create_people(&db, 1..=600).await;
+    let search = Search::new(Mode::Limited(60));
+    let _instance = search.fill(&db).await;
+    let limited = search.call_sizes().len();
+    assert!(limited < 30, "{:?}", search.call_sizes());
+    search.set_mode(Mode::Up);
+    order(&db, 600..=600).await;
     search.assert_equals_table(&db).await;
-    assert!(search.call_sizes().len() < 10, "{:?}", search.call_sizes());
+    assert_eq!(search.call_sizes().split_off(limited), [256, 256, 88]);
+    assert!(failing_ids(&db).await.is_empty());
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn call_that_times_out_is_repeated_with_fewer_documents(db: TestDb) {
+    create_people(&db, 1..=8).await;
+    let search = Search::new(Mode::HangingAbove(4));
+    let _instance = start(&db, search.builder(&db.conn).handler_timeout(Duration::from_millis(500))).await;
+    search.assert_equals_table(&db).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failure_to_list_the_ids_is_reported_and_retried(db: TestDb) {
+    let search = Search::new(Mode::Up);
+    let _instance = start(&db, search.builder(&db.conn)).await;
+    until_progress(&db, |now| matches!(now, ConsumerProgress::Filling { error: Some(_), .. })).await;
+    assert!(outbox(&db, &["doctor"]).await.stdout.contains("`ids` fails"));
+    create_people(&db, 1..=3).await;
+    search.assert_equals_table(&db).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn requested_fill_sends_changes_that_had_no_event(db: TestDb) {
+    create_people(&db, 1..=3).await;
+    let search = Search::new(Mode::Up);
+    let _instance = search.fill(&db).await;
+    db.run("UPDATE people SET name = 'Ada'").await;
+    let error = Rebuild::new("journal").request(&db.conn, AUDIT).await.unwrap_err();
+    assert!(matches!(error, RebuildError::IsIndex(_)), "{error}");
+    outbox_ok(&db, &["consumers", "fill", "journal", "--actor=ada", "--reason=import", "--yes"]).await;
+    search.assert_equals_table(&db).await;
+    assert_eq!(db.texts("SELECT kind FROM consumer_repairs").await, ["fill"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn release_that_adds_an_event_type_fills_the_index_when_it_takes_over(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let search = Search::new(Mode::Up);
+    let old = search.fill(&db).await;
+    let _new = start(&db, Index::builder(db.conn.clone(), "journal", WithVisits(search.clone()))).await;
+    visit(&db, 1..=1).await;
+    until(&mut old.status(), |status| status.parked == 1).await;
+    within(old.stop()).await.unwrap();
+    until_current(&db).await;
+    assert_eq!(search.names(), ["PERSON 1", "PERSON 2"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn lost_subscription_needs_no_operator_although_events_have_expired(db: TestDb) {
+    create_people(&db, 1..=3).await;
+    let search = Search::new(Mode::Up);
+    within(search.fill(&db).await.stop()).await.unwrap();
+    admin::unsubscribe(&db.conn, "journal", AUDIT).await.unwrap();
+    rename(&db, 1..=1, "Ada").await;
+    published_long_ago(&db).await;
+    assert_eq!(expire(&db).await, 1);
+    // The event was made to look old, but must follow the index's start.
+    let later = db.by_kind("4102444800000000", "'2100-01-01'", "'2100-01-01'");
+    db.run(&format!("UPDATE outbox_expired SET expired_until = {later}")).await;
+    let _instance = search.fill(&db).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn index_on_a_broker_needs_no_options_and_no_order(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let search = Search::new(Mode::Up);
+    let (broker, source) = Broker::new();
+    let _instance = within(Box::pin(search.builder(&db.conn).start(source))).await.unwrap();
+    search.until_name(2, Some("person 2")).await;
+    for name in ["Ada", "Grace", "Edsger"] {
+        rename(&db, 1..=1, name).await;
+    }
+    broker.deliver(&run_relay(&db).await[2]).await;
+    search.assert_equals_table(&db).await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn paused_index_sends_nothing(db: TestDb) {
+    create_people(&db, 1..=20).await;
+    let search = Search::new(Mode::Gated(0));
+    let instance = start(&db, search.builder(&db.conn).batch_size(10)).await;
+    search.until_calls(1).await;
+    admin::pause_consumer(&db.conn, "journal", AUDIT).await.unwrap();
+    until(&mut instance.status(), |status| status.state() == ConsumerState::Paused).await;
+    search.set_mode(Mode::Up);
+    assert!(matches!(assert_stays_behind(&db).await, WaitError::Paused { .. }));
+    assert_eq!(search.call_sizes(), [10]);
+    admin::resume_consumer(&db.conn, "journal", AUDIT).await.unwrap();
+    search.assert_equals_table(&db).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn version_increases_if_the_counter_or_the_clock_goes_back(db: TestDb) {
     const FUTURE: i64 = 1 << 52;
     create_people(&db, 1..=1).await;
-    join(&db, 1..=1).await;
     let search = Search::new(Mode::Up);
-    let _instance = start(&db, search.projection(&db.conn)).await;
-    search.assert_equals_table(&db).await;
-    for counter in [0, FUTURE] {
-        db.run(&format!("UPDATE consumer_generations SET index_version = {counter}")).await;
-        db.run(&format!("UPDATE people SET name = '{counter}'")).await;
-        join(&db, 1..=1).await;
+    let _instance = search.fill(&db).await;
+    for counter in [1, FUTURE] {
+        db.run(&format!("UPDATE consumer_registry SET index_version = {counter}")).await;
+        rename(&db, 1..=1, &counter.to_string()).await;
         search.assert_equals_table(&db).await;
     }
     assert_eq!(search.0.borrow().documents[&1].0, FUTURE + 1);
 }
 
 #[databases(sqlite)]
-async fn unsupported_combinations_fail_at_startup(db: TestDb) {
+async fn unsupported_combinations_are_refused(db: TestDb) {
     let search = Search::new(Mode::Up);
-    let new = || search.projection(&db.conn);
-    for projection in [
+    let new = || search.builder(&db.conn);
+    for index in [
         ConsumerBuilder::<Consumer>::from(new()).on(record::<Visited>),
-        new().order_by_aggregate().settings(concurrency(2)).into(),
+        new().settings(concurrency(2)).into(),
+        new().rate_limit(1).into(),
     ] {
-        let error = Box::pin(projection.start(bus(&db).source())).await.unwrap_err();
+        let error = Box::pin(index.start(bus(&db).source())).await.unwrap_err();
         assert!(matches!(&error, ConsumerError::InvalidConfig(text) if text.contains("`index` cannot")), "{error}");
     }
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn test_service_drives_an_index(db: TestDb) {
-    create_people(&db, 1..=3).await;
-    let search = Search::new(Mode::Up);
-    let service = Service::builder(db.conn.clone()).index("search", search.clone());
-    let app = Box::pin(TestService::new(service)).await.unwrap();
-    join(&db, 1..=3).await;
-    app.settle().await.unwrap();
-    assert_eq!(search.names().len(), 3);
-    // The clock stands still, so only the counter raises the version.
-    erase(&db, 2).await;
-    app.settle().await.unwrap();
-    assert_eq!(search.names(), ["person 1", "person 3"]);
-}
-
-/// The calls also outlast the time after which a job without progress would pass the lease to the other instance.
-#[databases(extended(sqlite, postgres, mariadb))]
-async fn timeout_applies_to_each_call_of_an_event(db: TestDb) {
-    create_people(&db, 1..=64).await;
-    order(&db, 64..=64).await;
-    let search = Search::new(Mode::Slow(Duration::from_millis(250)));
-    let new = || search.projection(&db.conn).batch_size(1).handler_timeout(Duration::from_secs(3));
-    let _active = start(&db, new()).await;
-    let _standby = start(&db, new()).await;
-    for count in 1..=64 {
-        search.until_calls(count).await;
-    }
-    search.assert_equals_table(&db).await;
-    assert_eq!(search.call_sizes().len(), 64);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn occasional_failures_do_not_restart_the_calls_of_an_event(db: TestDb) {
-    create_people(&db, 1..=20).await;
-    order(&db, 20..=20).await;
-    let search = Search::new(Mode::Throttled);
-    let _instance = start(&db, search.projection(&db.conn).batch_size(2)).await;
-    search.assert_equals_table(&db).await;
-    assert_eq!(search.call_sizes().len(), 14);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn backlog_of_an_outage_uses_full_batches(db: TestDb) {
-    create_people(&db, 1..=800).await;
-    join(&db, 1..=800).await;
-    let search = Search::new(Mode::Down);
-    let _instance = start(&db, search.projection(&db.conn)).await;
-    until_halted(&db, 1, Reason::Unavailable).await;
-    search.set_mode(Mode::Slow(Duration::from_millis(300)));
-    let failed_calls = search.call_sizes().len();
-    search.assert_equals_table(&db).await;
-    let sizes = search.call_sizes().split_off(failed_calls);
-    assert!(sizes.len() <= 8 && sizes.contains(&256), "{sizes:?}");
+    let consumer = start(&db, Consumer::builder(db.conn.clone(), "journal").on(record::<Visited>)).await;
+    within(consumer.stop()).await.unwrap();
+    let error = Box::pin(new().start(bus(&db).source())).await.unwrap_err();
+    assert!(error.to_string().contains("has run as a consumer"), "{error}");
+    assert!(matches!(admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::NotAnIndex(_))));
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn erasure_reaches_the_index_from_an_aggregate_outside_its_set(db: TestDb) {
     create_people(&db, 1..=3).await;
-    join(&db, 1..=3).await;
     db.create_table(tally::Entity).await;
     // Only the first tally has an event.
     Box::pin(Tally::open(1, 0).save(&db.conn)).await.unwrap();
     db.run("INSERT INTO tallies (id, total, paid) VALUES (2, 0, false)").await;
     let search = Search::new(Mode::Up);
-    let _instance = start(&db, search.projection(&db.conn)).await;
-    search.assert_equals_table(&db).await;
+    let _instance = search.fill(&db).await;
     db.run("UPDATE people SET name = '' WHERE id < 3").await;
     for id in [1_i64, 2] {
         let erase = async |tx: &Tx| Tally::erase(tx, id).await;
@@ -428,53 +792,12 @@ async fn erasure_reaches_the_index_from_an_aggregate_outside_its_set(db: TestDb)
     search.assert_equals_table(&db).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
-async fn erasure_deletes_a_rejected_document_and_writes_the_others(db: TestDb) {
-    create_people(&db, 1..=9).await;
-    join(&db, 1..=9).await;
-    let search = Search::new(Mode::Up);
-    let _instance = start(&db, search.projection(&db.conn).batch_size(4)).await;
-    until_current(&db).await;
-    db.run("UPDATE people SET name = CASE id WHEN 2 THEN 'invalid' ELSE 'erased' END").await;
-    erase(&db, 9).await;
-    let marker = "SELECT CAST(event_id AS char(36)) FROM outbox_events WHERE event_type = 'outbox.erased'";
-    let event = db.texts(marker).await.remove(0);
-    until_progress(&db, |now| match now {
-        ConsumerProgress::Halted { event_id, reason: Reason::Quarantined, .. } => event_id.to_string() == event,
-        _ => false,
-    })
-    .await;
-    assert_eq!(search.names(), ["erased"; 7]);
-    let errors = db.texts("SELECT last_error FROM consumer_parked").await;
-    assert!(errors[0].contains("1 of 9 documents rejected and deleted instead, starting with [2]"), "{errors:?}");
-
-    let advice = outbox(&db, &["doctor"]).await.stdout;
-    assert!(advice.contains("erase the ID again") && !advice.contains("parked skip"), "{advice}");
-    let skip = ["parked", "skip", &event, "--consumer=journal", "--actor=ada", "--reason=invalid", "--yes"];
-    assert!(outbox_ok(&db, &skip).await.stdout.contains("erase the ID again"));
-    until_current(&db).await;
-    let advice = outbox(&db, &["verify", "--consumer=journal"]).await.stdout;
-    assert!(advice.contains("erase the ID again") && !advice.contains("rebuild"), "{advice}");
-}
-
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn removed_index_starts_over(db: TestDb) {
     create_people(&db, 1..=3).await;
-    join(&db, 1..=3).await;
     for _ in 0..2 {
-        let search = Search::new(Mode::Up);
-        let instance = start(&db, search.projection(&db.conn)).await;
-        search.assert_equals_table(&db).await;
+        let instance = Search::new(Mode::Up).fill(&db).await;
         within(instance.stop()).await.unwrap();
         outbox_ok(&db, &["consumers", "remove", "journal", "--actor=ada", "--reason=replaced", "--yes"]).await;
     }
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn call_that_times_out_is_repeated_with_fewer_documents(db: TestDb) {
-    create_people(&db, 1..=8).await;
-    order(&db, 8..=8).await;
-    let search = Search::new(Mode::HangingAbove(4));
-    let _instance = start(&db, search.projection(&db.conn).handler_timeout(Duration::from_millis(500))).await;
-    search.assert_equals_table(&db).await;
 }

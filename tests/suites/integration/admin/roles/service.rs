@@ -1,12 +1,16 @@
 //! The privileges of timers, recurring events and external indexes.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
+    admin,
     consumer::{ExternalIndex, Index, IndexWrite},
     prelude::*,
 };
 use outbox_test_support::{
+    consumer::AUDIT,
     fixtures::{
         chore::{Chore, due, interval},
         order::{Order, OrderEvent},
@@ -24,11 +28,15 @@ impl ExternalIndex for EmptyIndex {
     type Id = i64;
     type Document = String;
 
-    async fn affected(&self, _: OrderEvent, _: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+    async fn affected(&self, _: OrderEvent, _: &Delivery, _: &Tx) -> Result<Vec<i64>> {
         Ok(vec![1])
     }
 
-    async fn erased(&self, _: &Delivery, _: &DatabaseConnection) -> Result<Vec<i64>> {
+    async fn erased(&self, _: &Delivery, _: &Tx) -> Result<Vec<i64>> {
+        Ok(Vec::new())
+    }
+
+    async fn ids(&self, _: Option<i64>, _: u64, _: &DatabaseConnection) -> Result<Vec<i64>> {
         Ok(Vec::new())
     }
 
@@ -51,11 +59,16 @@ async fn consumer_privileges_are_sufficient_for_an_index() {
                 db.run(&fixture.prefix_roles(&statement)).await;
             }
         }
-        Order::place(1).save(&db.conn).await.unwrap();
         let client = fixture.login_as(&["outbox_consumer"]).await.db;
-        let projection = Index::builder(client.clone(), "search", EmptyIndex);
-        let instance = Box::pin(projection.start(DatabaseBus::new(client).source())).await.unwrap();
-        db.until("SELECT count(*) FROM consumer_processed", 1).await;
+        let index = Index::builder(client.clone(), "search", EmptyIndex);
+        let instance = Box::pin(index.start(DatabaseBus::new(client).source())).await.unwrap();
+        let operator = fixture.login_as(&["outbox_operator"]).await.db;
+        admin::wait_until_caught_up(&operator, "search", Duration::from_mins(1)).await.unwrap();
+        Order::place(1).save(&db.conn).await.unwrap();
+        admin::fill_index(&operator, "search", AUDIT).await.unwrap();
+        admin::wait_until_caught_up(&operator, "search", Duration::from_mins(1)).await.unwrap();
+        assert_eq!((db.rows("consumer_processed").await, db.rows("consumer_documents").await), (1, 0));
+        assert_eq!(admin::failing_documents(&operator, "search", 1).await.unwrap(), []);
         instance.stop().await.unwrap();
     })
     .await;

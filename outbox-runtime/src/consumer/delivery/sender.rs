@@ -1,0 +1,503 @@
+//! Loads and sends the documents of an index, one call at a time and outside any transaction.
+//!
+//! Each document is loaded after its last mark or, during a fill, after the index has subscribed. Since calls do not
+//! overlap, the last write of a document is the current one, even in an index that compares no versions. A call can
+//! still arrive after its sender has timed out or lost the lease. Its version is then lower than those of later calls,
+//! because each is committed before its load.
+//!
+//! Changes, the fill and retries take turns. Each [`Source`] has its own call size and backoff, so that failing
+//! documents slow down no others. A failure halves the size, which eventually leaves the document at fault alone in its
+//! call. It is then postponed. The same happens during an outage, but only to one document per backoff.
+
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use futures_util::{FutureExt as _, future::BoxFuture};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use super::{
+    index::{AnyIndex, Content},
+    watchdog::Watchdog,
+};
+use crate::{
+    backoff::FailureBackoff,
+    consumer::{
+        base::{config::MAX_BATCH_SIZE, error::HandlerError, types::Failure},
+        instance::{retry::MAX_OUTAGE_DELAY, shared::Instance},
+    },
+    db::{StoreError, TransactionGuard, TxError, begin, copy, in_effects, read_committed, without_deadlines},
+    event::is_sensitive,
+    store::{
+        inbox::{
+            documents::{Marked, Postponement},
+            record::{Fill, Record},
+            registry::Entry,
+        },
+        outbox::subscriptions,
+        parked::redacted_error,
+    },
+    telemetry::{chain, quiet, span},
+};
+
+/// How often the table is read without a delivery. Only a former holder of the lease can have marked documents then.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a new index checks whether it has received the feed's backlog.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay while another task keeps the sender from working.
+const BLOCKED_DELAY: Duration = Duration::from_millis(20);
+
+/// Where the documents of a call come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    /// The marked documents, including the second call of an erasure.
+    Changes,
+    Fill,
+    /// The documents that have failed alone.
+    Retries,
+}
+
+/// The schedule of one source.
+struct Pace {
+    source: Source,
+    /// The maximum number of documents in the next call.
+    size: usize,
+    /// When the source may have work.
+    due_at: Instant,
+    backoff: FailureBackoff,
+    /// The end of a delay that the index has requested.
+    not_before: Instant,
+}
+
+impl Pace {
+    fn next_at(&self) -> Instant {
+        self.backoff.delay(self.due_at.max(self.not_before))
+    }
+
+    fn update(&mut self, step: &Step, max_size: usize, now: Instant) {
+        self.due_at = now;
+        match *step {
+            Step::Idle(delay) => self.due_at = now + delay.min(IDLE_INTERVAL),
+            Step::Sent { is_recorded, .. } => {
+                self.size = (self.size + self.size.div_ceil(4)).min(max_size);
+                self.backoff.reset();
+                self.not_before = if is_recorded { now } else { now + BLOCKED_DELAY };
+            }
+            Step::Failed { documents, pause } => {
+                self.size = (documents / 2).max(1);
+                if let Some(requested) = pause {
+                    self.backoff.record_failure(now);
+                    self.not_before = now.checked_add(requested).unwrap_or(now + MAX_OUTAGE_DELAY);
+                }
+            }
+            Step::Superseded => {}
+        }
+    }
+}
+
+/// The result of one turn of a source.
+#[derive(Debug)]
+enum Step {
+    /// No document is due for this long.
+    Idle(Duration),
+    Sent {
+        #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only the trace of a test shows it"))]
+        documents: usize,
+        /// `false` if some must be sent again, because a delivery had locked their rows.
+        is_recorded: bool,
+    },
+    /// `pause` is the minimum delay if the failure may be an outage.
+    Failed { documents: usize, pause: Option<Duration> },
+    /// Another instance has the lease, or the turn has ended.
+    Superseded,
+}
+
+/// A committed version that no call has used.
+#[derive(Clone, Copy)]
+struct Version {
+    number: i64,
+    taken_at: DateTime<Utc>,
+}
+
+/// The change that a transaction records.
+enum Change<'a> {
+    None,
+    /// Deletes the marks, unless a call may have been made.
+    Discarded,
+    Sent(&'a [Marked], Version),
+    Postponed(&'a Marked, &'a Postponement),
+    /// Moves the fill, after postponing the only document of its page if that has failed.
+    Fill(Option<Fill>, Option<(&'a Marked, &'a Postponement)>),
+}
+
+/// Sends the documents of one turn.
+pub(crate) struct Sender {
+    index: Arc<dyn AnyIndex>,
+    instance: Arc<Instance>,
+    watchdog: Arc<Watchdog>,
+    /// The record at the start of the turn, with the current state of the fill.
+    record: Record,
+    version: Option<Version>,
+}
+
+impl Sender {
+    pub(super) fn new(
+        index: Arc<dyn AnyIndex>,
+        instance: Arc<Instance>,
+        watchdog: Arc<Watchdog>,
+        record: Record,
+    ) -> Self {
+        Self { index, instance, watchdog, record, version: None }
+    }
+
+    fn max_size(&self) -> usize {
+        self.instance.config.batch_size.unwrap_or(MAX_BATCH_SIZE)
+    }
+
+    fn paces(&self) -> [Pace; 3] {
+        let (size, now) = (self.max_size(), Instant::now());
+        [Source::Changes, Source::Fill, Source::Retries].map(|source| Pace {
+            source,
+            size,
+            due_at: now,
+            backoff: FailureBackoff::default(),
+            not_before: now,
+        })
+    }
+
+    /// Sends documents until `stop` is cancelled or the turn has ended. Lets the running call finish.
+    ///
+    /// `feed` is the database of the source, if that is the database transport.
+    pub(crate) async fn run(mut self, feed: Option<DatabaseConnection>, stop: CancellationToken) {
+        let instance = Arc::clone(&self.instance);
+        let Instance { name, status, presence, .. } = &*instance;
+        if let Err(error) = Box::pin(self.skip_backlog(feed.as_ref(), &stop)).await {
+            tracing::warn!(
+                consumer = &**name,
+                error = chain(&error),
+                "failed to skip the events that precede the fill"
+            );
+        }
+        let mut changes = status.subscribe();
+        let mut applied = changes.borrow().applied;
+        let mut paces = self.paces();
+        while !stop.is_cancelled() {
+            let current = *changes.borrow_and_update();
+            let now = Instant::now();
+            if std::mem::replace(&mut applied, current.applied) != current.applied {
+                make_due(&mut paces, Source::Changes, now);
+            }
+            let due = paces.iter_mut().enumerate().find(|(_, pace)| pace.next_at() <= now && !current.paused);
+            let Some(((index, pace), _lease)) = due.zip(presence.keep_lease()) else {
+                // The lease must be checked again before the next call.
+                self.version = None;
+                let next_at = paces.iter().map(Pace::next_at).min().filter(|_| !current.paused);
+                let next_at = next_at.unwrap_or(now + IDLE_INTERVAL).max(now + BLOCKED_DELAY);
+                stop.run_until_cancelled(timeout_at(next_at, changes.changed())).await;
+                continue;
+            };
+            match self.step(pace.source, pace.size).await {
+                Ok(Step::Superseded) => return,
+                Ok(result) => {
+                    pace.update(&result, self.max_size(), Instant::now());
+                    if matches!(result, Step::Failed { documents: 1, .. }) {
+                        make_due(&mut paces, Source::Retries, now);
+                    }
+                }
+                Err(error) => {
+                    let error = chain(&error);
+                    tracing::warn!(consumer = &**name, error, "failed to read or record the index's work; retrying");
+                    status.record_error(&error);
+                    pace.backoff.record_failure(Instant::now());
+                }
+            }
+            paces.rotate_left(index + 1);
+        }
+    }
+
+    /// Sends every due document without any backoff. Returns how many it has sent.
+    #[cfg(feature = "testing")]
+    pub(crate) async fn drain(mut self) -> Result<usize, StoreError> {
+        Box::pin(self.skip_backlog(None, &CancellationToken::new())).await?;
+        let mut sent = 0;
+        for mut pace in self.paces() {
+            loop {
+                let step = self.step(pace.source, pace.size).await?;
+                match step {
+                    Step::Idle(_) | Step::Superseded | Step::Failed { documents: 0, .. } => break,
+                    Step::Sent { documents, .. } => sent += documents,
+                    Step::Failed { .. } => {}
+                }
+                pace.update(&step, self.max_size(), Instant::now());
+            }
+        }
+        Ok(sent)
+    }
+
+    /// Lets a new index receive the events that were waiting for the feed's first reader, and discards their marks.
+    /// The index is still empty, so its fill makes them redundant.
+    async fn skip_backlog(
+        &mut self,
+        feed: Option<&DatabaseConnection>,
+        stop: &CancellationToken,
+    ) -> Result<(), StoreError> {
+        let Instance { db, store, status, .. } = &*self.instance;
+        if self.record.fill.is_none() || store.registry.load(db).await?.has_taken_version() {
+            return Ok(());
+        }
+        if let Some((feed, subscription)) = feed.zip(self.record.input.subscription()) {
+            let mut lag = subscriptions::lag(feed, subscription).await?;
+            // New events can keep the lag from reaching zero.
+            let end = status.current().processed().saturating_add(lag);
+            while lag > 0 && status.current().processed() < end {
+                if timeout(BACKLOG_INTERVAL, stop.cancelled()).await.is_ok() {
+                    return Ok(());
+                }
+                lag = quiet(subscriptions::lag(feed, subscription)).await?;
+            }
+        }
+        self.commit(Change::Discarded, &[]).await.map(drop)
+    }
+
+    fn step(&mut self, source: Source, size: usize) -> BoxFuture<'_, Result<Step, StoreError>> {
+        match source {
+            Source::Changes | Source::Retries => self.send_marked(source == Source::Retries, size).boxed(),
+            Source::Fill => self.send_page(size).boxed(),
+        }
+    }
+
+    async fn send_marked(&mut self, is_retry: bool, size: usize) -> Result<Step, StoreError> {
+        let Instance { db, store, quota, .. } = &*self.instance;
+        let connection = quota.acquire().await;
+        let mut rows = quiet(store.documents.next(db, is_retry, size)).await?;
+        drop(connection);
+        let next_in = rows.first().map_or(Duration::MAX, |row| row.due_in);
+        rows.retain(|row| row.due_in.is_zero());
+        if rows.is_empty() {
+            return Ok(Step::Idle(next_in));
+        }
+        let Some(version) = self.take_version().await? else { return Ok(Step::Superseded) };
+        let ids: Vec<_> = rows.iter().map(|row| row.document_id.clone()).collect();
+        let Err(failure) = self.write(&ids, version, Content::Current).await else {
+            let is_recorded = self.commit(Change::Sent(&rows, version), &ids).await?;
+            return Ok(
+                is_recorded.map_or(Step::Superseded, |is_recorded| Step::Sent { documents: ids.len(), is_recorded })
+            );
+        };
+        if let [row] = rows.as_slice() {
+            let postponement = self.give_up(row, &failure, version).await;
+            if self.commit(Change::Postponed(row, &postponement), &ids).await?.is_none() {
+                return Ok(Step::Superseded);
+            }
+        }
+        Ok(failed(ids.len(), &failure))
+    }
+
+    async fn send_page(&mut self, size: usize) -> Result<Step, StoreError> {
+        let Some(fill) = self.record.fill.clone() else { return Ok(Step::Idle(Duration::MAX)) };
+        let Some(version) = self.take_version().await? else { return Ok(Step::Superseded) };
+        let Instance { name, db, config, .. } = &*self.instance;
+        // A copy of the database must not change the index of the original.
+        let page = if copy::is_enabled() {
+            Ok(Vec::new())
+        } else {
+            self.call(self.index.page(fill.after.as_deref(), size, db, config.handler_timeout)).await
+        };
+        let ids = match page {
+            Ok(ids) => ids,
+            Err(failure) => {
+                let error = self.redact(&failure.describe());
+                tracing::warn!(consumer = &**name, error, "failed to list the IDs of the index; retrying");
+                let change = Change::Fill(Some(Fill { error: Some(error), ..fill }), None);
+                let step = Step::Failed { documents: 0, pause: Some(failure.outage_delay().unwrap_or_default()) };
+                return Ok(self.commit(change, &[]).await?.map_or(Step::Superseded, |_| step));
+            }
+        };
+        let documents = ids.len();
+        let next = ids.last().map(|last| fill.advance(last, documents));
+        let result = if ids.is_empty() { Ok(()) } else { self.write(&ids, version, Content::Current).await };
+        let (step, failure) = match (result, ids.as_slice()) {
+            (Ok(()), _) => (Step::Sent { documents, is_recorded: true }, None),
+            (Err(failure), [id]) => {
+                let row = Marked::new(id.clone());
+                let postponement = self.give_up(&row, &failure, version).await;
+                (failed(1, &failure), Some((row, postponement)))
+            }
+            (Err(failure), _) => return Ok(failed(documents, &failure)),
+        };
+        let change = Change::Fill(next, failure.as_ref().map(|(row, postponement)| (row, postponement)));
+        Ok(self.commit(change, &ids).await?.map_or(Step::Superseded, |_| step))
+    }
+
+    /// Reports a document that has failed alone, and deletes it from the index if it may contain erased data.
+    async fn give_up(&self, row: &Marked, failure: &Failure, version: Version) -> Postponement {
+        let Instance { name, config, .. } = &*self.instance;
+        let ids = std::slice::from_ref(&row.document_id);
+        let is_deleted = row.is_erased
+            && failure.outage_delay().is_none()
+            && self.write(ids, version, Content::Deleted).await.is_ok();
+        let is_rejected = failure.is_permanent() && (is_deleted || !row.is_erased);
+        let attempt = row.attempt_count.saturating_add(1);
+        let delay = config.retries.delay_forever(attempt);
+        let delay = if is_rejected { delay } else { config.retries.bounded(delay.min(MAX_OUTAGE_DELAY)) };
+        let delay = delay.max(failure.outage_delay().unwrap_or_default()).max(BLOCKED_DELAY);
+        tracing::warn!(
+            consumer = &**name,
+            document = row.document_id,
+            attempt,
+            is_rejected,
+            is_deleted,
+            retry_in = ?delay,
+            "failed to send a document to the index; continuing with the others"
+        );
+        Postponement { error: failure.describe(), delay, is_rejected, is_deleted }
+    }
+
+    async fn write(&self, ids: &[String], version: Version, content: Content) -> Result<(), Failure> {
+        let Instance { name, db, config, status, .. } = &*self.instance;
+        if copy::is_enabled() {
+            return Ok(());
+        }
+        let span = span::handle_batch(name, ids.len(), std::iter::empty());
+        let started_at = Instant::now();
+        let write = self.index.write(ids, version.number, content, db, config.handler_timeout);
+        let result = self.call(write).instrument(span.clone()).await;
+        status.record_handler("(send)", started_at);
+        if let Err(failure) = &result {
+            span::fail(&span, failure.error_type());
+            let error = self.redact(&failure.describe());
+            tracing::warn!(consumer = &**name, documents = ids.len(), error, "failed to load or send documents");
+            status.record_error("failed to load or send documents; see `outbox consumers documents NAME`");
+        }
+        result
+    }
+
+    /// Runs application code, and converts a panic to a failure.
+    async fn call<T>(&self, call: BoxFuture<'_, Result<T, HandlerError>>) -> Result<T, Failure> {
+        // Releasing a connection may have woken a task that only this thread can run, and the index may block it.
+        tokio::task::yield_now().await;
+        let call = without_deadlines(in_effects(&self.instance.db, AssertUnwindSafe(call).catch_unwind()));
+        match self.watchdog.watch(None, call).await {
+            Ok(result) => result.map_err(Failure::from_handler),
+            Err(panic) => Err(Failure::from_panic(&*panic)),
+        }
+    }
+
+    /// Hides an error like that of an event, if any of the index's events has redacted fields.
+    fn redact(&self, error: &str) -> String {
+        let is_own = |name: &&&str| !name.starts_with("outbox.");
+        let types = &self.instance.config.event_types;
+        if types.iter().filter(is_own).any(|name| is_sensitive(name)) {
+            redacted_error(None, error)
+        } else {
+            error.into()
+        }
+    }
+
+    /// Returns `None` if the turn has ended.
+    async fn take_version(&mut self) -> Result<Option<Version>, StoreError> {
+        if self.version.is_none() {
+            self.commit(Change::None, &[]).await?;
+        }
+        Ok(self.version.take())
+    }
+
+    /// Records the result of a call for `ids`, and takes the next version. Returns whether it has recorded all
+    /// documents, or `None` if the turn has ended.
+    async fn commit(&mut self, change: Change<'_>, ids: &[String]) -> Result<Option<bool>, StoreError> {
+        let instance = Arc::clone(&self.instance);
+        let Instance { db, store, quota, .. } = &*instance;
+        let _connection = quota.acquire().await;
+        let tx = begin(db, read_committed(db)).await?;
+        let mut entry = store.registry.lock(&tx).await?;
+        if !store.registry.is_reader(&entry) || !entry.record.is_same_turn(&self.record) {
+            // Without versions, the call may have overwritten newer documents of the next holder.
+            store.documents.mark(&tx, ids, false).await?;
+            tx.commit().await.map_err(TxError::from_commit)?;
+            return Ok(None);
+        }
+        let is_recorded = self.record_change(&tx, change, &mut entry).await?;
+        let number = store.registry.write_with_next_version(&tx, &entry).await?;
+        tx.commit().await.map_err(TxError::from_commit)?;
+        self.record.fill = entry.record.fill;
+        self.version = Some(Version { number, taken_at: entry.now });
+        Ok(Some(is_recorded))
+    }
+
+    async fn record_change(&self, tx: &TransactionGuard, change: Change<'_>, entry: &mut Entry) -> Result<bool, DbErr> {
+        let documents = &self.instance.store.documents;
+        match change {
+            Change::Discarded if !entry.has_taken_version() => documents.discard(tx).await?,
+            Change::None | Change::Discarded => {}
+            Change::Sent(rows, version) => return documents.complete(tx, rows, version.taken_at).await,
+            Change::Postponed(row, postponement) => documents.postpone(tx, row, postponement).await?,
+            Change::Fill(next, failure) => {
+                if let Some((row, postponement)) = failure {
+                    documents.insert(tx, row).await?;
+                    documents.postpone(tx, row, postponement).await?;
+                }
+                // The fill may have corrected failed documents, whose reports end with their next attempt.
+                if next.is_none() {
+                    tx.execute_raw(documents.reschedule()).await?;
+                }
+                entry.record.fill = next;
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn make_due(paces: &mut [Pace], source: Source, now: Instant) {
+    for pace in paces.iter_mut().filter(|pace| pace.source == source) {
+        pace.due_at = now;
+    }
+}
+
+/// Searches for a rejected document without a pause. Any other error may be an outage, unless a smaller call succeeds.
+fn failed(documents: usize, failure: &Failure) -> Step {
+    let may_be_outage = documents == 1 && !failure.is_permanent();
+    Step::Failed { documents, pause: failure.outage_delay().or(may_be_outage.then_some(Duration::ZERO)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consumer::base::error::{permanent, unavailable_for};
+
+    fn pace(now: Instant) -> Pace {
+        Pace { source: Source::Fill, size: 256, due_at: now, backoff: FailureBackoff::default(), not_before: now }
+    }
+
+    #[test]
+    fn call_size_halves_after_any_failure_and_recovers() {
+        let now = Instant::now();
+        let mut pace = pace(now);
+        for (documents, expected) in [(256, 128), (3, 1), (1, 1)] {
+            pace.update(&Step::Failed { documents, pause: None }, 256, now);
+            assert_eq!(pace.size, expected);
+        }
+        for _ in 0..22 {
+            pace.update(&Step::Sent { documents: 1, is_recorded: true }, 256, now);
+        }
+        assert_eq!(pace.size, 256);
+    }
+
+    #[test]
+    fn only_a_possible_outage_pauses_the_calls() {
+        let minute = Duration::from_mins(1);
+        for (documents, error, expected) in [
+            (8, permanent("invalid"), Duration::ZERO..=Duration::ZERO),
+            (1, permanent("invalid"), Duration::ZERO..=Duration::ZERO),
+            (8, HandlerError::msg("reset"), Duration::ZERO..=Duration::ZERO),
+            (1, HandlerError::msg("reset"), Duration::from_millis(1)..=Duration::from_secs(5)),
+            (8, unavailable_for(minute, "busy"), minute..=minute),
+        ] {
+            let now = Instant::now();
+            let mut pace = pace(now);
+            pace.update(&failed(documents, &Failure::from_handler(error)), 256, now);
+            assert!(expected.contains(&(pace.next_at() - now)), "{documents} documents, {expected:?}");
+        }
+    }
+}
