@@ -173,6 +173,16 @@ tests:
       - { expr: *consumers, eval_time: 6m, exp_samples: [] }
       - { expr: *consumers, eval_time: 7m, exp_samples: [{ labels: '{alertname="OutboxProjectionLags",consumer="search"}', value: 1 }] }
 
+  - name: a document that fails for five minutes fires, until it is sent
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_index_failing_documents{job="depot",consumer="search"}', values: 0 1+0x6 0 0 }
+    promql_expr_test:
+      - { expr: *consumers, eval_time: 5m, exp_samples: [] }
+      - { expr: *consumers, eval_time: 6m, exp_samples: [{ labels: '{alertname="OutboxIndexDocumentsFailing",consumer="search"}', value: 1 }] }
+      - { expr: *consumers, eval_time: 8m, exp_samples: [] }
+
   - name: a long catch-up is only a warning, and removing a stopped consumer ends its alert
     interval: 1m
     input_series:

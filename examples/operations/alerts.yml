@@ -301,8 +301,20 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Projection {{ $labels.consumer }} in {{ $labels.database }} may lack the events of the last {{ $value | humanizeDuration }}
+          summary: Projection or index {{ $labels.consumer }} in {{ $labels.database }} may lack the events of the last {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxprojectionlags
+
+      # A short outage of the engine ends before this fires.
+      - alert: OutboxIndexDocumentsFailing
+        expr: |
+          max without (instance, pod) (outbox_index_failing_documents) > 0
+          unless max without (instance, pod) (outbox_consumer_paused) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Index {{ $labels.consumer }} in {{ $labels.database }} is failing to send {{ $value }} documents
+          description: "To see the errors, run: outbox consumers documents {{ $labels.consumer }} --reveal"
+          runbook_url: http://localhost:3000/runbooks.html#outboxindexdocumentsfailing
 
       # Uses the median, because retried events are expected to be late. Fifteen minutes allows for
       # catching up after a deployment.
