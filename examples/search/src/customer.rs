@@ -11,11 +11,6 @@ pub struct Purchased {
     pub description: String,
 }
 
-/// Announces an existing customer. It needs no fields, because the index loads the current rows.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-#[event(type = "customer.snapshot", version = 1)]
-pub struct Snapshot {}
-
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "customer.deleted", version = 1)]
 pub struct Deleted {}
@@ -31,7 +26,7 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-#[aggregate(name = "customer", events(Purchased, Snapshot, Deleted))]
+#[aggregate(name = "customer", events(Purchased, Deleted))]
 #[derive(Debug)]
 pub struct Customer {
     row: Model,
@@ -44,10 +39,6 @@ impl Customer {
         self.spent_cents += purchase.cents;
         self.emit(Purchased { description: purchase.describe() });
         self.purchases.push(purchase);
-    }
-
-    pub fn emit_snapshot(&mut self) {
-        self.emit(Snapshot {});
     }
 
     /// Returns the text to index, with one line per purchase.

@@ -2,21 +2,25 @@
 //!
 //! Like a search server, it shares no transaction with the application's database.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use outbox_runtime::{
-    Delivery,
+    Delivery, Tx,
     aggregate::Aggregate as _,
     consumer::{ExternalIndex, IndexWrite},
 };
 use sea_orm::{
     ColumnTrait as _, ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, QueryFilter as _,
-    Statement, TransactionTrait as _, Value,
+    QueryOrder as _, QuerySelect as _, QueryTrait as _, Statement, TransactionTrait as _, Value,
 };
 
 use crate::customer::{self, Customer, CustomerEvent};
 
-/// Names the projection, its file and its backfill. A new name therefore builds a new index.
+/// Names the index and its file. A new name therefore fills a new index.
 pub const NAME: &str = "search-v1";
+/// Imitates a slow server, so that kills interrupt the fill.
+const LATENCY: Duration = Duration::from_millis(60);
 
 /// A version outlives its document, so that a late write cannot restore an erased customer.
 const SCHEMA: &str = "CREATE VIRTUAL TABLE IF NOT EXISTS documents USING fts5 (text);
@@ -51,15 +55,22 @@ impl ExternalIndex for SearchIndex {
     type Id = i32;
     type Document = String;
 
-    async fn affected(&self, _: CustomerEvent, delivery: &Delivery, _: &DatabaseConnection) -> Result<Vec<i32>> {
+    async fn affected(&self, _: CustomerEvent, delivery: &Delivery, _: &Tx) -> Result<Vec<i32>> {
         Ok(vec![delivery.aggregate_key::<i32, _>()?])
     }
 
-    async fn erased(&self, delivery: &Delivery, _: &DatabaseConnection) -> Result<Vec<i32>> {
+    async fn erased(&self, delivery: &Delivery, _: &Tx) -> Result<Vec<i32>> {
         if delivery.aggregate_type() != Customer::NAME {
             return Ok(Vec::new());
         }
         Ok(vec![delivery.aggregate_key::<i32, _>()?])
+    }
+
+    /// Lists the existing customers. A new index pages through them, and resumes after a crash.
+    async fn ids(&self, after: Option<i32>, limit: u64, db: &DatabaseConnection) -> Result<Vec<i32>> {
+        let id = customer::Column::Id;
+        let query = customer::Entity::find().apply_if(after, |query, after| query.filter(id.gt(after)));
+        Ok(query.select_only().column(id).order_by_asc(id).limit(limit).into_tuple().all(db).await?)
     }
 
     /// Builds documents from the current rows. The library sends a delete for each ID that has none.
@@ -71,6 +82,7 @@ impl ExternalIndex for SearchIndex {
 
     /// Applies the writes that are newer than the stored versions. The library retries after an error.
     async fn send(&self, writes: Vec<IndexWrite<i32, String>>) -> Result<()> {
+        tokio::time::sleep(LATENCY).await;
         let tx = self.engine.begin().await?;
         for IndexWrite { id, version, document } in writes {
             let advanced = tx.execute_raw(statement(ADVANCE_VERSION, [id.into(), version.into()])).await?;

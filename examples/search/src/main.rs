@@ -1,6 +1,6 @@
 //! Adds a search index to a database that already contains the quickstart's purchases.
 //!
-//! **Start with `customer`, `index` and `backfill`, which contain the application.** `harness` runs it with live
+//! **Start with `customer` and `index`, which contain the application.** `harness` runs it with live
 //! writes, random kills and an erasure, and fails unless the index equals the tables.
 //!
 //! ```text
@@ -8,7 +8,6 @@
 //! ```
 #![allow(unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
-mod backfill;
 mod customer;
 mod harness;
 mod index;
@@ -38,28 +37,23 @@ async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
     match env::args().skip(1).collect::<Vec<_>>().as_slice() {
         [] => Box::pin(harness::run()).await,
-        // The harness runs these two commands as child processes.
+        // The harness runs this command as a child process.
         [command, directory] if command == "serve" => {
             harness::process::exit_with_parent();
             Box::pin(serve(Path::new(directory))).await
-        }
-        [command, directory] if command == "backfill" => {
-            harness::process::exit_with_parent();
-            let db = connect(Path::new(directory), SHOP).await?;
-            Box::pin(backfill::run(&db)).await
         }
         _ => bail!("usage: search"),
     }
 }
 
-/// Keeps the index up to date until the process is killed.
+/// Fills the index, and keeps it up to date until the process is killed.
 async fn serve(directory: &Path) -> Result<()> {
     let db = connect(directory, SHOP).await?;
     let search = SearchIndex::open(connect(directory, index::NAME).await?).await?;
     let service = Service::builder(db.clone())
         .transport(DatabaseBus::new(db).lease(LEASE))
-        // The backfill covers every row, so the index does not need events that have expired.
-        .index_with(index::NAME, search, |index| index.accept_partial_history(true).lease(LEASE));
+        // Small pages make the fill last through several kills.
+        .index_with(index::NAME, search, |index| index.batch_size(50).lease(LEASE));
     let service = Box::pin(service.start()).await?;
     Ok(Box::pin(service.run_until(pending::<()>())).await?)
 }

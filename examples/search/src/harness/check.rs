@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use outbox_runtime::Payload as _;
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, EntityTrait as _, QueryOrder as _};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, EntityTrait as _, QueryOrder as _, QueryResult};
 
 use crate::{
-    customer::Snapshot,
     index::{SearchIndex, statement},
     purchase,
 };
+
+/// The version of each document, by customer.
+pub type Versions = BTreeMap<i32, i64>;
 
 pub async fn compare_input(db: &DatabaseConnection, expected: &[purchase::Model]) -> Result<()> {
     let stored = read_purchases(db).await?;
@@ -19,12 +20,42 @@ pub async fn compare_input(db: &DatabaseConnection, expected: &[purchase::Model]
     Ok(())
 }
 
-/// Fails if the backfill has repeated or omitted a customer.
-pub async fn compare_snapshots(db: &DatabaseConnection, customers: usize) -> Result<()> {
-    let sql = "SELECT aggregate_id FROM outbox_events WHERE event_type = ? GROUP BY aggregate_id HAVING count(*) = 1";
-    let found = db.query_all_raw(statement(sql, [Snapshot::TYPE.into()])).await?.len();
-    ensure!(found == customers, "{found} of {customers} customers have exactly one snapshot");
-    println!("the backfill emitted exactly one snapshot for each of {customers} customers");
+/// Records the customers whose rows are written from now on, even if no value changes.
+pub async fn record_writes(db: &DatabaseConnection) -> Result<()> {
+    db.execute_unprepared("CREATE TABLE written (id INTEGER NOT NULL)").await?;
+    for (table, id) in [("customers", "id"), ("purchases", "customer_id")] {
+        for (action, row) in [("INSERT", "new"), ("UPDATE", "new"), ("DELETE", "old")] {
+            let sql = format!(
+                "CREATE TRIGGER {table}_{action} AFTER {action} ON {table}
+                 BEGIN INSERT INTO written VALUES ({row}.{id}); END"
+            );
+            db.execute_unprepared(&sql).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless only the rows of the `changed` customers were written, and the log has exactly `events` events.
+pub async fn compare_writes(db: &DatabaseConnection, changed: &BTreeSet<i32>, events: usize) -> Result<()> {
+    let rows = db.query_all_raw(statement("SELECT DISTINCT id FROM written", [])).await?;
+    let written = rows.iter().map(|row| row.try_get_by_index(0)).collect::<Result<BTreeSet<i32>, _>>()?;
+    let differences: Vec<_> = written.symmetric_difference(changed).collect();
+    ensure!(differences.is_empty(), "unexpected or missing writes to the rows of the customers {differences:?}");
+    let found = db.query_all_raw(statement("SELECT 1 FROM outbox_events", [])).await?.len();
+    ensure!(found == events, "the log has {found} events, expected {events}");
+    println!("the fill wrote no row and emitted no event");
+    Ok(())
+}
+
+/// Fails if a `filled` document was sent again, unless its customer has `changed`.
+pub async fn compare_versions(engine: &DatabaseConnection, filled: &Versions, changed: &BTreeSet<i32>) -> Result<()> {
+    let versions = read_versions(engine).await?;
+    let unchanged: Vec<_> = filled.iter().filter(|(id, _)| !changed.contains(*id)).collect();
+    ensure!(!unchanged.is_empty(), "the fill finished no document before a kill");
+    for &(id, version) in &unchanged {
+        ensure!(versions.get(id) == Some(version), "the fill sent customer {id} again after a kill");
+    }
+    println!("the fill resumed after each kill, and repeated none of {} unchanged documents", unchanged.len());
     Ok(())
 }
 
@@ -58,7 +89,12 @@ pub async fn compare_searches(db: &DatabaseConnection, search: &SearchIndex) -> 
     Ok(())
 }
 
-pub async fn read_documents(engine: &DatabaseConnection) -> Result<BTreeMap<i32, String>> {
+pub async fn read_versions(engine: &DatabaseConnection) -> Result<Versions> {
+    let rows = engine.query_all_raw(statement("SELECT id, version FROM versions", [])).await?;
+    Ok(rows.iter().map(QueryResult::try_get_many_by_index::<(i32, i64)>).collect::<Result<_, _>>()?)
+}
+
+async fn read_documents(engine: &DatabaseConnection) -> Result<BTreeMap<i32, String>> {
     let rows = engine.query_all_raw(statement("SELECT rowid, text FROM documents", [])).await?;
     rows.iter().map(|row| anyhow::Ok((row.try_get_by_index::<i32>(0)?, row.try_get_by_index::<String>(1)?))).collect()
 }
@@ -72,11 +108,11 @@ mod tests {
     use outbox_runtime::consumer::{ExternalIndex as _, IndexWrite};
 
     use super::*;
-    use crate::{SHOP, backfill, connect, harness::load_rows, index};
+    use crate::{SHOP, connect, customer::Customer, harness::load_rows, index};
 
     const TEXT: &str = "18 January 1997: 2 CD for $29.73\n";
 
-    async fn load_one_purchase(db: &DatabaseConnection) -> Result<usize> {
+    async fn load_one_purchase(db: &DatabaseConnection) -> Result<()> {
         let row = purchase::Model { customer_id: 1, number: 1, date: "1997-01-18".parse()?, discs: 2, cents: 2_973 };
         Box::pin(load_rows(db, &[row])).await
     }
@@ -105,23 +141,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn check_detects_omitted_and_repeated_snapshots() -> Result<()> {
+    async fn check_detects_written_rows_and_emitted_events() -> Result<()> {
         let directory = tempfile::tempdir()?;
         let db = connect(directory.path(), SHOP).await?;
-        let customers = load_one_purchase(&db).await?;
+        load_one_purchase(&db).await?;
+        record_writes(&db).await?;
         Box::pin(outbox_runtime::migrate(&db)).await?;
-        db.execute_unprepared(backfill::SCHEMA).await?;
-        assert!(compare_snapshots(&db, customers).await.is_err());
+        let nobody = BTreeSet::new();
+        compare_writes(&db, &nobody, 0).await?;
 
-        // The second run resumes after the stored key.
-        for _ in 0..2 {
-            backfill::run(&db).await?;
-            compare_snapshots(&db, customers).await?;
+        for sql in ["UPDATE customers SET spent_cents = spent_cents", "UPDATE purchases SET cents = cents"] {
+            db.execute_unprepared(sql).await?;
+            assert!(compare_writes(&db, &nobody, 0).await.is_err(), "{sql}");
+            db.execute_unprepared("DELETE FROM written").await?;
         }
 
-        db.execute_unprepared("DELETE FROM backfills").await?;
-        backfill::run(&db).await?;
-        assert!(compare_snapshots(&db, customers).await.is_err());
+        let row = purchase::Model { customer_id: 1, number: 2, date: "1998-01-18".parse()?, discs: 1, cents: 999 };
+        Customer::modify(&db, 1, |customer| customer.buy(row.clone())).await?;
+        db.execute_unprepared("DELETE FROM written").await?;
+        assert!(compare_writes(&db, &nobody, 0).await.is_err());
+        compare_writes(&db, &nobody, 1).await
+    }
+
+    #[tokio::test]
+    async fn check_detects_a_repeated_fill() -> Result<()> {
+        let directory = tempfile::tempdir()?;
+        let engine = connect(directory.path(), index::NAME).await?;
+        let search = SearchIndex::open(engine.clone()).await?;
+        let write = |id, version| IndexWrite { id, version, document: Some(TEXT.to_owned()) };
+        search.send(vec![write(1, 1), write(2, 1)]).await?;
+        let filled = read_versions(&engine).await?;
+        search.send(vec![write(2, 2)]).await?;
+        compare_versions(&engine, &filled, &BTreeSet::from([2])).await?;
+        assert!(compare_versions(&engine, &filled, &BTreeSet::new()).await.is_err());
         Ok(())
     }
 }

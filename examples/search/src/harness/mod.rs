@@ -6,18 +6,18 @@ pub mod process;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail};
 use chrono::Datelike as _;
 use outbox_runtime::{
-    admin,
+    admin::{self, ConsumerProgress},
     consumer::{ExternalIndex as _, IndexWrite},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Schema};
 use tokio::time::{sleep, timeout};
 
-use self::process::Process;
+use self::{check::Versions, process::Process};
 use crate::{
-    SHOP, backfill, connect,
+    SHOP, connect,
     customer::{self, Customer},
     index::{self, SearchIndex, statement},
     input::{self, Purchase},
@@ -26,7 +26,7 @@ use crate::{
 
 /// A customer without purchases in 1998.
 const ERASED_CUSTOMER: i32 = 601;
-const PURCHASES_PER_KILL: usize = 300;
+const KILLS: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const TIMEOUT: Duration = Duration::from_mins(4);
 
@@ -42,18 +42,17 @@ async fn run_steps(directory: &Path) -> Result<()> {
     let db = connect(directory, SHOP).await?;
 
     println!("1. Load the {} purchases of 1997, without events", old.len());
-    let customers = Box::pin(load_rows(&db, old)).await?;
+    Box::pin(load_rows(&db, old)).await?;
+    check::record_writes(&db).await?;
 
     println!("\n2. Add the outbox and the index, while saving the {} purchases of 1998", live.len());
     Box::pin(outbox_runtime::migrate(&db)).await?;
-    db.execute_unprepared(backfill::SCHEMA).await?;
     let engine = connect(directory, index::NAME).await?;
     let search = SearchIndex::open(engine.clone()).await?;
-    let (service, late_write) = tokio::try_join!(
+    let ((service, filled), late_write) = tokio::try_join!(
         Box::pin(fill_with_kills(directory, &db, &engine, live)),
         Box::pin(erase_once_indexed(&db, &engine)),
     )?;
-    // Only after the backfill does catching up mean that the index is complete.
     let waited = admin::wait_until_caught_up(&db, index::NAME, TIMEOUT / 2).await;
     service.kill()?;
     waited?;
@@ -64,7 +63,10 @@ async fn run_steps(directory: &Path) -> Result<()> {
     println!("\n4. Compare the index with the tables");
     all.retain(|purchase| purchase.customer_id != ERASED_CUSTOMER);
     check::compare_input(&db, &all).await?;
-    check::compare_snapshots(&db, customers).await?;
+    let changed = live.iter().map(|purchase| purchase.customer_id).chain([ERASED_CUSTOMER]).collect();
+    // Each purchase has one event. The erasure has two: `Deleted` and the library's `Erased`.
+    check::compare_writes(&db, &changed, live.len() + 2).await?;
+    check::compare_versions(&engine, &filled, &changed).await?;
     check::compare_documents(&db, &engine).await?;
     check::compare_searches(&db, &search).await
 }
@@ -73,8 +75,8 @@ fn to_row(Purchase { number, customer, date, discs, cents }: Purchase) -> purcha
     purchase::Model { customer_id: customer, number, date, discs, cents }
 }
 
-/// Creates and fills the tables with plain SeaORM. Returns the number of customers.
-async fn load_rows(db: &DatabaseConnection, purchases: &[purchase::Model]) -> Result<usize> {
+/// Creates and fills the tables with plain SeaORM.
+async fn load_rows(db: &DatabaseConnection, purchases: &[purchase::Model]) -> Result<()> {
     let schema = Schema::new(DbBackend::Sqlite);
     db.execute(&schema.create_table_from_entity(customer::Entity)).await?;
     db.execute(&schema.create_table_from_entity(purchase::Entity)).await?;
@@ -88,42 +90,49 @@ async fn load_rows(db: &DatabaseConnection, purchases: &[purchase::Model]) -> Re
         let rows = chunk.iter().cloned().map(purchase::ActiveModel::from);
         purchase::Entity::insert_many(rows).exec_without_returning(db).await?;
     }
-    Ok(totals.len())
+    Ok(())
 }
 
-/// Saves the purchases while killing the service and the backfill. Returns a running service once the backfill ends.
+/// Saves the purchases while killing the service during the fill.
+///
+/// Returns a running service, and the versions of the documents that the fill had finished before a kill.
 async fn fill_with_kills(
     directory: &Path,
     db: &DatabaseConnection,
     engine: &DatabaseConnection,
     purchases: &[purchase::Model],
-) -> Result<Process> {
-    for chunk in purchases.chunks(PURCHASES_PER_KILL) {
-        let version = newest_version(engine).await?;
-        let mut service = Process::start("serve", directory)?;
-        let job = Process::start("backfill", directory)?;
-        let kill = async move {
+) -> Result<(Process, Versions)> {
+    let kills = async {
+        let mut filled = Versions::new();
+        let mut documents = 0;
+        for _ in 0..KILLS {
+            let mut service = Process::start(directory)?;
             // An earlier kill would only interrupt the wait for the previous process's lease.
-            while newest_version(engine).await? == version {
-                ensure!(!service.poll()?, "the service exited unexpectedly");
+            while filled_documents(db).await? <= documents {
+                service.ensure_running()?;
                 sleep(POLL_INTERVAL).await;
             }
-            sleep(Duration::from_millis(rand::random_range(0..400))).await;
+            sleep(Duration::from_millis(rand::random_range(0..300))).await;
             service.kill()?;
-            job.kill()?;
-            let key = backfill::stored_key(db).await?.unwrap_or(0);
-            let documents = check::read_documents(engine).await?.len();
-            println!("killed the processes with the backfill at customer {key} and {documents} documents in the index");
-            anyhow::Ok(())
-        };
-        tokio::try_join!(Box::pin(save(db, chunk)), Box::pin(kill))?;
+            documents = filled_documents(db).await?;
+            println!("killed the service after it had filled {documents} documents");
+            for (id, version) in check::read_versions(engine).await?.into_iter().take(documents) {
+                filled.entry(id).or_insert(version);
+            }
+        }
+        anyhow::Ok((Process::start(directory)?, filled))
+    };
+    let ((), result) = tokio::try_join!(Box::pin(save(db, purchases)), Box::pin(kills))?;
+    Ok(result)
+}
+
+/// Returns the stored progress of the fill. Fails if the fill has ended, because a kill would then not interrupt it.
+async fn filled_documents(db: &DatabaseConnection) -> Result<usize> {
+    match admin::consumer_health(db).await?.pop().map(|health| health.progress) {
+        Some(ConsumerProgress::Filling { documents, .. }) => Ok(documents.try_into()?),
+        Some(ConsumerProgress::Live { .. }) => bail!("the fill ended before the last kill"),
+        _ => Ok(0),
     }
-    let service = Process::start("serve", directory)?;
-    let mut job = Process::start("backfill", directory)?;
-    while !job.poll()? {
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(service)
 }
 
 async fn save(db: &DatabaseConnection, purchases: &[purchase::Model]) -> Result<()> {
@@ -147,9 +156,4 @@ async fn erase_once_indexed(db: &DatabaseConnection, engine: &DatabaseConnection
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-async fn newest_version(engine: &DatabaseConnection) -> Result<Option<i64>> {
-    let row = engine.query_one_raw(statement("SELECT max(version) FROM versions", [])).await?;
-    Ok(row.context("the query returned no row")?.try_get_by_index(0)?)
 }

@@ -1,4 +1,4 @@
-//! Runs this program's commands as child processes.
+//! Runs this program's service as a child process.
 
 use std::{
     env, io,
@@ -7,31 +7,31 @@ use std::{
     thread,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail};
 
 /// A child process. Dropping it sends SIGKILL.
 #[derive(Debug)]
 pub struct Process {
-    command: &'static str,
     child: Child,
 }
 
 impl Process {
-    pub fn start(command: &'static str, directory: &Path) -> Result<Self> {
-        let child = Command::new(env::current_exe()?).arg(command).arg(directory).stdin(Stdio::piped()).spawn()?;
-        Ok(Self { command, child })
+    pub fn start(directory: &Path) -> Result<Self> {
+        let child = Command::new(env::current_exe()?).arg("serve").arg(directory).stdin(Stdio::piped()).spawn()?;
+        Ok(Self { child })
     }
 
-    /// Returns whether the process has finished, or an error if it has failed.
-    pub fn poll(&mut self) -> Result<bool> {
-        let Some(status) = self.child.try_wait()? else { return Ok(false) };
-        ensure!(status.success(), "`{}` failed with {status}", self.command);
-        Ok(true)
+    /// Returns an error if the process has exited.
+    pub fn ensure_running(&mut self) -> Result<()> {
+        match self.child.try_wait()? {
+            Some(status) => bail!("the service exited with {status}"),
+            None => Ok(()),
+        }
     }
 
-    /// Kills the process. Returns an error if it has already failed.
+    /// Kills the process. Returns an error if it has already exited.
     pub fn kill(mut self) -> Result<()> {
-        self.poll().map(drop)
+        self.ensure_running()
     }
 }
 
