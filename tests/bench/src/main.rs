@@ -15,6 +15,7 @@ mod disk;
 mod evolution;
 mod fanout;
 mod growth;
+mod index;
 mod isolation;
 mod latency;
 mod machine;
@@ -84,6 +85,11 @@ enum Suite {
     /// Child process of `projection`. Prints its peak memory use in kB.
     #[command(hide = true)]
     ProjectionChild { url: String, events: u32, batch_size: usize },
+    /// Compares the fill of an index with a handwritten loop, and measures its peak memory use.
+    Index(index::IndexArguments),
+    /// Child process of `index`. Prints its peak memory use in kB.
+    #[command(hide = true)]
+    IndexChild(index::ChildArguments),
     /// Measures the rate of saga transitions, also with many waiting sagas.
     Saga(saga::SagaArguments),
     /// Child process of `saga`. Prints its peak memory use in kB.
@@ -167,6 +173,7 @@ impl Suite {
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
             Self::Projection(arguments) => (postgres, arguments.options.json),
+            Self::Index(arguments) => (postgres, arguments.options.json),
             Self::Dashboard(arguments) => (postgres, arguments.options.json),
             Self::Verify(arguments) => (postgres, arguments.options.json),
             Self::Stream(arguments) => (postgres, arguments.options.json),
@@ -189,6 +196,7 @@ impl Suite {
             Self::Soak(_) => (postgres, false),
             Self::SoakChild(_)
             | Self::ProjectionChild { .. }
+            | Self::IndexChild(_)
             | Self::ModifyEachChild { .. }
             | Self::SagaChild { .. }
             | Self::DatabaseBusChild { .. }
@@ -246,6 +254,8 @@ async fn main() -> anyhow::Result<ExitCode> {
         Suite::ProjectionChild { url, events, batch_size } => {
             Box::pin(projection::run_child(&url, events, batch_size)).await
         }
+        Suite::Index(arguments) => Box::pin(index::run(&arguments)).await,
+        Suite::IndexChild(arguments) => Box::pin(index::run_child(&arguments)).await,
         Suite::Dashboard(arguments) => Box::pin(dashboard::run(&arguments)).await,
         Suite::Verify(arguments) => Box::pin(verify::run(&arguments)).await,
         Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,
