@@ -2,8 +2,8 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit integration examples)
-FULL_STAGES=(ui doctests extended versions quickstart kafka aws clusters debezium browser crash-matrix crash-mutations
-  drills randomized simulation fuzz features entities workspace loco asyncapi deploy benchmarks plain)
+FULL_STAGES=(ui doctests extended versions quickstart kafka aws clusters debezium search browser crash-matrix
+  crash-mutations drills randomized simulation fuzz features entities workspace loco asyncapi deploy benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
 # nextest filters. A test of the full tier has its stage in its name; see tests/helpers/macros.
@@ -270,6 +270,13 @@ stage_debezium() {
   nextest 'test(::stage_debezium)' --profile full
 }
 
+# Each test starts its own Meilisearch.
+stage_search() {
+  require_conda_package meilisearch=1.5.1 OUTBOX_TEST_MEILISEARCH_PREFIX
+  require_databases
+  nextest 'test(::stage_search)' --profile full --test-threads 2
+}
+
 # Saves screenshots in target/screenshots.
 stage_browser() {
   require_packages chromium:chromium chromium-driver:chromedriver python3-selenium:python3-selenium
@@ -469,7 +476,7 @@ stage_plain() {
 stage_filtered() {
   stage_build
   require_services
-  nextest 'not (test(::stage_kafka) | test(::stage_clusters) | test(::stage_debezium))'
+  nextest 'not (test(::stage_kafka) | test(::stage_clusters) | test(::stage_debezium) | test(::stage_search))'
 }
 
 stage_coverage() {

@@ -2,6 +2,7 @@
 
 mod email;
 mod gap;
+mod meilisearch;
 mod order;
 mod publication;
 mod second_table;
