@@ -392,9 +392,11 @@ impl ServiceBuilder {
     /// repeatedly, and should depend only on their argument.
     ///
     /// The next occurrence is a [timer](crate::admin::timers) that only services with this declaration fire. A changed
-    /// schedule counts from the start of the service, and replaces the stored occurrence only with an earlier one. The
-    /// timer of a removed schedule stays until it is cancelled, so that a rollback resumes it. After downtime,
-    /// [`Missed::All`](crate::Missed::All) continues from the overdue occurrence even if the schedule has changed.
+    /// schedule counts from the start of the service. If its next time is earlier, it replaces the stored occurrence at
+    /// once. Otherwise it postpones that occurrence when it is due, at most once, unless one of its earlier times is
+    /// nearer than its next one. Releases that run together append the times of both schedules.
+    ///
+    /// The timer of a removed schedule stays until it is cancelled, so that a rollback resumes it.
     ///
     /// [`start`](Self::start) fails if `name` is repeated or is not a valid name for a timer, if the aggregate requires
     /// a tenant, or if the first occurrence cannot be built or is not in the future. Later errors and panics are stored

@@ -102,7 +102,7 @@ impl From<StoreError> for Failure {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// Leaves a due occurrence unchanged.
+    /// Appends nothing.
     Store,
     Fire,
 }
@@ -160,9 +160,9 @@ impl Runner {
         }
     }
 
-    /// Stores the next occurrence, unless the stored one is at least as early.
-    pub(crate) async fn store_next(&self) -> Result<(), StoreError> {
-        Box::pin(self.poll(Mode::Store)).await.map(drop)
+    /// Stores the next occurrence, or moves the stored one to a time of this schedule. Returns whether it has done so.
+    pub(crate) async fn store_next(&self) -> Result<bool, StoreError> {
+        Ok(Box::pin(self.poll(Mode::Store)).await?.is_zero())
     }
 
     /// Appends all due occurrences.
@@ -217,10 +217,12 @@ impl Runner {
     ) -> Result<Duration, Failure> {
         let Declaration { db, schedule, .. } = &self.declaration;
         let plan = |stored: Option<&StoredOccurrence>, now: DateTime<Utc>| {
+            let step = schedule.plan(stored, self.started_at, now);
             if mode == Mode::Store && stored.is_some_and(|stored| stored.is_due(now)) {
-                return Ok(None);
+                // The attempt to fire reports any error.
+                return Ok(step.ok().flatten().filter(|step| step.append.is_none()));
             }
-            schedule.plan(stored, self.started_at, now).map_err(Failure::Declaration)
+            step.map_err(Failure::Declaration)
         };
         if plan(seen, now)?.is_none() {
             let remaining = seen.and_then(|seen| (seen.occurrence.due_at - now).to_std().ok());

@@ -1,7 +1,9 @@
 //! Decides which occurrence to append and which to store, without I/O.
 //!
-//! A process cannot tell whether another release is older or newer. It therefore replaces a stored occurrence only with
-//! an earlier one, so releases with different schedules cannot keep postponing each other.
+//! A process cannot tell whether another release is older or newer. It can therefore move a stored occurrence to an
+//! earlier time of its own schedule whenever it has one, but to a later time only once, when the occurrence is due. A
+//! rollback before then finds the timer unchanged, and releases cannot keep postponing each other. A release that is
+//! still running moves a postponed occurrence back, so it loses none of its times.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -70,7 +72,7 @@ impl Schedule {
             Some(due_at) if due_at <= after => {
                 Err(format!("the schedule returned {due_at} for {after}; it must return a later time"))
             }
-            due_at => Ok(due_at.map(|due_at| Occurrence { after, due_at })),
+            due_at => Ok(due_at.map(|due_at| Occurrence { after, due_at, is_postponed: false })),
         }
     }
 
@@ -87,22 +89,38 @@ impl Schedule {
         if let Some(requested_at) = stored.requested_at() {
             return Ok(Some(Step { append: Some(requested_at), next: Some(current) }));
         }
-        // If another schedule has stored the occurrence, this one must not yield times from before its deployment.
-        let is_own = self.next(current.after)? == Some(current);
-        let not_before = if is_own { current.after } else { current.after.max(started_at) };
+        let is_own = self.next(current.after)?.is_some_and(|own| own.due_at == current.due_at);
         if current.due_at <= now {
-            // No release has served the time since an overdue occurrence, so its periods count as missed.
-            let not_before = if self.missed == Missed::All { current.due_at } else { not_before };
-            return self.fire(current, not_before, now).map(Some);
+            if !is_own
+                && !current.is_postponed
+                && let Some(due_at) = self.later_time(current)?
+            {
+                return Ok(Some(store(Occurrence { due_at, is_postponed: true, ..current })));
+            }
+            return self.fire(current, now).map(Some);
         }
+        // If another schedule has stored the occurrence, this one must not yield times from before its deployment.
+        let not_before = if is_own { current.after } else { current.after.max(started_at) };
         let earlier = self.next(not_before)?.filter(|own| own.due_at < current.due_at);
+        let earlier = earlier.map(|own| Occurrence { due_at: own.due_at, ..current });
         // Storing the same occurrence clears the error of a release that has been corrected.
         Ok(earlier.or(stored.last_error.is_some().then_some(current)).map(store))
     }
 
-    fn fire(&self, mut current: Occurrence, not_before: DateTime<Utc>, now: DateTime<Utc>) -> Result<Step, String> {
+    /// Returns the time to which this schedule postpones a due occurrence, unless one of its earlier times is nearer.
+    ///
+    /// If a job moves from the 11th to the 10th, and that is deployed in between, the stored 11th is the month's only
+    /// run. Postponing it to the next 10th would lose that run.
+    fn later_time(&self, current: Occurrence) -> Result<Option<DateTime<Utc>>, String> {
+        let Some(next) = self.next(current.due_at)? else { return Ok(None) };
+        let window_start = current.due_at - (next.due_at - current.due_at).min(current.due_at - current.after);
+        // For an interval, the result counts from the previous occurrence instead of from the stored one.
+        Ok(self.next(window_start)?.map(|own| own.due_at).filter(|due_at| *due_at > current.due_at))
+    }
+
+    fn fire(&self, mut current: Occurrence, now: DateTime<Utc>) -> Result<Step, String> {
         for _ in 0..MAX_SKIPPED {
-            match self.next(current.due_at.max(not_before))? {
+            match self.next(current.due_at)? {
                 Some(next) if self.missed == Missed::Last && next.due_at <= now => current = next,
                 next => return Ok(Step { append: Some(current.due_at), next }),
             }

@@ -82,6 +82,8 @@ CREATE TABLE outbox_timers (
   -- Only for a recurring event: the time for which its schedule returned due_at. Such a row has an empty owner, its
   -- sequence's name as aggregate_key, and no payload.
   recurs_after timestamptz,
+  -- Whether a changed schedule has postponed this occurrence, which can happen only once.
+  postponed boolean NOT NULL DEFAULT false,
   sequence_name text COLLATE "C" NOT NULL,
   sequence_id text COLLATE "C" NOT NULL,
   aggregate_type text NOT NULL,

@@ -19,15 +19,17 @@ use crate::db::{
     Decode as _, Dialect, FromRow, Insert, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed,
 };
 
-const SELECT: &str = "SELECT timer_id, recurs_after, due_at, fire_at, last_error";
+const SELECT: &str = "SELECT timer_id, recurs_after, due_at, postponed, fire_at, last_error";
 
-/// A schedule's argument and result. A schedule with another result for that argument has changed.
+/// A schedule's argument and result. A changed schedule can move the result, but keeps the argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromRow)]
 pub(crate) struct Occurrence {
     /// No scheduled time up to this one is appended any more.
     #[row("recurs_after")]
     pub(crate) after: DateTime<Utc>,
     pub(crate) due_at: DateTime<Utc>,
+    #[row("postponed")]
+    pub(crate) is_postponed: bool,
 }
 
 #[derive(Debug, FromRow)]
@@ -131,6 +133,7 @@ impl RecurringTimer {
             .value("timer_id", dialect.uuid(Uuid::now_v7()))
             .value("recurs_after", dialect.timestamp(next.after))
             .value("due_at", dialect.timestamp(next.due_at))
+            .value("postponed", next.is_postponed)
             .value("fire_at", dialect.timestamp(next.due_at))
             .value("sequence_name", event.sequence_name)
             .value("sequence_id", event.sequence_id().into_owned())

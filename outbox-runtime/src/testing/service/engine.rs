@@ -143,8 +143,9 @@ impl Engine {
             if rounds > 2 * MAX_REPETITIONS {
                 return Err(TestError::Cycle("a timer or saga deadline keeps becoming due at the same time".into()));
             }
-            for runner in &self.recurring {
-                runner.store_next().await?;
+            // One release can postpone an occurrence, which another one then moves back.
+            if self.store_occurrences().await? {
+                self.store_occurrences().await?;
             }
             let timers = self.timers().await?;
             if timers.iter().any(is_due) {
@@ -241,6 +242,15 @@ impl Engine {
             has_sent |= worker.send_documents(&mut self.recorder).await?;
         }
         Ok(has_sent)
+    }
+
+    /// Returns whether the timer of a recurring event has changed.
+    async fn store_occurrences(&self) -> Result<bool, StoreError> {
+        let mut has_changed = false;
+        for runner in &self.recurring {
+            has_changed |= runner.store_next().await?;
+        }
+        Ok(has_changed)
     }
 
     async fn timers(&self) -> Result<Vec<Deadline>, StoreError> {

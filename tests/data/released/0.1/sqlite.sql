@@ -78,6 +78,8 @@ CREATE TABLE outbox_timers (
   -- Only for a recurring event: the time for which its schedule returned due_at. Such a row has an empty owner, its
   -- sequence's name as aggregate_key, and no payload.
   recurs_after INTEGER,
+  -- Whether a changed schedule has postponed this occurrence, which can happen only once.
+  postponed INTEGER NOT NULL DEFAULT 0,
   sequence_name TEXT NOT NULL,
   sequence_id TEXT NOT NULL,
   aggregate_type TEXT NOT NULL,
