@@ -451,7 +451,8 @@ impl ConsumerBuilder {
     /// There is no default. If older events exist when the consumer first runs, it subscribes and
     /// [waits](crate::consumer::ConsumerState::Waiting) until this option or [an operator](crate::admin::start_consumer) gives it a
     /// start. Otherwise it processes every event. Older events are any backlog in its broker, and the events of its
-    /// [aggregates](Self::aggregates) that were published, have expired or have been pending for over a day.
+    /// handlers' types that were published, have expired or have been pending for over a day. Other events of its
+    /// [aggregates](Self::aggregates) count only on a broker, if it lacks the [log](Self::outbox) of its service.
     ///
     /// Earlier events come from the consumer's [logs](Self::outbox), or else from what its broker retains. Any start other
     /// than the beginning enables [`join_mid_stream`](Self::join_mid_stream), and needs synchronized clocks.

@@ -1,5 +1,7 @@
 //! Checks the database and registers the consumer.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbBackend};
 use uuid::Uuid;
@@ -281,17 +283,17 @@ pub(crate) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
     }
 }
 
-/// Returns whether `log` has a history for a consumer without a start. See [`history::has_older`].
+/// Returns whether `log` has [older events](history::has_older) that a consumer without a start would handle.
+///
+/// Other events give the start no effect: a catch-up from the beginning passes them without running a handler.
 pub(crate) async fn has_older_events(
     config: &Config,
     record: &Record,
     log: &DatabaseConnection,
 ) -> Result<bool, StoreError> {
     let selects = !config.has_unlisted_types && !config.parks_unknown_types && !record.handles(ANY_EVENT_TYPE);
-    // A program that links only the event types does not know their aggregates.
-    let sequence_names = config.aggregates.clone().unwrap_or_default();
-    let selection =
-        selects.then(|| Selection { sequence_names, event_types: record.event_types.keys().cloned().collect() });
+    let event_types = record.event_types.keys().cloned().collect();
+    let selection = selects.then(|| Selection { sequence_names: BTreeSet::new(), event_types });
     Box::pin(history::has_older(log, selection.as_ref(), record.created_at)).await
 }
 
@@ -302,8 +304,11 @@ pub(crate) enum OlderEvents {
     None,
     /// The consumer must filter out these aggregates, because their next events would follow a gap.
     OfOtherAggregates,
+    /// The consumer has no handler for them, but reads their aggregates. It needs either this log or a start, because
+    /// it could not tell these events from lost ones otherwise.
+    Unhandled,
     /// The consumer needs a start.
-    Relevant,
+    Handled,
 }
 
 /// Searches the database of a service, which may have no outbox or grant no access to it.
@@ -314,6 +319,12 @@ pub(crate) async fn search_service(instance: &Instance, record: &Record) -> Resu
     {
         return Ok(OlderEvents::None);
     }
-    let is_relevant = config.aggregates.is_none() || has_older_events(config, record, db).await?;
-    Ok(if is_relevant { OlderEvents::Relevant } else { OlderEvents::OfOtherAggregates })
+    if has_older_events(config, record, db).await? {
+        return Ok(OlderEvents::Handled);
+    }
+    // A program that links only the event types does not know their aggregates.
+    let Some(sequence_names) = config.aggregates.clone() else { return Ok(OlderEvents::Unhandled) };
+    let selection = Selection { sequence_names, event_types: BTreeSet::new() };
+    let is_read = Box::pin(history::has_older(db, Some(&selection), record.created_at)).await?;
+    Ok(if is_read { OlderEvents::Unhandled } else { OlderEvents::OfOtherAggregates })
 }

@@ -48,6 +48,7 @@ use crate::{
             registry::Entry,
         },
         outbox::subscriptions,
+        stats::database,
     },
     telemetry::{chain, quiet},
     transport::{BoxSource, ConsumerInfo, StartFrom},
@@ -474,8 +475,12 @@ impl<'a> Lifecycle<'a> {
     }
 
     async fn has_older_events(&self, record: &Record) -> Result<bool, StoreError> {
-        let config = &self.instance.config;
-        let mut has_older = self.findings.older_events == OlderEvents::Relevant;
+        let Instance { db, config, .. } = self.instance;
+        let mut lacks_log = self.findings.older_events == OlderEvents::Unhandled;
+        for log in &config.logs {
+            lacks_log = lacks_log && !database::is_same(db, log).await?;
+        }
+        let mut has_older = lacks_log || self.findings.older_events == OlderEvents::Handled;
         for log in config.logs.iter().chain(&self.findings.feed) {
             has_older = has_older || startup::has_older_events(config, record, log).await?;
         }

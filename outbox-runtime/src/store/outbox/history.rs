@@ -391,6 +391,9 @@ pub(crate) async fn has_older(
 
 /// Returns whether a sequence with one of these names has lost its first event.
 async fn lacks_first_event(db: &DatabaseConnection, names: &BTreeSet<String>) -> Result<bool, StoreError> {
+    if names.is_empty() {
+        return Ok(false);
+    }
     let dialect = Dialect::of(db)?;
     let sql = format!(
         "SELECT 1 FROM outbox_sequences s WHERE {} AND s.last_sequence > 0 AND NOT EXISTS (SELECT 1 FROM outbox_events e
