@@ -5,11 +5,12 @@ use std::{fmt::Write as _, io::Write};
 use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{
-        DecodeReport, check_events,
+        Consumption, DecodeReport, Schema, check_events,
         repair::Target,
         unstable::{
+            MISSED_HEADER, consumptions,
             events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
-            redacted_error, tenant_of,
+            installed_schemas, redacted_error, tenant_of,
         },
     },
     event::{EventDescriptor, OrderingKey},
@@ -88,7 +89,8 @@ pub(super) async fn run(
             Some((mut event, stored)) => {
                 event.error =
                     event.error.as_deref().map(|error| visible_error(&event.event_type, error, display)).transpose()?;
-                show(&event, &stored, display)
+                let superseded_in = Box::pin(superseding_consumers(db, &event, &stored)).await?;
+                show(&event, &stored, &superseded_in, display)
             }
             None => Err(format!(
                 "event {event_id} is not in the log; it was never committed, or was deleted after publication"
@@ -212,7 +214,25 @@ fn to_json(event: &LoggedEvent) -> Value {
     })
 }
 
-fn show(event: &LoggedEvent, stored: &EventDetails, display: &DisplayArgs) -> Result<Output, CliError> {
+/// Returns the consumers in this database in which a newer occurrence has superseded the event.
+async fn superseding_consumers(
+    db: &DatabaseConnection,
+    event: &LoggedEvent,
+    stored: &EventDetails,
+) -> Result<Vec<String>, CliError> {
+    if stored.headers.get(MISSED_HEADER).is_none() || !installed_schemas(db).await?.contains(&Schema::Inbox) {
+        return Ok(Vec::new());
+    }
+    let states = consumptions(db, std::slice::from_ref(event)).await?.into_values().flatten();
+    Ok(states.filter(|(_, state)| *state == Consumption::Superseded).map(|(name, _)| name).collect())
+}
+
+fn show(
+    event: &LoggedEvent,
+    stored: &EventDetails,
+    superseded_in: &[String],
+    display: &DisplayArgs,
+) -> Result<Output, CliError> {
     let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
     let mut text = String::new();
     let mut line = |name: &str, value: &dyn std::fmt::Display| {
@@ -235,6 +255,9 @@ fn show(event: &LoggedEvent, stored: &EventDetails, display: &DisplayArgs) -> Re
     }
     if let Some(error) = &event.error {
         line("error", error);
+    }
+    if !superseded_in.is_empty() {
+        line("superseded", &format_args!("by a newer occurrence in {}", superseded_in.join(", ")));
     }
     let repair = stored.repair.as_ref().map(|repair| -> Result<Value, CliError> {
         let repaired_at = format_time(repair.repaired_at);
@@ -260,6 +283,7 @@ fn show(event: &LoggedEvent, stored: &EventDetails, display: &DisplayArgs) -> Re
         ("headers", stored.headers.clone()),
         ("payload", payload),
         ("repair", repair.into()),
+        ("superseded_in", superseded_in.into()),
     ];
     Ok(Output::new(text, with_fields(to_json(event), details)))
 }

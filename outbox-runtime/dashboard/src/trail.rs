@@ -130,6 +130,7 @@ impl Trail {
             Consumption::Applied => badge("good", "applied"),
             Consumption::Unhandled => badge("note", "unhandled"),
             Consumption::Skipped => badge("warning", "skipped"),
+            Consumption::Superseded => badge("note", "superseded by a newer occurrence"),
             Consumption::Expired => badge("note", "passed, record expired"),
             Consumption::Parked(None) => badge("warning", "parked behind an earlier event"),
             Consumption::Parked(Some(reason)) => {
@@ -184,6 +185,7 @@ fn consumer_badge(consumer: &str, id: Uuid, state: &Consumption) -> Markup {
         Consumption::Applied => ("good", "applied"),
         Consumption::Unhandled => ("warning", "unhandled"),
         Consumption::Skipped => ("warning", "skipped"),
+        Consumption::Superseded => ("note", "superseded"),
         Consumption::Parked(None) => ("warning", "parked"),
         Consumption::Parked(Some(reason)) => {
             return html! { a.badge.problem href=(parked_event_url(consumer, id)) { (consumer) ": " (reason) } };

@@ -45,6 +45,9 @@ pub enum Consumption {
     Unhandled,
     /// The event was cancelled, discarded or dismissed, or was skipped in the outbox or for this consumer.
     Skipped,
+    /// The event is an occurrence with [`Missed::Last`](crate::Missed::Last) that the consumer has passed, because its
+    /// schedule had a newer one.
+    Superseded,
     /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event.
     Parked(Option<Reason>),
     /// The projection has not reached the event, because it has halted at the event with this ID.
@@ -63,6 +66,7 @@ impl From<Recorded> for Consumption {
             Some("behind_parked") => Self::Parked(None),
             Some(reason) => Self::Parked(Some(Reason::from_stored(reason))),
             None if recorded.is_unhandled => Self::Unhandled,
+            None if recorded.is_superseded => Self::Superseded,
             None if recorded.is_processed => Self::Applied,
             None => Self::TimedOut,
         }

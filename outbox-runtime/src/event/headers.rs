@@ -21,6 +21,8 @@ pub const TENANT_HEADER: &str = "outbox-tenant";
 /// The header with the ID of the saga command from which an event results. A command has its own ID here. Unlike the
 /// causation ID, it is inherited along a chain of handlers.
 pub(crate) const COMMAND_HEADER: &str = "outbox-saga-command";
+/// The header, with the value `last`, on the occurrences of a recurring event with `Missed::Last`.
+pub const MISSED_HEADER: &str = "outbox-missed";
 
 const LIBRARY_HEADERS: [&str; 5] =
     [COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CAUSATION_HEADER, "traceparent", "tracestate"];

@@ -62,7 +62,7 @@ pub use error::{BoxError, DecodeError};
 #[cfg(feature = "_database")]
 pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
-pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, reply_to, with_tenant_prefix};
+pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, MISSED_HEADER, reply_to, with_tenant_prefix};
 pub(crate) use payload::PayloadInfo;
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 #[cfg(all(feature = "_database", feature = "testing"))]

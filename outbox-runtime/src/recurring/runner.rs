@@ -7,11 +7,11 @@ use sea_orm::{DatabaseConnection, sea_query::ValueTuple};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use super::schedule::{Schedule, catch_panic};
+use super::schedule::{Missed, Schedule, catch_panic};
 use crate::{
     aggregate::{Append, Appended, SaveError, build_appended, check_timer_name},
     db::{StoreError, with_timeout},
-    event::EventOf,
+    event::{EventOf, MISSED_HEADER},
     notify::signal,
     store::{
         migrations::check_outbox,
@@ -65,7 +65,11 @@ impl Declaration {
     async fn event(&self, due_at: DateTime<Utc>) -> Result<NewEvent, String> {
         let build = async { catch_panic("building the event", || (self.build)(&self.name, due_at)) };
         let (events, _) = propagation::without_cause(build).await;
-        events?.map_err(|error| chain(&error))?.pop().ok_or_else(|| "no event was built".to_owned())
+        let mut event = events?.map_err(|error| chain(&error))?.pop().ok_or("no event was built")?;
+        if self.schedule.missed() == Missed::Last {
+            event.headers.insert(MISSED_HEADER.to_owned(), "last".to_owned());
+        }
+        Ok(event)
     }
 
     /// Checks the declaration, and returns an example of its event.

@@ -28,20 +28,24 @@ where
     pub name: &'a str,
     /// Returns the first due time after its argument, or `None` to end.
     pub schedule: S,
-    /// The occurrences to append after downtime.
+    /// The occurrences to run after downtime or a failure.
     pub missed: Missed,
     /// Builds the event for a due time.
     pub event: F,
 }
 
-/// Which occurrences of a [recurring event](crate::ServiceBuilder::recurring) are appended if several are due, as after
-/// downtime.
+/// Which occurrences of a [recurring event](crate::ServiceBuilder::recurring) run if several are due, as after
+/// downtime or while its handler fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Missed {
     /// Every occurrence, oldest first. Suits work for a period, such as daily invoices.
     All,
     /// Only the latest occurrence. Suits work on the current state, such as a cleanup.
+    ///
+    /// In a consumer of the database transport, a newer occurrence also supersedes one that is unapplied, even if it is
+    /// quarantined. That happens only between attempts. Projections, sagas, consumers with an
+    /// [`Envelope`](crate::Envelope) handler and consumers on a broker receive every occurrence that was appended.
     Last,
 }
 
@@ -63,6 +67,10 @@ pub(crate) struct Schedule {
 impl Schedule {
     pub(crate) fn new(missed: Missed, next_time: Box<NextTime>) -> Self {
         Self { missed, next_time }
+    }
+
+    pub(super) fn missed(&self) -> Missed {
+        self.missed
     }
 
     /// Returns the first occurrence after `after`. Times that a database cannot store end the schedule.

@@ -112,6 +112,9 @@ define_metrics! {
     CONSUMER_UNHANDLED: Counter("outbox_consumer_unhandled_events_total", ["database", "consumer"]),
         "Events skipped because no handler accepts their type or version, or a saga does not need them.";
 
+    CONSUMER_SUPERSEDED: Counter("outbox_consumer_superseded_events_total", ["database", "consumer"]),
+        "Occurrences of recurring events that were not applied, because their schedule had a newer one.";
+
     CONSUMER_NEWER_VERSION: Counter("outbox_consumer_newer_version_events_total", ["database", "consumer"]),
         "Events parked until the consumer is upgraded.";
 

@@ -16,7 +16,7 @@ pub use super::{
 };
 pub use crate::{
     db::is_behind_pooler,
-    event::headers::{tenant_of, tenant_prefix},
+    event::headers::{MISSED_HEADER, tenant_of, tenant_prefix},
     store::{
         inbox::attempts::{Attempt, attempts},
         parked::redacted_error,

@@ -1220,6 +1220,8 @@ impl ConsumerBuilder {
             memory,
             schemas,
             store,
+            feed: std::sync::OnceLock::new(),
+            newest_occurrences: Mutex::default(),
             turn,
             last_failed: Mutex::default(),
             last_disconnected: Mutex::default(),

@@ -9,7 +9,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::retention::InboxRetention;
 use crate::{
     backoff::RetryPolicy,
-    event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, EventDescriptor, FOREIGN_PRODUCER, emitters},
+    event::{
+        ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, EventDescriptor, FOREIGN_PRODUCER, MISSED_HEADER,
+        emitters,
+    },
     saga::Saga,
     store::inbox::{
         record::Record,
@@ -160,6 +163,17 @@ impl Config {
         let abilities =
             (set_names, versions, &self.event_types, &self.dropped_types, &self.sagas, self.parks_unknown_types);
         (xxh3_64(format!("{abilities:?}").as_bytes()) >> 1).cast_signed()
+    }
+
+    /// Returns whether a newer occurrence makes the event unnecessary for all application code that would receive it.
+    pub(crate) fn needs_only_last(&self, event: &Envelope) -> bool {
+        let event_type = event.event_type.as_str();
+        event.context.headers.contains_key(MISSED_HEADER)
+            && !self.is_read_model()
+            && self.event_types.contains(event_type)
+            && !self.event_types.contains(ANY_EVENT_TYPE)
+            && !self.has_unlisted_types
+            && !self.sagas.iter().any(|saga| saga.event_types().contains(&event_type))
     }
 
     /// Returns whether the event must neither run effects nor start a saga.

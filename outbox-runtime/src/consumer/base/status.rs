@@ -111,6 +111,8 @@ pub struct ConsumerStatus {
     pub duplicates: u64,
     /// Events that were skipped because no handler accepts their type or version, or because a saga does not need them.
     pub unhandled: u64,
+    /// Occurrences with [`Missed::Last`](crate::Missed::Last) that were passed, because their schedule had a newer one.
+    pub superseded: u64,
     /// Events that were parked, for any reason.
     pub parked: u64,
     /// Events that were parked for their newer schema version or unknown type.
@@ -130,7 +132,7 @@ pub struct ConsumerStatus {
 
 impl ConsumerStatus {
     pub(crate) fn processed(&self) -> u64 {
-        self.applied + self.unhandled + self.duplicates + self.before_start
+        self.applied + self.unhandled + self.superseded + self.duplicates + self.before_start
     }
 
     pub(crate) fn is_standby(&self) -> bool {
@@ -493,7 +495,9 @@ impl StatusReporter {
             *counter += 1;
             metrics::count(&self.database(), metric, &[("consumer", self.consumer())], 1);
         };
-        if let Outcome::Applied { continuity, .. } | Outcome::Unhandled { continuity, .. } = outcome
+        if let Outcome::Applied { continuity, .. }
+        | Outcome::Unhandled { continuity, .. }
+        | Outcome::Superseded { continuity, .. } = outcome
             && *continuity == Continuity::Joined
         {
             count(&mut status.joined_mid_stream, metrics::CONSUMER_JOINED);
@@ -504,6 +508,7 @@ impl StatusReporter {
                 status.out_of_order += u64::from(*continuity == Continuity::OutOfOrder);
             }
             Outcome::Unhandled { .. } => count(&mut status.unhandled, metrics::CONSUMER_UNHANDLED),
+            Outcome::Superseded { .. } => count(&mut status.superseded, metrics::CONSUMER_SUPERSEDED),
             Outcome::BeforeStart(_) => count(&mut status.before_start, metrics::CONSUMER_BEFORE_START),
             Outcome::Duplicate { .. } => count(&mut status.duplicates, metrics::CONSUMER_DUPLICATES),
             Outcome::Parked { reason, is_new, is_failure, .. } => {
@@ -531,6 +536,14 @@ impl StatusReporter {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "no handler for event type or version; skipping event"
+                );
+            }
+            Outcome::Superseded {
+                info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, ..
+            } => {
+                tracing::info!(
+                    consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                    "a newer occurrence has superseded this one"
                 );
             }
             Outcome::BeforeStart(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {

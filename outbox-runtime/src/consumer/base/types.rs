@@ -155,6 +155,12 @@ pub(crate) enum Outcome {
         more_due: bool,
         continuity: Continuity,
     },
+    /// The event is an occurrence whose schedule has a newer one. The position advanced.
+    Superseded {
+        info: AttemptInfo,
+        more_due: bool,
+        continuity: Continuity,
+    },
     Duplicate {
         more_due: bool,
     },
@@ -188,9 +194,10 @@ impl Outcome {
 
     pub(crate) fn has_more_due(&self) -> bool {
         match self {
-            Self::Applied { more_due, .. } | Self::Unhandled { more_due, .. } | Self::Duplicate { more_due } => {
-                *more_due
-            }
+            Self::Applied { more_due, .. }
+            | Self::Unhandled { more_due, .. }
+            | Self::Superseded { more_due, .. }
+            | Self::Duplicate { more_due } => *more_due,
             _ => false,
         }
     }

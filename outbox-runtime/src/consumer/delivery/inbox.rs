@@ -154,6 +154,14 @@ impl<'a> InboxTx<'a> {
             if let Some(attempted) = prior.event().filter(|_| matches!(plan, Plan::Commit(_))) {
                 self.store.erasures.erased_copy(self.tx, attempted).await?;
             }
+            // A newer occurrence can also arrive between a failed attempt and the record of its failure.
+            let event = match item {
+                WorkItem::Delivery(event) | WorkItem::Postponed(event) => Some(&**event),
+                WorkItem::Parked(_) => prior.failed().and_then(|failed| failed.info.event()),
+            };
+            if let Some(event) = event.filter(|event| self.instance.is_supersedable(event)) {
+                Box::pin(self.store.occurrences.make_outdated_due(self.tx, &event.context)).await?;
+            }
             Ok(plan)
         })
     }
@@ -516,6 +524,7 @@ impl<'a> InboxTx<'a> {
             let is_plain = bytes <= MAX_PARKED_BYTES
                 && previous <= event.context.aggregate_sequence
                 && !is_erasure(event)
+                && !instance.is_supersedable(event)
                 && !instance.is_for_another(event)
                 && arrival::decide(&self.arrival(event, position, head)) == DeliveryDecision::Blocked;
             if !is_plain

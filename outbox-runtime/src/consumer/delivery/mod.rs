@@ -10,5 +10,6 @@ pub(crate) mod index;
 pub(crate) mod isolation;
 pub(crate) mod processor;
 pub(crate) mod sender;
+mod supersession;
 pub(crate) mod timeout;
 pub(crate) mod watchdog;

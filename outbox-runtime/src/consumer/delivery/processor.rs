@@ -2,7 +2,7 @@
 //!
 //! 1. `run_transaction` locks the aggregate and decides what to do. A duplicate or an early event ends here.
 //! 2. `record_and_handle` records the event as processed. If it has effects, `attempt` rolls back and runs them, and
-//!    the next attempt continues.
+//!    the next attempt continues. A superseded occurrence ends here.
 //! 3. `handle` calls the handlers and sagas.
 //! 4. `run_transaction` commits. After a failure it rolls back, and the next transaction parks the event.
 //!
@@ -30,6 +30,7 @@ use super::{
     handler::{BatchCall, Handlers, ResetFn},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     sender::Sender,
+    supersession::{self, Decision},
     timeout::{timed_out, with_pool_hint},
     watchdog::Watchdog,
 };
@@ -69,6 +70,8 @@ enum Rollback {
     },
     /// The first owed number of the event's sequence must be read from the log, outside any transaction.
     ReadLog(Arc<Envelope>),
+    /// The newest occurrence of the event's schedule must be read from the log, outside any transaction.
+    FindNewer(Arc<Envelope>),
     /// The event's type must be added to [`Record::unlogged_types`] first, outside any transaction.
     UnloggedType(Arc<Envelope>),
     Error(AttemptError),
@@ -194,11 +197,11 @@ impl Processor {
             Rollback::Error(error) => Setback::Error { error, is_transient, connection: Some(connection) },
             Rollback::ReadLog(event) => {
                 drop(connection);
-                match Box::pin(first_sequence::store(&self.instance, &event)).await {
-                    Ok(()) => Setback::Prepared,
-                    Err(AttemptError::Contended(delay)) => Setback::Blocked(delay),
-                    Err(error) => error.into(),
-                }
+                after_log_read(Box::pin(first_sequence::store(&self.instance, &event)).await)
+            }
+            Rollback::FindNewer(event) => {
+                drop(connection);
+                after_log_read(Box::pin(supersession::read_log(&self.instance, &event)).await)
             }
             Rollback::UnloggedType(event) => {
                 drop(connection);
@@ -378,6 +381,17 @@ impl Processor {
             let continuity = ready.continuity(&self.instance);
             return Ok(Outcome::Applied { info, more_due, continuity });
         }
+        // An attempt whose effects have run is completed.
+        if self.instance.is_supersedable(event) && prior.completed_effects(event).is_none() {
+            match Box::pin(supersession::decide(&self.instance, tx, event)).await? {
+                Decision::Attempt => {}
+                Decision::ReadLog => return Err(Rollback::FindNewer(Arc::clone(event))),
+                Decision::Superseded => {
+                    let info = AttemptInfo::new(event, attempt);
+                    return Ok(Outcome::Superseded { info, more_due, continuity: ready.continuity(&self.instance) });
+                }
+            }
+        }
         let Instance { name, store, .. } = &*self.instance;
         let event_id = event.context.event_id;
         let delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
@@ -463,6 +477,7 @@ impl Processor {
             || event.is_erased()
             || event.context.is_foreign()
             || instance.is_for_another(event)
+            || instance.is_supersedable(event)
             || instance.turn_for(event.context.ordering_key()).precedes_start(event)
         {
             cases.push(SpecialCase::Irregular);
@@ -806,6 +821,14 @@ impl Processor {
 /// A command has its own ID in the header that links its replies to it.
 fn is_saga_command(event: &Envelope) -> bool {
     reply_to(&event.context.headers) == Some(event.context.event_id)
+}
+
+fn after_log_read<'a>(result: Result<(), AttemptError>) -> Setback<'a> {
+    match result {
+        Ok(()) => Setback::Prepared,
+        Err(AttemptError::Contended(delay)) => Setback::Blocked(delay),
+        Err(error) => error.into(),
+    }
 }
 
 /// Returns whether a batch must fail although its handler has succeeded: a root is unsaved, or the handler may have

@@ -162,6 +162,14 @@ impl EffectContext {
             self.reserve_name(step)?;
             let call = NewCall { id: Uuid::now_v7(), timeout };
             let start = self.in_task(step, move |context, step| Box::pin(context.claim(step, call, takeover))).await?;
+            if let StepStart::Claimed(Claim { is_in_doubt, .. }) = start
+                && self.instance.is_supersedable(&self.event)
+            {
+                self.in_task(step, move |context, step| {
+                    Box::pin(context.end_if_superseded(step, call.id, is_in_doubt))
+                })
+                .await?;
+            }
             if !matches!(start, StepStart::AlreadySucceeded(Err(_))) {
                 self.observed_steps.lock().unwrap_or_else(PoisonError::into_inner).push(step.to_owned());
             }
@@ -228,6 +236,18 @@ impl EffectContext {
                 return Ok(claimed(deadline, is_in_doubt));
             }
         }
+    }
+
+    /// Withdraws a journaled call and ends the attempt, if another instance has superseded the event between two steps.
+    async fn end_if_superseded(&self, step: &str, call_id: Uuid, is_in_doubt: bool) -> Result<(), EffectError> {
+        let Instance { db, store, .. } = &*self.instance;
+        if !self.with_retry(step, || store.occurrences.is_superseded(db, &self.event.context)).await? {
+            return Ok(());
+        }
+        let state = if is_in_doubt { EffectState::Unknown } else { EffectState::Failed };
+        let reason = "a newer occurrence superseded the event before this call";
+        self.with_retry(step, || self.journal.record_failure(db, step, call_id, state, reason)).await?;
+        Err(self.interrupt(step, AttemptError::Contended(Duration::ZERO)))
     }
 
     /// Returns whether the instance that has started a call can no longer finish it.

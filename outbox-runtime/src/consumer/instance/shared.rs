@@ -1,6 +1,7 @@
 //! The settings and handles shared by all parts of a running consumer.
 
 use std::{
+    collections::HashMap,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
@@ -79,6 +80,10 @@ pub(crate) struct Instance {
     /// Keeps the schemas of `db` pinned after startup.
     pub(crate) schemas: OnceLock<Option<Arc<Schemas>>>,
     pub(crate) store: Inbox,
+    /// The database of the source, if that is the database transport. Set at startup.
+    pub(crate) feed: OnceLock<DatabaseConnection>,
+    /// By ordering key and aggregate ID, the newest occurrence that was found in the log, until it is attempted.
+    pub(crate) newest_occurrences: Mutex<HashMap<(String, String), i64>>,
     pub(crate) turn: Mutex<(Turn, Record)>,
     /// The latest event that this instance could not apply, and whether it needs a newer release for that.
     pub(crate) last_failed: Mutex<Option<(Uuid, bool)>>,
@@ -103,6 +108,15 @@ impl Instance {
 
     pub(crate) fn last_failed(&self) -> MutexGuard<'_, Option<(Uuid, bool)>> {
         self.last_failed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn newest_occurrences(&self) -> MutexGuard<'_, HashMap<(String, String), i64>> {
+        self.newest_occurrences.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether a newer occurrence of a recurring event supersedes this event.
+    pub(crate) fn is_supersedable(&self, event: &Envelope) -> bool {
+        self.feed.get().is_some() && self.config.needs_only_last(event)
     }
 
     /// Describes why this instance stands by, if another version owns the tables.
@@ -168,6 +182,8 @@ impl Instance {
     }
 
     pub(crate) fn begin_turn(&self, record: &Record, reads_database: bool) {
+        // A failover may have lost these occurrences.
+        self.newest_occurrences().clear();
         // A save that began before an index's start can commit after the fill has read its row.
         let start = record.start.filter(|start| *start > BEGINNING && !record.is_index());
         let joining = match start {

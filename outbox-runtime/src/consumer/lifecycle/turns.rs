@@ -233,6 +233,9 @@ impl<'a> Lifecycle<'a> {
             }
             startup::check_source(instance, feed.as_ref()).await?;
             with_retry(instance, || autocommit::check_flush(&instance.db)).await?;
+            if let Some(db) = &feed {
+                let _ = instance.feed.set(db.clone());
+            }
             self.findings.feed = feed;
             let entry = startup::register(instance).await?;
             self.findings.is_registered = entry.record.is_supported() && instance.config.has_version_of(&entry.record);

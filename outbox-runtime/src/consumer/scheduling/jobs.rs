@@ -120,9 +120,11 @@ async fn run_task(
             delivery.acknowledge(&instance.status).await;
             return Ok(());
         }
+        // The arrival of an occurrence makes the failed ones of its schedule due.
+        let is_occurrence = instance.is_supersedable(&event);
         let item = if is_postponed { WorkItem::Postponed(event) } else { WorkItem::Delivery(event) };
         let outcome = process_supervised(context, permit, &item).await?;
-        end.needs_poll = outcome.has_failed();
+        end.needs_poll = outcome.has_failed() || is_occurrence;
         end.is_blocked = outcome.leaves_parked();
         if reach(FaultPoint::AfterApply).await.is_ok() {
             delivery.acknowledge(&instance.status).await;

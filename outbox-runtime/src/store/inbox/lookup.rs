@@ -10,12 +10,14 @@ use super::record::Record;
 use crate::db::{Dialect, FromRow, Row as _, StoreError, autocommit};
 
 #[derive(Debug, FromRow)]
+#[allow(clippy::struct_excessive_bools, reason = "these are the columns of a query")]
 pub(crate) struct Recorded {
     /// The value of `consumer_parked.reason`.
     pub(crate) parked: Option<String>,
     pub(crate) is_processed: bool,
     pub(crate) is_skipped: bool,
     pub(crate) is_unhandled: bool,
+    pub(crate) is_superseded: bool,
 }
 
 /// Returns the columns of [`Recorded`] for consumer `$1` and the SQL expression `event_id`.
@@ -27,6 +29,7 @@ fn columns(event_id: &str) -> String {
         "(SELECT reason FROM consumer_parked {event}) AS parked,
          (SELECT 1 FROM consumer_processed {event}) IS NOT NULL AS is_processed,
          (SELECT unhandled_type FROM consumer_processed {event}) IS NOT NULL AS is_unhandled,
+         (SELECT 1 FROM consumer_processed {event} AND superseded) IS NOT NULL AS is_superseded,
          ((SELECT 1 FROM consumer_parked {event} AND late) IS NULL
            AND COALESCE((SELECT skipped FROM consumer_processed {event}),
              (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip' LIMIT 1) IS NOT NULL)) AS is_skipped"

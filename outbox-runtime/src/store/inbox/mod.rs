@@ -14,6 +14,7 @@ pub(crate) mod erasure;
 pub(crate) mod halts;
 pub(crate) mod instances;
 pub(crate) mod lookup;
+mod occurrences;
 mod parked;
 mod positions;
 mod processed;
@@ -36,8 +37,8 @@ use uuid::Uuid;
 
 use self::{
     attempts::Attempts, batch::Batches, documents::Documents, effects::EffectJournal, erasure::Erasures,
-    instances::InstanceRow, parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, registry::Registry,
-    repeats::Repeats, scope::ConsumerScope, tables::Tables,
+    instances::InstanceRow, occurrences::Occurrences, parked::ParkedEvents, positions::Positions,
+    processed::ProcessedEvents, registry::Registry, repeats::Repeats, scope::ConsumerScope, tables::Tables,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
@@ -53,6 +54,7 @@ pub(crate) struct Inbox {
     pub(crate) positions: Positions,
     pub(crate) processed: ProcessedEvents,
     pub(crate) parked: ParkedEvents,
+    pub(crate) occurrences: Occurrences,
     pub(crate) erasures: Erasures,
     pub(crate) attempts: Attempts,
     pub(crate) batches: Batches,
@@ -79,6 +81,7 @@ impl Inbox {
             positions: Positions::new(scope.clone()),
             processed: ProcessedEvents::new(scope.clone()),
             parked: ParkedEvents::new(scope.clone(), order).for_release(release),
+            occurrences: Occurrences::new(scope.clone()),
             erasures: Erasures::new(scope.clone()),
             attempts: Attempts::new(scope.clone(), heartbeat.id()),
             batches: Batches::new(scope.clone()),

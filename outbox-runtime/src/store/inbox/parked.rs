@@ -15,7 +15,7 @@ use crate::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql,
         read_committed,
     },
-    event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, reply_to},
+    event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, MISSED_HEADER, reply_to},
     store::parked::error_group,
 };
 
@@ -241,6 +241,7 @@ impl ParkedEvents {
             .value("envelope", envelope::encode(event)?)
             .value("ordering_key", context.ordering_key().to_string())
             .value("event_type", is_storable.then(|| event.event_type.clone()))
+            .value("supersedable", context.headers.contains_key(MISSED_HEADER))
             .value("reply_to", reply_to(&context.headers).map(|id| id.to_string())))
     }
 

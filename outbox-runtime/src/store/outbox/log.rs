@@ -209,14 +209,19 @@ pub(crate) async fn list(
     Ok((fetch(db, &query).await?, last_scanned))
 }
 
-/// Returns the value of a header of the event in row `s`. It is null if the headers are corrupt.
-fn header(dialect: Dialect, name: &str) -> Expr {
+/// Returns SQL for the value of a header of the event `o`. It is null if the headers are corrupt.
+pub(super) fn header_value(dialect: Dialect, name: &str) -> String {
     let extract = format!(r#"json_extract(o.headers, '$."{name}"')"#);
-    let value = match dialect {
+    match dialect {
         Dialect::Postgres => format!("o.headers ->> '{name}'"),
         Dialect::MySql => format!("CASE WHEN json_valid(o.headers) THEN json_unquote({extract}) END"),
         Dialect::Sqlite => format!("CASE WHEN json_valid(o.headers) THEN {extract} END"),
-    };
+    }
+}
+
+/// Returns the value of a header of the event in row `s`.
+fn header(dialect: Dialect, name: &str) -> Expr {
+    let value = header_value(dialect, name);
     Expr::cust(format!("(SELECT {value} FROM outbox_events o WHERE o.event_id = s.event_id)"))
 }
 

@@ -13,10 +13,14 @@ use uuid::Uuid;
 use super::{
     append::{NewEvent, append},
     firing::{IfLocked, is_lock_timeout, lock_sequences},
+    log::header_value,
     timers::upsert_sequence_sql,
 };
-use crate::db::{
-    Decode as _, Dialect, FromRow, Insert, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed,
+use crate::{
+    db::{
+        Decode as _, Dialect, FromRow, Insert, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed,
+    },
+    event::{EventContext, MISSED_HEADER},
 };
 
 const SELECT: &str = "SELECT timer_id, recurs_after, due_at, postponed, fire_at, last_error";
@@ -50,6 +54,30 @@ impl StoredOccurrence {
     pub(crate) fn is_due(&self, now: DateTime<Utc>) -> bool {
         self.occurrence.due_at <= now || self.requested_at().is_some()
     }
+}
+
+/// Returns the number of the newest occurrence with `Missed::Last` that follows `event` in its schedule.
+pub(crate) async fn newest_occurrence(
+    db: &DatabaseConnection,
+    event: &EventContext,
+) -> Result<Option<i64>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let missed = header_value(dialect, MISSED_HEADER);
+    let sql = format!(
+        "SELECT o.aggregate_sequence FROM outbox_events o
+         WHERE o.sequence_name = $1 AND o.sequence_id = $2 AND o.aggregate_sequence > $3 AND o.producer_id = $4
+           AND o.aggregate_id = $5 AND ({missed}) IS NOT NULL
+         ORDER BY o.aggregate_sequence DESC LIMIT 1"
+    );
+    let key = event.ordering_key();
+    let values = [
+        key.name.into(),
+        key.id.into(),
+        event.aggregate_sequence.into(),
+        key.producer_id.into(),
+        event.aggregate_id.as_str().into(),
+    ];
+    autocommit::fetch_optional(db, &dialect.statement(sql, values)).await
 }
 
 /// A transaction that has locked a timer and its sequence.

@@ -102,6 +102,12 @@ impl Recorder {
     }
 
     pub(super) fn record_outcome(&mut self, consumer: &str, outcome: &Outcome) {
+        if let Outcome::Superseded { info, .. } = outcome
+            && let Some(event) = &info.event
+        {
+            let label = self.label(event);
+            return self.note(format!("  {consumer} passed {label} as superseded"));
+        }
         let (Outcome::Applied { info, .. } | Outcome::Parked { info, .. }) = outcome else { return };
         let Some(event) = info.event.clone() else { return };
         let label = self.label(&event);

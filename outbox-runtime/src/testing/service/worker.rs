@@ -205,6 +205,10 @@ impl Worker {
         if batched == 0 && self.stepper.reads(&event) {
             let item = WorkItem::Delivery(Arc::clone(&event));
             let outcome = self.process(&item, schedule.faults(), recorder).await?;
+            if self.instance().is_supersedable(&event) {
+                // It may have made an occurrence due that was retried at this very time.
+                self.retried_at.clear();
+            }
             if matches!(outcome, Outcome::Applied { .. }) && schedule.duplicates() {
                 let label = recorder.label(&event);
                 recorder.note(format!("  fault: {} received {label} again", self.name()));

@@ -616,6 +616,8 @@ CREATE TABLE consumer_processed (
   processed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
   -- Whether the event was discarded or replaced by a skip marker.
   skipped boolean NOT NULL DEFAULT false,
+  -- Whether the event was passed without an attempt, because its schedule had a newer occurrence.
+  superseded boolean NOT NULL DEFAULT false,
   -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
   unhandled_type text,
   PRIMARY KEY (consumer_name, event_id)
@@ -663,6 +665,8 @@ CREATE TABLE consumer_parked (
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type text,
   reply_to text,
+  -- Copied from the envelope: whether the event is an occurrence of a recurring event with Missed::Last.
+  supersedable boolean NOT NULL DEFAULT false,
   -- A hash of the release that needs an upgrade for the event. The event is due for every other release.
   declined_by bigint,
   PRIMARY KEY (consumer_name, event_id)

@@ -317,6 +317,8 @@ CREATE TABLE consumer_processed (
   processed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   -- Whether the event was discarded or replaced by a skip marker.
   skipped INTEGER NOT NULL DEFAULT 0,
+  -- Whether the event was passed without an attempt, because its schedule had a newer occurrence.
+  superseded INTEGER NOT NULL DEFAULT 0,
   -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
   unhandled_type TEXT,
   PRIMARY KEY (consumer_name, event_id)
@@ -360,6 +362,8 @@ CREATE TABLE consumer_parked (
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type TEXT,
   reply_to TEXT,
+  -- Copied from the envelope: whether the event is an occurrence of a recurring event with Missed::Last.
+  supersedable INTEGER NOT NULL DEFAULT 0,
   -- A hash of the release that needs an upgrade for the event. The event is due for every other release.
   declined_by INTEGER,
   -- Comes last, because SQLite reads through a large value to reach the columns after it.

@@ -1,0 +1,73 @@
+//! Passes an occurrence with `Missed::Last` without an attempt if its schedule has a newer one.
+//!
+//! The newer occurrence is either parked, or is found in the log, which covers the backlog after a pause or downtime.
+//! A failed occurrence would not be attempted soon, so the arrival of a newer one makes it due (`InboxTx::plan`).
+//!
+//! A handler's attempt holds the position lock, so it cannot be superseded meanwhile. Effects hold none. A supersession
+//! therefore waits for a journaled call, and a step checks for a supersession after it has journaled its call.
+
+use std::time::Duration;
+
+use crate::{
+    consumer::{
+        base::types::{AttemptError, key_of},
+        instance::shared::Instance,
+    },
+    db::Tx,
+    event::Envelope,
+    store::outbox::recurring::newest_occurrence,
+    telemetry::chain,
+};
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) enum Decision {
+    Attempt,
+    Superseded,
+    /// Call [`read_log`], and decide again.
+    ReadLog,
+}
+
+fn schedule_of(event: &Envelope) -> (String, String) {
+    (key_of(event), event.context.aggregate_id.clone())
+}
+
+/// Decides about an occurrence that `tx` has recorded as processed, and marks it if it is superseded.
+pub(super) async fn decide(instance: &Instance, tx: &Tx, event: &Envelope) -> Result<Decision, AttemptError> {
+    let store = &instance.store;
+    let context = &event.context;
+    if store.occurrences.newer_parked(tx, context).await?.is_none() {
+        let schedule = schedule_of(event);
+        let mut known = instance.newest_occurrences();
+        match known.get(&schedule) {
+            Some(newest) if *newest > context.aggregate_sequence => {}
+            // The log is not read again for the occurrence that has superseded the others. A consumer that stays more
+            // than a period behind would otherwise find a newer one every time, and never run the job.
+            Some(newest) if *newest == context.aggregate_sequence => {
+                known.remove(&schedule);
+                return Ok(Decision::Attempt);
+            }
+            _ => return Ok(Decision::ReadLog),
+        }
+    }
+    if let Some(remaining) = store.effects(context.event_id).busy_for(tx).await? {
+        return Err(AttemptError::Contended(remaining));
+    }
+    store.occurrences.mark_superseded(tx, context.event_id).await?;
+    Ok(Decision::Superseded)
+}
+
+/// Finds the newest occurrence of the event's schedule. The caller must have no transaction, because the log may share
+/// its pool.
+pub(super) async fn read_log(instance: &Instance, event: &Envelope) -> Result<(), AttemptError> {
+    let Some(log) = instance.feed.get() else { return Ok(()) };
+    let found = newest_occurrence(log, &event.context).await.map_err(|error| {
+        // The outage of a feed in another database must not count as one of the inbox.
+        let error = chain(&error);
+        tracing::warn!(consumer = &*instance.name, error, "failed to look for a newer occurrence; retrying");
+        instance.status.record_error(&error);
+        AttemptError::Contended(RETRY_DELAY)
+    })?;
+    instance.newest_occurrences().insert(schedule_of(event), found.unwrap_or(event.context.aggregate_sequence));
+    Ok(())
+}
