@@ -272,6 +272,15 @@ tests:
       - { expr: 'max by (alertname, consumer) (ALERTS{alertstate="firing"})', eval_time: 4m, exp_samples: [
           { labels: '{alertname="OutboxConsumerFailing",consumer="mail"}', value: 1 }] }
 
+  - name: a job that keeps being superseded fires, but the backlog after a pause does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_superseded_events_total{job="depot",consumer="cleanup"}', values: 0 48+0x29 49+1x39 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 55m, exp_samples: [] }
+      - { expr: *firing, eval_time: 65m, exp_samples: [{ labels: '{alertname="OutboxJobSuperseded"}', value: 1 }] }
+
   - name: a pause fires after an hour, and its lag does not
     interval: 1m
     input_series:

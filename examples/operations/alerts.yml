@@ -227,6 +227,15 @@ groups:
           summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been retrying an event for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerfailing
 
+      # The occurrences of a frequent job are superseded before they are old enough for another alert.
+      - alert: OutboxJobSuperseded
+        expr: sum without (instance, pod) (increase(outbox_consumer_superseded_events_total[20m])) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} keeps passing occurrences of a job without applying them
+          runbook_url: http://localhost:3000/runbooks.html#outboxjobsuperseded
+
       # Quarantined events need an operator.
       - alert: OutboxConsumerQuarantined
         expr: max without (instance, pod, reason) (outbox_consumer_parked_events{reason="quarantined"}) > 0

@@ -1,6 +1,6 @@
 //! Which earlier events make a new consumer wait for a start, and which events it owes after one.
 
-use outbox_runtime::{Consumer, consumer::ConsumerState, transport::StartFrom};
+use outbox_runtime::{consumer::ConsumerState, prelude::*, testing::LocalBus};
 use outbox_test_support::{
     TestDb,
     bus::{create_tables, open, publish_to_feed, record},
@@ -9,9 +9,12 @@ use outbox_test_support::{
         shop::{book, booked, bookings, publish, raise, shop},
         until,
     },
-    fixtures::order,
+    fixtures::{
+        order,
+        tally::{Closed, Tally},
+    },
     relay::save_orders,
-    retention::age,
+    retention::{age, published_long_ago},
     wait::within,
 };
 
@@ -90,6 +93,52 @@ async fn expired_events_need_a_start(db: TestDb) {
     seed_tallies(&db).await;
     expire_events(&db).await;
     assert!(waits_for_start(&db).await);
+}
+
+/// Runs a service with a new queue on a broker, whose consumer handles only the closing of a tally. Returns whether it
+/// waits instead of beginning.
+async fn waits_on_broker(db: &TestDb, has_log: bool) -> bool {
+    seed_tallies(db).await;
+    published_long_ago(db).await;
+    let service = Service::builder(db.conn.clone()).transport(LocalBus::new(["mailer"]).unwrap());
+    let service = service.consumer("mailer", |consumer| {
+        let consumer = consumer.on(async |_: Closed, _: Delivery, _: &Tx| Ok(()));
+        if has_log { consumer.outbox(db.conn.clone()) } else { consumer }
+    });
+    let service = within(service.start()).await.unwrap();
+    let mut status = service.status().consumer("mailer").unwrap();
+    let status = until(&mut status, |status| status.state() == ConsumerState::Waiting || status.caught_up).await;
+    within(service.stop()).await.unwrap();
+    !status.caught_up
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unhandled_events_need_no_start_on_a_broker_with_the_log(db: TestDb) {
+    assert!(!waits_on_broker(&db, true).await);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unhandled_events_need_a_start_on_a_broker_without_the_log(db: TestDb) {
+    assert!(waits_on_broker(&db, false).await);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn new_type_of_an_existing_aggregate_needs_no_start(db: TestDb) {
+    seed_tallies(&db).await;
+    expire_events(&db).await;
+    let consumer = Consumer::builder(db.conn.clone(), "mailer").on(async |_: Closed, _: Delivery, _: &Tx| Ok(()));
+    let consumer = start_on_feed(&db, consumer).await;
+    let close = async |tx: &Tx| {
+        let mut tally = Tally::load(tx, 1).await?;
+        tally.close();
+        tally.save(tx).await?;
+        anyhow::Ok(())
+    };
+    transact(&db.conn, close).await.unwrap();
+    let status =
+        until(&mut consumer.status(), |status| status.state() == ConsumerState::Waiting || status.applied > 0).await;
+    assert_eq!(status.applied, 1);
+    within(consumer.stop()).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]

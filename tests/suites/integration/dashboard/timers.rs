@@ -1,10 +1,15 @@
 //! Listing, cancelling and firing timers.
 
+use outbox_runtime::{consumer::permanent, prelude::*, testing::TestService};
 use outbox_test_support::{
     TestDb,
-    fixtures::{self, chore::store_hourly_timer},
+    fixtures::{
+        self,
+        chore::{Chore, ChoreDue, due, interval, store_hourly_timer},
+    },
     publisher::Recorder,
     relay::fast_relay,
+    test_service::{HOUR, service},
 };
 
 use super::{Page, Site, audit_log};
@@ -48,6 +53,19 @@ async fn timers_are_cancelled_and_fired_with_audit_entries(db: TestDb) {
         Page::fetch(site.form("operator", "timer", &fields)).await.assert(409, "value=\"asked\"");
     }
     assert_eq!(audit_log(&db).await, ["operator cancel_timer asked", "operator fire_timer asked"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn superseded_occurrence_is_labelled(db: TestDb) {
+    let sweep = Recurring { aggregate: Chore, name: "sweep", schedule: interval(1), missed: Missed::Last, event: due };
+    let fail = async |_: ChoreDue, _: Delivery, _: &Tx| Err(permanent("no broom"));
+    let release = service(&db).recurring(sweep).consumer("sweeper", |consumer| consumer.on(fail));
+    let app = Box::pin(TestService::new(release)).await.unwrap();
+    app.expect_problem("sweeper").advance(2 * HOUR).await.unwrap();
+    let id = db.log().await.remove(0).event_id;
+    let site = Site::start(&db.conn).await;
+    site.get("reader", &format!("event?id={id}")).await.assert(200, "superseded by a newer occurrence");
+    site.get("reader", "events").await.assert(200, "sweeper: superseded");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -1,6 +1,8 @@
 //! Recurring events. Most times are given in hours since [`at(0)`](at), which is midnight.
 
+mod changes;
 mod cron;
+mod supersession;
 
 use chrono::{DurationRound as _, TimeDelta};
 use chrono_tz::Europe::Berlin;
@@ -26,6 +28,15 @@ const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
 
 #[aggregate(name = "tenant_chore", key = String, tenant, events(ChoreDue))]
 pub struct TenantChore;
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "errand.mop_due", version = 1)]
+pub struct MopDue {
+    pub due_at: Time,
+}
+
+#[aggregate(name = "errand", key = String, events(ChoreDue, MopDue))]
+pub struct Errand;
 
 fn at(hour: i64) -> Time {
     "2080-01-01T00:00:00Z".parse::<Time>().unwrap() + TimeDelta::hours(hour)
@@ -103,10 +114,10 @@ async fn changed_schedule_counts_from_its_deployment(db: TestDb) {
     drop(run(vec![release(&db, interval(8_760))], 0, 1).await);
     drop(run(vec![release(&db, multiples_of(2))], 101, 104).await);
     assert_eq!(appended(&db).await, [102, 104].map(at));
-    // The stored occurrence is kept if it is earlier than the new schedule's, or overdue. Downtime loses no period.
+    // The stored occurrence is postponed unless the new schedule yields it. Downtime loses no period.
     drop(run(vec![release(&db, multiples_of(24))], 105, 121).await);
     drop(run(vec![release(&db, multiples_of(1))], 147, 148).await);
-    assert_eq!(appended(&db).await, [102, 104, 106, 120, 144, 145, 146, 147, 148].map(at));
+    assert_eq!(appended(&db).await, [102, 104, 120, 144, 145, 146, 147, 148].map(at));
 }
 
 #[databases(sqlite, postgres, mariadb)]
