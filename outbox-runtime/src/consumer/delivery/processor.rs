@@ -518,7 +518,11 @@ impl Processor {
                 "the consumer does not accept producer `{producer}`; skip the event, or add the producer to \
                  `ConsumerBuilder::accept_producers` and retry it"
             ))
-        } else if !config.is_ordered() && is_saga_command(event) && config.event_types.contains(&*event.event_type) {
+        } else if !config.is_ordered()
+            && !config.is_index
+            && is_saga_command(event)
+            && config.event_types.contains(&*event.event_type)
+        {
             let problem =
                 "an unordered consumer cannot handle a saga's command, because a compensation could overtake it";
             refuse(format!("{problem}; remove `ConsumerBuilder::unordered` and retry it"))

@@ -340,7 +340,7 @@ impl Sender {
             && self.write(ids, version, Content::Deleted).await.is_ok();
         let is_rejected = failure.is_permanent() && (is_deleted || !row.is_erased);
         let attempt = row.attempt_count.saturating_add(1);
-        let delay = config.retries.delay_forever(attempt);
+        let delay = config.retries.for_consumer().delay_forever(attempt);
         let delay = if is_rejected { delay } else { config.retries.bounded(delay.min(MAX_OUTAGE_DELAY)) };
         let delay = delay.max(failure.outage_delay().unwrap_or_default()).max(BLOCKED_DELAY);
         tracing::warn!(
