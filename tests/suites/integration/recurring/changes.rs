@@ -127,10 +127,10 @@ async fn add_second_job(service: impl Fn() -> Release) -> Release {
 }
 
 async fn assert_second_job_runs(release: Release) {
-    let app = run(vec![release], 2, 2).await;
+    let app = run(vec![release], 3, 3).await;
     let trace = app.advance(2 * HOUR).await.unwrap();
     let runs: Vec<_> = trace.deliveries().iter().filter(|run| run.consumer == "mopper").map(|run| run.at).collect();
-    assert_eq!(runs, [3, 4].map(at));
+    assert_eq!(runs, [4, 5].map(at));
 }
 
 fn mopper(consumer: ConsumerBuilder) -> ConsumerBuilder {

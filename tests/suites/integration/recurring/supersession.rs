@@ -6,6 +6,7 @@ use std::{
 };
 
 use outbox_runtime::{
+    RetryPolicy,
     admin::{self, Consumption, timers, verify::Verify},
     consumer::{permanent, unavailable},
     prelude::*,
@@ -106,9 +107,11 @@ async fn assert_runs_once(db: &TestDb, error: fn() -> HandlerError, configure: f
 #[databases(sqlite, postgres, mariadb)]
 async fn job_continues_after_failing_for_ten_minutes(db: TestDb) {
     let runs = Runs::default();
-    let release = sweep(&db, |consumer| runs.failing(consumer, at(1) + Duration::from_mins(10), plain));
-    drop(run(vec![release], 0, 3).await);
-    assert_eq!(runs.hours(), [1, 2, 3]);
+    // These attempts end within the ten minutes, so the first occurrence is quarantined.
+    let retries = RetryPolicy::default().max_attempts(8);
+    let until = at(1) + Duration::from_mins(10);
+    drop(run(vec![sweep(&db, |consumer| runs.failing(consumer.retries(retries), until, plain))], 0, 3).await);
+    assert_eq!(runs.hours(), [2, 3]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
