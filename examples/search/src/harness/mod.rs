@@ -37,7 +37,7 @@ pub async fn run() -> Result<()> {
 }
 
 async fn run_steps(directory: &Path) -> Result<()> {
-    let mut all: Vec<_> = input::purchases()?.into_iter().map(to_row).collect();
+    let all: Vec<_> = input::purchases()?.into_iter().map(to_row).collect();
     let (old, live) = all.split_at(all.partition_point(|purchase| purchase.date.year() < 1998));
     let db = connect(directory, SHOP).await?;
 
@@ -61,8 +61,8 @@ async fn run_steps(directory: &Path) -> Result<()> {
     search.send(vec![late_write]).await?;
 
     println!("\n4. Compare the index with the tables");
-    all.retain(|purchase| purchase.customer_id != ERASED_CUSTOMER);
-    check::compare_input(&db, &all).await?;
+    let kept: Vec<_> = all.iter().filter(|purchase| purchase.customer_id != ERASED_CUSTOMER).cloned().collect();
+    check::compare_input(&db, &kept).await?;
     let changed = live.iter().map(|purchase| purchase.customer_id).chain([ERASED_CUSTOMER]).collect();
     // Each purchase has one event. The erasure has two: `Deleted` and the library's `Erased`.
     check::compare_writes(&db, &changed, live.len() + 2).await?;

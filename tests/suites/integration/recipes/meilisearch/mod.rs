@@ -105,7 +105,7 @@ async fn rejected_document_is_reported_and_delays_no_other(db: TestDb) {
         let latitude = if customer.id == 7 { INVALID_LATITUDE } else { LATITUDE };
         customer.change("Lovelace Ltd", latitude);
     };
-    Customer::modify_each(&db.conn, customer::Entity::find(), rename).await.unwrap();
+    let _progress = Customer::modify_each(&db.conn, customer::Entity::find(), rename).await.unwrap();
     erase(&db, 51).await;
     assert_eq!(stale_ids(&db, &server).await, [7]);
     let documents = server.documents().await;
