@@ -157,7 +157,8 @@ pub trait ExternalIndex: Send + Sync + 'static {
 pub struct IndexWrite<Id, Document> {
     /// The document's ID.
     pub id: Id,
-    /// Increases with each load of the document, and is about the database's Unix time in microseconds.
+    /// Increases with each load of the document. It follows the database's Unix time in microseconds, so it also
+    /// increases after a restore.
     ///
     /// A call can arrive after its sender has timed out or died. To ignore it, the index must compare and store the
     /// version atomically with the write, and keep it after a delete.

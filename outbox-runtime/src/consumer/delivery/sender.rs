@@ -114,19 +114,13 @@ enum Step {
     Superseded,
 }
 
-/// A committed version that no call has used.
-#[derive(Clone, Copy)]
-struct Version {
-    number: i64,
-    taken_at: DateTime<Utc>,
-}
-
 /// The change that a transaction records.
 enum Change<'a> {
     None,
     /// Deletes the marks, unless a call may have been made.
     Discarded,
-    Sent(&'a [Marked], Version),
+    /// The documents were loaded after this time.
+    Sent(&'a [Marked], DateTime<Utc>),
     Postponed(&'a Marked, &'a Postponement),
     /// Moves the fill, after postponing the only document of its page if that has failed.
     Fill(Option<Fill>, Option<(&'a Marked, &'a Postponement)>),
@@ -139,7 +133,8 @@ pub(crate) struct Sender {
     watchdog: Arc<Watchdog>,
     /// The record at the start of the turn, with the current state of the fill.
     record: Record,
-    version: Option<Version>,
+    /// The row as the last transaction has written it, unless a call has used its version.
+    unused: Option<Entry>,
 }
 
 impl Sender {
@@ -149,7 +144,7 @@ impl Sender {
         watchdog: Arc<Watchdog>,
         record: Record,
     ) -> Self {
-        Self { index, instance, watchdog, record, version: None }
+        Self { index, instance, watchdog, record, unused: None }
     }
 
     fn max_size(&self) -> usize {
@@ -192,7 +187,7 @@ impl Sender {
             let due = paces.iter_mut().enumerate().find(|(_, pace)| pace.next_at() <= now && !current.paused);
             let Some(((index, pace), _lease)) = due.zip(presence.keep_lease()) else {
                 // The lease must be checked again before the next call.
-                self.version = None;
+                self.unused = None;
                 let next_at = paces.iter().map(Pace::next_at).min().filter(|_| !current.paused);
                 let next_at = next_at.unwrap_or(now + IDLE_INTERVAL).max(now + BLOCKED_DELAY);
                 stop.run_until_cancelled(timeout_at(next_at, changes.changed())).await;
@@ -278,10 +273,11 @@ impl Sender {
         if rows.is_empty() {
             return Ok(Step::Idle(next_in));
         }
-        let Some(version) = self.take_version().await? else { return Ok(Step::Superseded) };
+        let Some(entry) = self.take_version().await? else { return Ok(Step::Superseded) };
+        let version = entry.index_version;
         let ids: Vec<_> = rows.iter().map(|row| row.document_id.clone()).collect();
         let Err(failure) = self.write(&ids, version, Content::Current).await else {
-            let is_recorded = self.commit(Change::Sent(&rows, version), &ids).await?;
+            let is_recorded = self.commit(Change::Sent(&rows, entry.now), &ids).await?;
             return Ok(
                 is_recorded.map_or(Step::Superseded, |is_recorded| Step::Sent { documents: ids.len(), is_recorded })
             );
@@ -297,7 +293,8 @@ impl Sender {
 
     async fn send_page(&mut self, size: usize) -> Result<Step, StoreError> {
         let Some(fill) = self.record.fill.clone() else { return Ok(Step::Idle(Duration::MAX)) };
-        let Some(version) = self.take_version().await? else { return Ok(Step::Superseded) };
+        let Some(entry) = self.take_version().await? else { return Ok(Step::Superseded) };
+        let version = entry.index_version;
         let Instance { name, db, config, .. } = &*self.instance;
         // A copy of the database must not change the index of the original.
         let page = if copy::is_enabled() {
@@ -327,12 +324,17 @@ impl Sender {
             }
             (Err(failure), _) => return Ok(failed(documents, &failure)),
         };
+        if let (Some(next), None) = (&next, &failure)
+            && self.try_advance(entry, next.clone()).await?
+        {
+            return Ok(step);
+        }
         let change = Change::Fill(next, failure.as_ref().map(|(row, postponement)| (row, postponement)));
         Ok(self.commit(change, &ids).await?.map_or(Step::Superseded, |_| step))
     }
 
     /// Reports a document that has failed alone, and deletes it from the index if it may contain erased data.
-    async fn give_up(&self, row: &Marked, failure: &Failure, version: Version) -> Postponement {
+    async fn give_up(&self, row: &Marked, failure: &Failure, version: i64) -> Postponement {
         let Instance { name, config, .. } = &*self.instance;
         let ids = std::slice::from_ref(&row.document_id);
         let is_deleted = row.is_erased
@@ -355,14 +357,14 @@ impl Sender {
         Postponement { error: failure.describe(), delay, is_rejected, is_deleted }
     }
 
-    async fn write(&self, ids: &[String], version: Version, content: Content) -> Result<(), Failure> {
+    async fn write(&self, ids: &[String], version: i64, content: Content) -> Result<(), Failure> {
         let Instance { name, db, config, status, .. } = &*self.instance;
         if copy::is_enabled() {
             return Ok(());
         }
         let span = span::handle_batch(name, ids.len(), std::iter::empty());
         let started_at = Instant::now();
-        let write = self.index.write(ids, version.number, content, db, config.handler_timeout);
+        let write = self.index.write(ids, version, content, db, config.handler_timeout);
         let result = self.call(write).instrument(span.clone()).await;
         status.record_handler("(send)", started_at);
         if let Err(failure) = &result {
@@ -396,12 +398,12 @@ impl Sender {
         }
     }
 
-    /// Returns `None` if the turn has ended.
-    async fn take_version(&mut self) -> Result<Option<Version>, StoreError> {
-        if self.version.is_none() {
+    /// Returns the row with the version for the next call, or `None` if the turn has ended.
+    async fn take_version(&mut self) -> Result<Option<Entry>, StoreError> {
+        if self.unused.is_none() {
             self.commit(Change::None, &[]).await?;
         }
-        Ok(self.version.take())
+        Ok(self.unused.take())
     }
 
     /// Records the result of a call for `ids`, and takes the next version. Returns whether it has recorded all
@@ -419,11 +421,26 @@ impl Sender {
             return Ok(None);
         }
         let is_recorded = self.record_change(&tx, change, &mut entry).await?;
-        let number = store.registry.write_with_next_version(&tx, &entry).await?;
+        store.registry.write_with_next_version(&tx, &mut entry).await?;
         tx.commit().await.map_err(TxError::from_commit)?;
-        self.record.fill = entry.record.fill;
-        self.version = Some(Version { number, taken_at: entry.now });
+        self.keep(entry);
         Ok(Some(is_recorded))
+    }
+
+    /// Stores the position after a page that was sent with the version of `entry`, without a transaction. Returns
+    /// `false` if the row has changed meanwhile, as after a takeover.
+    async fn try_advance(&mut self, mut entry: Entry, next: Fill) -> Result<bool, StoreError> {
+        let Instance { db, store, quota, .. } = &*self.instance;
+        entry.record.fill = Some(next);
+        let connection = quota.acquire().await;
+        let written = quiet(store.registry.try_write_with_next_version(db, entry)).await?;
+        drop(connection);
+        Ok(written.map(|entry| self.keep(entry)).is_some())
+    }
+
+    fn keep(&mut self, entry: Entry) {
+        self.record.fill.clone_from(&entry.record.fill);
+        self.unused = Some(entry);
     }
 
     async fn record_change(&self, tx: &TransactionGuard, change: Change<'_>, entry: &mut Entry) -> Result<bool, DbErr> {
@@ -431,7 +448,7 @@ impl Sender {
         match change {
             Change::Discarded if !entry.has_taken_version() => documents.discard(tx).await?,
             Change::None | Change::Discarded => {}
-            Change::Sent(rows, version) => return documents.complete(tx, rows, version.taken_at).await,
+            Change::Sent(rows, loaded_after) => return documents.complete(tx, rows, loaded_after).await,
             Change::Postponed(row, postponement) => documents.postpone(tx, row, postponement).await?,
             Change::Fill(next, failure) => {
                 if let Some((row, postponement)) = failure {

@@ -41,7 +41,7 @@ pub(crate) struct Entry {
     pub(crate) applied_until: Option<DateTime<Utc>>,
     pub(crate) is_paused: bool,
     /// The latest version of an index's writes.
-    index_version: i64,
+    pub(crate) index_version: i64,
     /// The instance that has claimed the lease last, unless it has released it.
     reader: Option<Uuid>,
     /// When the heartbeat of `reader` expires, unless it has withdrawn. Always `None` with [`WITHOUT_LEASE`].
@@ -263,14 +263,47 @@ impl Registry {
         tx.execute_raw(self.scope.statement(sql, [entry.record.generation.into()])).await.map(drop)
     }
 
-    /// Like [`write`](Self::write), but also stores and returns an index's next version, higher than all earlier ones.
+    /// Like [`write`](Self::write), but also stores an index's next version, higher than all earlier ones.
     ///
     /// It is at least the time in microseconds, so it also increases after a restore or the index's removal.
-    pub(crate) async fn write_with_next_version(&self, tx: &impl ConnectionTrait, entry: &Entry) -> Result<i64, DbErr> {
-        let version = entry.index_version.saturating_add(1).max(entry.now.timestamp_micros());
+    pub(crate) async fn write_with_next_version(
+        &self,
+        tx: &impl ConnectionTrait,
+        entry: &mut Entry,
+    ) -> Result<(), DbErr> {
+        entry.index_version = entry.index_version.saturating_add(1).max(entry.now.timestamp_micros());
+        entry.stored_record = entry.encode_record()?;
         let sql = "UPDATE consumer_registry SET record = $2, index_version = $3 WHERE consumer_name = $1";
-        tx.execute_raw(self.scope.statement(sql, [entry.encode_record()?.into(), version.into()])).await?;
-        Ok(version)
+        let values = [entry.stored_record.as_str().into(), entry.index_version.into()];
+        tx.execute_raw(self.scope.statement(sql, values)).await.map(drop)
+    }
+
+    /// Writes the record and the next version in one statement, unless the row has changed since `entry` was written.
+    /// Returns the new row.
+    ///
+    /// This does not wait for the disk. After a crash of the server, the clock provides a higher version.
+    pub(crate) async fn try_write_with_next_version(
+        &self,
+        db: &DatabaseConnection,
+        entry: Entry,
+    ) -> Result<Option<Entry>, StoreError> {
+        let dialect = self.scope.dialect();
+        let sql = format!(
+            "UPDATE {TABLE} SET record = $2, index_version = {}
+             WHERE consumer_name = $1 AND record = $3 AND index_version = $4 AND {} = $5",
+            dialect.without_flush("index_version + 1"),
+            dialect.server()
+        );
+        let Entry { index_version, .. } = entry;
+        let stored_record = entry.encode_record()?;
+        let values = [
+            stored_record.as_str().into(),
+            entry.stored_record.as_str().into(),
+            index_version.into(),
+            entry.record.server.into(),
+        ];
+        let is_written = autocommit::execute(db, &self.scope.statement(sql, values)).await? > 0;
+        Ok(is_written.then(|| Entry { stored_record, index_version: index_version.saturating_add(1), ..entry }))
     }
 
     /// Raises [`Entry::applied_until`], unless the record or the server has changed since `entry` was read.
