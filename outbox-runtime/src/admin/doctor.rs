@@ -943,10 +943,10 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
 
 fn check_documents(ConsumerHealth { name, failing_documents, .. }: &ConsumerHealth) -> Option<Finding> {
     let found = format!("index `{name}` has failed to send {}", count(*failing_documents, "document"));
+    let quoted = shell_word(name);
     let remedy = format!(
-        "find the errors with `outbox consumers documents {} --reveal`, and correct the rows or restore the index; \
-         the documents are retried automatically",
-        shell_word(name)
+        "find the errors with `outbox consumers documents {quoted} --reveal`, and correct the rows or restore the \
+         index; the documents are retried automatically"
     );
     (*failing_documents > 0).then(|| finding("consumers", Severity::Warning, found, &remedy))
 }

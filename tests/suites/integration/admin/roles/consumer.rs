@@ -7,7 +7,10 @@ use outbox_runtime::{
     __private::test_hooks::advance_clock,
     Consumer, Delivery, Envelope, HandlerError, Projection, Tx,
     admin::{Rebuild, Sampler},
-    consumer::effects::{CallError, Effects},
+    consumer::{
+        Index,
+        effects::{CallError, Effects},
+    },
     retention::CleanupConfig,
 };
 use outbox_test_support::{
@@ -18,7 +21,7 @@ use outbox_test_support::{
     wait::within,
 };
 
-use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
+use super::{Client, RoleFixture, assert_minimal, assert_sufficient, service::EmptyIndex};
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -124,6 +127,17 @@ async fn run_projection(fixture: &RoleFixture, Client { db, .. }: &Client) {
     projection.stop().await.unwrap();
 }
 
+async fn run_index(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    let (mut broker, source) = Broker::new();
+    let index = within(Box::pin(Index::builder(db.clone(), "orders", EmptyIndex).start(source))).await.unwrap();
+    let mut raised = event("i", 1);
+    raised.event_type = "order.raised".into();
+    raised.payload = serde_json::json!({ "by_cents": 1 });
+    broker.settle(&raised).await;
+    fixture.db.until("SELECT count(*) FROM consumer_documents", 0).await;
+    index.stop().await.unwrap();
+}
+
 /// Exercises a saga's replies, deadlines, retention and buffer, which also need the writer role.
 async fn run_saga(fixture: &RoleFixture, client: &Client) {
     let combined = fixture.login_as(&["outbox_consumer", "outbox_writer"]).await;
@@ -165,6 +179,7 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
         consume(fixture, client).await;
         run_effects_and_cleanup(fixture, client).await;
         run_projection(fixture, client).await;
+        run_index(fixture, client).await;
         run_saga(fixture, client).await;
     };
     let denied = [

@@ -21,7 +21,7 @@ use sea_orm::DatabaseConnection;
 
 use super::{grants, on_both_databases};
 
-struct EmptyIndex;
+pub struct EmptyIndex;
 
 impl ExternalIndex for EmptyIndex {
     type Event = OrderEvent;
