@@ -207,8 +207,10 @@ async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<Co
         let mut states = Vec::new();
         let mut omissions = Vec::new();
         let handled_since = entry.record.handles_since(Erased::TYPE);
+        // An index has had its handler from the start.
+        let added_at = handled_since.filter(|_| !entry.record.is_index());
         for &marker in &erasure.markers {
-            let (state, omitted) = progress(inbox, &entry.name, marker, handled_since).await?;
+            let (state, omitted) = progress(inbox, &entry.name, marker, added_at).await?;
             states.push(state);
             omissions.extend(omitted);
         }

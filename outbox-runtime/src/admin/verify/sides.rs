@@ -68,7 +68,7 @@ impl Subject {
         // A consumer that has never subscribed has no catch-up to wait for.
         let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.input.is_subscribed())
             || matches!(entry.progress(), ConsumerProgress::Waiting { .. })
-            || (!record.added_types.is_empty() && record.missing_log.is_none())
+            || (record.is_projection() && !record.added_types.is_empty() && record.missing_log.is_none())
             || !record.needs_rebuild.is_empty()
             || record.catch_up.finished_at != self.record.catch_up.finished_at;
         if is_blocked {

@@ -234,7 +234,7 @@ impl Projection {
 /// [`ServiceBuilder::index`](crate::ServiceBuilder::index).
 ///
 /// It reads no history and needs no order. A new index subscribes from now, and is then filled from the current rows.
-/// [`admin::fill_index`](crate::admin::fill_index) repeats that, as does a release that adds an event type.
+/// [`admin::fill_index`](crate::admin::fill_index) repeats that, as does a release with other event types.
 ///
 /// One instance is active, and the others stand by. It makes one call at a time, with up to
 /// [`batch_size`](ConsumerBuilder::batch_size) documents, 256 by default. The

@@ -289,7 +289,7 @@ impl Processor {
             }
         };
         let is_unhandled = matches!(item, WorkItem::Delivery(event)
-            if matches!(prior, PriorAttempt::None) && self.interest(event) == Interest::Unhandled);
+            if matches!(prior, PriorAttempt::None) && self.records_as_unhandled(self.interest(event)));
         let plan = InboxTx::new(&self.instance, &tx).plan(item, prior, is_unhandled).await;
         let result = match plan {
             Ok(Plan::Commit(outcome)) => Ok(outcome),
@@ -411,7 +411,7 @@ impl Processor {
                 }
                 SpecialCase::UnknownType => {
                     let entry = Box::pin(store.registry.get(tx)).await.map_err(AttemptError::Store)?;
-                    if entry.record.handles(&event.event_type) {
+                    if entry.record.needs_handler(&event.event_type) {
                         return Err(failed(Failure::Decode(DecodeError::UnknownType {
                             event_type: event.event_type.clone(),
                         })));
@@ -489,7 +489,7 @@ impl Processor {
         {
             cases.push(SpecialCase::UnknownType);
         }
-        if interest == Interest::Unhandled
+        if self.records_as_unhandled(interest)
             || (interest == Interest::Inspected && is_erasure(event) && self.handlers.is_unknown(event))
         {
             cases.push(SpecialCase::Unhandled);
@@ -500,6 +500,11 @@ impl Processor {
         cases.extend(has_effects.then_some(SpecialCase::Effects));
         cases.extend(is_erasure(event).then_some(SpecialCase::Erasure));
         cases
+    }
+
+    /// An index needs no such record, because it is filled again when it gains a type.
+    fn records_as_unhandled(&self, interest: Interest) -> bool {
+        interest == Interest::Unhandled && !self.instance.config.is_index
     }
 
     /// Returns the special case that keeps the event from all application code, if any.
@@ -806,7 +811,7 @@ impl Processor {
                             let entry = Box::pin(self.instance.store.registry.get(tx)).await;
                             *record = Some(entry.map_err(|_| BatchError::Failed)?.record);
                         }
-                        if record.as_ref().is_some_and(|record| record.handles(&event.event_type)) {
+                        if record.as_ref().is_some_and(|record| record.needs_handler(&event.event_type)) {
                             return Ok(prefix);
                         }
                     }

@@ -187,14 +187,14 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
 }
 
 /// Records the order and tables of the release that takes over a projection. Another release may have started since
-/// this one, during a rollout or a rollback. An index is filled again if this release has added an event type.
+/// this one, during a rollout or a rollback. An index is filled again if this release has other event types.
 pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry, StoreError> {
     let change = |entry: &mut Entry| {
         if entry.record.is_supported() && entry.record.is_projection() && instance.config.has_version_of(&entry.record)
         {
             declare(&instance.config, &mut entry.record);
         } else if entry.record.is_index() {
-            entry.record.fill_for_added_types(&instance.config.event_types);
+            entry.record.fill_for_changed_types(&instance.config.event_types);
         }
     };
     let entry = instance.find_recreated_tables().await?.unwrap_or(entry);

@@ -283,6 +283,7 @@ pub(crate) struct Record {
     /// beyond [`MAX_EXPIRED_TYPES`] share the key [`ANY_EVENT_TYPE`].
     pub(crate) expired_unhandled: BTreeMap<String, ExpiredEvents>,
     /// The types that a read model has gained, until a search of the logs or a fill has covered their earlier events.
+    /// For an index, these are the types that its last active release lacks.
     pub(crate) added_types: BTreeSet<String>,
     /// The sequence names that it has read from its start, or `None` for all. It filters out the events of others.
     pub(crate) aggregates: Option<BTreeSet<String>>,
@@ -419,12 +420,20 @@ impl Record {
         self.generation += 1;
     }
 
-    /// Begins a fill if the active release handles a type whose earlier events the index has not received. An older
-    /// release would load documents without the data that these events change.
-    pub(crate) fn fill_for_added_types(&mut self, handled: &BTreeSet<&str>) {
-        if self.added_types.extract_if(.., |name| handled.contains(name.as_str())).count() > 0 {
+    /// Begins a fill if the release that takes an index over handles other types than the last one, as after a rollback.
+    /// Its documents have other content, and the events of the types that the last one lacked were ignored.
+    pub(crate) fn fill_for_changed_types(&mut self, handled: &BTreeSet<&str>) {
+        let lacking = self.event_types.keys().filter(|name| !handled.contains(name.as_str())).cloned().collect();
+        if std::mem::replace(&mut self.added_types, lacking) != self.added_types {
             self.begin_fill();
         }
+    }
+
+    /// Returns whether an event of this type must wait for a release that handles it. In an index, the fill of that
+    /// release covers the event instead, unless it has already begun.
+    pub(crate) fn needs_handler(&self, event_type: &str) -> bool {
+        let awaits_fill = |name: &str| self.is_index() && self.added_types.contains(name);
+        [event_type, ANY_EVENT_TYPE].into_iter().any(|name| self.event_types.contains_key(name) && !awaits_fill(name))
     }
 
     pub(crate) fn set_lost_messages(&mut self, now: DateTime<Utc>) {

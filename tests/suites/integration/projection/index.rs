@@ -601,7 +601,7 @@ async fn erasure_deletes_a_rejected_document_until_it_is_accepted(db: TestDb) {
     erase(&db, 9).await;
     assert_problem(app.settle().await, "journal", ProblemKind::Failing, "document 2");
     assert_eq!(search.names(), ["erased"; 7]);
-    app.expect_problem("journal").advance(FIVE_MINUTES - Duration::from_secs(1)).await.unwrap();
+    app.expect_problem("journal").advance(FIVE_MINUTES.saturating_sub(Duration::from_secs(1))).await.unwrap();
     search.store(late);
     app.expect_problem("journal").advance(Duration::from_secs(1)).await.unwrap();
     assert_eq!(search.names(), ["erased"; 7]);
@@ -609,6 +609,21 @@ async fn erasure_deletes_a_rejected_document_until_it_is_accepted(db: TestDb) {
     rename(&db, 2..=2, "erased").await;
     app.settle().await.unwrap();
     assert_eq!((search.names().len(), db.rows("consumer_documents").await), (8, 0));
+}
+
+#[databases(sqlite)]
+async fn erasure_finishes_in_simulated_time(db: TestDb) {
+    create_people(&db, 1..=1).await;
+    join(&db, 1..=1).await;
+    let search = Search::new(Mode::Up);
+    let service = Service::builder(db.conn.clone()).index("journal", search);
+    let app =
+        Box::pin(TestService::builder().start_at(chrono::Utc::now() + DAY).service(service).start()).await.unwrap();
+    app.settle().await.unwrap();
+    erase(&db, 1).await;
+    app.advance(DAY).await.unwrap();
+    let report = admin::erasure::report(&db.conn, "user", "1", None, std::slice::from_ref(&db.conn)).await;
+    assert!(report.unwrap().unwrap().is_finished());
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -692,10 +707,38 @@ async fn release_that_adds_an_event_type_fills_the_index_when_it_takes_over(db: 
     let old = search.fill(&db).await;
     let _new = start(&db, Index::builder(db.conn.clone(), "journal", WithVisits(search.clone()))).await;
     visit(&db, 1..=1).await;
-    until(&mut old.status(), |status| status.parked == 1).await;
-    within(old.stop()).await.unwrap();
     until_current(&db).await;
+    assert_eq!(search.names(), ["person 1", "person 2"]);
+    within(old.stop()).await.unwrap();
+    search.until_name(2, Some("PERSON 2")).await;
     assert_eq!(search.names(), ["PERSON 1", "PERSON 2"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn rollback_and_second_release_each_fill_the_index(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let search = Search::new(Mode::Up);
+    within(search.fill(&db).await.stop()).await.unwrap();
+    let release = async |expected: &str| {
+        let new = start(&db, Index::builder(db.conn.clone(), "journal", WithVisits(search.clone()))).await;
+        search.until_name(1, Some(expected)).await;
+        until_current(&db).await;
+        within(new.stop()).await.unwrap();
+    };
+    release("PERSON 1").await;
+
+    let old = start(&db, search.builder(&db.conn)).await;
+    search.until_name(2, Some("person 2")).await;
+    until_current(&db).await;
+    db.run("UPDATE people SET name = 'Ada' WHERE id = 1").await;
+    visit(&db, 1..=1).await;
+    until_current(&db).await;
+    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.count("SELECT count(unhandled_type) FROM consumer_processed").await, 0);
+    within(old.stop()).await.unwrap();
+
+    release("ADA").await;
+    assert_eq!(search.names(), ["ADA", "PERSON 2"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
