@@ -321,8 +321,10 @@ async fn fill_resumes_after_kills_while_rows_change(db: TestDb) {
     join(&db, 2..=2).await;
     join(&db, 99..=99).await;
     drop(killed);
-    search.set_mode(Mode::Up);
     let _instance = start(&db, new()).await;
+    // A dropped task ends asynchronously, so its call could still succeed if it were released before the takeover.
+    search.until_calls(4).await;
+    search.set_mode(Mode::Up);
     search.assert_equals_table(&db).await;
     let sends_of = |id| search.0.borrow().calls.concat().iter().filter(|write| write.id == id).count();
     assert_eq!([sends_of(20), sends_of(30), sends_of(60)], [1, 2, 1]);
