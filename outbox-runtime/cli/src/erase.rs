@@ -109,7 +109,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Out
     // Checking every aggregate first keeps an unknown event from interrupting a list.
     let planned = erase_all(db, &targets, args, true).await?;
     if let Some(target) = planned.unknown.first().filter(|_| from.is_none() && !*force) {
-        let remedy = "check the ID and the tenant, or pass --force";
+        let remedy = "check the ID and the tenant; for a row without events, pass --force to notify the consumers";
         return Err(format!("cannot erase {target}: this outbox has no record of it; {remedy}").into());
     }
     let report = if args.no_tenant {
@@ -134,7 +134,8 @@ async fn erase_all<'a>(
     dry_run: bool,
 ) -> Result<Summary<'a>, CliError> {
     // Each exported entry stands for the events of one tenant, or for those without one.
-    let options = EraseOptions { partial: args.partial || args.no_tenant || args.from.is_some(), dry_run };
+    let options =
+        EraseOptions { partial: args.partial || args.no_tenant || args.from.is_some(), force: args.force, dry_run };
     let mut summary = Summary::default();
     for target in targets {
         let name = target.aggregate_type.as_str();

@@ -23,7 +23,7 @@ use crate::{
     telemetry::propagation,
 };
 
-/// The options of [`erase`]. Both are off by default.
+/// The options of [`erase`]. All are off by default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[doc(hidden)]
 pub struct EraseOptions {
@@ -31,6 +31,8 @@ pub struct EraseOptions {
     /// the ID has others. Use it for events from before the aggregate was declared with `tenant`, and to repeat the
     /// entries of [`list`].
     pub partial: bool,
+    /// Notifies the consumers even if the ID is unknown to this outbox, as it is for a row without events.
+    pub force: bool,
     /// Rolls the erasure back. This takes the same locks and needs the same privileges.
     pub dry_run: bool,
 }
@@ -117,7 +119,8 @@ pub async fn erase(
             erase_instance(&tx, store, aggregate, id, is_partial).await?;
         }
         let aggregate_id = Ok(id.to_owned());
-        let request = EraseRequest { aggregate, sequence_name, aggregate_id, select_row: None, audit, is_partial };
+        let request =
+            EraseRequest { aggregate, sequence_name, aggregate_id, starts_sequence: options.force, audit, is_partial };
         erase_aggregate(ConnectionKind::Tx(&tx), request).await.map_err(|error| AdminError::Erase(Box::new(error)))
     });
     let result: Result<Erasure, AdminError> = work.await;

@@ -5,7 +5,7 @@
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
-use sea_orm::{DbBackend, EntityTrait, PrimaryKeyTrait, Statement, sea_query::ValueTuple};
+use sea_orm::{EntityTrait, PrimaryKeyTrait, sea_query::ValueTuple};
 use tracing::Instrument as _;
 
 use super::{
@@ -55,11 +55,6 @@ pub trait Append: Sized {
     const __NAME: &'static str;
     #[doc(hidden)]
     const __SEQUENCE_NAME: &'static str;
-
-    #[doc(hidden)]
-    fn __select_row(_: &ValueTuple, _: DbBackend) -> Option<Statement> {
-        None
-    }
 
     /// Stores `event` in `tx` as the next event of the aggregate `id`, in the same sequence that `save` uses.
     ///
@@ -166,8 +161,8 @@ pub trait Append: Sized {
     /// Custom headers are removed, and error messages and the reasons of repairs become `[erased]`. The same applies
     /// to timers, which still fire, to replacement payloads and to the queues of the database transport.
     /// An event whose payload changes is [marked](crate::Envelope::is_erased). An ID that the outbox has never seen is
-    /// not an error; check [`Erasure::is_known`]. A root without events still gets the `Erased` event if its row
-    /// exists, or was deleted with the root's `delete`.
+    /// not an error; check [`Erasure::is_known`]. It still gets the `Erased` event, because an index or a consumer
+    /// may have copied a row that had no events.
     ///
     /// Like [`append`](Self::append), this locks the sequence and does not change the aggregate's row. In a shared
     /// sequence, it scans that sequence and appends an event for the aggregate's `name` and for each `formerly`.
@@ -178,7 +173,8 @@ pub trait Append: Sized {
     ///
     /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). The reasons in the
     /// audit log are cleared for every tenant with this ID. If the aggregate has
-    /// [moved](crate::admin::copy_sequence), erase it in each outbox; only the current one appends the event.
+    /// [moved](crate::admin::copy_sequence), erase it in each outbox that has held it; only the current one appends
+    /// the event. Erasing it in any other outbox prevents a later move there.
     ///
     /// # Errors
     ///
@@ -192,7 +188,7 @@ pub trait Append: Sized {
         let request = EraseRequest {
             aggregate: Self::__NAME,
             sequence_name: Self::__SEQUENCE_NAME,
-            select_row: Self::__select_row(&id, tx.get_database_backend()),
+            starts_sequence: true,
             aggregate_id: key::encode(Self::__NAME, id),
             audit: ["application".to_owned(), "erased".to_owned()],
             is_partial: false,
@@ -205,10 +201,6 @@ impl<A: Aggregate> Append for A {
     type Key = <<A::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
     const __NAME: &'static str = A::NAME;
     const __SEQUENCE_NAME: &'static str = A::SEQUENCE_NAME;
-
-    fn __select_row(id: &ValueTuple, backend: DbBackend) -> Option<Statement> {
-        Some(backend.build(&A::__table().entity.select_by_key(id.clone())))
-    }
 }
 
 /// An event of any type, and the key of its aggregate.

@@ -1,7 +1,7 @@
 //! Erases the sensitive fields of an aggregate's events.
 
 use futures_util::future::BoxFuture;
-use sea_orm::{DbErr, Statement};
+use sea_orm::DbErr;
 use serde_json::json;
 use uuid::Uuid;
 
@@ -28,8 +28,8 @@ pub(crate) struct EraseRequest {
     pub(crate) aggregate: &'static str,
     pub(crate) sequence_name: &'static str,
     pub(crate) aggregate_id: Result<String, SaveError>,
-    /// Finds the root's row, if the caller knows its entity.
-    pub(crate) select_row: Option<Statement>,
+    /// Whether an ID without a sequence belongs to this outbox, and therefore gets a marker.
+    pub(crate) starts_sequence: bool,
     pub(crate) audit: [String; 2],
     /// Whether an aggregate that is declared with `tenant` may keep events outside the current scope.
     pub(crate) is_partial: bool,
@@ -40,7 +40,7 @@ pub(crate) fn erase_aggregate(
     request: EraseRequest,
 ) -> BoxFuture<'_, Result<Erasure, SaveError>> {
     Box::pin(async move {
-        let EraseRequest { aggregate, sequence_name, aggregate_id, select_row, audit, is_partial } = request;
+        let EraseRequest { aggregate, sequence_name, aggregate_id, starts_sequence, audit, is_partial } = request;
         let marker = aggregate_id.and_then(|id| {
             prepare_rootless(tx, aggregate, sequence_name, &id)?;
             let marker = new_marker(aggregate, sequence_name, id)?;
@@ -53,7 +53,7 @@ pub(crate) fn erase_aggregate(
         let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
             // The caller may already have deleted the row, so an invalid key must fail the transaction.
             let marker = marker?;
-            erase_on(tx, marker, select_row, audit, is_partial).await
+            erase_on(tx, marker, starts_sequence, audit, is_partial).await
         };
         let (erasure, _) = save_transaction::run(aggregate, tx, ids, work).await?;
         Ok(erasure)
@@ -90,7 +90,7 @@ fn new_marker(
 fn erase_on(
     tx: ConnectionRef<'_>,
     mut marker: NewEvent,
-    select_row: Option<Statement>,
+    starts_sequence: bool,
     [actor, reason]: [String; 2],
     is_partial: bool,
 ) -> BoxFuture<'_, Result<Erasure, SaveFailure>> {
@@ -110,8 +110,8 @@ fn erase_on(
         if erasure.has_fixed_snapshot().await.map_err(failed)? {
             return Err(SaveError::ErasureIsolation { aggregate }.into());
         }
-        if let Some(select_row) = select_row {
-            Box::pin(erasure.ensure_sequence(select_row)).await.map_err(failed)?;
+        if starts_sequence {
+            Box::pin(erasure.ensure_sequence()).await.map_err(failed)?;
         }
         let mut result = Erasure { sequence_name: marker.sequence_name.to_owned(), ..Erasure::default() };
         let names = names_of(aggregate, marker.sequence_name);

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
@@ -56,7 +56,7 @@ pub struct Erasure {
     /// The number of the aggregate's events in the log, including those that had nothing to erase.
     pub events: u64,
     /// The IDs of the appended [`Erased`] events: one, or in a shared sequence one per name of the aggregate. Empty in
-    /// a dry run, and if the sequence has moved to another outbox or this one has neither it nor the root's row.
+    /// a dry run, if the sequence has moved to another outbox, and if `outbox erase --from` lists an unknown ID.
     pub markers: Vec<Uuid>,
     /// The fields that this or an earlier erasure has cleared in logged events and timers, by event type. `*` stands
     /// for the keys that no `redact` list names, because they may be data.
@@ -155,11 +155,9 @@ impl AggregateErasure<'_> {
         Ok(self.dialect == Dialect::Postgres && !self.query(sql, Vec::new()).await?.is_empty())
     }
 
-    /// Creates a missing sequence if `select_row` finds the root's row, which shows that it belongs to this outbox.
-    pub(crate) async fn ensure_sequence(&self, select_row: Statement) -> Result<(), DbErr> {
-        if lock_sequence(&self.tx, self.sequence_name, &self.sequence_id).await?.is_some()
-            || ConnectionTrait::query_one_raw(&self.tx, select_row).await?.is_none()
-        {
+    /// Creates the sequence if it is missing.
+    pub(crate) async fn ensure_sequence(&self) -> Result<(), DbErr> {
+        if lock_sequence(&self.tx, self.sequence_name, &self.sequence_id).await?.is_some() {
             return Ok(());
         }
         let values: [Value; 2] = [self.sequence_name.into(), (&self.sequence_id).into()];

@@ -1207,7 +1207,7 @@ async fn only_the_current_shard_appends_the_marker(kind: Kind) {
     let old = TestDb::new(kind).await;
     let new = TestDb::new(kind).await;
     admit(&old, 1, &[1]).await;
-    erase(&new.conn, 1).await.unwrap();
+    Box::pin(erasure::erase(&new.conn, "patient", "1", AUDIT, erasure::EraseOptions::default())).await.unwrap();
     for (source, target) in [(&old, &new), (&new, &old), (&old, &new)] {
         let from = source.begin().await;
         let to = target.begin().await;

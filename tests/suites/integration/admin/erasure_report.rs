@@ -87,7 +87,7 @@ async fn enrol(db: &TestDb) {
 async fn only_events_that_lose_a_value_are_marked_and_reported(db: TestDb) {
     enrol(&db).await;
     for dry_run in [true, false, false] {
-        let options = EraseOptions { partial: false, dry_run };
+        let options = EraseOptions { partial: false, force: false, dry_run };
         let erased = erasure::erase(&db.conn, "donor", "1", AUDIT, options).await.unwrap();
         assert_eq!(json!(erased.cleared), json!({ "donor.enrolled": ["address"] }));
         assert_eq!(json!(erased.unchanged), json!(["donor.thanked"]));
@@ -105,10 +105,13 @@ async fn unknown_id_is_reported_and_fails_only_an_unforced_command(db: TestDb) {
     assert_eq!(db.rows("outbox_audit").await, 0);
 
     let file = export(&[["patient", "042"]]);
-    for target in [&["patient", "042", "--force"][..], &["--from", file.path().to_str().unwrap()]] {
+    for (id, target) in
+        [("043", &["patient", "043", "--force"][..]), ("042", &["--from", file.path().to_str().unwrap()])]
+    {
         let output = outbox_ok(&db, &erase_command(target)).await;
-        assert!(output.stdout.contains("Unknown to this outbox: patient 042"), "{output:?}");
+        assert!(output.stdout.contains(&format!("Unknown to this outbox: patient {id}")), "{output:?}");
     }
+    assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events WHERE event_type = 'outbox.erased'").await, ["043"]);
     assert_eq!(db.rows("outbox_audit").await, 2);
     let report = outbox_unfinished(&db, &["erasures", "patient", "042", "--no-tenant"]).await.stdout;
     assert!(report.contains("Nothing was erased"), "{report}");

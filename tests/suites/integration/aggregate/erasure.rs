@@ -5,6 +5,7 @@ use outbox_test_support::{
     TestDb,
     fixtures::tally::{self, Tally},
 };
+use sea_orm::EntityTrait as _;
 
 use super::in_tx;
 
@@ -12,6 +13,7 @@ use super::in_tx;
 enum Step {
     Clear,
     Delete,
+    DeleteBySql,
     Erase,
 }
 
@@ -31,6 +33,9 @@ async fn run(db: &TestDb, id: i64, steps: &[Step]) {
                 }
                 Step::Delete => {
                     Tally::load(tx, id).await?.delete(tx).await?;
+                }
+                Step::DeleteBySql => {
+                    tally::Entity::delete_by_id(id).exec(tx).await?;
                 }
                 // The row does not show its tenant, so it must not hide an erasure in the wrong one.
                 Step::Erase => assert!(!Tally::erase(tx, id).await?.is_known),
@@ -59,10 +64,17 @@ async fn root_without_events_gets_a_marker_in_any_order(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn neither_a_save_without_events_nor_an_unknown_id_creates_a_sequence(db: TestDb) {
+async fn save_without_events_creates_no_sequence(db: TestDb) {
     db.create_table(tally::Entity).await;
     insert_tally(&db, 1).await;
     run(&db, 1, &[Step::Clear]).await;
-    run(&db, 2, &[Step::Erase]).await;
     assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_events").await), (0, 0));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn row_that_sql_has_deleted_gets_a_marker(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    insert_tally(&db, 1).await;
+    run(&db, 1, &[Step::DeleteBySql, Step::Erase]).await;
+    assert_eq!(db.texts("SELECT event_type FROM outbox_events").await, ["outbox.erased"]);
 }

@@ -508,7 +508,7 @@ async fn events_from_before_a_tenant_was_required_remain_erasable(db: TestDb) {
     tx.commit().await.unwrap();
     db.run("UPDATE outbox_events SET sequence_id = '1', headers = '{}'").await;
     db.run("UPDATE outbox_sequences SET sequence_id = '1'").await;
-    let options = erasure::EraseOptions { partial: true, dry_run: false };
+    let options = erasure::EraseOptions { partial: true, force: false, dry_run: false };
     let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"), options));
     assert_eq!(erased.await.unwrap().events, 1);
 }

@@ -45,7 +45,7 @@ async fn change(db: &TestDb, id: i64, name: &str, latitude: &str) {
 
 async fn erase(db: &TestDb, id: i64) {
     let erase = async |tx: &Tx| {
-        Customer::load(tx, id).await?.delete(tx).await?;
+        customer::Entity::delete_by_id(id).exec(tx).await?;
         Customer::erase(tx, id).await?;
         anyhow::Ok(())
     };
