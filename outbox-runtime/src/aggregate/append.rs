@@ -16,7 +16,7 @@ use super::{
     pending::{PendingEvent, PendingTimer},
     placeholder::Placeholders,
     root::Aggregate,
-    save::{SaveFuture, StoredEvent, append_events, build_events, prepare_rootless},
+    save::{SaveFuture, StoredEvent, append_events, build_events, check_may_append},
     save_transaction::{self, EventIds, SaveFailure},
     timers,
 };
@@ -240,9 +240,7 @@ fn store<'t>(
         }
         let span = span::save(aggregate, events.len());
         let events = build_appended(aggregate, sequence_name, events).and_then(|events| {
-            for event in &events {
-                prepare_rootless(tx, aggregate, sequence_name, &event.aggregate_id)?;
-            }
+            check_may_append(tx, aggregate)?;
             Ok(events)
         });
         let ids = EventIds::appended(events.as_deref().unwrap_or_default());

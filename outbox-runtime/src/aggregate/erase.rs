@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::{
     connection::ConnectionKind,
     error::SaveError,
-    save::{append_events, prepare_rootless},
+    save::{append_events, check_may_append},
     save_transaction::{self, EventIds, SaveFailure},
 };
 pub use crate::store::outbox::erasure::Erasure;
@@ -42,7 +42,7 @@ pub(crate) fn erase_aggregate(
     Box::pin(async move {
         let EraseRequest { aggregate, sequence_name, aggregate_id, starts_sequence, audit, is_partial } = request;
         let marker = aggregate_id.and_then(|id| {
-            prepare_rootless(tx, aggregate, sequence_name, &id)?;
+            check_may_append(tx, aggregate)?;
             let marker = new_marker(aggregate, sequence_name, id)?;
             if !is_partial && propagation::is_tenant_missing(aggregate) {
                 return Err(SaveError::TenantRequired { aggregate });

@@ -191,29 +191,6 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The `transact` closure or handler that awaits this save has loaded, saved or appended to the aggregate or its
-    /// shared sequence, but the save runs in [`outside_transaction`](crate::outside_transaction). It would wait
-    /// forever.
-    ///
-    /// A lock taken with a plain query is not recorded, so such a save also fails if its statements take more than 10
-    /// seconds. Nothing is saved.
-    #[error(
-        "cannot save aggregate `{aggregate}` outside the enclosing transaction, which blocks it; write after that \
-         transaction has ended, or to another aggregate"
-    )]
-    #[non_exhaustive]
-    OutsideTransaction {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// A write in [`outside_transaction`](crate::outside_transaction) was given the enclosing transaction, so it would
-    /// not have survived a rollback. Nothing was written.
-    #[error("cannot save aggregate `{aggregate}` on the enclosing `tx` inside `outside_transaction`; pass the pool")]
-    #[non_exhaustive]
-    EnclosingTransaction {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
     /// A handler or the reset of a [`Projection`](crate::Projection) tried to emit an event, change a timer or erase an
     /// aggregate, which every rebuild would repeat. Nothing was written.
     ///
@@ -379,17 +356,6 @@ pub enum LoadError {
     )]
     #[non_exhaustive]
     SavepointOpen {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// An enclosing `transact` closure or handler has locked the aggregate or its shared sequence in another
-    /// transaction. The load would wait forever.
-    #[error(
-        "cannot lock aggregate `{aggregate}` outside the enclosing transaction, which has locked it; write after that \
-         transaction has ended, or to another aggregate"
-    )]
-    #[non_exhaustive]
-    OutsideTransaction {
         /// The aggregate's name.
         aggregate: &'static str,
     },

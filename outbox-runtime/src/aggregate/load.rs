@@ -13,7 +13,6 @@ use super::{
     children::relation::Table,
     connection::{ConnectionKind, OutboxConnection, OutboxTransaction},
     error::{LoadError, WriteError},
-    key, locks,
     record::Record,
     root::{Aggregate, adopt},
     row::update_lock,
@@ -21,7 +20,6 @@ use super::{
 };
 use crate::{
     db::{ConnectionRef, Tx, begin, read_only_snapshot},
-    event::is_shared_sequence,
     store::outbox::append::lock_shared_sequence,
 };
 
@@ -109,21 +107,19 @@ pub(super) struct Lookup {
     pub(super) table: &'static Table,
     /// Boxed, because the futures of the application hold it.
     query: Box<SelectStatement>,
-    /// Known only for a lookup by key.
-    aggregate_id: Option<String>,
+    is_by_key: bool,
 }
 
 impl Lookup {
     pub(super) fn key(table: &'static Table, id: ValueTuple) -> Self {
-        let aggregate_id = key::encode(table.aggregate, id.clone()).ok();
         let mut query = Box::new(table.entity.select_by_key(id));
         query.limit(1);
-        Self { table, query, aggregate_id }
+        Self { table, query, is_by_key: true }
     }
 
     /// Breaks ties by key, so that concurrent loads lock their rows in the same order.
     pub(super) fn matching<A: Aggregate>(query: Select<A::Entity>) -> Self {
-        Self { table: A::__table(), query: Box::new(query.order_by_id_asc().into_query()), aggregate_id: None }
+        Self { table: A::__table(), query: Box::new(query.order_by_id_asc().into_query()), is_by_key: false }
     }
 
     fn read(self, db: ConnectionKind<'_>) -> LoadFuture<'_> {
@@ -167,25 +163,12 @@ impl Lookup {
         if tx.is_some_and(Tx::has_open_savepoint) {
             return Err(LoadError::SavepointOpen { aggregate });
         }
-        let is_shared = is_shared_sequence(sequence_name);
-        // The lock of a shared sequence does not depend on the ID.
-        let known_lock = self.aggregate_id.as_deref().or(is_shared.then_some(""));
-        if known_lock.is_some_and(|id| locks::would_wait_forever(db, sequence_name, || id.to_owned())) {
-            return Err(LoadError::OutsideTransaction { aggregate });
-        }
         lock_shared_sequence(&db, sequence_name).await.map_err(|error| self.failed(error))?;
         let is_postgres = db.get_database_backend() == DbBackend::Postgres;
         // PostgreSQL refuses to lock all tables of an outer join. SQLite has no row locks, but a `Tx` begins with
         // `BEGIN IMMEDIATE`, which already excludes other writers.
-        self.query.lock_with_tables(lock, (is_postgres && self.aggregate_id.is_none()).then_some(name));
+        self.query.lock_with_tables(lock, (is_postgres && !self.is_by_key).then_some(name));
         let rows = self.select(&db).await?;
-        for row in &rows {
-            locks::record(db, sequence_name, &key::encode(aggregate, row.key()).unwrap_or_default());
-        }
-        // PostgreSQL does not lock a missing row.
-        if let Some(id) = known_lock.filter(|_| rows.is_empty() && (is_shared || !is_postgres)) {
-            locks::record(db, sequence_name, id);
-        }
         self.assemble(rows, &db, true, tx).await
     }
 

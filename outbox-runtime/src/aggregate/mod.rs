@@ -19,7 +19,6 @@ mod hook_connection;
 mod idempotency;
 pub(crate) mod key;
 mod load;
-mod locks;
 mod modify;
 mod pending;
 mod placeholder;

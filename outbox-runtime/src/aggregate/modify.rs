@@ -141,7 +141,7 @@ fn modify_any<'a>(
         loop {
             let tx = attempts.start().await.map_err(SaveError::Tx)?;
             let result =
-                tx.locks().enclose(modify_in(ConnectionKind::Tx(&tx), Lookup::key(table, id.clone()), call)).await;
+                tx.enclosing().scope(modify_in(ConnectionKind::Tx(&tx), Lookup::key(table, id.clone()), call)).await;
             if attempts.finish(tx, result.is_ok()).await.map_err(SaveError::Tx)?.is_break() {
                 return result;
             }

@@ -13,7 +13,7 @@ use super::{
     children::relation::Table,
     connection::{ConnectionKind, OutboxConnection},
     error::SaveError,
-    key, locks,
+    key,
     pending::{PendingEvent, PendingTimer},
     record::Node,
     root::{Aggregate, AnyRoot},
@@ -160,7 +160,6 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
         remember_child_keys(child_keys, db);
         let mut results = Vec::with_capacity(roots.len());
         for (root, (stored, saved)) in roots.into_iter().zip(written) {
-            locks::record(db, table.sequence_name, &saved.aggregate_id);
             root.refresh(stored);
             root.state_mut().mark_saved(commit_status.clone(), db.as_tx());
             results.push(saved);
@@ -205,7 +204,6 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
             .instrument(span)
             .await
             .map_err(|error| classify_conflict(error, &[state], db))?;
-        locks::record(db, sequence_name, &deleted.aggregate_id);
         remember_child_keys(child_keys, db);
         root.state_mut().mark_deleted(commit_status, db.as_tx());
         Ok(deleted)
@@ -236,7 +234,7 @@ fn classify_conflict(error: SaveError, roots: &[&State], db: ConnectionKind<'_>)
 /// Runs the checks that need no SQL, and returns the change to write.
 fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>) -> Result<Change, SaveError> {
     let state = root.state_mut();
-    let &Table { aggregate, sequence_name, .. } = state.table();
+    let aggregate = state.table().aggregate;
     state.mark_save_attempted();
     let tx = db.as_tx();
     if tx.is_some_and(|tx| tx.is_savepoint() && !tx.has_open_savepoint()) {
@@ -268,12 +266,7 @@ fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>)
     if state.is_deleted() {
         return Err(SaveError::Deleted { aggregate });
     }
-    let change = Change::of(root, operation, tx)?;
-    let id = || change.row.key().and_then(|id| key::encode(aggregate, id).ok()).unwrap_or_default();
-    if locks::would_wait_forever(db, sequence_name, id) {
-        return Err(SaveError::OutsideTransaction { aggregate });
-    }
-    Ok(change)
+    Change::of(root, operation, tx)
 }
 
 /// Fails if `changes` complete the reparenting of a child. Returns their keys, which later saves in `db` are compared
@@ -290,7 +283,7 @@ fn check_reparenting(
     let with_earlier = match db {
         ConnectionKind::Pool(_) => None,
         // The first half of the reparenting is already written.
-        ConnectionKind::Tx(tx) => keys.find_reparented(&tx.locks().child_keys()).inspect(|_| tx.mark_lost()),
+        ConnectionKind::Tx(tx) => keys.find_reparented(&tx.writes().child_keys()).inspect(|_| tx.mark_lost()),
         // The other saves in this transaction are unknown.
         _ => keys.taken.iter().next().map(|(table, _)| *table),
     };
@@ -302,7 +295,7 @@ fn check_reparenting(
 
 fn remember_child_keys(keys: ChildKeys, db: ConnectionKind<'_>) {
     if let Some(tx) = db.as_tx() {
-        tx.locks().child_keys().remember(keys);
+        tx.writes().child_keys().remember(keys);
     }
 }
 
@@ -456,26 +449,11 @@ pub(super) fn change_timers<'t>(
 }
 
 /// Fails if `db` is the transaction of a projection.
-fn check_may_append(db: ConnectionKind<'_>, aggregate: &'static str) -> Result<(), SaveError> {
+pub(super) fn check_may_append(db: ConnectionKind<'_>, aggregate: &'static str) -> Result<(), SaveError> {
     match db {
         ConnectionKind::Tx(tx) if tx.refuses_appends() => Err(SaveError::InProjection { aggregate }),
         _ => Ok(()),
     }
-}
-
-/// Checks that `db` may write to the aggregate `id` without a root, and records the lock that the write takes.
-pub(super) fn prepare_rootless(
-    db: ConnectionKind<'_>,
-    aggregate: &'static str,
-    sequence_name: &'static str,
-    id: &str,
-) -> Result<(), SaveError> {
-    check_may_append(db, aggregate)?;
-    if locks::would_wait_forever(db, sequence_name, || id.to_owned()) {
-        return Err(SaveError::OutsideTransaction { aggregate });
-    }
-    locks::record(db, sequence_name, id);
-    Ok(())
 }
 
 pub(super) async fn append_events(

@@ -1,15 +1,11 @@
 //! Makes a save atomic, either in a new transaction or within the caller's.
 
-use std::time::Duration;
-
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
-use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{
     connection::ConnectionKind,
     error::{SaveError, WriteError},
-    locks,
     pending::PendingEvent,
     state::CommitStatus,
 };
@@ -121,11 +117,8 @@ where
             tx.mark_lost();
             Err(SaveError::SavepointOpen { aggregate })
         }
-        ConnectionKind::Tx(tx) if tx.locks().is_suspended() => {
-            tx.mark_lost();
-            Err(SaveError::EnclosingTransaction { aggregate })
-        }
         ConnectionKind::Tx(tx) => {
+            tx.enclosing().check()?;
             // Taken before the first await, because the caller of `append` may already have written the row.
             let guard = tx.begin_save();
             let inner = match tx.raw().await {
@@ -173,10 +166,8 @@ where
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
     let tx = begin(db, default_options(db)).await?.in_session_schema();
-    let limit = locks::save_timeout(db).unwrap_or(Duration::MAX);
-    // `abort` would wait for the blocked statement, so the transaction is dropped instead.
-    let result = timeout(limit, work(ConnectionRef::transaction(&tx))).await;
-    match result.map_err(|_| SaveError::OutsideTransaction { aggregate })? {
+    let result = work(ConnectionRef::transaction(&tx)).await;
+    match result {
         Ok(value) => {
             if events.ids.is_empty() {
                 commit(aggregate, tx).await?;

@@ -29,7 +29,7 @@ impl Loaded {
         let mut state = State::new(table);
         state.loaded = Some(Arc::clone(&node));
         if let (Some(tx), Some(row)) = (locked_in, state.row_id()) {
-            state.access = Access::Locked(tx.scope().clone(), tx.locks().write_count(&row));
+            state.access = Access::Locked(tx.scope().clone(), tx.writes().write_count(&row));
             state.unsaved = Arc::downgrade(tx.unsaved());
         }
         Self { node, state }
@@ -267,7 +267,7 @@ impl State {
     /// Returns whether `tx` has held the row's lock since the row was read, and no other root has written it.
     fn is_current_in(&self, tx: &Tx) -> bool {
         let Access::Locked(scope, count) = &self.access else { return false };
-        scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.locks().write_count(&row) == *count)
+        scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.writes().write_count(&row) == *count)
     }
 
     /// Returns whether the last save, if any, has committed or belongs to the `current` transaction.
@@ -291,7 +291,7 @@ impl State {
         self.clear();
         self.report_to(tx);
         self.commit_status = commit_status;
-        let lock = |tx: &Tx| Some(Access::Locked(tx.scope().clone(), tx.locks().record_write(self.row_id()?)));
+        let lock = |tx: &Tx| Some(Access::Locked(tx.scope().clone(), tx.writes().record_write(self.row_id()?)));
         self.access = tx.and_then(lock).unwrap_or(Access::Untracked);
     }
 

@@ -8,7 +8,7 @@ use super::{
     error::SaveError,
     key,
     pending::PendingTimer,
-    save::{build_timers, change_timers, prepare_rootless, timer_owner},
+    save::{build_timers, change_timers, check_may_append, timer_owner},
     save_transaction::{self, EventIds, SaveFailure},
 };
 use crate::{
@@ -26,7 +26,7 @@ pub(super) fn change<'t>(
 ) -> BoxFuture<'t, Result<bool, SaveError>> {
     Box::pin(async move {
         let changes = key::encode(aggregate, id).and_then(|id| {
-            prepare_rootless(tx, aggregate, sequence_name, &id)?;
+            check_may_append(tx, aggregate)?;
             build_timers(aggregate, sequence_name, &[timer], &id)
         });
         let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<String>, SaveFailure> {

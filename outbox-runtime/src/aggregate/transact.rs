@@ -9,10 +9,7 @@ use std::{any::Any, error::Error, ops::ControlFlow, time::Duration};
 use futures_util::future::BoxFuture;
 use sea_orm::{AccessMode, DatabaseConnection, DbErr, IsolationLevel, TransactionOptions};
 
-use super::{
-    error::{LoadError, SaveError},
-    locks::open_with_limit,
-};
+use super::error::{LoadError, SaveError};
 use crate::{
     backoff::Backoff,
     db::{Tx, TxError, default_options},
@@ -139,8 +136,8 @@ impl FromTxError for SaveError {
 /// the same rows, because the root then comes from outside the transaction and no retry can succeed.
 ///
 /// Inside a handler or another `transact` closure of the same pool, this fails with [`TxError::Nested`]. Use their `tx`
-/// instead. [`outside_transaction`](crate::outside_transaction) allows a second transaction, which can wait for a lock
-/// of the first. On PostgreSQL, its `lock_timeout` is therefore 10 seconds unless the session has one.
+/// instead. To call a function that runs its own transaction for each event, see
+/// [`outside_transaction`](crate::outside_transaction).
 ///
 /// # Cancel safety
 ///
@@ -199,7 +196,7 @@ where
     let mut attempts = Attempts::new(db, policy);
     loop {
         let tx = attempts.start().await.map_err(E::from_tx_error)?;
-        let result = tx.locks().enclose(work.clone()(&tx)).await;
+        let result = tx.enclosing().scope(work.clone()(&tx)).await;
         if attempts.finish(tx, result.is_ok()).await.map_err(E::from_tx_error)?.is_break() {
             return result;
         }
@@ -238,7 +235,7 @@ impl<'a> Attempts<'a> {
                     tokio::time::sleep(self.backoff.next()).await;
                 }
                 self.started += 1;
-                match open_with_limit(self.db, self.options).await {
+                match Tx::open(self.db, self.options).await.map(Tx::in_session_schema) {
                     Err(error) if self.started < self.limit && error.is_transient(self.db) => {}
                     result => return result,
                 }

@@ -9,6 +9,11 @@ use super::classify::{
     is_startup_parameter_refused, is_transient, may_lack_producer_id,
 };
 
+/// The remedy in every message about application code that uses the pool during a delivery.
+pub(crate) const POOL_FUNCTION_HINT: &str = "to call a function that uses the pool from a consumer, make it safe to \
+    repeat, and wrap it in `outside_transaction` in an `at_least_once` step of `effects` (see \"Calling existing \
+    functions\" in the guide)";
+
 /// Returns a suffix for an error message if the setup of the database caused `error`, and otherwise an empty string.
 pub(crate) fn setup_hint(error: &DbErr) -> &'static str {
     if is_permission_denied(error) {
@@ -173,25 +178,28 @@ pub enum TxError {
         aggregate_id: String,
     },
     /// A write or transaction was started on a pool inside a handler or `transact` closure of that pool. No statement
-    /// was sent. If the write must survive a rollback, see [`outside_transaction`](crate::outside_transaction).
+    /// was sent.
     ///
     /// Plain SeaORM calls, other pools and spawned tasks are not detected.
     #[error(
         "cannot write on the pool inside a handler or `transact`, because the write would commit separately; pass `tx` \
-         to `save` or `modify`, and do not start another `transact`"
+         to `save` or `modify`, and do not start another `transact`; {POOL_FUNCTION_HINT}"
     )]
     Nested,
     /// A write or transaction was started on a consumer's pool inside its effects closure. No statement was sent. If
     /// the write is safe to repeat, see [`outside_transaction`](crate::outside_transaction).
     #[error(
         "cannot write on the pool inside an effects closure, because a retry would repeat the write; return a value, \
-         and write in the handler of `on_with_effects`"
+         and write in the handler of `on_with_effects`; {POOL_FUNCTION_HINT}"
     )]
     InEffects,
-    /// A write in [`outside_transaction`](crate::outside_transaction) would wait forever for SQLite's write lock, which
-    /// the enclosing transaction holds. No statement was sent.
-    #[error("cannot write outside the enclosing transaction, because SQLite has one writer; write after it has ended")]
-    SingleWriter,
+    /// [`outside_transaction`](crate::outside_transaction) was used inside a handler or `transact` closure. The
+    /// transaction cannot commit.
+    #[error(
+        "cannot use `outside_transaction` inside a handler or `transact`, because waiting for a second connection can \
+         deadlock; write after `transact` has returned; {POOL_FUNCTION_HINT}"
+    )]
+    OutsideTransaction,
 }
 
 impl TxError {
@@ -211,7 +219,7 @@ impl TxError {
             | Self::Unsaved { .. }
             | Self::Nested
             | Self::InEffects
-            | Self::SingleWriter => false,
+            | Self::OutsideTransaction => false,
         }
     }
 }

@@ -37,12 +37,12 @@ pub(crate) use timeout::with_timeout;
 pub(crate) use transaction::{
     atomic::AtomicSection,
     child_keys::ChildKeys,
+    enclosing::{check_not_nested, in_effects},
     guard::{TransactionGuard, begin, default_options, read_committed, read_only_snapshot},
     liveness::{Liveness, PROBE},
-    locks::{Locks, check_not_nested, in_effects},
     session::Session,
     spawn_on_drop::SpawnOnDrop,
     tx::Scope,
     unsaved::{CommitBlocker, Unsaved},
 };
-pub use transaction::{connection::ConnectionRef, locks::outside_transaction, tx::Tx};
+pub use transaction::{connection::ConnectionRef, enclosing::outside_transaction, tx::Tx};

@@ -302,7 +302,7 @@ impl dyn Collect {
     pub(crate) async fn run(&mut self, tx: &Tx) -> Result<(), Failure> {
         let future = async {
             let interrupted = tx.discard_on_interrupt();
-            let result = tx.locks().enclose(self.call(tx)).await;
+            let result = tx.enclosing().scope(self.call(tx)).await;
             interrupted.disarm();
             result.map_err(Failure::from_handler)
         };
@@ -624,7 +624,7 @@ impl Handlers {
         let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
         let future = async {
             let interrupted = tx.discard_on_interrupt();
-            let result = tx.locks().enclose(self.call_handlers(delivery, effects, tx)).await;
+            let result = tx.enclosing().scope(self.call_handlers(delivery, effects, tx)).await;
             interrupted.disarm();
             let mut handling = result?;
             for saga in &instance.sagas {

@@ -843,7 +843,7 @@ fn after_log_read<'a>(result: Result<(), AttemptError>) -> Setback<'a> {
 /// Returns whether a batch must fail although its handler has succeeded: a root is unsaved, or the handler may have
 /// ignored a conflict that only the batch has caused.
 fn has_hidden_failure(tx: &Tx) -> bool {
-    tx.saw_transient_failure() || tx.locks().has_blocked() || tx.unsaved().check().is_err()
+    tx.saw_transient_failure() || tx.unsaved().check().is_err()
 }
 
 /// Rolls back a batch without waiting for its running statement, unless its session cannot be terminated.

@@ -269,7 +269,7 @@ impl Reset<'_> {
 async fn call(reset: &ResetFn, tx: &Tx) -> Result<(), String> {
     let future = async {
         let interrupted = tx.discard_on_interrupt();
-        let result = tx.locks().enclose(reset(tx)).await;
+        let result = tx.enclosing().scope(reset(tx)).await;
         interrupted.disarm();
         result.map_err(Failure::from_handler)
     };

@@ -3,12 +3,13 @@
 pub(super) mod atomic;
 pub(super) mod child_keys;
 pub(super) mod connection;
+pub(super) mod enclosing;
 pub(super) mod guard;
 pub(super) mod liveness;
-pub(super) mod locks;
 mod mysql;
 pub(super) mod session;
 pub(super) mod spawn_on_drop;
 mod sqlite;
 pub(super) mod tx;
 pub(super) mod unsaved;
+mod writes;

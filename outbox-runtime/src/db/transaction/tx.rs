@@ -23,10 +23,11 @@ use tokio::sync::mpsc;
 
 use super::{
     connection::ConnectionRef,
+    enclosing::{Checkpoint, Enclosing, check_not_nested},
     guard::{TransactionGuard, begin},
     liveness::{CancelGuard, Liveness, PROBE},
-    locks::{Locks, check_not_nested},
     unsaved::Unsaved,
+    writes::Writes,
 };
 #[cfg(feature = "testing")]
 use crate::db::reads;
@@ -97,7 +98,8 @@ pub struct Tx {
     inner: TransactionGuard,
     pool: DatabaseConnection,
     liveness: Arc<Liveness>,
-    locks: Arc<Locks>,
+    enclosing: Arc<Enclosing>,
+    writes: Arc<Writes>,
     state: Arc<State>,
     scope: Scope,
     /// Set for savepoints. Declared after `inner`, so that the parent is updated after the savepoint is dropped.
@@ -142,10 +144,6 @@ struct State {
     refuses_appends: AtomicBool,
     /// Inherited by savepoints.
     refuses_calls: bool,
-    /// The number of [`Locks`] that the transaction held when this savepoint was created.
-    inherited_locks: usize,
-    /// Shared by all levels.
-    unsaved: Arc<Unsaved>,
 }
 
 impl State {
@@ -159,15 +157,16 @@ impl State {
 struct ParentLink {
     parent: Arc<State>,
     child: Arc<State>,
-    /// The length to which a rollback truncates [`State::unsaved`]. `None` once the savepoint is being released.
-    inherited_unsaved: Option<usize>,
+    enclosing: Arc<Enclosing>,
+    /// The state to which a rollback returns `enclosing`. `None` once the savepoint is being released.
+    checkpoint: Option<Checkpoint>,
 }
 
 impl Drop for ParentLink {
     fn drop(&mut self) {
-        let Self { parent, child, inherited_unsaved } = self;
-        if let Some(len) = inherited_unsaved {
-            parent.unsaved.truncate(*len);
+        let Self { parent, child, enclosing, checkpoint } = self;
+        if let Some(checkpoint) = *checkpoint {
+            enclosing.restore(checkpoint);
         }
         parent.open_savepoints.fetch_sub(1, Ordering::AcqRel);
         parent.transient.fetch_or(child.transient.load(Ordering::Acquire), Ordering::AcqRel);
@@ -214,7 +213,8 @@ impl Tx {
             inner,
             pool: db.clone(),
             liveness: Arc::default(),
-            locks: Arc::new(Locks::new(db)),
+            enclosing: Arc::new(Enclosing::new(db)),
+            writes: Arc::default(),
             state: Arc::default(),
             scope: Scope::default(),
             link: None,
@@ -302,8 +302,9 @@ impl Tx {
 
     /// Returns an error if committing could store only part of the work, or none of it.
     pub(crate) async fn check_committable(&self) -> Result<(), TxError> {
+        self.enclosing.check()?;
         self.check_statements().await?;
-        self.state.unsaved.check()
+        self.unsaved().check()
     }
 
     /// Returns an error if a statement has failed or is unfinished.
@@ -388,17 +389,9 @@ impl Tx {
     /// Records a failed statement.
     pub(crate) fn record_error(&self, error: &DbErr) {
         self.mark_failed();
-        self.forget_locks();
         reconnect_if_read_only(&self.pool, error);
         if is_transient(self.inner.get_database_backend(), error) {
             self.mark_transient();
-        }
-    }
-
-    /// PostgreSQL releases the locks of a transaction or savepoint as soon as it is aborted.
-    fn forget_locks(&self) {
-        if self.inner.get_database_backend() == DbBackend::Postgres {
-            self.locks.truncate(self.state.inherited_locks);
         }
     }
 
@@ -414,13 +407,16 @@ impl Tx {
         CancelGuard::new(self.inner.discard_flag())
     }
 
-    /// Returns the sequences that this transaction has locked.
-    pub(crate) fn locks(&self) -> &Arc<Locks> {
-        &self.locks
+    pub(crate) fn enclosing(&self) -> &Arc<Enclosing> {
+        &self.enclosing
+    }
+
+    pub(crate) fn writes(&self) -> &Writes {
+        &self.writes
     }
 
     pub(crate) fn unsaved(&self) -> &Arc<Unsaved> {
-        &self.state.unsaved
+        self.enclosing.unsaved()
     }
 
     pub(crate) fn is_savepoint(&self) -> bool {
@@ -548,20 +544,20 @@ impl Tx {
             streaming: Arc::clone(&self.state.streaming),
             refuses_appends: AtomicBool::new(self.refuses_appends()),
             refuses_calls: self.state.refuses_calls,
-            inherited_locks: self.locks.len(),
-            unsaved: Arc::clone(&self.state.unsaved),
             ..State::default()
         });
         let link = ParentLink {
             parent: Arc::clone(&self.state),
             child: Arc::clone(&state),
-            inherited_unsaved: Some(state.unsaved.len()),
+            enclosing: Arc::clone(&self.enclosing),
+            checkpoint: Some(self.enclosing.checkpoint()),
         };
         Ok(Self {
             inner: savepoint,
             pool: self.pool.clone(),
             liveness: Arc::clone(&self.liveness),
-            locks: Arc::clone(&self.locks),
+            enclosing: Arc::clone(&self.enclosing),
+            writes: Arc::clone(&self.writes),
             state,
             scope: Scope::default(),
             link: Some(link),
@@ -618,7 +614,7 @@ impl TransactionSession for Tx {
         self.recover_from_cancellation().await;
         let broken = self.is_lost() || self.has_open_savepoint();
         let Self { inner, liveness, state, mut link, .. } = self;
-        let Some(ParentLink { parent, inherited_unsaved, .. }) = &mut link else {
+        let Some(ParentLink { parent, checkpoint, .. }) = &mut link else {
             return Err(DbErr::Custom("only `transact` can commit the top-level transaction".into()));
         };
         if broken {
@@ -628,7 +624,7 @@ impl TransactionSession for Tx {
                     .into(),
             ));
         }
-        *inherited_unsaved = None;
+        *checkpoint = None;
         parent.failed.fetch_or(state.failed.load(Ordering::Acquire), Ordering::AcqRel);
         parent.unfinished_saves.fetch_add(state.unfinished_saves.load(Ordering::Acquire), Ordering::AcqRel);
         if let Some(callback) = state.on_commit.get() {
@@ -645,7 +641,6 @@ impl TransactionSession for Tx {
 
     async fn rollback(self) -> Result<(), DbErr> {
         self.recover_from_cancellation().await;
-        self.forget_locks();
         let Self { inner, link: _link, .. } = self;
         inner.rollback().await
     }

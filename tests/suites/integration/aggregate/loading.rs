@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use outbox_runtime::{
     TxError,
     aggregate::{LoadError, SaveError},
-    outside_transaction,
     prelude::*,
 };
 use outbox_test_support::{
@@ -95,9 +94,6 @@ async fn find_all_locks_every_root(db: TestDb) {
         db.run(lock).await;
         let mut carts = Cart::load_all(tx, owned_by("ada")).await?;
         db.conn.execute_unprepared(lock).await.unwrap_err();
-        let nested = async |inner: &Tx| -> Result<Cart, Failed> { Ok(Cart::load(inner, carts[1].id.clone()).await?) };
-        let error = outside_transaction(Box::pin(transact(&db.conn, nested))).await.unwrap_err();
-        assert!(matches!(error, Failed::Load(LoadError::OutsideTransaction { .. })), "{error:?}");
         carts[1].add("rice");
         save_all(&mut carts, tx).await?;
         Ok(())
@@ -109,16 +105,17 @@ async fn find_all_locks_every_root(db: TestDb) {
 #[databases(sqlite, postgres, extended(mariadb))]
 async fn query_without_matches_locks_the_shared_sequence_unless_a_savepoint_is_open(db: TestDb) {
     db.create_table(ledger::Entity).await;
+    let mut wallet = Wallet::open(1);
+    wallet.save(&db.conn).await.unwrap();
+    wallet.delete(&db.conn).await.unwrap();
     let work = async |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
         let error = Wallet::load_all(tx, ledger::Entity::find()).await.unwrap_err();
         assert!(matches!(error, LoadError::SavepointOpen { .. }), "{error:?}");
         savepoint.rollback().await?;
         assert!(Wallet::load_all(tx, ledger::Entity::find()).await?.is_empty());
-        let error = outside_transaction(Wallet::open(1).save(&db.conn)).await.unwrap_err();
-        match db.kind {
-            Kind::Sqlite => assert!(matches!(error, SaveError::Tx(TxError::SingleWriter)), "{error:?}"),
-            _ => assert!(matches!(error, SaveError::OutsideTransaction { .. }), "{error:?}"),
+        if db.kind != Kind::Sqlite {
+            db.conn.execute_unprepared("SELECT 1 FROM outbox_sequences FOR UPDATE NOWAIT").await.unwrap_err();
         }
         Ok(())
     };

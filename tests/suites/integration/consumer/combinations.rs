@@ -16,7 +16,6 @@ use outbox_test_support::{
         Added, add, effects, event, make_ledger, parked,
         shop::{book, shop},
     },
-    fixtures::{create_tables, tally::Tally},
     projection::rebuild_on_broker,
 };
 use sea_orm::ConnectionTrait as _;
@@ -166,31 +165,4 @@ async fn request_with_a_swallowed_deadlock_is_stored_once_and_completely() {
     let once = Box::pin(request_with_swallowed_deadlock(true)).await;
     let plain = Box::pin(request_with_swallowed_deadlock(false)).await;
     assert_eq!([once, plain], [(1, 1), (1, 1)], "(debits, credits) of transact_once and transact");
-}
-
-/// Event 2 makes a best-effort save on the pool. Only in a batch does event 1 still hold that aggregate's lock.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires PostgreSQL"]
-async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() {
-    for size in [1_usize, 64] {
-        let db = TestDb::new(Kind::Postgres).await;
-        create_tables(&db).await;
-        let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
-        let pool = db.conn.clone();
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(size).on(
-            async move |_: Added, delivery: Delivery, tx: &Tx| {
-                if delivery.aggregate_sequence() == 1 {
-                    drop(Tally::load(tx, 1).await?);
-                } else {
-                    let mut tally = outbox_runtime::testing::loaded(Tally::new(model.clone())).unwrap();
-                    tally.raise(1);
-                    let _ = outbox_runtime::outside_transaction(tally.save(&pool)).await;
-                }
-                Ok::<(), HandlerError>(())
-            },
-        );
-        let source = backlog(2).await;
-        soon(consumer.run(source)).await.unwrap();
-        assert_eq!((db.rows("consumer_processed").await, db.rows("outbox_events").await), (2, 2), "batch_size({size})");
-    }
 }

@@ -1,0 +1,129 @@
+//! The transactions and effects closures that are awaiting the current future.
+//!
+//! A write on a second connection would commit even if such a transaction rolls back or is retried. It could also wait
+//! forever for that transaction's locks, or for a pool whose connections all belong to such transactions.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use sea_orm::DatabaseConnection;
+use tokio::task::futures::TaskLocalFuture;
+
+use super::unsaved::Unsaved;
+use crate::db::{error::TxError, pool::PoolInfo};
+
+tokio::task_local! {
+    /// Outermost first. Each belongs to another pool.
+    static ENCLOSING: Vec<Arc<Enclosing>>;
+    /// The pool of the consumer whose effects closure is running.
+    static EFFECTS_POOL: Option<PoolInfo>;
+}
+
+/// The part of a transaction that code can reach without its `Tx`.
+#[derive(Debug)]
+pub(crate) struct Enclosing {
+    pool: PoolInfo,
+    /// Set by [`outside_transaction`], which has no way to return an error itself.
+    is_refused: AtomicBool,
+    unsaved: Arc<Unsaved>,
+}
+
+/// The state of an [`Enclosing`] when a savepoint was created.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Checkpoint {
+    is_refused: bool,
+    unsaved: usize,
+}
+
+impl Enclosing {
+    pub(super) fn new(db: &DatabaseConnection) -> Self {
+        Self { pool: PoolInfo::of(db), is_refused: AtomicBool::new(false), unsaved: Arc::default() }
+    }
+
+    /// Returns the innermost transaction that is awaiting the current future.
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        ENCLOSING.try_with(|enclosing| enclosing.last().cloned()).ok().flatten()
+    }
+
+    pub(crate) fn unsaved(&self) -> &Arc<Unsaved> {
+        &self.unsaved
+    }
+
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { is_refused: self.is_refused.load(Ordering::Acquire), unsaved: self.unsaved.len() }
+    }
+
+    pub(super) fn restore(&self, checkpoint: Checkpoint) {
+        self.is_refused.store(checkpoint.is_refused, Ordering::Release);
+        self.unsaved.truncate(checkpoint.unsaved);
+    }
+
+    /// Records that this transaction cannot end before `future` does.
+    pub(crate) fn scope<F: Future>(self: &Arc<Self>, future: F) -> TaskLocalFuture<Vec<Arc<Self>>, F> {
+        let mut enclosing = ENCLOSING.try_with(Vec::clone).unwrap_or_default();
+        enclosing.push(Arc::clone(self));
+        ENCLOSING.scope(enclosing, future)
+    }
+
+    /// Fails if [`outside_transaction`] has been used inside this transaction.
+    pub(crate) fn check(&self) -> Result<(), TxError> {
+        if self.is_refused.load(Ordering::Acquire) { Err(TxError::OutsideTransaction) } else { Ok(()) }
+    }
+}
+
+/// Lets `future` save aggregates and run [`transact`](crate::transact) on the pool inside an effects closure, which
+/// otherwise fails with [`TxError::InEffects`].
+///
+/// Use it to call an existing function that owns a pool. **Its writes commit separately from the delivery, and are
+/// repeated if the step runs again**, so the function must be safe to repeat.
+///
+/// Inside a handler or `transact` closure, `future` is still polled, but its saves and the transaction's commit fail
+/// with [`TxError::OutsideTransaction`]. To keep a write after a rollback, make it after `transact` has returned.
+///
+/// # Examples
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # struct Invoices;
+/// # impl Invoices { async fn create_if_missing(&self, _: i64) -> Result<(), sea_orm::DbErr> { Ok(()) } }
+/// use outbox_runtime::{outside_transaction, prelude::*};
+///
+/// async fn invoice(invoices: &Invoices, order_id: i64, effects: Effects) -> anyhow::Result<()> {
+///     let create = outside_transaction(invoices.create_if_missing(order_id));
+///     effects.at_least_once("invoice", async || Ok(create.await?)).await?;
+///     Ok(())
+/// }
+/// # fn main() {}
+/// ```
+pub fn outside_transaction<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    // Without the box, the result would be twice as large as `future`.
+    let future = Box::pin(future);
+    async move {
+        if let Some(transaction) = Enclosing::current() {
+            transaction.is_refused.store(true, Ordering::Release);
+        }
+        EFFECTS_POOL.scope(None, future).await
+    }
+}
+
+/// Runs effects closures. They have no transaction, but a retry would repeat their writes on `db` too.
+pub(crate) fn in_effects<F: Future>(db: &DatabaseConnection, future: F) -> impl Future<Output = F::Output> + use<F> {
+    EFFECTS_POOL.scope(Some(PoolInfo::of(db)), future)
+}
+
+/// Fails inside a transaction of `db`, and inside an effects closure unless [`outside_transaction`] allows the write.
+pub(crate) fn check_not_nested(db: &DatabaseConnection) -> Result<(), TxError> {
+    if EFFECTS_POOL.try_with(|pool| *pool == Some(PoolInfo::of(db))).unwrap_or(false) {
+        return Err(TxError::InEffects);
+    }
+    let check = |enclosing: &Vec<Arc<Enclosing>>| {
+        let pool = PoolInfo::of(db);
+        match enclosing.iter().find(|transaction| transaction.pool == pool) {
+            Some(transaction) => transaction.check().and(Err(TxError::Nested)),
+            None => Ok(()),
+        }
+    };
+    ENCLOSING.try_with(check).unwrap_or(Ok(()))
+}

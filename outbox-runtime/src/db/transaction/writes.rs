@@ -1,0 +1,35 @@
+//! The writes of one transaction, which show whether the copy that a root has loaded is still current.
+
+use std::{
+    collections::HashMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use super::child_keys::ChildKeys;
+
+/// The table and encoded primary key of a root's row.
+type RowId = (&'static str, String);
+
+/// Shared with the transaction's savepoints. A rollback to a savepoint keeps the counts, so that none repeats.
+#[derive(Debug, Default)]
+pub(crate) struct Writes {
+    /// How often roots have written each row.
+    rows: Mutex<HashMap<RowId, u64>>,
+    child_keys: Mutex<ChildKeys>,
+}
+
+impl Writes {
+    pub(crate) fn child_keys(&self) -> MutexGuard<'_, ChildKeys> {
+        self.child_keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn write_count(&self, row: &RowId) -> u64 {
+        self.rows.lock().unwrap_or_else(PoisonError::into_inner).get(row).copied().unwrap_or(0)
+    }
+
+    /// Increments and returns the [write count](Self::write_count) of `row`.
+    pub(crate) fn record_write(&self, row: RowId) -> u64 {
+        let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
+        *rows.entry(row).and_modify(|count| *count += 1).or_insert(1)
+    }
+}
