@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::transact::{FromTxError, TxPolicy, transact_with};
 use crate::{
-    db::{StoreError, Tx, may_be_missing_table, wrap_in_db_err},
+    db::{StoreError, Tx, drop_uncalled, may_be_missing_table, wrap_in_db_err},
     store::outbox::idempotency,
     telemetry::propagation,
 };
@@ -155,6 +155,7 @@ where
     let attempt = async move |tx: &Tx| -> Result<T, E> {
         let IdempotencyKey { key, fingerprint } = request;
         if let Some(stored) = idempotency::claim(tx, &key, &fingerprint).await.map_err(IdempotencyError::Store)? {
+            drop_uncalled(work);
             if stored.fingerprint != fingerprint {
                 return Err(IdempotencyError::Reused { key }.into());
             }

@@ -19,7 +19,7 @@ use super::{
     state::Loaded,
     transact::{Attempts, FromTxError, TxPolicy},
 };
-use crate::db::{Tx, TxError};
+use crate::db::{Tx, TxError, drop_uncalled};
 
 /// The return type of a method that is passed to a root's `modify` or `modify_each`: `()` or `Result<T, E>`.
 #[diagnostic::on_unimplemented(
@@ -174,6 +174,7 @@ where
 {
     let lookup = Lookup::matching::<A>(query.limit(1));
     if let Some(root) = lookup.clone().lock(ConnectionKind::Tx(tx)).await?.pop() {
+        drop_uncalled(create);
         return Ok(adopt(root)?);
     }
     Ok(adopt(insert_and_load(Box::new(create()), lookup, tx).await?)?)

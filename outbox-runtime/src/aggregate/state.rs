@@ -14,7 +14,7 @@ use super::{
     pending::{PendingEvent, PendingTimer, Queue},
     record::{Node, Record},
 };
-use crate::db::{CommitBlocker, Scope, Tx, Unsaved};
+use crate::db::{CommitBlocker, Enclosing, Scope, Tx, Unsaved};
 
 /// The rows and the state of a root that has just been read.
 pub(super) struct Loaded {
@@ -49,12 +49,13 @@ pub struct State {
     unsaved: Weak<Unsaved>,
     /// The entries in `unsaved` for the queued events and timers. A clone of the root shares them.
     blockers: Vec<Arc<CommitBlocker>>,
+    /// Like `blockers`, for changes that were queued while the root belonged to no [`Tx`]. They only block a transaction
+    /// in which the root is dropped, and any attempt to save releases them.
+    drop_blockers: Vec<Arc<CommitBlocker>>,
     expected_version: Option<i128>,
     is_deleted: bool,
     /// The status of the transaction that last saved or deleted the root.
     commit_status: CommitStatus,
-    /// Whether a save was attempted since the last `emit`. Suppresses the warning on drop.
-    save_attempted: bool,
     queue: Queue,
     /// Whether a timer was queued after the last event, so that a header belongs to it.
     is_timer_last: bool,
@@ -90,10 +91,10 @@ impl State {
             access: Access::Untracked,
             unsaved: Weak::new(),
             blockers: Vec::new(),
+            drop_blockers: Vec::new(),
             expected_version: None,
             is_deleted: false,
             commit_status: CommitStatus::Committed,
-            save_attempted: false,
             queue: Queue::default(),
             is_timer_last: false,
         }
@@ -119,15 +120,18 @@ impl State {
     }
 
     pub(super) fn push_event(&mut self, event: PendingEvent) {
-        (self.save_attempted, self.is_timer_last) = (false, false);
+        self.is_timer_last = false;
         self.queue.events.push(event);
         self.block_commit();
     }
 
     fn block_commit(&mut self) {
+        let blocker = Arc::new(CommitBlocker::new(self.table.aggregate, self.row_id().map(|(_, id)| id)));
         if let Some(unsaved) = self.unsaved.upgrade() {
-            let (_, aggregate_id) = self.row_id().unwrap_or_default();
-            self.blockers.push(Arc::new(unsaved.block_commit(self.table.aggregate, aggregate_id)));
+            unsaved.block_commit(&blocker);
+            self.blockers.push(blocker);
+        } else {
+            self.drop_blockers.push(blocker);
         }
     }
 
@@ -178,7 +182,7 @@ impl State {
     }
 
     pub(super) fn push_timer(&mut self, timer: PendingTimer) {
-        (self.save_attempted, self.is_timer_last) = (false, true);
+        self.is_timer_last = true;
         self.queue.timers.retain(|other| other.name() != timer.name());
         self.queue.timers.push(timer);
         self.block_commit();
@@ -212,7 +216,8 @@ impl State {
         self.queue.events.clear();
         self.queue.timers.clear();
         // A clone that has the same events must still be saved or discarded.
-        self.blockers.drain(..).filter_map(Arc::into_inner).for_each(|blocker| blocker.release());
+        let blockers = self.blockers.drain(..).chain(self.drop_blockers.drain(..));
+        blockers.filter_map(Arc::into_inner).for_each(|blocker| blocker.release());
     }
 
     /// Makes the next save or delete fail unless the root was loaded with `version`.
@@ -282,7 +287,7 @@ impl State {
     }
 
     pub(super) fn mark_save_attempted(&mut self) {
-        self.save_attempted = true;
+        self.drop_blockers.drain(..).for_each(|blocker| blocker.release());
     }
 
     /// Records a successful save and clears the pending events. Other roots of the row are no longer current in `tx`.
@@ -314,8 +319,13 @@ impl fmt::Debug for State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // A transaction reports the events of its own roots when it commits.
-        if self.has_pending() && self.blockers.is_empty() && !self.save_attempted && !std::thread::panicking() {
+        self.drop_blockers.retain(|blocker| !blocker.is_released());
+        if self.drop_blockers.is_empty() || std::thread::panicking() {
+            return;
+        }
+        if let Some(transaction) = Enclosing::current() {
+            self.drop_blockers.iter().for_each(|blocker| transaction.unsaved().block_commit(blocker));
+        } else {
             tracing::warn!(
                 events = ?self.queue.events,
                 timers = ?self.queue.timers,

@@ -164,18 +164,18 @@ pub enum TxError {
          every savepoint before returning `Ok`"
     )]
     Unfinished,
-    /// A root that the transaction has loaded or saved still has unsaved events or timer changes. The transaction was
-    /// rolled back.
+    /// A root that was loaded, saved or dropped in the transaction has unsaved events or timer changes. The transaction
+    /// was rolled back.
     #[error(
-        "transaction rolled back: aggregate `{aggregate}` with ID `{aggregate_id}` has unsaved events or timers; call \
-         `save(tx)` or `discard()` on it"
+        "transaction rolled back: {} has unsaved events or timers; call `save(tx)` or `discard()` on it",
+        describe_root(.aggregate, .aggregate_id.as_deref())
     )]
     #[non_exhaustive]
     Unsaved {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// The root's encoded primary key.
-        aggregate_id: String,
+        /// The root's encoded primary key, or `None` if it has never been saved.
+        aggregate_id: Option<String>,
     },
     /// A write or transaction was started on a pool inside a handler or `transact` closure of that pool. No statement
     /// was sent.
@@ -238,6 +238,13 @@ impl From<TxError> for DbErr {
 /// Wraps an error of the type named `from` in the only variant of [`DbErr`] that keeps the type of its source.
 pub(crate) fn wrap_in_db_err(from: &'static str, error: impl std::error::Error + Send + Sync + 'static) -> DbErr {
     DbErr::TryIntoErr { from, into: "DbErr", source: Arc::new(error) }
+}
+
+fn describe_root(aggregate: &str, id: Option<&str>) -> String {
+    match id {
+        Some(id) => format!("aggregate `{aggregate}` with ID `{id}`"),
+        None => format!("a new root of aggregate `{aggregate}`"),
+    }
 }
 
 fn begin_hint(error: &DbErr) -> &'static str {

@@ -37,7 +37,7 @@ pub(crate) use timeout::with_timeout;
 pub(crate) use transaction::{
     atomic::AtomicSection,
     child_keys::ChildKeys,
-    enclosing::{check_not_nested, in_effects},
+    enclosing::{Enclosing, check_not_nested, drop_uncalled, in_effects},
     guard::{TransactionGuard, begin, default_options, read_committed, read_only_snapshot},
     liveness::{Liveness, PROBE},
     session::Session,

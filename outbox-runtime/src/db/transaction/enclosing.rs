@@ -108,6 +108,11 @@ pub fn outside_transaction<F: Future>(future: F) -> impl Future<Output = F::Outp
     }
 }
 
+/// Drops a closure that was not needed, so that the roots that it owns do not prevent the commit.
+pub(crate) fn drop_uncalled<F>(closure: F) {
+    ENCLOSING.sync_scope(Vec::new(), || drop(closure));
+}
+
 /// Runs effects closures. They have no transaction, but a retry would repeat their writes on `db` too.
 pub(crate) fn in_effects<F: Future>(db: &DatabaseConnection, future: F) -> impl Future<Output = F::Output> + use<F> {
     EFFECTS_POOL.scope(Some(PoolInfo::of(db)), future)

@@ -53,7 +53,8 @@ use crate::db::{
 /// events or timer changes, even if the root was dropped. Call its `discard` method to give them up. They do not count
 /// if a clone of the root has saved them, or if they were queued or saved in a savepoint that was rolled back.
 ///
-/// The check cannot see a new root, a root from outside the transaction, or a change without an event.
+/// A new root, or one from outside the transaction, counts if the closure drops it without an attempt to save it. The
+/// check cannot see such a root if it outlives the closure, or a change without an event.
 ///
 /// # Cancel safety
 ///

@@ -17,16 +17,15 @@ pub(crate) struct Unsaved {
 #[derive(Debug)]
 struct Entry {
     aggregate: &'static str,
-    aggregate_id: String,
+    /// `None` for a new root.
+    aggregate_id: Option<String>,
     is_released: AtomicBool,
 }
 
 impl Unsaved {
-    /// Prevents the commit until the result is released. Dropping it does not release it.
-    pub(crate) fn block_commit(&self, aggregate: &'static str, aggregate_id: String) -> CommitBlocker {
-        let entry = Arc::new(Entry { aggregate, aggregate_id, is_released: AtomicBool::new(false) });
-        self.entries().push(Some(Arc::clone(&entry)));
-        CommitBlocker(entry)
+    /// Prevents the commit until the blocker is released. Dropping it does not release it.
+    pub(crate) fn block_commit(&self, CommitBlocker(entry): &CommitBlocker) {
+        self.entries().push(Some(Arc::clone(entry)));
     }
 
     /// Treats a change as if it had just been queued.
@@ -59,11 +58,19 @@ impl Unsaved {
     }
 }
 
-/// An entry in [`Unsaved`].
+/// A queued change, which can be added to [`Unsaved`].
 #[derive(Debug)]
 pub(crate) struct CommitBlocker(Arc<Entry>);
 
 impl CommitBlocker {
+    pub(crate) fn new(aggregate: &'static str, aggregate_id: Option<String>) -> Self {
+        Self(Arc::new(Entry { aggregate, aggregate_id, is_released: AtomicBool::new(false) }))
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
+        self.0.is_released.load(Ordering::Acquire)
+    }
+
     pub(crate) fn release(&self) {
         self.0.is_released.store(true, Ordering::Release);
     }

@@ -24,6 +24,7 @@ async fn assert_refused(db: &TestDb, error: anyhow::Error, id: &str, case: &str)
     let Some(TxError::Unsaved { aggregate, aggregate_id, .. }) = error.downcast_ref::<TxError>() else {
         panic!("{case}: {error:?}")
     };
+    let aggregate_id = aggregate_id.as_deref().unwrap_or("new");
     assert_eq!(format!("{aggregate}/{aggregate_id}"), format!("tally/{id}"), "{case}");
     assert!(error.to_string().contains("tally"), "{case}: {error}");
     assert_eq!(db.stored("tallies").await, [2; 4], "{case}");
@@ -182,15 +183,79 @@ async fn save_that_fails_on_a_savepoint_is_withdrawn_by_its_rollback(db: TestDb)
 }
 
 #[databases(sqlite)]
-async fn new_roots_outside_roots_and_changes_without_an_event_are_not_detected(db: TestDb) {
+async fn changes_without_an_event_are_not_detected(db: TestDb) {
     open_tallies(&db).await;
     let work = in_tx(&db, async |tx: &Tx| {
-        drop(Tally::open(3, 0));
-        drop(Customer::register("Ana"));
-        Tally::read(&db.conn, 1).await?.close();
         Tally::load(tx, 2).await?.total = 0;
         Ok(())
     });
     work.await.unwrap();
     assert_eq!(db.stored("tallies").await, [2; 4]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn dropping_a_new_or_outside_root_with_events_commits_nothing(db: TestDb) {
+    open_tallies(&db).await;
+    for case in ["new", "read outside", "event after a failed save"] {
+        let outside = Tally::read(&db.conn, 2).await.unwrap();
+        let work = in_tx(&db, async move |tx: &Tx| {
+            Tally::modify(tx, 1, |from| from.raise(-10)).await?;
+            let mut to = if case == "read outside" { outside } else { Tally::open(2, 0) };
+            if case == "event after a failed save" {
+                let savepoint = tx.begin().await?;
+                to.save(&savepoint).await.unwrap_err();
+                savepoint.rollback().await?;
+            }
+            to.raise(10);
+            Ok(())
+        });
+        let id = if case == "read outside" { "2" } else { "new" };
+        assert_refused(&db, work.await.expect_err(case), id, case).await;
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn new_root_that_was_not_forgotten_allows_the_commit(db: TestDb) {
+    open_tallies(&db).await;
+    let cases = ["discard", "save a clone", "drop a clone", "failed save", "existing row", "savepoint", "return"];
+    for (id, case) in (3..).zip(cases) {
+        let work = in_tx(&db, async |tx: &Tx| {
+            let mut tally = Tally::open(id, 0);
+            match case {
+                "discard" => tally.discard(),
+                "save a clone" => drop(tally.clone().save(tx).await?),
+                "drop a clone" => {
+                    drop(tally.clone());
+                    tally.save(tx).await?;
+                }
+                "failed save" => {
+                    tally.id = 1;
+                    let savepoint = tx.begin().await?;
+                    tally.save(&savepoint).await.unwrap_err();
+                    savepoint.rollback().await?;
+                }
+                "existing row" => drop(Tally::load_or_create(tx, tally::Entity::find_by_id(1), || tally).await?),
+                "savepoint" => {
+                    let savepoint = tx.begin().await?;
+                    drop(tally);
+                    savepoint.rollback().await?;
+                }
+                _ => return Ok(Some(tally)),
+            }
+            Ok(None)
+        });
+        work.await.expect(case);
+    }
+    assert_eq!(db.stored("tallies").await, [4; 4]);
+}
+
+#[databases(sqlite)]
+async fn repeated_request_does_not_need_the_root_of_its_closure(db: TestDb) {
+    open_tallies(&db).await;
+    for _ in 0..2 {
+        let mut tally = Tally::open(3, 0);
+        let key = outbox_runtime::aggregate::IdempotencyKey::new("key", "");
+        let open = async move |tx: &Tx| anyhow::Ok(tally.save(tx).await?.id);
+        assert_eq!(Box::pin(outbox_runtime::transact_once(&db.conn, key, open)).await.unwrap(), 3);
+    }
 }
