@@ -3,6 +3,10 @@
 //! A root keeps the copy that it loaded. A save writes the differences, so that copy must be current. A version proves
 //! this, as does a lock in the same `Tx` scope with no other save of the row since. Otherwise the save locks the row
 //! and compares it first. It always does so after a read without a lock.
+//!
+//! Neither proof covers other statements of the same transaction. If there may have been any, the save compares the
+//! columns that it is about to write. A condition in the `UPDATE` would be cheaper, but SQL's equality depends on
+//! collations, and does not exist for some types.
 
 use std::sync::Arc;
 
@@ -13,6 +17,7 @@ use super::{
         reparenting,
         write::{write, written_rows},
     },
+    connection::ConnectionKind,
     entity::ActiveRow,
     error::{SaveError, WriteError},
     pending::Queue,
@@ -24,13 +29,34 @@ use super::{
     state::State,
     stored::{Written, WrittenRow},
 };
-use crate::db::{ChildKeys, ConnectionRef, Tx};
+use crate::db::{ChildKeys, ConnectionRef};
 
 /// Selects whether a [`Change`] saves or deletes the root and its children.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
     Save,
     Delete,
+}
+
+/// The part of the loaded copy that a save compares with the tables.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    Nothing,
+    /// Another statement of the transaction may have changed the rows.
+    WrittenColumns,
+    /// Neither a lock nor a version protects the copy.
+    Everything,
+}
+
+impl Comparison {
+    fn of(state: &State, db: ConnectionKind<'_>) -> Self {
+        match db {
+            _ if state.may_be_stale(db.as_tx()) => Self::Everything,
+            ConnectionKind::Pool(_) => Self::Nothing,
+            ConnectionKind::Tx(tx) if state.is_last_statement_of(tx) => Self::Nothing,
+            _ => Self::WrittenColumns,
+        }
+    }
 }
 
 /// The row and children that one save or delete writes.
@@ -43,15 +69,18 @@ pub(super) struct Change {
     plans: Vec<Plan>,
     placeholders: Placeholders,
     loaded: Option<Arc<Node>>,
-    /// Neither a lock nor a version protects `loaded`, so it must be compared with the tables.
-    may_be_stale: bool,
+    comparison: Comparison,
     /// The root is unchanged and has no events or timers, so a save only checks the row.
     is_empty: bool,
 }
 
 impl Change {
     /// Compares `root` with its loaded copy, and runs the checks that need no SQL.
-    pub(super) fn of(root: &dyn AnyRoot, operation: Operation, tx: Option<&Tx>) -> Result<Self, SaveError> {
+    pub(super) fn of(
+        root: &dyn AnyRoot,
+        operation: Operation,
+        db: Option<ConnectionKind<'_>>,
+    ) -> Result<Self, SaveError> {
         let state = root.state();
         let table = state.table();
         let aggregate = table.aggregate;
@@ -96,8 +125,8 @@ impl Change {
         }
         let is_empty =
             old.is_some() && !state.has_pending() && !writer.has_changes(&row) && plans.iter().all(Plan::is_empty);
-        let may_be_stale = old.is_some() && state.may_be_stale(tx);
-        Ok(Self { table, writer, row, given: node.row, plans, placeholders, loaded, may_be_stale, is_empty })
+        let comparison = old.and(db).map_or(Comparison::Nothing, |db| Comparison::of(state, db));
+        Ok(Self { table, writer, row, given: node.row, plans, placeholders, loaded, comparison, is_empty })
     }
 
     pub(super) fn collect_child_keys(&self, keys: &mut ChildKeys) {
@@ -109,7 +138,7 @@ impl Change {
     pub(super) async fn write(&mut self, wrote: bool, tx: ConnectionRef<'_>) -> Result<Node, SaveFailure> {
         let aggregate = self.table.aggregate;
         let row = self.write_row(tx).await.map_err(|error| SaveFailure::from_write(aggregate, error, wrote))?;
-        if self.plans.iter().all(Plan::is_empty) {
+        if self.plans.iter().all(Plan::is_empty) && self.comparison != Comparison::WrittenColumns {
             let children = self.loaded.as_ref().map(|loaded| loaded.children.clone());
             return Ok(Node { row, children: children.unwrap_or_else(|| vec![Vec::new(); self.plans.len()]) });
         }
@@ -123,8 +152,10 @@ impl Change {
         if self.is_empty {
             return self.lock(tx).await;
         }
-        if self.may_be_stale {
-            self.lock(tx).await?;
+        match self.comparison {
+            Comparison::Nothing => {}
+            Comparison::WrittenColumns => Box::pin(self.check_written_columns(tx)).await?,
+            Comparison::Everything => drop(self.lock(tx).await?),
         }
         let row = self.with_next_version()?;
         match self.loaded {
@@ -170,7 +201,7 @@ impl Change {
         }
         let has_children = !self.plans.iter().all(Plan::is_empty);
         let partial = move |error| SaveFailure::from_write(aggregate, error, has_children);
-        if self.may_be_stale || has_children {
+        if self.comparison == Comparison::Everything || has_children {
             self.lock(tx).await.map_err(failure)?;
         }
         let version_check = self.version_check();
@@ -186,9 +217,28 @@ impl Change {
     /// Locks and returns the row. Fails if the loaded copy is stale.
     async fn lock(&self, tx: ConnectionRef<'_>) -> Result<Record, WriteError> {
         let row = self.writer.lock(self.row.key(), self.version_check(), tx).await?;
-        let (true, Some(loaded)) = (self.may_be_stale, &self.loaded) else { return Ok(row) };
+        let (Comparison::Everything, Some(loaded)) = (self.comparison, &self.loaded) else { return Ok(row) };
         let current = self.read_children(row, true, tx).await?;
         if current == **loaded { Ok(current.row) } else { Err(WriteError::Conflict { hook_ran_sql: false }) }
+    }
+
+    /// Fails if a column that the save would write no longer has its loaded value.
+    async fn check_written_columns(&self, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+        let updates_children = self.plans.iter().any(Plan::has_updates);
+        let Some(loaded) = self.loaded.as_ref().filter(|_| updates_children || self.writer.has_changes(&self.row))
+        else {
+            return Ok(());
+        };
+        let stored = match self.lock(tx).await {
+            // The update reports these, as it does without this check.
+            Err(WriteError::NotFound { .. } | WriteError::Conflict { .. }) => return Ok(()),
+            result => result?,
+        };
+        self.writer.columns.check_not_overwritten(&loaded.row, &self.given, &stored)?;
+        if updates_children {
+            Plan::check_not_overwritten(&self.plans, &[&self.read_children(stored, true, tx).await?])?;
+        }
+        Ok(())
     }
 
     async fn read_children(&self, row: Record, latest: bool, tx: ConnectionRef<'_>) -> Result<Node, WriteError> {

@@ -130,6 +130,21 @@ impl Columns {
             && is_generated_key(&value)
     }
 
+    /// Fails if `new` and `stored` have both changed the same column of `loaded`.
+    pub(super) fn check_not_overwritten(
+        &self,
+        loaded: &Record,
+        new: &Record,
+        stored: &Record,
+    ) -> Result<(), WriteError> {
+        for (column, (value, name)) in loaded.values().zip(&self.names).enumerate() {
+            if new.get(column) != value && stored.get(column) != value {
+                return Err(WriteError::Overwrite { column: format!("{}.{name}", self.table) });
+            }
+        }
+        Ok(())
+    }
+
     /// Names a column that would store a placeholder. Only those that differ from `loaded` are written.
     pub(super) fn find_copy(
         &self,

@@ -91,16 +91,18 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The same [`Tx`](crate::Tx) has changed the row through another root since it loaded this one. A retry would
-    /// fail again.
+    /// Since the root was loaded, the same transaction has saved another root of its row, or a statement has changed a
+    /// column that this save would overwrite. `transact` does not retry, because it would fail again.
     #[error(
-        "cannot save aggregate `{aggregate}`: this transaction has since changed it through `modify` or another root; \
-         make all changes on one root, or load it again"
+        "cannot save aggregate `{aggregate}`: {}; make all changes on one root, or load it again after the other change",
+        other_change(.column.as_deref())
     )]
     #[non_exhaustive]
     Superseded {
         /// The aggregate's name.
         aggregate: &'static str,
+        /// The column that a statement has changed, as `table.column`.
+        column: Option<String>,
     },
     /// The version column was assigned or would overflow.
     #[error(
@@ -313,6 +315,13 @@ impl From<SaveError> for DbErr {
             SaveError::NotFound { .. } => Self::RecordNotUpdated,
             error => wrap_in_db_err("SaveError", error),
         }
+    }
+}
+
+fn other_change(column: Option<&str>) -> String {
+    match column {
+        Some(column) => format!("it would overwrite `{column}`, which another statement has changed since the load"),
+        None => "this transaction has since changed it through `modify` or another root".to_owned(),
     }
 }
 
@@ -530,6 +539,11 @@ pub(super) enum WriteError {
     Conflict {
         /// Whether a hook ran a statement and may therefore have written data.
         hook_ran_sql: bool,
+    },
+    /// A column to write has changed since the load.
+    Overwrite {
+        /// The names of the table and the column.
+        column: String,
     },
     /// The version column would overflow.
     Version,

@@ -214,7 +214,7 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
 fn classify_conflict(error: SaveError, roots: &[&State], db: ConnectionKind<'_>) -> SaveError {
     let (&SaveError::Conflict { aggregate }, Some(tx)) = (&error, db.as_tx()) else { return error };
     if roots.iter().any(|root| root.is_superseded_in(tx)) {
-        return SaveError::Superseded { aggregate };
+        return SaveError::Superseded { aggregate, column: None };
     }
     // A retry cannot restore the version that the caller has stated.
     let retryable = roots.iter().copied().filter(|state| state.expected_version().is_none());
@@ -266,7 +266,7 @@ fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>)
     if state.is_deleted() {
         return Err(SaveError::Deleted { aggregate });
     }
-    Change::of(root, operation, tx)
+    Change::of(root, operation, Some(db))
 }
 
 /// Fails if `changes` complete the reparenting of a child. Returns their keys, which later saves in `db` are compared

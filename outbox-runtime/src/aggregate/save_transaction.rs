@@ -55,6 +55,7 @@ impl SaveFailure {
         let (error, may_have_written) = match error {
             WriteError::NotFound { hook_ran_sql } => (SaveError::NotFound { aggregate }, wrote || hook_ran_sql),
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
+            WriteError::Overwrite { column } => (SaveError::Superseded { aggregate, column: Some(column) }, wrote),
             WriteError::Version => (SaveError::Version { aggregate }, wrote),
             WriteError::Children { table, problem } => (SaveError::Children { aggregate, table, problem }, true),
             WriteError::Scale { column, scale } => (SaveError::Scale { aggregate, column, scale }, true),

@@ -29,7 +29,7 @@ impl Loaded {
         let mut state = State::new(table);
         state.loaded = Some(Arc::clone(&node));
         if let (Some(tx), Some(row)) = (locked_in, state.row_id()) {
-            state.access = Access::Locked(tx.scope().clone(), tx.writes().write_count(&row));
+            state.access = Access::locked(tx, tx.writes().write_count(&row));
             state.unsaved = Arc::downgrade(tx.unsaved());
         }
         Self { node, state }
@@ -66,10 +66,17 @@ pub struct State {
 enum Access {
     /// Without a lock, so the children may be newer than the row.
     Read,
-    /// Under a lock of this transaction or savepoint, after roots had written the row this many times.
-    Locked(Scope, u64),
+    /// Under a lock of this transaction or savepoint, after this many writes of the row by roots and this many
+    /// statements.
+    Locked { scope: Scope, writes: u64, statements: u64 },
     /// Outside a [`Tx`], so any lock may have ended.
     Untracked,
+}
+
+impl Access {
+    fn locked(tx: &Tx, writes: u64) -> Self {
+        Self::Locked { scope: tx.scope().clone(), writes, statements: tx.writes().statements() }
+    }
 }
 
 /// The status of the transaction at the time a save returned.
@@ -259,6 +266,12 @@ impl State {
             || (self.table.version.is_none() && !tx.is_some_and(|tx| self.is_current_in(tx)))
     }
 
+    /// Returns whether `tx` has run no statement since it loaded or saved the root.
+    pub(super) fn is_last_statement_of(&self, tx: &Tx) -> bool {
+        let Access::Locked { scope, statements, .. } = &self.access else { return false };
+        scope.is_same(tx.scope()) && *statements == tx.writes().statements()
+    }
+
     /// Returns whether the row was read in `tx` without a lock, so that a retry reads it again.
     pub(super) fn is_unlocked_read_in(&self, tx: &Tx) -> bool {
         matches!(self.access, Access::Read) && self.unsaved.as_ptr() == Arc::as_ptr(tx.unsaved())
@@ -266,13 +279,13 @@ impl State {
 
     /// Returns whether `tx` holds the row's lock, but has since written the row through another root.
     pub(super) fn is_superseded_in(&self, tx: &Tx) -> bool {
-        matches!(&self.access, Access::Locked(scope, _) if  scope.is_same(tx.scope())) && !self.is_current_in(tx)
+        matches!(&self.access, Access::Locked { scope, .. } if scope.is_same(tx.scope())) && !self.is_current_in(tx)
     }
 
     /// Returns whether `tx` has held the row's lock since the row was read, and no other root has written it.
     fn is_current_in(&self, tx: &Tx) -> bool {
-        let Access::Locked(scope, count) = &self.access else { return false };
-        scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.writes().write_count(&row) == *count)
+        let Access::Locked { scope, writes, .. } = &self.access else { return false };
+        scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.writes().write_count(&row) == *writes)
     }
 
     /// Returns whether the last save, if any, has committed or belongs to the `current` transaction.
@@ -296,7 +309,7 @@ impl State {
         self.clear();
         self.report_to(tx);
         self.commit_status = commit_status;
-        let lock = |tx: &Tx| Some(Access::Locked(tx.scope().clone(), tx.writes().record_write(self.row_id()?)));
+        let lock = |tx: &Tx| Some(Access::locked(tx, tx.writes().record_write(self.row_id()?)));
         self.access = tx.and_then(lock).unwrap_or(Access::Untracked);
     }
 

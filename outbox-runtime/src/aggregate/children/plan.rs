@@ -152,6 +152,28 @@ impl Plan {
             && self.nested.iter().all(Self::is_empty)
     }
 
+    pub(in crate::aggregate) fn has_updates(&self) -> bool {
+        self.current.iter().any(|child| child.old.is_some() && child.is_changed())
+            || self.nested.iter().any(Self::has_updates)
+    }
+
+    /// Fails if an update would overwrite a change to the children of `parents`, which have just been read.
+    pub(in crate::aggregate) fn check_not_overwritten(plans: &[Self], parents: &[&Node]) -> Result<(), WriteError> {
+        for (field, plan) in plans.iter().enumerate() {
+            let nodes: Vec<_> = parents.iter().flat_map(|parent| parent.field(field)).collect();
+            let stored: HashMap<_, _> = nodes.iter().map(|node| (node.row.key(), &node.row)).collect();
+            for child in &plan.current {
+                if let Some(old) = &child.old
+                    && let Some(stored) = stored.get(&old.row.key())
+                {
+                    plan.relation.columns.check_not_overwritten(&old.row, &child.row, stored)?;
+                }
+            }
+            Self::check_not_overwritten(&plan.nested, &nodes)?;
+        }
+        Ok(())
+    }
+
     pub(in crate::aggregate) fn collect_placeholders(&self, placeholders: &mut Placeholders) {
         for child in &self.current {
             child.omitted.iter().for_each(|&column| placeholders.insert(&child.row.get(column)));

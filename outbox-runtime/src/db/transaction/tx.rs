@@ -425,6 +425,7 @@ impl Tx {
     }
 
     pub(crate) fn begin_save(&self) -> SaveGuard<'_> {
+        self.writes.record_statement();
         self.state.unfinished_saves.fetch_add(1, Ordering::AcqRel);
         SaveGuard { state: &self.state, cancel_guard: self.liveness.cancel_guard() }
     }
@@ -494,6 +495,7 @@ impl Tx {
 
     /// Awaits `statement` and records its failure or cancellation.
     async fn track<T>(&self, statement: impl Future<Output = Result<T, DbErr>> + Send) -> Result<T, DbErr> {
+        self.writes.record_statement();
         let result = self.liveness.track(statement).await;
         if let Err(error) = &result {
             self.record_error(error);

@@ -2,7 +2,10 @@
 
 use std::{
     collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use super::child_keys::ChildKeys;
@@ -15,10 +18,20 @@ type RowId = (&'static str, String);
 pub(crate) struct Writes {
     /// How often roots have written each row.
     rows: Mutex<HashMap<RowId, u64>>,
+    /// The number of statements and saves. Any of them may have written any row, through a hook, trigger or function.
+    statements: AtomicU64,
     child_keys: Mutex<ChildKeys>,
 }
 
 impl Writes {
+    pub(crate) fn statements(&self) -> u64 {
+        self.statements.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_statement(&self) {
+        self.statements.fetch_add(1, Ordering::AcqRel);
+    }
+
     pub(crate) fn child_keys(&self) -> MutexGuard<'_, ChildKeys> {
         self.child_keys.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -23,6 +23,7 @@ mod model;
 mod modify;
 mod modify_each;
 mod outside_transaction;
+mod overwrites;
 mod partial_save;
 mod pending_events;
 mod plain_values;
