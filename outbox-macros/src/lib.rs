@@ -254,7 +254,7 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they
 ///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time.
 /// - `generated(a, b)`: columns that the database supplies. An insert omits each one that holds `Default::default()`,
-///   and the save reads it back. For a key, use `GeneratedKey::generated()`. `emit_with` puts such values in an event.
+///   and the save reads it back. For a key, use `Generated::generated()`. `emit_with` puts such values in an event.
 /// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods for timers fail outside `with_tenant`,
 ///   where they would use another sequence. It applies to every aggregate with this `name` in the program.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.

@@ -129,6 +129,16 @@ impl Change {
         Ok(Self { table, writer, row, given: node.row, plans, placeholders, loaded, comparison, is_empty })
     }
 
+    /// Fails if a new row has a value for a column that the database owns.
+    pub(super) fn check_generated(&self) -> Result<(), SaveError> {
+        let is_replaced = |column| self.loaded.is_some() || self.row.value(column).is_not_set();
+        match self.writer.columns.find_supplied(is_replaced).or_else(|| self.plans.iter().find_map(Plan::find_supplied))
+        {
+            Some((table, column)) => Err(SaveError::Generated { aggregate: self.table.aggregate, table, column }),
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn collect_child_keys(&self, keys: &mut ChildKeys) {
         reparenting::collect(&self.plans, &[&self.given], keys);
     }
@@ -248,8 +258,10 @@ impl Change {
 }
 
 /// Refreshes `root` as a save would, without a database. It keeps its events and timers, whose closures have run.
+///
+/// `is_stored` is set if the root stands for existing rows, whose `generated` columns can have any value.
 #[cfg(feature = "testing")]
-pub(crate) fn preview(root: &mut dyn AnyRoot, last_key: &mut i128) -> Result<(), SaveError> {
+pub(crate) fn preview(root: &mut dyn AnyRoot, is_stored: bool, last_key: &mut i128) -> Result<(), SaveError> {
     use super::children::preview;
 
     let aggregate = root.state().table().aggregate;
@@ -259,6 +271,9 @@ pub(crate) fn preview(root: &mut dyn AnyRoot, last_key: &mut i128) -> Result<(),
     change.collect_child_keys(&mut keys);
     if let Some(table) = keys.find_reparented(&keys) {
         return Err(SaveError::ChildReparented { aggregate, table });
+    }
+    if !is_stored {
+        change.check_generated()?;
     }
     let state = root.state();
     let mut store = || -> Result<Node, WriteError> {

@@ -9,9 +9,12 @@ use sea_orm::{
 
 use super::{
     error::WriteError,
-    placeholder::{Placeholders, is_epoch, is_generated_key},
+    placeholder::{Placeholders, is_generated_key, is_generated_time, is_zero},
     record::{Record, integer},
 };
+
+/// The names of a table and one of its columns.
+pub(super) type TableColumn = (&'static str, &'static str);
 
 #[derive(Debug, Default)]
 pub(super) struct Columns {
@@ -27,6 +30,8 @@ pub(super) struct Columns {
     variants: Vec<String>,
     /// The columns of type `bool`.
     flags: Vec<usize>,
+    /// The columns of dates and timestamps.
+    times: Vec<usize>,
 }
 
 /// A column that may round its values.
@@ -62,6 +67,9 @@ impl Columns {
             }
             ColumnType::Money(_) | ColumnType::Custom(_) => {
                 self.decimals.push(DecimalColumn { index, name, scale: None });
+            }
+            ColumnType::Date | ColumnType::DateTime | ColumnType::Timestamp | ColumnType::TimestampWithTimeZone => {
+                self.times.push(index);
             }
             _ => {}
         }
@@ -108,10 +116,16 @@ impl Columns {
     pub(super) fn is_placeholder(&self, column: usize, value: &Value) -> bool {
         let is_default = || {
             *value == value.as_null()
-                || is_epoch(value)
-                || (!self.nullable.contains(&column) && *value == value.dummy_value())
+                || is_generated_time(value)
+                || (!self.nullable.contains(&column) && is_zero(value))
         };
         is_generated_key(value) || (self.generated.contains(&column) && is_default())
+    }
+
+    /// Names a column in `generated(…)` that the insert of a new row would write. Keys may be supplied.
+    pub(super) fn find_supplied(&self, is_replaced: impl Fn(usize) -> bool) -> Option<TableColumn> {
+        let column = self.generated.iter().find(|&column| !self.key.contains(column) && !is_replaced(*column))?;
+        Some((self.table, self.names.get(*column)?))
     }
 
     /// Returns whether a new row would be inserted with an auto-increment key of 0, which only MySQL replaces.
@@ -154,8 +168,11 @@ impl Columns {
         is_replaced: impl Fn(usize) -> bool,
     ) -> Option<String> {
         let (_, (_, name)) = row.values().zip(&self.names).enumerate().find(|(column, (value, _))| {
+            // The types of the `time` crate are only available as SQL literals.
+            let is_in_literal =
+                || self.times.contains(column) && placeholders.is_in_text(value.to_string().trim_matches('\''));
             !is_replaced(*column)
-                && placeholders.is_in_column(value)
+                && (placeholders.is_in_column(value) || is_in_literal())
                 && loaded.is_none_or(|loaded| loaded.get(*column) != *value)
         })?;
         Some(format!("column `{}.{name}`", self.table))

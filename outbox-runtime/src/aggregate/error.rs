@@ -151,11 +151,12 @@ pub enum SaveError {
         /// The child's table.
         table: &'static str,
     },
-    /// The [placeholder](crate::aggregate::GeneratedKey) of a value that the database generates was copied to a place
+    /// The [placeholder](crate::aggregate::Generated) of a value that the database generates was copied to a place
     /// where the save does not replace it.
     #[error(
         "cannot save aggregate `{aggregate}`: {place} contains the placeholder of a generated value; take it from the \
-         argument of `emit_with` or `schedule_timer_with`, save its row first, or use `now()` for a time"
+         argument of `emit_with` or `schedule_timer_with`, save its row first, use `now()` for a time, or list a \
+         column that has a default in `generated`"
     )]
     #[non_exhaustive]
     Placeholder {
@@ -163,6 +164,24 @@ pub enum SaveError {
         aggregate: &'static str,
         /// Describes the event, header, timer or column.
         place: String,
+    },
+    /// A new root or child has a value for a column in `generated(…)`. Only keys may be supplied.
+    ///
+    /// A supplied zero cannot be told from a placeholder, so a column that the application ever sets in a new row must
+    /// not be listed.
+    #[error(
+        "cannot insert aggregate `{aggregate}`: `{table}.{column}` is listed in `generated`, but has a value; if the \
+         application chooses it, remove the column from that list and always set it; otherwise use \
+         `Generated::generated()`, `None` or an empty value; to import rows, insert an `ActiveModel` and call `append`"
+    )]
+    #[non_exhaustive]
+    Generated {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The table of the root or child.
+        table: &'static str,
+        /// The column's name.
+        column: &'static str,
     },
     /// The root's last save was rolled back or is not known to have committed. Load the root again.
     #[error("aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it")]

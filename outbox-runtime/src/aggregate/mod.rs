@@ -58,7 +58,7 @@ pub use load::KeyOf;
 pub use modify::MethodResult;
 pub use outbox_macros::Child;
 pub use pending::{Emit, PendingEvent, PendingTimer};
-pub use placeholder::GeneratedKey;
+pub use placeholder::Generated;
 pub use root::Aggregate;
 pub(crate) use save::check_timer_name;
 pub use save::{Saved, StoredEvent, save_all};

@@ -6,7 +6,11 @@ use chrono::{DateTime, SubsecRound as _, Utc};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::{error::SaveError, placeholder::Placeholders, stored::Written};
+use super::{
+    error::SaveError,
+    placeholder::{Placeholders, is_derived_time},
+    stored::Written,
+};
 use crate::{
     event::{
         COMPATIBLE_VERSION_HEADER, DomainEvent, EventOf, HeaderBuilder, HeaderError, Headers, Payload, PayloadError,
@@ -288,7 +292,7 @@ impl Queue {
     /// Fails if an event or timer contains one of `placeholders`.
     pub(super) fn check(&self, aggregate: &'static str, placeholders: &Placeholders) -> Result<(), SaveError> {
         for PendingTimer { name, due_at, .. } in &self.timers {
-            if placeholders.is_in_text(name) || due_at.is_some_and(|due_at| placeholders.is_in_time(&due_at)) {
+            if placeholders.is_in_text(name) || due_at.is_some_and(|due_at| is_derived_time(&due_at)) {
                 return Err(SaveError::Placeholder { aggregate, place: format!("timer `{name}`") });
             }
         }

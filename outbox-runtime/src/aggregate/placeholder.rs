@@ -2,20 +2,26 @@
 //!
 //! Each integer type has a range of placeholders, far from ordinary keys and from limits such as `MIN`. Data can still
 //! fall into that range, so a value only counts if this process has issued it.
+//!
+//! All times have one placeholder. The years around it are reserved too, so that a deadline computed from it is found.
 
 use std::{
     collections::HashSet,
-    sync::atomic::{AtomicU64, Ordering},
+    ops::RangeInclusive,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::SystemTime,
 };
 
-use chrono::Datelike;
+use chrono::{DateTime, Datelike, FixedOffset, Local, NaiveDate, NaiveDateTime, Utc};
 use sea_orm::Value;
 use serde_json::Value as Json;
 use uuid::Uuid;
 
 use super::record::integer;
 
-/// A type of key that the database can generate.
+/// A type of key or time that the database can generate.
+///
+/// For a timestamp of the `time` crate, convert `SystemTime::generated()`.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -30,12 +36,16 @@ use super::record::integer;
 /// # fn main() {}
 /// ```
 #[doc(alias("auto increment", "serial", "NotSet", "placeholder"))]
-pub trait GeneratedKey {
-    /// Returns a placeholder for the key of a new root or child. `save` leaves that column to the database.
+pub trait Generated {
+    /// Returns a placeholder for a new root or child. `save` leaves its column to the database, provided that it is a
+    /// key or is listed in `generated(…)`.
     ///
-    /// Consecutive calls return different values, so a method can find a new child by its key. A save fails with
-    /// [`SaveError::Placeholder`](super::SaveError::Placeholder) if the placeholder was copied into an event, a timer
-    /// or another column. It cannot detect a value that was computed from it.
+    /// Consecutive calls return different integers and UUIDs, so a method can find a new child by its key. A time is in
+    /// the year 7654.
+    ///
+    /// A save fails with [`SaveError::Placeholder`](super::SaveError::Placeholder) if the placeholder was copied into an
+    /// event, a timer or another column, and also for a time within 200 years of it. It cannot detect other computed
+    /// values, such as a number or a date in a custom format.
     fn generated() -> Self;
 }
 
@@ -78,7 +88,7 @@ const UUID_PREFIXES: [&str; 2] = ["00000000-fefe-8efe-befe-fefe", "00000000fefe8
 
 macro_rules! generated_key {
     ($($ty:ty => $series:ident),*) => {$(
-        impl GeneratedKey for $ty {
+        impl Generated for $ty {
             fn generated() -> Self {
                 Self::try_from($series.issue()).unwrap_or_default()
             }
@@ -88,17 +98,43 @@ macro_rules! generated_key {
 
 generated_key!(i16 => I16, i32 => I32, u32 => U32, i64 => I64, u64 => U64);
 
-impl GeneratedKey for Uuid {
+impl Generated for Uuid {
     fn generated() -> Self {
         Self::from_u128(UUID.issue().unsigned_abs())
     }
 }
 
+/// The placeholder of a time. Applications use the years 1970, 2999 and 9999 as limits.
+const TIME: DateTime<Utc> = match DateTime::from_timestamp(179_376_638_400, 0) {
+    Some(time) => time,
+    None => DateTime::<Utc>::MAX_UTC,
+};
+const DATE_TEXT: &str = "7654-03-21";
+const DERIVED_YEARS: RangeInclusive<i32> = 7454..=7854;
+
+static HAS_ISSUED_TIME: AtomicBool = AtomicBool::new(false);
+
+macro_rules! generated_time {
+    ($($ty:ty => $convert:ident),*) => {$(
+        impl Generated for $ty {
+            fn generated() -> Self {
+                HAS_ISSUED_TIME.store(true, Ordering::Relaxed);
+                TIME.$convert()
+            }
+        }
+    )*};
+}
+
+generated_time!(
+    DateTime<Utc> => to_utc, DateTime<FixedOffset> => into, DateTime<Local> => into, SystemTime => into,
+    NaiveDateTime => naive_utc, NaiveDate => date_naive
+);
+
 fn as_number(value: &Value) -> Option<i128> {
     if let Value::Uuid(Some(id)) = value { i128::try_from(id.as_u128()).ok() } else { integer(value) }
 }
 
-/// Returns whether `value` comes from [`GeneratedKey::generated`].
+/// Returns whether `value` is an integer or UUID from [`Generated::generated`].
 pub(super) fn is_generated_key(value: &Value) -> bool {
     let series = match value {
         Value::SmallInt(_) => &I16,
@@ -112,19 +148,38 @@ pub(super) fn is_generated_key(value: &Value) -> bool {
     as_number(value).and_then(|number| series.age(number)).is_some()
 }
 
-/// Returns whether `value` is the default of a date or timestamp. The literal also covers optional crates' types.
-pub(super) fn is_epoch(value: &Value) -> bool {
+/// Returns whether `value` is a time from [`Generated::generated`].
+pub(super) fn is_generated_time(value: &Value) -> bool {
+    match value {
+        Value::ChronoDateTimeLocal(Some(time)) => *time == TIME,
+        Value::ChronoDateTimeWithTimeZone(Some(time)) => *time == TIME,
+        _ => is_time(value, DATE_TEXT, "12:00:00"),
+    }
+}
+
+/// Returns whether `value` is zero or empty. A time never is, because times computed from 1970 look like real ones.
+pub(super) fn is_zero(value: &Value) -> bool {
+    *value == value.dummy_value()
+        && !matches!(value, Value::ChronoDateTimeLocal(_))
+        && !is_time(value, "1970-01-01", "00:00:00")
+}
+
+/// Compares the SQL literal, which also covers the types of optional crates.
+fn is_time(value: &Value, date: &str, time: &str) -> bool {
     let literal = value.to_string();
-    literal == "'1970-01-01'" || literal.starts_with("'1970-01-01 00:00:00")
+    literal.trim_matches('\'').strip_prefix(date).is_some_and(|rest| rest.is_empty() || rest.trim().starts_with(time))
+}
+
+/// Returns whether `time` was probably computed from a placeholder.
+pub(super) fn is_derived_time(time: &impl Datelike) -> bool {
+    DERIVED_YEARS.contains(&time.year()) && HAS_ISSUED_TIME.load(Ordering::Relaxed)
 }
 
 /// The placeholders that one save replaces. A search also finds recent keys of other roots and of earlier saves.
 #[derive(Debug, Default)]
 pub(super) struct Placeholders {
     keys: HashSet<i128>,
-    has_epoch: bool,
-    /// Separate from `has_epoch`, because that date is also an ordinary birthday.
-    has_epoch_date: bool,
+    has_time: bool,
     has_nil_key: bool,
 }
 
@@ -133,8 +188,7 @@ impl Placeholders {
         if is_generated_key(value) {
             self.keys.extend(as_number(value));
         } else {
-            self.has_epoch = self.has_epoch || is_epoch(value);
-            self.has_epoch_date |= value.to_string() == "'1970-01-01'";
+            self.has_time = self.has_time || is_generated_time(value);
             self.has_nil_key |= *value == Value::from(Uuid::nil());
         }
     }
@@ -143,9 +197,11 @@ impl Placeholders {
         match value {
             Value::String(Some(text)) => self.is_in_text(text),
             Value::Json(Some(json)) => self.is_in_json(json),
-            Value::ChronoDateTime(Some(time)) => self.is_in_time(time),
-            Value::ChronoDateTimeUtc(Some(time)) => self.is_in_time(time),
-            Value::ChronoDateTimeWithTimeZone(Some(time)) => self.is_in_time(time),
+            Value::ChronoDateTime(Some(time)) => is_derived_time(time),
+            Value::ChronoDateTimeUtc(Some(time)) => is_derived_time(time),
+            Value::ChronoDateTimeWithTimeZone(Some(time)) => is_derived_time(time),
+            Value::ChronoDateTimeLocal(Some(time)) => is_derived_time(time),
+            Value::ChronoDate(Some(date)) => is_derived_time(date),
             value => as_number(value).is_some_and(|number| self.contains(number)),
         }
     }
@@ -162,8 +218,7 @@ impl Placeholders {
 
     pub(super) fn is_in_text(&self, text: &str) -> bool {
         let is_used = |series: &Series| series.issued.load(Ordering::Relaxed) > 0;
-        (self.has_epoch && (text.starts_with("1970-01-01T00:00:00") || text.starts_with("1970-01-01 00:00:00")))
-            || (self.has_epoch_date && text == "1970-01-01")
+        self.is_time_in(text)
             || (self.has_nil_key && Uuid::try_parse(text).is_ok_and(|id| id.is_nil()))
             || (is_used(&UUID) && UUID_PREFIXES.iter().any(|prefix| text.contains(prefix)))
             || ([&I32, &U32, &I64, &U64].into_iter().any(is_used) && self.is_number_in(text))
@@ -178,14 +233,27 @@ impl Placeholders {
         })
     }
 
-    /// Returns whether `time` was probably computed from the placeholder of a timestamp.
-    pub(super) fn is_in_time(&self, time: &impl Datelike) -> bool {
-        self.has_epoch && (1970..=1980).contains(&time.year())
+    /// A part number can look like a date, so a computed date only counts with a time of day, or as the whole text.
+    fn is_time_in(&self, text: &str) -> bool {
+        let starts_with_time = |tail: &str| {
+            NaiveDate::parse_and_remainder(tail, "%Y-%m-%d").is_ok_and(|(date, rest)| {
+                let has_time_of_day = matches!(rest.as_bytes(), [b'T' | b' ', _, _, b':', ..]);
+                is_derived_time(&date) && (has_time_of_day || (self.has_time && text.len() == DATE_TEXT.len()))
+            })
+        };
+        let tails = text.match_indices('7').filter_map(|(start, _)| text.get(start..));
+        HAS_ISSUED_TIME.load(Ordering::Relaxed)
+            && tails
+                .filter(|tail| tail.get(4..5) == Some("-"))
+                .any(|tail| tail.starts_with(DATE_TEXT) || starts_with_time(tail))
     }
 
     fn contains(&self, number: i128) -> bool {
         let is_recent = |series: &Series| series.age(number).is_some_and(|age| age < series.remembered);
-        self.keys.contains(&number) || [&I32, &U32, &I64, &U64, &UUID].into_iter().any(is_recent)
+        let unix_times = [TIME.timestamp(), TIME.timestamp_millis(), TIME.timestamp_micros()].map(i128::from);
+        self.keys.contains(&number)
+            || (self.has_time && unix_times.contains(&number))
+            || [&I32, &U32, &I64, &U64, &UUID].into_iter().any(is_recent)
     }
 }
 
@@ -213,6 +281,34 @@ mod tests {
             "-",
             "2139062143"
         ])));
+    }
+
+    #[test]
+    fn every_type_of_time_has_a_placeholder_that_differs_from_its_default() {
+        fn check<T: Generated + Default + Into<Value>>() {
+            let (placeholder, default) = (T::generated().into(), T::default().into());
+            assert!(is_generated_time(&placeholder) && Placeholders::default().is_in_column(&placeholder));
+            assert!(!is_generated_time(&default) && !is_zero(&default), "{default}");
+        }
+        check::<DateTime<Utc>>();
+        check::<DateTime<FixedOffset>>();
+        check::<DateTime<Local>>();
+        check::<NaiveDateTime>();
+        check::<NaiveDate>();
+    }
+
+    #[test]
+    fn computed_times_are_found_but_real_dates_are_data() {
+        let time = DateTime::<Utc>::generated();
+        let mut search = Placeholders::default();
+        search.insert(&time.into());
+        let earlier = time - chrono::TimeDelta::days(400);
+        for copy in
+            [json!(earlier), json!(earlier.date_naive()), json!(format!("at {earlier}")), json!(time.timestamp())]
+        {
+            assert!(search.is_in_json(&copy), "{copy}");
+        }
+        assert!(!search.is_in_json(&json!(["1970-01-01T00:00:00Z", "9999-12-31", "part 7600-01-15", "7é-"])));
     }
 
     #[test]

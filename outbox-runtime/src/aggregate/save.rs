@@ -150,6 +150,8 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
         let states = states.as_slice();
         check_distinct(aggregate, states)?;
         let child_keys = check_reparenting(aggregate, &changes, db)?;
+        // A child from another aggregate also has stored values, but needs the previous error's remedy.
+        changes.iter().try_for_each(Change::check_generated)?;
         let events = EventIds::of(states.iter().map(|state| state.pending()));
         let span = span::save(aggregate, states.iter().map(|state| state.pending().len()).sum());
         let work = async move |tx: ConnectionRef<'_>| write_all(table, states, changes, tx).await;

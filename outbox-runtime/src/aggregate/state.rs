@@ -12,6 +12,7 @@ use super::{
     columns::Columns,
     key,
     pending::{PendingEvent, PendingTimer, Queue},
+    placeholder::is_generated_time,
     record::{Node, Record},
 };
 use crate::db::{CommitBlocker, Enclosing, Scope, Tx, Unsaved};
@@ -171,9 +172,12 @@ impl State {
     /// Returns the columns that the insert of `row` leaves to the database.
     pub(super) fn omitted(&self, columns: &Columns, row: &Record) -> Vec<usize> {
         let mut omitted = if self.loaded.is_none() { columns.omitted(row) } else { Vec::new() };
-        // A method may have assigned a value such as `false`, which looks like a placeholder.
+        // A method may have assigned a value such as 0, which looks like a placeholder.
         if let Some(initial) = &self.initial {
-            omitted.retain(|&column| columns.key.contains(&column) || initial.get(column) == row.get(column));
+            omitted.retain(|&column| {
+                let value = row.get(column);
+                columns.key.contains(&column) || initial.get(column) == value || is_generated_time(&value)
+            });
         }
         omitted
     }

@@ -31,7 +31,7 @@ thread_local! {
 ///
 /// Fails like a save if the rows are invalid, for example if two children have one key or a placeholder was copied.
 pub fn loaded<A: Aggregate>(root: A) -> Result<A, SaveError> {
-    let mut root = preview(root)?;
+    let mut root = refresh(root, true)?;
     let (model, state) = root.__parts_mut();
     state.clear();
     let mut loaded = A::__new(model.clone(), std::mem::take(state));
@@ -44,10 +44,14 @@ pub fn loaded<A: Aggregate>(root: A) -> Result<A, SaveError> {
 ///
 /// # Errors
 ///
-/// Fails like [`loaded`].
-pub fn preview<A: Aggregate>(mut root: A) -> Result<A, SaveError> {
+/// Fails like [`loaded`], and with [`SaveError::Generated`] if a new row has a value for a `generated` column.
+pub fn preview<A: Aggregate>(root: A) -> Result<A, SaveError> {
+    refresh(root, false)
+}
+
+fn refresh<A: Aggregate>(mut root: A, is_stored: bool) -> Result<A, SaveError> {
     let mut last_key = LAST_KEY.get();
-    aggregate::preview(&mut root, &mut last_key)?;
+    aggregate::preview(&mut root, is_stored, &mut last_key)?;
     LAST_KEY.set(last_key);
     Ok(root)
 }

@@ -13,8 +13,9 @@ use super::{
     relation::Relation,
 };
 use crate::aggregate::{
+    columns::TableColumn,
     error::WriteError,
-    placeholder::{Placeholders, is_epoch, is_generated_key},
+    placeholder::{Placeholders, is_generated_key, is_generated_time},
     record::{Node, Record, integer_like},
 };
 
@@ -181,6 +182,16 @@ impl Plan {
         self.nested.iter().for_each(|plan| plan.collect_placeholders(placeholders));
     }
 
+    /// Names a `generated` column for which a new child has a value.
+    pub(in crate::aggregate) fn find_supplied(&self) -> Option<TableColumn> {
+        let in_child = |child: &Current| {
+            let is_replaced = |column| child.omitted.contains(&column) || self.relation.is_foreign_key(column);
+            self.relation.columns.find_supplied(is_replaced)
+        };
+        let found = self.current.iter().filter(|child| child.old.is_none()).find_map(in_child);
+        found.or_else(|| self.nested.iter().find_map(Self::find_supplied))
+    }
+
     /// Names a column that would store one of `placeholders`.
     pub(in crate::aggregate) fn find_copy(&self, placeholders: &Placeholders) -> Option<String> {
         let in_child = |child: &Current| {
@@ -244,7 +255,7 @@ fn restore_unset(relation: &Relation, row: &mut Record, old: &Old, parent: &Pare
     let is_reparented = parent.loaded_index != Some(old.parent_index);
     let is_reset = |&column: &usize| {
         let value = row.get(column);
-        value != old.row.get(column) && (is_epoch(&value) || value == Uuid::nil().into())
+        value != old.row.get(column) && (is_generated_time(&value) || value == Uuid::nil().into())
     };
     let mut is_rebuilt = relation.columns.generated.iter().any(is_reset);
     for &(from, to) in &relation.foreign_key {

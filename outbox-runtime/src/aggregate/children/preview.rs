@@ -52,6 +52,7 @@ pub(in crate::aggregate) fn generate(
             Value::Uuid(_) => Some(Uuid::now_v7().into()),
             Value::ChronoDateTimeUtc(_) => Some(now.into()),
             Value::ChronoDateTimeWithTimeZone(_) => Some(now.fixed_offset().into()),
+            Value::ChronoDateTimeLocal(_) => Some(now.with_timezone(&chrono::Local).into()),
             Value::ChronoDateTime(_) => Some(now.naive_utc().into()),
             Value::ChronoDate(_) => Some(now.date_naive().into()),
             _ if !columns.key.contains(&column) => None,

@@ -46,36 +46,72 @@ async fn listed_columns_are_read_back_and_later_assignments_are_written(db: Test
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn other_values_replace_the_defaults_of_new_rows(db: TestDb) {
+async fn supplied_value_of_a_generated_column_fails_the_insert(db: TestDb) {
     board::create_tables(&db).await;
-    let mut board = Board::open("A:vwxyz");
-    board.quota = 9;
-    board.lists[0].cards[2].colour = "red".into();
-    assert_eq!(board.save(&db.conn).await.unwrap().quota, 9);
-    assert_eq!(
-        db.texts("SELECT colour FROM board_cards ORDER BY ordinal").await,
-        ["white", "white", "red", "white", "white"]
-    );
+    let cases: [(&str, fn(&mut Board)); 5] = [
+        ("boards.quota", |board| board.quota = 9),
+        ("boards.created_at", |board| board.created_at = Utc::now()),
+        ("boards.created_at", |board| board.created_at = DateTime::UNIX_EPOCH),
+        ("board_cards.colour", |board| board.lists[0].cards[1].colour = "red".into()),
+        ("boards.quota", |board| {
+            *board = Board::new(board::Model { quota: 1, ..board::new_row() });
+            board.quota -= 1;
+        }),
+    ];
+    for (column, supply) in cases {
+        let mut board = Board::open("A:xy");
+        supply(&mut board);
+        for error in [board.save(&db.conn).await.expect_err(column), preview(board.clone()).expect_err(column)] {
+            assert!(error.to_string().contains(column) && error.to_string().contains("`append`"), "{error}");
+        }
+        // A stored row can have any value.
+        loaded(board).expect(column);
+    }
+    assert_eq!(db.stored("boards").await, [0; 4]);
+}
 
-    let mut board = Board::new(board::Model { quota: 1, ..board::new_row() });
-    board.quota -= 1;
-    assert_eq!(board.save(&db.conn).await.unwrap().quota, 0);
+/// Its cards have an ordinary timestamp.
+#[aggregate(name = "diary", events(Noted), generated(id, created_at))]
+struct Diary {
+    row: board::Model,
+    #[children]
+    pages: Vec<DiaryPage>,
+}
+
+#[derive(Child)]
+struct DiaryPage {
+    row: board::list::Model,
+    #[children(generated(title_length))]
+    cards: Vec<board::card::Model>,
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn old_dates_and_a_supplied_key_are_stored_beside_a_generated_time(db: TestDb) {
+    board::create_tables(&db).await;
+    let birth: DateTime<Utc> = "1975-06-01T00:00:00Z".parse().unwrap();
+    let mut diary = Diary::new(board::Model { id: 7, ..board::new_row() });
+    let cards = vec![board::card::Model { last_update: birth, ..board::new_card("x") }];
+    diary.pages.push(DiaryPage { row: board::new_list("A").row, cards });
+    diary.emit(text("1970-01-01T00:00:00Z to 9999-12-31T23:59:59Z".into()));
+    diary.save(&db.conn).await.unwrap();
+    assert_eq!((diary.id, diary.pages[0].cards[0].last_update), (7, birth));
+    assert!((Utc::now() - diary.created_at).abs() < TimeDelta::days(1));
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn assignment_to_a_computed_column_is_refused(db: TestDb) {
-    for mut board in [prepare(&db, "A:x").await, Board::open("B:y")] {
-        board.lists[0].cards[0].title_length = Some(9);
-        let result = board.emit(number(9)).save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}");
+    let (mut stored, mut new) = (prepare(&db, "A:x").await, Board::open("B:y"));
+    for board in [&mut stored, &mut new] {
+        board.emit(number(9)).lists[0].cards[0].title_length = Some(9);
     }
+    let results = [stored.save(&db.conn).await, new.save(&db.conn).await];
+    assert!(matches!(results, [Err(SaveError::Db { .. }), Err(SaveError::Generated { .. })]), "{results:?}");
     assert_eq!(db.stored("board_cards").await, [1, 0, 0, 0]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn timestamp_may_be_more_precise_than_its_column(db: TestDb) {
-    board::create_tables(&db).await;
-    let mut board = Board::open("A:xyz");
+    let mut board = prepare(&db, "A:xyz").await;
     for seconds in [1_000_000_000, 1_100_000_000] {
         let time = DateTime::from_timestamp(seconds, 123_456_789).unwrap();
         board.created_at = time;
@@ -263,7 +299,7 @@ async fn generated_part_of_a_composite_key_needs_returning(db: TestDb) {
 
 #[test]
 fn every_placeholder_differs_from_the_previous_one() {
-    fn differs<K: GeneratedKey + PartialEq>() -> bool {
+    fn differs<K: Generated + PartialEq>() -> bool {
         let first = K::generated();
         first != K::generated()
     }

@@ -183,10 +183,9 @@ fn edit_board(board: &mut Board, model: &mut Vec<Entry>, rng: &mut StdRng) {
         }
         6..13 => {
             let at = rng.random_range(0..=cards);
-            let (given, expected) = if rng.random() { ("", "white") } else { ("red", "red") };
             let ordinal = rng.random::<bool>().then(|| rng.random_range(0..8));
-            board.lists[from].cards.insert(at, card::Model { ordinal, colour: given.into(), ..new_card(&name) });
-            model[from].cards.insert(at, Entry { name, colour: expected.into(), ..Entry::default() });
+            board.lists[from].cards.insert(at, card::Model { ordinal, ..new_card(&name) });
+            model[from].cards.insert(at, Entry { name, colour: "white".into(), ..Entry::default() });
         }
         13..18 => {
             let card = board.lists[from].cards.remove(index);
@@ -203,6 +202,8 @@ fn edit_board(board: &mut Board, model: &mut Vec<Entry>, rng: &mut StdRng) {
             board.lists[from].cards[index].title.clone_from(&name);
             model[from].cards[index].name = name;
         }
+        // The database owns the colour of a new card.
+        21 if model[from].cards[index].id.is_none() => {}
         21 => {
             board.lists[from].cards[index].colour.clone_from(&name);
             model[from].cards[index].colour = name;

@@ -13,7 +13,12 @@ use super::{
     children::{new_stop, prepare_route},
     in_tx,
 };
-use crate::aggregate::fixtures::board::{self, Board, Labelled, List, Noted, card, label, new_list, prepare};
+use crate::aggregate::fixtures::board::{self, Board, Labelled, List, Noted, card, label, new_card, new_list, prepare};
+
+/// An insert would refuse the stored values.
+fn reset_generated_columns(card: &mut card::Model) {
+    *card = card::Model { id: card.id, list_id: card.list_id, ..new_card(&card.title) };
+}
 
 async fn prepare_pair(db: &TestDb) -> [Board; 2] {
     let source = prepare(db, "A:x").await;
@@ -124,8 +129,7 @@ async fn rollback_of_the_destinations_savepoint_does_not_commit_half_a_reparenti
 async fn saving_the_destination_first_is_a_unique_violation(db: TestDb) {
     let mut boards = prepare_pair(&db).await;
     reparent_card(&mut boards);
-    // The database would reject the computed value first.
-    boards[1].lists[0].cards[0].title_length = None;
+    reset_generated_columns(&mut boards[1].lists[0].cards[0]);
     let work = transact(&db.conn, async |tx: &Tx| boards[1].clone().save(tx).await);
     let error = DbErr::from(Box::pin(work).await.unwrap_err());
     assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error:?}");
@@ -182,7 +186,7 @@ async fn child_whose_key_contains_its_root_cannot_be_reparented_in_either_order(
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn copy_with_a_new_key_is_not_a_reparenting(db: TestDb) {
     let mut boards = prepare_pair(&db).await;
-    let copy = card::Model { id: i64::generated(), title_length: None, ..boards[0].lists[0].cards.remove(0) };
+    let copy = new_card(&boards[0].lists[0].cards.remove(0).title);
     boards[1].lists[0].cards.push(copy);
     save_all(&mut boards, &db.conn).await.unwrap();
     assert_stored(&db, ["A:", "B:x"], 0).await;
@@ -192,7 +196,7 @@ async fn copy_with_a_new_key_is_not_a_reparenting(db: TestDb) {
 async fn two_transactions_are_a_delete_and_an_insert(db: TestDb) {
     let mut boards = prepare_pair(&db).await;
     reparent_card(&mut boards);
-    boards[1].lists[0].cards[0].title_length = None;
+    reset_generated_columns(&mut boards[1].lists[0].cards[0]);
     for board in &mut boards {
         board.save(&db.conn).await.unwrap();
     }

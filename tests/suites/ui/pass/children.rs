@@ -1,6 +1,6 @@
 //! A root that saves its children with it.
 
-use outbox_runtime::{DomainEvent, aggregate, aggregate::GeneratedKey as _};
+use outbox_runtime::{DomainEvent, aggregate, aggregate::Generated as _};
 use schemars::JsonSchema;
 use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The new entity format, `#[aggregate]` below `#[sea_orm::model]`; an auto-increment key, an enum column, a
 //! relation, and the user's own hooks.
 
-use outbox_runtime::{DomainEvent, aggregate, aggregate::GeneratedKey as _};
+use outbox_runtime::{DomainEvent, aggregate, aggregate::Generated as _};
 use schemars::JsonSchema;
 use sea_orm::{ConnectionTrait, Set, entity::prelude::*};
 use serde::{Deserialize, Serialize};
