@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
-    db::{StoreError, failover::reconnect_if_read_only, is_outage, is_transient, with_timeout},
+    db::{StoreError, failover::reconnect_if_read_only, is_blocked_by_handler, is_outage, is_transient, with_timeout},
     notify::signal,
     store::{
         outbox::firing::{self, DueTimer, IfLocked, Sequence},
@@ -45,12 +45,13 @@ pub(crate) fn spawn(
             if matches!(result, Ok(Some(Duration::ZERO))) {
                 result = Box::pin(fire_due(&db, &token)).await.and(result);
             }
-            if let Err(error) = &result
+            let failure = result.as_ref().err().filter(|_| !is_blocked_by_handler(&db));
+            if let Some(error) = failure
                 && !is_failing
             {
                 tracing::warn!(error = chain(error), "failed to fire timers; retrying");
             }
-            is_failing = result.is_err();
+            is_failing = failure.is_some();
             let delay = result.ok().flatten().unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL);
             let repaired = async { drop(signals.wait_for(|counters| counters.repairs != repairs).await) };
             let pause = async { tokio::join!(sleep(MIN_POLL_INTERVAL), timeout(delay, repaired)) };

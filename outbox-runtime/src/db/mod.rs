@@ -26,11 +26,11 @@ pub(crate) use classify::{
 };
 pub(crate) use deadline::{with_deadlines, without_deadlines};
 pub(crate) use dialect::Dialect;
+pub(crate) use error::{POOL_FUNCTION_HINT, setup_hint, wrap_in_db_err};
 pub use error::{StoreError, TxError};
-pub(crate) use error::{setup_hint, wrap_in_db_err};
 pub(crate) use params::{Insert, Params};
 pub use pooler::is_behind_pooler;
-pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare};
+pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare, is_blocked_by_handler};
 pub(crate) use row::{Column, Decode, FromRow, Row};
 pub(crate) use schemas::Schemas;
 pub(crate) use timeout::with_timeout;

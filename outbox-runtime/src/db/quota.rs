@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use sea_orm::{ConnAcquireErr, ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 use super::pool::PoolInfo;
@@ -39,6 +39,8 @@ pub(crate) struct PoolQuota {
     division: Mutex<Division>,
     /// The number of handlers that are running in a transaction.
     handlers: Counter,
+    /// See [`is_blocked_by_handler`].
+    blocked_until: Mutex<Option<Instant>>,
     /// The available [`WaiterPermit`]s.
     waiters: Semaphore,
 }
@@ -78,6 +80,7 @@ impl PoolQuota {
             shared: Semaphore::new(0),
             division: Mutex::new(Division { permits, consumers: 0, shared: 0 }),
             handlers: Counter::default(),
+            blocked_until: Mutex::default(),
             waiters: Semaphore::new(pool.size.saturating_sub(RESERVED_CONNECTIONS).min(Semaphore::MAX_PERMITS)),
         });
         quotas.push(Arc::downgrade(&quota));
@@ -103,6 +106,13 @@ impl PoolQuota {
     fn division(&self) -> MutexGuard<'_, Division> {
         self.division.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns whether a handler has been reported for holding the only connection of `db`. Other tasks then do not log
+/// their timeouts, which would suggest an outage.
+pub(crate) fn is_blocked_by_handler(db: &DatabaseConnection) -> bool {
+    let until = *PoolQuota::of(db).blocked_until.lock().unwrap_or_else(PoisonError::into_inner);
+    until.is_some_and(|until| Instant::now() < until)
 }
 
 /// Permission to hold a connection while waiting for SQLite's write lock, which is returned on drop.
@@ -199,6 +209,11 @@ impl PoolShare {
     /// Counts a connection as held by a handler until the guard is dropped.
     pub(crate) fn handler_guard(&self) -> CountGuard {
         self.quota.handlers.enter()
+    }
+
+    /// Makes [`is_blocked_by_handler`] true until `deadline`.
+    pub(crate) fn set_blocked_until(&self, deadline: Instant) {
+        *self.quota.blocked_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(deadline);
     }
 
     /// Returns whether handlers hold every connection, so that no other query can reach the database.

@@ -10,7 +10,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use super::schedule::{Missed, Schedule, catch_panic};
 use crate::{
     aggregate::{Append, Appended, SaveError, build_appended, check_timer_name},
-    db::{StoreError, with_timeout},
+    db::{StoreError, is_blocked_by_handler, with_timeout},
     event::{EventOf, MISSED_HEADER},
     notify::signal,
     store::{
@@ -148,13 +148,14 @@ impl Runner {
             let repairs = signals.borrow().repairs;
             let polled_at = Instant::now();
             let result = with_timeout(OPERATION_TIMEOUT, quiet(Box::pin(self.poll(Mode::Fire)))).await;
-            if let Err(error) = &result
+            let failure = result.as_ref().err().filter(|_| !is_blocked_by_handler(&self.declaration.db));
+            if let Some(error) = failure
                 && !is_failing
             {
                 let timer = self.declaration.name();
                 tracing::warn!(timer, error = chain(error), "failed to fire timers; retrying");
             }
-            is_failing = result.is_err();
+            is_failing = failure.is_some();
             let delay = result.unwrap_or(MAX_POLL_INTERVAL);
             // A backlog leaves half of the time to saves and deliveries.
             let minimum = polled_at.elapsed().max(delay.min(MIN_POLL_INTERVAL));

@@ -207,7 +207,7 @@ impl Outcome {
 #[error("the handler did not finish within `handler_timeout` ({limit:?}){hint}")]
 pub(crate) struct HandlerTimeout {
     pub(crate) limit: Duration,
-    pub(crate) hint: &'static str,
+    pub(crate) hint: String,
 }
 
 /// A failure caused by the event or by application code.

@@ -31,7 +31,7 @@ use super::{
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     sender::Sender,
     supersession::{self, Decision},
-    timeout::{timed_out, with_pool_hint},
+    timeout::{holding_connection, timed_out, with_pool_hint},
     watchdog::Watchdog,
 };
 use crate::{
@@ -602,11 +602,11 @@ impl Processor {
     ) -> Result<Outcome, AttemptError> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
-        let _handler = self.instance.quota.handler_guard();
         let handlers = without_deadlines(self.handlers.dispatch(&self.instance, delivery, effects, tx));
         let event = delivery.event();
         let started_at = Instant::now();
-        let finished = timeout(limit, self.watchdog.watch(Some(event.context.event_id), handlers)).await;
+        let watched = self.watchdog.watch(Some(event.context.event_id), handlers);
+        let finished = timeout(limit, holding_connection(&self.instance, watched)).await;
         if matches!(finished, Ok(Ok(Handling::Accepted) | Err(Failure::Handler(_))) | Err(_)) {
             // A catch-all handler can receive any number of types, so only declared ones become labels.
             let declared = self.instance.config.event_types.get(event.event_type.as_str());
@@ -764,11 +764,10 @@ impl Processor {
             return Ok(());
         }
         reach(FaultPoint::AfterInbox).await?;
-        let _handler = self.instance.quota.handler_guard();
         let span = call.span(consumer);
         let started_at = Instant::now();
         let watched = self.watchdog.watch(None, without_deadlines(call.run(tx)));
-        let running = timeout(self.instance.config.handler_timeout, watched);
+        let running = timeout(self.instance.config.handler_timeout, holding_connection(&self.instance, watched));
         let (finished, has_emitted) = without_cause(running).instrument(span.clone()).await;
         self.instance.status.record_handler("(batch)", started_at);
         match &finished {

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{retry::with_retry, shared::Instance};
 use crate::{
     consumer::base::{status::OutageGuard, types::Abort},
+    db::is_blocked_by_handler,
     store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
     telemetry::{chain, quiet},
 };
@@ -126,6 +127,7 @@ impl<'a> Heartbeat<'a> {
         let Instance { name, db, store, status, presence, .. } = self.instance;
         match quiet(store.heartbeat.write(db, report)).await {
             Ok(()) => presence.record_heartbeat(Instant::now()),
+            Err(_) if is_blocked_by_handler(db) => {}
             Err(error) => tracing::warn!(consumer = &**name, error = chain(&error), "failed to write a heartbeat"),
         }
         self.outage = presence.has_lapsed(Instant::now()).then(|| status.outage_guard());

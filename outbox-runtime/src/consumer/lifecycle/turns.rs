@@ -39,7 +39,10 @@ use crate::{
         },
         scheduling::{driver::work, jobs::retry_parked, reader::Reader},
     },
-    db::{ConnectionRef, StoreError, autocommit, copy, failover::reconnect_if_read_only, is_outage, with_deadlines},
+    db::{
+        ConnectionRef, StoreError, autocommit, copy, failover::reconnect_if_read_only, is_blocked_by_handler,
+        is_outage, with_deadlines,
+    },
     store::{
         inbox::{
             halts::{self, Halt},
@@ -107,7 +110,7 @@ pub(crate) async fn run(
     let processor = Arc::new(processor);
     let instance = processor.instance();
     let feed = source.database();
-    let reader = Reader::new(source, instance.status.clone());
+    let reader = Reader::new(source, instance.status.clone(), instance.db.clone());
     let mut running = pin!(with_deadlines(Box::pin(run_until_shutdown(&processor, reader, feed))));
     tokio::select! {
         result = &mut running => return result,
@@ -314,7 +317,9 @@ impl<'a> Lifecycle<'a> {
     fn report(&self, error: &StoreError) {
         let consumer = &*self.instance.name;
         let error = chain(error);
-        tracing::warn!(consumer, error, "failed to read a log or the consumer's record; retrying");
+        if !is_blocked_by_handler(&self.instance.db) {
+            tracing::warn!(consumer, error, "failed to read a log or the consumer's record; retrying");
+        }
         self.instance.status.record_error(&error);
     }
 
@@ -610,7 +615,7 @@ impl<'a> Lifecycle<'a> {
         Box::pin(async move {
             self.instance.begin_turn(record, true);
             let (source, feed) = catch_up::start(self.instance, logs, record);
-            let mut reader = Reader::new(Box::new(source), self.instance.status.clone());
+            let mut reader = Reader::new(Box::new(source), self.instance.status.clone(), self.instance.db.clone());
             let stop = self.instance.shutdown.child_token();
             Ok(self.work_during(&mut reader, record, &stop, quiet(feed)).await?.unwrap_or(Ok(()))?)
         })

@@ -11,7 +11,7 @@ use crate::{
         delivery::processor::Processor,
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
-    db::{StoreError, with_timeout},
+    db::{StoreError, is_blocked_by_handler, with_timeout},
     event::Envelope,
     store::inbox::{record::Record, registry::Entry},
     telemetry::{chain, quiet},
@@ -54,7 +54,9 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
         }
         Err(error) => {
             let error = chain(&error);
-            tracing::warn!(consumer = &**name, error, "failed to read the consumer's record; retrying");
+            if !is_blocked_by_handler(db) {
+                tracing::warn!(consumer = &**name, error, "failed to read the consumer's record; retrying");
+            }
             status.record_error(&error);
             let _ = instance.sleep(FILTER_DELAY).await;
             None

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     consumer::instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
+    db::is_blocked_by_handler,
     transport::{Incoming, SourceError},
 };
 
@@ -53,7 +54,7 @@ impl<'a, 's> Intake<'a, 's> {
 
     pub(crate) fn leave(&mut self, phase: Phase, keeps_lease: bool) {
         let is_stalled = phase == Phase::Stalled;
-        if is_stalled {
+        if is_stalled && !is_blocked_by_handler(&self.instance.db) {
             tracing::warn!(consumer = &*self.instance.name, "instance cannot take work; leaving its events to others");
         }
         // A measurement that is no longer polled could keep a connection.

@@ -13,7 +13,7 @@ use crate::{
         base::{status::OutageGuard, types::AggregateKey},
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
-    db::StoreError,
+    db::{StoreError, is_blocked_by_handler},
     telemetry::{chain, quiet},
 };
 
@@ -80,7 +80,9 @@ impl<'a> Poller<'a> {
         findings.has_backlog = result.as_ref().is_ok_and(|(due, _)| !due.is_empty());
         if let Err(error) = &result {
             let error = chain(error);
-            tracing::warn!(consumer = &**name, error, "failed to query parked events; retrying");
+            if !is_blocked_by_handler(&self.instance.db) {
+                tracing::warn!(consumer = &**name, error, "failed to query parked events; retrying");
+            }
             status.record_error(&error);
         }
         result.ok()

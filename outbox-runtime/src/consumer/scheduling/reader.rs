@@ -12,6 +12,7 @@ use crate::{
         base::status::StatusReporter,
         instance::retry::{SOURCE_TIMEOUT, UNRESPONSIVE_AFTER, outage_backoff},
     },
+    db::is_blocked_by_handler,
     telemetry::chain,
     transport::{BoxSource, ConsumerInfo, Incoming, LagFuture, SourceError, Subscription},
 };
@@ -27,6 +28,8 @@ pub(crate) struct Reader<'s> {
     source: BoxSource<'s>,
     consumer: ConsumerInfo,
     status: StatusReporter,
+    /// The consumer's pool, which the database transport may share.
+    db: DatabaseConnection,
     is_connected: bool,
     /// Whether the source may hold an assignment, even if connecting has not succeeded.
     has_joined: bool,
@@ -43,11 +46,12 @@ pub(crate) struct Reader<'s> {
 }
 
 impl<'s> Reader<'s> {
-    pub(crate) fn new(source: BoxSource<'s>, status: StatusReporter) -> Self {
+    pub(crate) fn new(source: BoxSource<'s>, status: StatusReporter, db: DatabaseConnection) -> Self {
         Self {
             source,
             consumer: ConsumerInfo::new(status.consumer()),
             status,
+            db,
             is_connected: false,
             has_joined: false,
             had_backlog: Some(false),
@@ -127,7 +131,9 @@ impl<'s> Reader<'s> {
                 }
                 Err(SourceError::Unavailable { source }) => {
                     let error = chain(&*source);
-                    tracing::warn!(consumer = self.status.consumer(), error, "source cannot connect; retrying");
+                    if !is_blocked_by_handler(&self.db) {
+                        tracing::warn!(consumer = self.status.consumer(), error, "source cannot connect; retrying");
+                    }
                     self.status.record_error(&error);
                     self.retry_at = Some(Instant::now() + self.delays.next());
                     self.status.set_source_unavailable(true);
@@ -175,7 +181,9 @@ impl<'s> Reader<'s> {
             match result {
                 Err(SourceError::Unavailable { source }) => {
                     let error = chain(&*source);
-                    tracing::warn!(consumer = self.status.consumer(), error, "source is unavailable; retrying");
+                    if !is_blocked_by_handler(&self.db) {
+                        tracing::warn!(consumer = self.status.consumer(), error, "source is unavailable; retrying");
+                    }
                     self.status.record_error(&error);
                     self.retry_at = Some(Instant::now() + self.delays.next().min(max_delay));
                     self.status.set_source_unavailable(true);

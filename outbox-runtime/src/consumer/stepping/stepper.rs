@@ -107,7 +107,7 @@ impl Stepper {
         let findings = lifecycle.into_findings();
         let Instance { name, db, store, status, .. } = processor.instance();
         stepping::remove_other_instances(db, name, store.heartbeat.id()).await.map_err(ConsumerError::Tables)?;
-        let reader = Mutex::new(Reader::new(Box::new(Subscribed::default()), status.clone()));
+        let reader = Mutex::new(Reader::new(Box::new(Subscribed::default()), status.clone(), db.clone()));
         Ok(Self {
             processor,
             findings,
@@ -137,7 +137,8 @@ impl Stepper {
 
     /// Sets the source. Call this before the first turn.
     pub(crate) fn connect(&mut self, source: Subscribed) {
-        self.reader = Mutex::new(Reader::new(Box::new(source), self.instance().status.clone()));
+        self.reader =
+            Mutex::new(Reader::new(Box::new(source), self.instance().status.clone(), self.instance().db.clone()));
     }
 
     /// Acts on the stored record, like a running instance. Returns the events of a catch-up, if one is unfinished.

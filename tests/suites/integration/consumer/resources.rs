@@ -391,3 +391,34 @@ async fn one_hung_handler_does_not_silently_stop_a_consumer_among_idle_ones() {
     let noticed = until(status, |status| status.applied == 2 || status.obstacle() == Some(Obstacle::BlockedByHandler));
     tokio::time::timeout(Duration::from_secs(20), noticed).await.expect("neither applied nor reported as blocked");
 }
+
+/// Uses a current-thread runtime because the subscriber is thread-local.
+#[stage(extended)]
+#[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
+async fn read_on_a_pool_of_one_is_diagnosed_early_and_not_reported_as_an_outage() {
+    use outbox_test_support::fixtures::tally::{self, Opened, Tally};
+
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false);
+    let _guard = subscriber.with_env_filter("outbox_runtime=warn").finish().set_default();
+    let db = TestDb::new(Kind::Sqlite).await;
+    db.create_table(tally::Entity).await;
+    let pool = Database::connect(db.url.as_str()).await.unwrap();
+    let service = outbox_runtime::Service::builder(pool.clone()).consumer("mail", |consumer| {
+        consumer.on(async move |_: Opened, delivery: Delivery, _: &Tx| {
+            if delivery.attempt() == 1 {
+                pool.execute_unprepared("SELECT 1").await?;
+            }
+            Ok(())
+        })
+    });
+    let _service = service.start().await.unwrap();
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    outbox_test_support::wait::eventually(&db, "SELECT count(*) = 1 FROM consumer_processed").await;
+    let output = std::fs::read_to_string(log.path()).unwrap();
+    let lines: Vec<_> = output.lines().collect();
+    assert!(lines[0].contains("handler is holding") && lines[0].contains("`outside_transaction`"), "{output}");
+    // The others report the timeout and the retry.
+    assert!(lines.len() <= 3, "{output}");
+}
