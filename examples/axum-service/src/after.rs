@@ -1,11 +1,9 @@
-//! The service of `before.rs`, with an event and a consumer.
+//! Step 1: the service of `before.rs` keeps its write, and gains an event and a consumer.
 
 use axum::{Json, Router, extract::State, http::StatusCode, routing};
 use outbox_runtime::prelude::*;
 use sea_orm::{ActiveModelTrait, DatabaseConnection, DbErr, Set};
 use tokio::net::TcpListener;
-
-use crate::entity;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "order.placed", version = 1)]
@@ -13,24 +11,35 @@ pub(crate) struct OrderPlaced {
     pub(crate) dish: String,
 }
 
-#[aggregate(name = "orders", events(OrderPlaced), generated(id))]
+#[aggregate(name = "orders", events(OrderPlaced))]
 pub(crate) struct Order {
     row: entity::orders::Model,
 }
 
-async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+pub(crate) async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     entity::tickets::ActiveModel { dish: Set(event.dish), ..Default::default() }.insert(tx).await?;
     Ok(())
 }
 
-async fn place_order(db: &DatabaseConnection, dish: String) -> Result<i64, DbErr> {
-    let mut order = Order::new(entity::orders::Model { dish: dish.clone(), ..Default::default() });
-    order.emit(OrderPlaced { dish });
-    Ok(order.save(db).await?.id)
+#[derive(Clone)]
+struct Shop {
+    db: DatabaseConnection,
 }
 
-async fn post_order(State(db): State<DatabaseConnection>, dish: String) -> Result<Json<i64>, StatusCode> {
-    place_order(&db, dish).await.map(Json).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+impl Shop {
+    async fn place_order(&self, dish: &str) -> Result<i64, DbErr> {
+        let row = entity::orders::ActiveModel { dish: Set(dish.to_owned()), ..Default::default() };
+        transact(&self.db, async |tx| {
+            let order = row.insert(tx).await?;
+            Order::append(tx, order.id, OrderPlaced { dish: order.dish }).await?;
+            Ok(order.id)
+        })
+        .await
+    }
+}
+
+async fn post_order(State(shop): State<Shop>, dish: String) -> Result<Json<i64>, StatusCode> {
+    shop.place_order(&dish).await.map(Json).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 pub(crate) async fn serve(
@@ -45,7 +54,7 @@ pub(crate) async fn serve(
     let check = service.status();
     let ready = move || async move { check.health().ready.then_some(()).ok_or(StatusCode::SERVICE_UNAVAILABLE) };
     let app = app.route("/ready", routing::get(ready));
-    let server = axum::serve(listener, app.with_state(db)).with_graceful_shutdown(shutdown);
+    let server = axum::serve(listener, app.with_state(Shop { db })).with_graceful_shutdown(shutdown);
     service.run_until(server).await??;
     Ok(())
 }

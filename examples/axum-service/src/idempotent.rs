@@ -10,14 +10,12 @@ use axum::{
 };
 use outbox_runtime::{
     aggregate::{IdempotencyError, IdempotencyKey, SaveError},
+    prelude::*,
     transact_once,
 };
-use sea_orm::{DatabaseConnection, DbErr};
+use sea_orm::{ActiveModelTrait, DatabaseConnection, DbErr, Set};
 
-use crate::{
-    after::{Order, OrderPlaced},
-    entity::orders,
-};
+use crate::after::{Order, OrderPlaced};
 
 /// Handles `POST /orders`.
 ///
@@ -30,9 +28,9 @@ pub(crate) async fn post_order(
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default();
     let key = IdempotencyKey::new(key, &dish);
     let id = transact_once(&db, key, async move |tx| {
-        let mut order = Order::new(orders::Model { dish: dish.clone(), ..Default::default() });
-        order.emit(OrderPlaced { dish });
-        Ok::<_, ApiError>(order.save(tx).await?.id)
+        let order = entity::orders::ActiveModel { dish: Set(dish), ..Default::default() }.insert(tx).await?;
+        Order::append(tx, order.id, OrderPlaced { dish: order.dish }).await?;
+        Ok::<_, ApiError>(order.id)
     })
     .await?;
     Ok((StatusCode::CREATED, Json(serde_json::json!({ "order": id }))).into_response())

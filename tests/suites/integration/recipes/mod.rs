@@ -6,4 +6,5 @@ mod meilisearch;
 mod order;
 mod publication;
 mod second_table;
+mod sqlite_transactions;
 mod webhooks;

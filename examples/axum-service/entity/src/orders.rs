@@ -2,12 +2,16 @@
 
 use sea_orm::entity::prelude::*;
 
-#[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel, Default)]
-#[sea_orm(table_name = "tickets")]
+#[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+#[sea_orm(table_name = "orders")]
 pub struct Model {
     #[sea_orm(primary_key)]
     pub id: i64,
     pub dish: String,
+    pub cutlery: bool,
+    pub shipping: String,
+    pub confirmed: bool,
+    pub created_at: DateTimeUtc,
 }
 
 #[derive(Copy, Clone, Debug, EnumIter, DeriveRelation)]
