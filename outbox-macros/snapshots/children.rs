@@ -142,8 +142,8 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
 impl Cart {
     /// Creates a root that `save` inserts. It has no children, and its transient fields have their defaults.
     ///
-    /// The database supplies each column that holds a placeholder: `generated()` in a key, or
-    /// `Default::default()` in a column that is listed in `generated(…)`.
+    /// The database supplies a key that holds `generated()`, and the columns that are listed in `generated(…)`.
+    /// Every other column is written, even if the table has a default for it.
     pub fn new(model: Model) -> Self {
         ::outbox_runtime::__private::new_root::<Self>(model)
     }

@@ -253,8 +253,9 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///   `sequence`, repeat it for each former name, so that an erasure finds the events.
 /// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they
 ///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time.
-/// - `generated(a, b)`: columns that the database supplies. An insert omits each one that holds `Default::default()`,
-///   and the save reads it back. For a key, use `Generated::generated()`. `emit_with` puts such values in an event.
+/// - `generated(a, b)`: columns that the database supplies at an insert, and that the save reads back. In a new row, give
+///   each `Generated::generated()`, `None`, zero or an empty value. Any other value fails the save, except in a key. A
+///   key that holds `generated()` need not be listed. `emit_with` puts the stored values in an event.
 /// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods for timers fail outside `with_tenant`,
 ///   where they would use another sequence. It applies to every aggregate with this `name` in the program.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.

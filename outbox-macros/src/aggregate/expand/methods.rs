@@ -38,8 +38,8 @@ pub(super) fn expand(aggregate: &Aggregate, row: &Field) -> TokenStream {
         impl #root {
             /// Creates a root that `save` inserts. It has no children, and its transient fields have their defaults.
             ///
-            /// The database supplies each column that holds a placeholder: `generated()` in a key, or
-            /// `Default::default()` in a column that is listed in `generated(…)`.
+            /// The database supplies a key that holds `generated()`, and the columns that are listed in `generated(…)`.
+            /// Every other column is written, even if the table has a default for it.
             #vis fn new(model: #model) -> Self {
                 #krate::__private::new_root::<Self>(model)
             }
