@@ -157,6 +157,9 @@ pub(super) enum DatabaseCommand {
         /// Tables to migrate
         #[arg(long, value_enum, default_value_t = Part::Both)]
         part: Part,
+        /// PostgreSQL schema of the tables; created if missing, and must be in the search path
+        #[arg(long, value_name = "NAME")]
+        schema: Option<String>,
         /// Number of lanes; cannot be changed after the tables are created
         #[arg(long, default_value_t = DEFAULT_LANES)]
         lanes: u16,

@@ -10,10 +10,16 @@ use super::{
     output::{Output, plural},
 };
 
-pub(super) async fn run(db: &DatabaseConnection, part: Part, lanes: u16, dry_run: bool) -> Result<Output, CliError> {
-    let options = options(part, lanes)?;
-    let schemas = if dry_run { options.pending(db).await? } else { options.run(db).await? };
-    let names: Vec<_> = schemas.into_iter().map(Schema::name).collect();
+pub(super) async fn run(
+    db: &DatabaseConnection,
+    part: Part,
+    schema: Option<&str>,
+    lanes: u16,
+    dry_run: bool,
+) -> Result<Output, CliError> {
+    let options = options(part, schema, lanes)?;
+    let changed = if dry_run { options.pending(db).await? } else { options.run(db).await? };
+    let names: Vec<_> = changed.into_iter().map(Schema::name).collect();
     let count = plural(names.len() as u64, "migration", "migrations");
     let text = match (names.is_empty(), dry_run) {
         (true, _) => "The schema is up to date.".to_owned(),
@@ -23,8 +29,8 @@ pub(super) async fn run(db: &DatabaseConnection, part: Part, lanes: u16, dry_run
     Ok(Output::new(text, json!({ "migrations": names, "dry_run": dry_run })))
 }
 
-pub(super) fn sql(part: Part, lanes: u16, dialect: SqlDialect) -> Result<Output, CliError> {
-    let sql = options(part, lanes)?.sql(match dialect {
+pub(super) fn sql(part: Part, schema: Option<&str>, lanes: u16, dialect: SqlDialect) -> Result<Output, CliError> {
+    let sql = options(part, schema, lanes)?.sql(match dialect {
         SqlDialect::Postgres => DbBackend::Postgres,
         SqlDialect::Mysql => DbBackend::MySql,
         SqlDialect::Sqlite => DbBackend::Sqlite,
@@ -32,11 +38,12 @@ pub(super) fn sql(part: Part, lanes: u16, dialect: SqlDialect) -> Result<Output,
     Ok(Output::new(sql.trim_end(), json!({ "sql": sql })))
 }
 
-fn options(part: Part, lanes: u16) -> Result<MigrateOptions, CliError> {
+fn options(part: Part, schema: Option<&str>, lanes: u16) -> Result<MigrateOptions<'_>, CliError> {
     if !(1..=MAX_LANES).contains(&lanes) {
         return Err(CliError::Usage(format!("--lanes must be between 1 and {MAX_LANES}, got {lanes}")));
     }
     let options = MigrateOptions::default().lanes(lanes);
+    let options = schema.map_or(options, |name| options.schema(name));
     Ok(match part {
         Part::Outbox => options.outbox_only(),
         Part::Inbox => options.inbox_only(),

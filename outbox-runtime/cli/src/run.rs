@@ -166,8 +166,8 @@ async fn execute(
     err: &mut (dyn Write + Send),
 ) -> Result<Option<Output>, CliError> {
     match &cli.command {
-        Command::Database(DatabaseCommand::Migrate { part, lanes, sql: Some(dialect), .. }) => {
-            migrate::sql(*part, *lanes, *dialect).map(Some)
+        Command::Database(DatabaseCommand::Migrate { part, schema, lanes, sql: Some(dialect), .. }) => {
+            migrate::sql(*part, schema.as_deref(), *lanes, *dialect).map(Some)
         }
         Command::Database(command) => {
             let urls = cli.database_urls();
@@ -289,7 +289,9 @@ async fn execute_on(
         log_reveal(&subject, cli.json, err);
     }
     Ok(Some(match command {
-        DatabaseCommand::Migrate { part, lanes, mode, .. } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
+        DatabaseCommand::Migrate { part, schema, lanes, mode, .. } => {
+            migrate::run(db, *part, schema.as_deref(), *lanes, mode.dry_run).await?
+        }
         DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
         DatabaseCommand::MarkCopy { undo, repair } => Box::pin(copy::run(db, !*undo, repair)).await?,
         DatabaseCommand::ResetOwner(args) => Box::pin(owner::reset(db, args)).await?,

@@ -206,7 +206,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
     if schemas.is_empty() {
         let found = "no outbox or inbox tables exist, or this role cannot access them";
         let remedy = "run `outbox migrate` to create them. If they are in another schema, add it to the URL: \
-            `postgres://…/shop?options=-csearch_path%3DNAME`";
+            `postgres://…/shop?options=-csearch_path%3Dpublic,NAME`";
         return Ok((vec![finding("tables", Severity::Problem, found, remedy)], BTreeSet::new()));
     }
     tables.retain(|table| Schema::ALL.iter().any(|schema| schema.tables().contains(&table.as_str())));

@@ -12,7 +12,7 @@ use crate::{
         migrations::{
             DEFAULT_LANES, MAX_LANES, Schema,
             apply::{self, Action, MigrateError},
-            script,
+            placement, script,
         },
         outbox::{names, owner},
         stats::overview,
@@ -30,7 +30,8 @@ use crate::{
 /// It also declares the program's aggregates in `outbox_aggregates`, so that the SQL function `outbox_append` accepts
 /// their names and enforces `tenant`. It skips this step if the role lacks the privileges.
 ///
-/// Use [`MigrateOptions`] to create one set of tables, choose the number of lanes or get the SQL.
+/// Use [`MigrateOptions`] to create one set of tables, choose a PostgreSQL schema or the number of lanes, or get the
+/// SQL.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -45,6 +46,9 @@ use crate::{
 /// two structs emit the same event, if an aggregate is declared with another original name, if the outbox belongs to
 /// [another service](MigrateOptions::outbox_name), or if a statement fails. After an error or a crash, it is safe to
 /// call again.
+///
+/// On PostgreSQL, it refuses to create tables in `public` if another schema has an outbox or inbox. See
+/// [`MigrateOptions::schema`].
 ///
 /// # Cancel safety
 /// This function is cancel safe. A migration that has started finishes in a background task.
@@ -65,19 +69,20 @@ pub async fn migrate(db: &DatabaseConnection) -> Result<(), MigrateError> {
 /// ```
 #[derive(Clone, Copy, Debug)]
 #[must_use = "call `run` to migrate the database"]
-pub struct MigrateOptions {
+pub struct MigrateOptions<'a> {
     schemas: &'static [Schema],
+    namespace: Option<&'a str>,
     lanes: u16,
     outbox_name: Option<&'static str>,
 }
 
-impl Default for MigrateOptions {
+impl Default for MigrateOptions<'_> {
     fn default() -> Self {
-        Self { schemas: &Schema::ALL, lanes: DEFAULT_LANES, outbox_name: None }
+        Self { schemas: &Schema::ALL, namespace: None, lanes: DEFAULT_LANES, outbox_name: None }
     }
 }
 
-impl MigrateOptions {
+impl<'a> MigrateOptions<'a> {
     /// Selects only the tables that producers and relays use.
     pub fn outbox_only(mut self) -> Self {
         self.schemas = &[Schema::Outbox];
@@ -87,6 +92,34 @@ impl MigrateOptions {
     /// Selects only the tables that consumers use.
     pub fn inbox_only(mut self) -> Self {
         self.schemas = &[Schema::Inbox];
+        self
+    }
+
+    /// Sets the PostgreSQL schema of the tables, which is created if it is missing. Defaults to the schema in which the
+    /// connection finds them, or else the first one of its search path.
+    ///
+    /// Every connection that uses the tables needs the schema in its search path. List it after your application's
+    /// schema, because PostgreSQL creates your own tables in the first one.
+    ///
+    /// ```
+    /// use outbox_runtime::MigrateOptions;
+    /// use sea_orm::{ConnectOptions, Database};
+    ///
+    /// # async fn connect(url: &str) -> Result<(), sea_orm::DbErr> {
+    /// let mut options = ConnectOptions::new(url);
+    /// options.set_schema_search_path("public,outbox");
+    /// let db = Database::connect(options).await?;
+    /// MigrateOptions::default().schema("outbox").run(&db).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// [`run`](Self::run) fails if the search path lacks the schema, if the connection finds the tables in another
+    /// schema, or if the database is not PostgreSQL. The name can have up to 63 lowercase ASCII letters, digits and
+    /// underscores, and cannot start with a digit.
+    ///
+    /// Name `public` to create tables there although another schema has an outbox or inbox.
+    pub fn schema(mut self, name: &'a str) -> Self {
+        self.namespace = Some(name);
         self
     }
 
@@ -111,12 +144,12 @@ impl MigrateOptions {
     /// Runs [`migrate`] with these options, and returns the schemas that it changed. Cancel safe.
     ///
     /// # Errors
-    /// Fails like [`migrate`], or if the number of lanes is out of range.
+    /// Fails like [`migrate`], if the number of lanes is out of range, or if the [schema](Self::schema) cannot be used.
     pub async fn run(self, db: &DatabaseConnection) -> Result<Vec<Schema>, MigrateError> {
         self.run_boxed(db).await
     }
 
-    fn run_boxed(self, db: &DatabaseConnection) -> BoxFuture<'_, Result<Vec<Schema>, MigrateError>> {
+    fn run_boxed(self, db: &'a DatabaseConnection) -> BoxFuture<'a, Result<Vec<Schema>, MigrateError>> {
         Box::pin(async move {
             let changed = self.perform(db, Action::Create { lanes: self.lanes }).await?;
             if self.schemas.contains(&Schema::Outbox) {
@@ -145,8 +178,12 @@ impl MigrateOptions {
     /// The script records the schema revision, so [`migrate`] accepts the result. Each database that runs it gets its
     /// own producer ID. It does not begin or commit a transaction, and the tool must stop at the first error.
     ///
+    /// With a [schema](Self::schema), the script works under any search path, and restores that path at its end. Unlike
+    /// [`run`](Self::run), it does not check for tables in other schemas.
+    ///
     /// # Errors
-    /// Returns [`MigrateError`] if the number of lanes is out of range or `backend` is not supported.
+    /// Returns [`MigrateError`] if the number of lanes is out of range, the schema is invalid or `backend` is not
+    /// supported.
     pub fn sql(self, backend: DbBackend) -> Result<String, MigrateError> {
         self.check_lanes()?;
         let dialect = match backend {
@@ -155,8 +192,23 @@ impl MigrateOptions {
             DbBackend::Sqlite => Dialect::Sqlite,
             other => return Err(StoreError::Backend(other).into()),
         };
+        self.check_schema_name(dialect)?;
         let scripts: Vec<_> = self.schemas.iter().map(|&schema| script::create(schema, dialect, self.lanes)).collect();
-        Ok(scripts.join("\n"))
+        let sql = scripts.join("\n");
+        Ok(match self.namespace {
+            Some(name) => script::in_namespace(name, &sql),
+            None => sql,
+        })
+    }
+
+    fn check_schema_name(self, dialect: Dialect) -> Result<(), MigrateError> {
+        let Some(name) = self.namespace else { return Ok(()) };
+        let reason = match dialect {
+            Dialect::Postgres if placement::is_valid_name(name) => return Ok(()),
+            Dialect::Postgres => "use 1 to 63 lowercase letters, digits or underscores, and do not start with a digit",
+            Dialect::MySql | Dialect::Sqlite => "only PostgreSQL supports this option; remove it",
+        };
+        Err(MigrateError::InvalidSchema { schema: name.to_owned(), reason })
     }
 
     fn check_lanes(self) -> Result<(), MigrateError> {
@@ -167,6 +219,7 @@ impl MigrateOptions {
     async fn perform(self, db: &DatabaseConnection, action: Action) -> Result<Vec<Schema>, MigrateError> {
         self.check_lanes()?;
         check_emitted_events()?;
+        self.check_schema_name(Dialect::of(db)?)?;
         let mut pending = Vec::new();
         for &schema in self.schemas {
             // Boxed to keep the caller's future small.
@@ -180,7 +233,11 @@ impl MigrateOptions {
                 Err(error) => return Err(error.into()),
             }
         }
-        if pending.is_empty() { Ok(pending) } else { apply::run(db, pending, action).await }
+        // This must follow the checks above, which also accept tables that another process has just created elsewhere.
+        if let Some(namespace) = self.namespace {
+            Box::pin(apply::check_namespace(db, self.schemas, namespace)).await?;
+        }
+        if pending.is_empty() { Ok(pending) } else { apply::run(db, pending, self.namespace, action).await }
     }
 }
 
@@ -256,5 +313,5 @@ pub async fn installed_schemas(db: &DatabaseConnection) -> Result<Vec<Schema>, S
 /// Returns [`MigrateError::NameConflict`] instead of dropping an unrelated table. On MySQL and MariaDB, a failure can
 /// leave some of the tables; call it again before you migrate.
 pub async fn drop_tables(db: &DatabaseConnection, schema: Schema) -> Result<(), MigrateError> {
-    apply::run(db, vec![schema], Action::Drop).await.map(drop)
+    apply::run(db, vec![schema], None, Action::Drop).await.map(drop)
 }

@@ -359,7 +359,8 @@ fn hint(error: &DbErr) -> &'static str {
         ": no connection available; inside an open transaction, `save(&db)` needs a second connection, so pass the \
          transaction instead"
     } else if may_be_missing_table(error) {
-        "; if the outbox tables are missing, call `outbox_runtime::migrate` at startup"
+        "; if the outbox tables are missing, call `outbox_runtime::migrate` at startup, or on PostgreSQL \
+         add their schema to the connection's `search_path`"
     } else {
         setup_hint(error)
     }

@@ -261,7 +261,8 @@ impl From<IdempotencyError> for DbErr {
 
 fn hint(error: &StoreError) -> &'static str {
     if error.database_error().is_some_and(may_be_missing_table) {
-        "; if table `outbox_idempotency_keys` is missing, call `outbox_runtime::migrate` at startup"
+        "; if table `outbox_idempotency_keys` is missing, call `outbox_runtime::migrate` at startup, or on PostgreSQL \
+         add its schema to the connection's `search_path`"
     } else {
         ""
     }

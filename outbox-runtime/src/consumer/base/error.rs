@@ -61,7 +61,7 @@ fn remedy(error: &StoreError) -> &'static str {
     {
         ""
     } else {
-        "; call `outbox_runtime::migrate` at startup"
+        "; call `outbox_runtime::migrate` at startup, or on PostgreSQL check the connection's `search_path`"
     }
 }
 

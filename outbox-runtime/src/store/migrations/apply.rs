@@ -10,11 +10,15 @@ use std::{collections::HashMap, time::Duration};
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 
-use super::{MAX_LANES, Revisions, Schema, script};
+use super::{
+    MAX_LANES, Revisions, Schema,
+    placement::{self, Installation},
+    script,
+};
 use crate::{
     db::{
-        Decode as _, Dialect, FromRow as _, SpawnOnDrop, StoreError, TransactionGuard, TxError, begin, mysql_number,
-        read_committed,
+        Decode as _, Dialect, FromRow as _, SpawnOnDrop, StoreError, TransactionGuard, TxError, autocommit, begin,
+        mysql_number, read_committed,
     },
     event::DuplicateEventError,
     fault::{FaultPoint, reach},
@@ -75,6 +79,53 @@ pub enum MigrateError {
          `outbox reset-owner --reason TEXT`"
     )]
     OtherService(String),
+    /// No schema was named, and tables would be created in `public` although another PostgreSQL schema has an outbox
+    /// or inbox. Nothing was changed.
+    #[error(
+        "cannot create tables in `public`: schema `{existing}` already has an outbox or inbox; to use that schema, \
+         add it to the connection's `search_path`, grant the role `USAGE` on it, and name it with \
+         `MigrateOptions::schema` or `--schema`. To create separate tables, name `public` instead"
+    )]
+    #[non_exhaustive]
+    SchemaRequired {
+        /// One of the schemas that have an outbox or inbox.
+        existing: String,
+    },
+    /// The connection would not find tables in the [named schema](crate::MigrateOptions::schema). Nothing was changed.
+    #[error(
+        "cannot use schema `{schema}`: it is not in the connection's `search_path` ({search_path}), or the role \
+         lacks `USAGE` on it; grant that privilege, or add the schema to the path, for example with \
+         `?options=-csearch_path%3Dpublic,{schema}` in the URL"
+    )]
+    #[non_exhaustive]
+    SchemaUnreachable {
+        /// The named schema.
+        schema: String,
+        /// The connection's search path.
+        search_path: String,
+    },
+    /// The connection finds the tables outside the [named schema](crate::MigrateOptions::schema). Nothing was changed.
+    #[error(
+        "cannot use schema `{schema}`: the connection already uses the outbox or inbox in `{existing}`, and \
+         migrations do not move tables; name `{existing}` instead, remove it from the `search_path`, or drop that \
+         outbox and inbox if you do not need their data"
+    )]
+    #[non_exhaustive]
+    SchemaConflict {
+        /// The named schema.
+        schema: String,
+        /// The schema in which the connection finds the tables.
+        existing: String,
+    },
+    /// The [named schema](crate::MigrateOptions::schema) is not a plain identifier, or the database is not PostgreSQL.
+    #[error("cannot use schema `{schema}`: {reason}")]
+    #[non_exhaustive]
+    InvalidSchema {
+        /// The named schema.
+        schema: String,
+        /// The rule that was violated.
+        reason: &'static str,
+    },
     /// The number of lanes is out of range.
     #[error("lane count must be between 1 and {max}, got {lanes}", max = MAX_LANES)]
     #[non_exhaustive]
@@ -110,17 +161,37 @@ pub(crate) enum Action {
     Drop,
 }
 
-/// Performs `action` and returns the schemas that it applies to.
+/// Fails if `db` finds one of `schemas` outside the PostgreSQL schema `namespace`. Takes no lock.
+pub(crate) async fn check_namespace(
+    db: &DatabaseConnection,
+    schemas: &[Schema],
+    namespace: &str,
+) -> Result<(), MigrateError> {
+    let installed: Vec<Installation> = autocommit::fetch_all(db, &Installation::query()).await?;
+    check_conflicts(&installed, schemas, namespace)
+}
+
+fn check_conflicts(installed: &[Installation], schemas: &[Schema], namespace: &str) -> Result<(), MigrateError> {
+    for other in installed {
+        if other.namespace != namespace && schemas.iter().any(|&schema| other.is_used_for(schema)) {
+            return Err(MigrateError::SchemaConflict { schema: namespace.into(), existing: other.namespace.clone() });
+        }
+    }
+    Ok(())
+}
+
+/// Performs `action` and returns the schemas that it applies to. A `namespace` must be valid, and needs PostgreSQL.
 ///
 /// If cancelled, it finishes in a background task. MySQL's lock would otherwise return to the pool with its connection.
 pub(crate) async fn run(
     db: &DatabaseConnection,
     schemas: Vec<Schema>,
+    namespace: Option<&str>,
     action: Action,
 ) -> Result<Vec<Schema>, MigrateError> {
     let mut collisions = 0;
     loop {
-        match attempt(db, schemas.clone(), action).await {
+        match attempt(db, schemas.clone(), namespace.map(str::to_owned), action).await {
             Err(MigrateError::Store(error)) if collisions < MAX_COLLISIONS && is_collision(&error) => collisions += 1,
             result => return result,
         }
@@ -133,11 +204,16 @@ fn is_collision(error: &StoreError) -> bool {
     matches!(error.database_error().and_then(mysql_number), Some(1050 | 1062 | 1213 | 1020))
 }
 
-async fn attempt(db: &DatabaseConnection, schemas: Vec<Schema>, action: Action) -> Result<Vec<Schema>, MigrateError> {
+async fn attempt(
+    db: &DatabaseConnection,
+    schemas: Vec<Schema>,
+    namespace: Option<String>,
+    action: Action,
+) -> Result<Vec<Schema>, MigrateError> {
     let dialect = Dialect::of(db)?;
     let session = Session { tx: begin(db, read_committed(db)).await.map_err(StoreError::Tx)?.allow_ddl(), dialect };
     SpawnOnDrop::new(async move {
-        let result = session.perform(schemas, action).await;
+        let result = session.perform(schemas, namespace.as_deref(), action).await;
         let unlocked = session.unlock().await;
         if result.is_ok() {
             unlocked?;
@@ -163,8 +239,18 @@ struct Session {
 }
 
 impl Session {
-    async fn perform(&self, schemas: Vec<Schema>, action: Action) -> Result<Vec<Schema>, MigrateError> {
+    async fn perform(
+        &self,
+        schemas: Vec<Schema>,
+        namespace: Option<&str>,
+        action: Action,
+    ) -> Result<Vec<Schema>, MigrateError> {
         self.lock().await?;
+        if let Some(namespace) = namespace {
+            // The previous holder of the lock may have created the tables elsewhere.
+            check_conflicts(&self.installations().await?, &schemas, namespace)?;
+            self.check_reachable(namespace).await?;
+        }
         // Check every schema before the first change, which MySQL cannot roll back.
         let mut plan = Vec::new();
         for schema in schemas {
@@ -189,6 +275,13 @@ impl Session {
                 }
             }
         }
+        if self.dialect == Dialect::Postgres && !plan.is_empty() {
+            match (namespace, action) {
+                (None, Action::DryRun | Action::Create { .. }) => self.check_default_namespace().await?,
+                (Some(namespace), Action::Create { .. }) => self.enter_namespace(namespace, &plan).await?,
+                _ => {}
+            }
+        }
         for (schema, objects) in &plan {
             match action {
                 Action::DryRun => {}
@@ -197,6 +290,49 @@ impl Session {
             }
         }
         Ok(plan.into_iter().map(|(schema, _)| schema).collect())
+    }
+
+    async fn installations(&self) -> Result<Vec<Installation>, StoreError> {
+        Ok(self.tx.query_all_raw(Installation::query()).await?.decode::<Installation>()?)
+    }
+
+    /// Refuses to create tables in `public` if another schema has some, because the process may lack its search path.
+    async fn check_default_namespace(&self) -> Result<(), MigrateError> {
+        let select = self.dialect.statement("SELECT 1 WHERE current_schema() = 'public'", []);
+        if self.tx.query_one_raw(select).await.map_err(StoreError::from)?.is_none() {
+            return Ok(());
+        }
+        match self.installations().await?.into_iter().find(|other| other.namespace != "public") {
+            Some(other) => Err(MigrateError::SchemaRequired { existing: other.namespace }),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the connection will find the tables in `namespace`, which may not exist yet.
+    async fn check_reachable(&self, namespace: &str) -> Result<(), MigrateError> {
+        // `current_schemas` omits a schema that is missing, or on which the role lacks `USAGE`.
+        let sql = "SELECT current_setting('search_path'),
+                     (SELECT nspname = ANY (current_schemas(false)) FROM pg_namespace WHERE nspname::text = $1)";
+        let select = self.dialect.statement(sql, [namespace.into()]);
+        let row = self.tx.query_one_raw(select).await.map_err(StoreError::from)?;
+        let (search_path, is_searched) =
+            row.decode::<(String, Option<bool>)>().map_err(StoreError::from)?.unwrap_or_default();
+        if is_searched.unwrap_or_else(|| placement::is_listed(&search_path, namespace)) {
+            Ok(())
+        } else {
+            Err(MigrateError::SchemaUnreachable { schema: namespace.into(), search_path })
+        }
+    }
+
+    /// Makes the rest of the transaction create its objects in `namespace`.
+    async fn enter_namespace(&self, namespace: &str, plan: &[(Schema, Vec<Object>)]) -> Result<(), StoreError> {
+        // SeaORM's `Migrator::fresh` drops the tables in `public`, but leaves functions that would hide the new ones.
+        for (schema, leftovers) in plan {
+            self.drop_objects(*schema, leftovers).await?;
+        }
+        let sql = format!("{}; SET LOCAL search_path = \"{namespace}\"", script::create_namespace(namespace));
+        self.tx.execute_unprepared(&sql).await?;
+        Ok(())
     }
 
     async fn lock(&self) -> Result<(), StoreError> {

@@ -9,6 +9,7 @@ pub(crate) mod apply;
 #[cfg(feature = "testing")]
 pub(crate) mod clear;
 pub(crate) mod indexes;
+pub(crate) mod placement;
 pub(crate) mod script;
 
 use std::sync::Arc;

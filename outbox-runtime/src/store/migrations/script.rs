@@ -19,6 +19,28 @@ pub(crate) fn create(schema: Schema, dialect: Dialect, lanes: u16) -> String {
     format!("{}\n{rows}{};\n", tables.replace('\r', ""), meta_row(schema, dialect, lanes))
 }
 
+/// Returns a statement that creates the PostgreSQL schema `name`, which must be valid, unless it exists.
+///
+/// `IF NOT EXISTS` would need the privilege to create schemas even if an administrator has created this one.
+pub(super) fn create_namespace(name: &str) -> String {
+    format!(r#"DO $$ BEGIN IF to_regnamespace('"{name}"') IS NULL THEN CREATE SCHEMA "{name}"; END IF; END $$"#)
+}
+
+/// Makes `script` create its objects in the PostgreSQL schema `name`, which must be valid.
+///
+/// A migration tool may run it without a transaction, where `SET LOCAL` has no effect. The tool then continues on the
+/// same connection, so the script restores the search path.
+pub(crate) fn in_namespace(name: &str, script: &str) -> String {
+    format!(
+        "{};\n\
+         SELECT set_config('outbox.previous_search_path', current_setting('search_path'), false);\n\
+         SET search_path = \"{name}\";\n\n\
+         {script}\n\
+         SELECT set_config('search_path', current_setting('outbox.previous_search_path'), false);\n",
+        create_namespace(name)
+    )
+}
+
 /// The database generates the ID, because one printed script may create many schemas.
 fn random_id(dialect: Dialect) -> &'static str {
     match dialect {

@@ -24,7 +24,7 @@ pub async fn insert_without_notification(db: &TestDb, nth: u32) {
 }
 
 pub async fn channel(db: &TestDb) -> String {
-    let sql = "SELECT 'outbox_' || oid::text FROM pg_namespace WHERE nspname = current_schema()";
+    let sql = "SELECT 'outbox_' || relnamespace::text FROM pg_class WHERE oid = 'outbox_pending'::regclass";
     db.texts(sql).await.remove(0)
 }
 

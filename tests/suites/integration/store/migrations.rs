@@ -39,7 +39,7 @@ impl MigrationTrait for CreateUsers {
     }
 }
 
-struct Migrator;
+pub(super) struct Migrator;
 impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         vec![Box::new(CreateUsers)]

@@ -5,6 +5,7 @@ mod lanes;
 mod log;
 mod mariadb;
 mod migrations;
+mod own_schema;
 mod reuse;
 mod schema_version;
 mod sql_append;

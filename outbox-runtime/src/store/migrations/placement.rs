@@ -1,0 +1,50 @@
+//! Finds the PostgreSQL schemas that contain the library's tables.
+//!
+//! The code calls them namespaces, like PostgreSQL's catalog, because a [`Schema`] is a set of tables.
+
+use sea_orm::Statement;
+
+use super::Schema;
+use crate::db::{Dialect, FromRow};
+
+/// PostgreSQL truncates longer identifiers.
+const MAX_NAME_BYTES: usize = 63;
+
+/// An outbox or inbox anywhere in the database.
+#[derive(Debug, FromRow)]
+pub(super) struct Installation {
+    pub(super) namespace: String,
+    meta_table: String,
+    is_visible: bool,
+}
+
+impl Installation {
+    /// Lists them, the visible ones first. Unlike `information_schema`, this catalog hides nothing from any role.
+    pub(super) fn query() -> Statement {
+        let sql = "SELECT n.nspname::text AS namespace, c.relname::text AS meta_table,
+                     pg_table_is_visible(c.oid) IS TRUE AS is_visible
+                   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+                   JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = 'only_row'
+                   WHERE c.relname IN ('outbox_meta', 'consumer_meta') AND c.relkind = 'r'
+                   ORDER BY 3 DESC, 1";
+        Dialect::Postgres.statement(sql, [])
+    }
+
+    /// Returns whether the connection's statements on `schema` use these tables.
+    pub(super) fn is_used_for(&self, schema: Schema) -> bool {
+        self.is_visible && self.meta_table == schema.meta_table()
+    }
+}
+
+/// Returns whether `name` needs no escaping in a script or a URL, and means the same with and without quotes.
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    name.len() <= MAX_NAME_BYTES
+        && name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
+}
+
+/// Returns whether the setting `search_path` lists `name`, which must be valid.
+pub(super) fn is_listed(search_path: &str, name: &str) -> bool {
+    let quoted = Dialect::Postgres.quote(name);
+    search_path.split(',').map(str::trim).any(|entry| entry == quoted || entry.eq_ignore_ascii_case(name))
+}
