@@ -145,7 +145,8 @@ impl Finding {
 /// Checks the schema, indexes, privileges, sequences, server settings, relays, consumers and sagas. Changes no data.
 ///
 /// It also looks for aggregates that were renamed without `formerly`, which reads the whole log.
-/// Two notes report the disk use and the tables that retention never deletes from.
+/// Two notes report the disk use and the tables that retention never deletes from. On PostgreSQL, it lists the
+/// roles that can read or write the tables.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the database cannot be queried. Missing tables and an incompatible revision are reported
@@ -175,6 +176,7 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     if !schemas.is_empty() {
         findings.extend(Box::pin(check_indexes(db, &schemas)).await);
         findings.extend(Box::pin(check_privileges(db, &schemas)).await);
+        findings.extend(Box::pin(check_access(db, &schemas)).await);
     }
     if tables.contains("outbox_pending") {
         findings.push(check_sequences(db).await);
@@ -522,6 +524,43 @@ async fn check_privileges(db: &DatabaseConnection, schemas: &[Schema]) -> Option
     let found = format!("this role cannot: {}", denied.join(", "));
     let remedy = "if it needs to, add the grants from \"Database privileges\" in the guide";
     (!denied.is_empty()).then(|| finding("role", Severity::Note, found, remedy))
+}
+
+/// Lists the roles that can use the tables on PostgreSQL, where default privileges give access without a `GRANT`.
+async fn check_access(db: &DatabaseConnection, schemas: &[Schema]) -> Option<Finding> {
+    if db.get_database_backend() != DbBackend::Postgres {
+        return None;
+    }
+    let mut tables: Vec<&str> = Vec::new();
+    for schema in schemas {
+        tables.extend_from_slice(schema.tables());
+        tables.extend_from_slice(schema.views());
+    }
+    let roles = match doctor::roles_with_access(db, &tables).await {
+        Ok(roles) => roles,
+        Err(error) => return Some(not_checked("access", &error)),
+    };
+    if roles.is_empty() {
+        return Some(passed("access", "only the owner and superusers have privileges to read or write the tables"));
+    }
+    let readers = format_roles(roles.iter().filter_map(|(name, reads, _)| reads.then_some(name.as_deref())));
+    let writers = format_roles(roles.iter().filter_map(|(name, _, writes)| writes.then_some(name.as_deref())));
+    let found = format!(
+        "besides the owner and superusers, some or all tables can be read by {readers}, and written by {writers}"
+    );
+    let remedy = "revoke any unintended access. In psql, `\\dp` shows the grants, and `\\ddp` shows the default \
+        privileges that new tables get. See \"Database privileges\" in the guide";
+    let severity = if roles.iter().any(|(name, ..)| name.is_none()) { Severity::Warning } else { Severity::Note };
+    Some(finding("access", severity, found, remedy))
+}
+
+/// `None` stands for `PUBLIC`, which includes all other roles.
+fn format_roles<'a>(roles: impl Iterator<Item = Option<&'a str>>) -> String {
+    match roles.collect::<Option<Vec<_>>>() {
+        None => "every role (PUBLIC)".to_owned(),
+        Some(names) if names.is_empty() => "no role".to_owned(),
+        Some(names) => format!("`{}`", names.join("`, `")),
+    }
 }
 
 async fn check_disk(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {

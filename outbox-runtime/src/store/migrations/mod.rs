@@ -114,7 +114,7 @@ impl Schema {
         }
     }
 
-    fn views(self) -> &'static [&'static str] {
+    pub(crate) fn views(self) -> &'static [&'static str] {
         match self {
             Self::Outbox => &["outbox_status"],
             Self::Inbox => &[],

@@ -71,6 +71,34 @@ async fn tables_with_hidden_rows(db: &DatabaseConnection, tables: &[&str]) -> Re
     fetch_names(db, &sql).await
 }
 
+/// Returns each PostgreSQL role with access to any of `tables`, and whether it can read and whether it can write.
+///
+/// The role `None` is `PUBLIC`. Omits superusers, predefined roles and each table's owner, but not their members.
+/// Membership counts even without inheritance, because a member can use `SET ROLE`.
+pub(crate) async fn roles_with_access(
+    db: &DatabaseConnection,
+    tables: &[&str],
+) -> Result<Vec<(Option<String>, bool, bool)>, StoreError> {
+    let sql = format!(
+        "WITH roles AS (SELECT oid, rolname::text AS name, rolsuper OR rolname ~ '^pg_' AS is_omitted FROM pg_roles
+                        UNION ALL SELECT 0::oid, NULL, false),
+         holders AS MATERIALIZED (
+           SELECT r.oid, c.relowner, bool_or(has_any_column_privilege(r.oid, c.oid, 'SELECT')) AS can_read,
+             bool_or(has_any_column_privilege(r.oid, c.oid, 'INSERT, UPDATE')
+                     OR has_table_privilege(r.oid, c.oid, 'DELETE, TRUNCATE')) AS can_write
+           FROM roles r, pg_class c
+           WHERE c.relname IN ('{}') AND pg_table_is_visible(c.oid)
+             AND has_schema_privilege(r.oid, c.relnamespace, 'USAGE')
+           GROUP BY 1, 2)
+         SELECT r.name, bool_or(h.can_read) AS can_read, bool_or(h.can_write) AS can_write
+         FROM roles r JOIN holders h ON r.oid = h.oid OR pg_has_role(r.oid, h.oid, 'MEMBER')
+         WHERE NOT r.is_omitted AND r.oid <> h.relowner AND (h.can_read OR h.can_write)
+         GROUP BY 1 ORDER BY 1",
+        tables.join("', '")
+    );
+    fetch(db, &sql, &[]).await
+}
+
 /// Returns the tables that unqualified names resolve to. MySQL omits tables on which the role has no privilege.
 pub(crate) async fn table_names(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
     let sql = match Dialect::of(db)? {

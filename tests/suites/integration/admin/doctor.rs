@@ -1,4 +1,4 @@
-//! The findings of `doctor` about indexes and sequences.
+//! The findings of `doctor` about indexes, sequences and access.
 
 use std::process::ExitCode;
 
@@ -63,4 +63,35 @@ async fn sequences_behind_the_log_are_reported(db: TestDb) {
     db.run("DELETE FROM outbox_sequences WHERE sequence_id = '3'").await;
     let [finding]: [Finding; 1] = problems(&db, "sequences").await.try_into().unwrap();
     assert_eq!(finding.found, "found 2 sequences behind the log, including patient/1, patient/3");
+}
+
+#[databases(postgres)]
+async fn roles_with_access_are_listed(db: TestDb) {
+    assert_eq!(findings(&db, "access").await[0].severity, Severity::Good);
+    let id = rand::random::<u64>();
+    let roles = ["anon", "column", "heir", "member", "other", "viewer"].map(|name| format!("{name}_{id:x}"));
+    let [anon, column, heir, member, other, viewer] = &roles;
+    db.run(&format!(
+        "CREATE ROLE {anon}; CREATE ROLE {column}; CREATE ROLE {other}; CREATE ROLE {viewer};
+         CREATE ROLE {heir} IN ROLE {anon}; CREATE ROLE {member} NOINHERIT IN ROLE {column};
+         GRANT UPDATE (payload) ON outbox_events TO {column};
+         GRANT SELECT ON outbox_status TO {viewer};
+         ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO {anon}"
+    ))
+    .await;
+    outbox_runtime::admin::drop_tables(&db.conn, outbox_runtime::admin::Schema::Inbox).await.unwrap();
+    db.migrate().await;
+    let access = findings(&db, "access").await.remove(0);
+    let expected = format!("read by `{anon}`, `{heir}`, `{viewer}`, and written by `{column}`, `{member}`");
+    assert!(access.severity == Severity::Note && access.found.ends_with(&expected), "{access:?}");
+
+    db.run("GRANT TRUNCATE ON outbox_pending TO PUBLIC").await;
+    let access = findings(&db, "access").await.remove(0);
+    assert!(access.severity == Severity::Warning && access.found.ends_with("by every role (PUBLIC)"), "{access:?}");
+
+    // Privileges on a table have no effect without this one.
+    db.run("REVOKE USAGE ON SCHEMA public FROM PUBLIC").await;
+    assert_eq!(findings(&db, "access").await[0].severity, Severity::Good);
+    let roles = roles.join(", ");
+    db.run(&format!("DROP OWNED BY {roles}; DROP ROLE {roles}")).await;
 }
