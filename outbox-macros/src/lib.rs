@@ -40,6 +40,8 @@ use proc_macro::TokenStream;
 /// - `version = N` (required): the schema version, starting at 1.
 /// - `since = N`: the oldest version that can be decoded. Only later versions need `#[changed]`. Defaults to 1.
 /// - `retired`: the event can be decoded but no longer emitted.
+/// - `local`: only consumers of the database transport receive the event. A broker gets a marker for its sequence
+///   number, without the payload or custom headers. Anyone who can read the log still sees both.
 /// - `formerly = "…"`: a former `type` under which stored events are still decoded. Can be repeated. It can also be
 ///   another producer's name for the event, so it may contain any characters except control characters.
 /// - `redact(field, …)`: the fields to mask in diagnostics.

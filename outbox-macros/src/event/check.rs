@@ -30,6 +30,7 @@ pub(super) struct EventDefinition {
     /// The versions that readers of the preceding version can read.
     pub(super) compatible_versions: Vec<u16>,
     pub(super) retired: bool,
+    pub(super) local: bool,
     /// Former names of the event type.
     pub(super) formerly: Vec<LitStr>,
     pub(super) krate: TokenStream,
@@ -92,6 +93,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         version: version.map_or(1, |(number, _)| number),
         compatible_versions,
         retired: args.retired,
+        local: args.local,
         formerly: args.formerly,
         krate: args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream()),
         vis: input.vis,

@@ -8,7 +8,7 @@ use crate::{
     keys::{self, Key, SingleValue, collect_items, field_name},
 };
 
-const KEYS: [&str; 7] = ["type", "version", "since", "retired", "formerly", "redact", "crate"];
+const KEYS: [&str; 8] = ["type", "version", "since", "retired", "formerly", "redact", "local", "crate"];
 const REDACT_EXAMPLE: &str = "redact(field)";
 
 /// The parsed arguments, before validation.
@@ -19,6 +19,7 @@ pub(super) struct Args {
     /// The oldest version that can be decoded.
     pub(super) since: Option<LitInt>,
     pub(super) retired: bool,
+    pub(super) local: bool,
     /// Former names of the event type.
     pub(super) formerly: Vec<LitStr>,
     pub(super) redact: Vec<Ident>,
@@ -40,6 +41,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
     let mut event_type = SingleValue::default();
     let mut version = SingleValue::default();
     let mut retired = SingleValue::default();
+    let mut local = SingleValue::default();
     let mut krate = SingleValue::default();
     let mut since = SingleValue::default();
     let mut redact = SingleValue::default();
@@ -51,6 +53,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
                 "version" => version.set(key, key.integer(input, "version = 1")?, errors),
                 "since" => since.set(key, key.integer(input, "since = 2")?, errors),
                 "retired" => retired.set(key, key.flag(input)?, errors),
+                "local" => local.set(key, key.flag(input)?, errors),
                 "formerly" => formerly.push(key.string(input, r#"formerly = "old.name""#)?),
                 "redact" => redact.set(
                     key,
@@ -67,6 +70,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
         version: version.into_inner(),
         since: since.into_inner(),
         retired: retired.into_inner().is_some(),
+        local: local.into_inner().is_some(),
         formerly,
         redact: redact.into_inner().unwrap_or_default(),
         krate: krate.into_inner(),

@@ -44,6 +44,8 @@ pub struct EventDescriptor {
     pub rust_path: &'static str,
     /// Whether the event is retired: it can be decoded but not emitted.
     pub retired: bool,
+    /// Whether the event is withheld from brokers.
+    pub local: bool,
     /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
     pub redactions: &'static [Redaction],
     /// Returns the default of each redacted field in any version, if its type has one.
@@ -86,6 +88,7 @@ impl EventDescriptor {
         compatible_version: 1,
         rust_path: "",
         retired: false,
+        local: false,
         redactions: &[],
         defaults: Vec::new,
         shapes: &[],

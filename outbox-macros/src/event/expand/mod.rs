@@ -69,6 +69,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
     });
     let changes = edits::descriptor_fields(event);
     let defaults = redacted_defaults(event);
+    let local = event.local.then(|| quote!(local: true,));
     let optional_assertions = omissible_types.iter().map(|ty| {
         quote! {
             const _: fn() = || {
@@ -90,6 +91,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 compatible_version: <#ident as #krate::Payload>::COMPATIBLE_VERSION,
                 rust_path: ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#ident)),
                 retired: #retired,
+                #local
                 redactions: &[#(#redactions),*],
                 #defaults
                 #shapes
