@@ -30,14 +30,14 @@ use crate::{
         Projection, ProjectionBuilder, kind::HasTables,
     },
     db::{StoreError, is_outage},
-    event::{BoxError, DuplicateEventError, EventOf, check_emitted_events},
+    event::{BoxError, DuplicateEventError, EventOf, check_emitted_events, local::linked_types},
     recurring::{Declaration, Recurring, Runner, Schedule, StartError},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
     retention::{CleanupConfig, LogRetention, Retention},
     store::{
         migrations::{check_outbox, has_outbox, pin_schemas},
         outbox::{
-            feed_writer, firing, producer,
+            feed_writer, firing, local_types, producer,
             subscriptions::{self, feed_state},
         },
         stats::database,
@@ -543,6 +543,12 @@ impl ServiceBuilder {
             return Err(ServiceError::InvalidConfig(problem.into()));
         }
         let db = self.components.outbox.clone();
+        if let Some(db) = &db
+            && !linked_types().is_empty()
+            && Box::pin(find_outbox(db)).await?
+        {
+            Box::pin(local_types::declare_if_permitted(db)).await?;
+        }
         let default_feed = db.clone().filter(|_| self.transport.is_none());
         let transport =
             self.transport.take().unwrap_or_else(|| Box::new(DatabaseBus::new(db.clone().unwrap_or_default())));

@@ -29,7 +29,7 @@ use crate::store::outbox::{
 /// it waits for open transactions.
 ///
 /// # Errors
-/// Returns [`AdminError`] if the name is invalid, another slot is in use, events are held or repaired, or a
+/// Returns [`AdminError`] if the name is invalid, another slot is in use, events are held, repaired or local, or a
 /// statement fails.
 pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminError> {
     require_postgres(db)?;
@@ -41,6 +41,7 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminErro
         None => Ok(()),
         Some(Obstacle::OtherSlot(current)) => Err(AdminError::OtherSlot(current)),
         Some(Obstacle::SlotExists) => Err(AdminError::SlotExists(slot.to_owned())),
+        Some(Obstacle::LocalTypes) => Err(AdminError::LocalTypes),
         Some(Obstacle::HeldEvents) => Err(AdminError::HeldEvents),
         Some(Obstacle::Subscriptions) => Err(AdminError::Subscriptions),
         Some(Obstacle::RepairedEvents) => Err(AdminError::RepairedEvents),

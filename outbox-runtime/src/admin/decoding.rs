@@ -16,12 +16,13 @@ use super::migrations::installed_schemas;
 use crate::{
     db::StoreError,
     event::{
-        DecodeError, Envelope, TENANT_HEADER, UNREADABLE_EVENT, UpcasterError, chain, check_decodable, is_sensitive,
+        DecodeError, Envelope, LOCAL_EVENT, TENANT_HEADER, UNREADABLE_EVENT, UpcasterError, chain, check_decodable,
+        is_sensitive,
     },
     store::{
         migrations::Schema,
         outbox::{
-            history::{self, Filter, Range},
+            history::{self, Filter, LogRow, Range},
             repair::repaired_ids,
             route::Route,
             subscriptions::feed_state,
@@ -160,6 +161,7 @@ pub async fn check_events(
                 report.add(Place::Log, row.event_id, row.event.as_ref().ok());
                 done += 1;
             }
+            Box::pin(check_local_events(db, &rows, &mut report)).await?;
         }
         Box::pin(check_originals(db, &mut report)).await?;
     }
@@ -167,6 +169,27 @@ pub async fn check_events(
         payload_scan::parked(db, |name, id, event| report.add(Place::ParkedBy(name), id, event.as_ref())).await?;
     }
     Ok(report)
+}
+
+/// Checks the local events whose markers are among `rows`.
+async fn check_local_events(
+    db: &DatabaseConnection,
+    rows: &[LogRow],
+    report: &mut DecodeReport,
+) -> Result<(), StoreError> {
+    let mut ids: Vec<_> = rows
+        .iter()
+        .filter(|row| row.event.as_ref().is_ok_and(|event| event.event_type == LOCAL_EVENT))
+        .map(|row| row.event_id)
+        .collect();
+    while !ids.is_empty() {
+        let page = history::read_ids(db, Route::Feed, &ids, PAGE_BYTES).await?;
+        for row in &page.rows {
+            report.add(Place::Log, row.event_id, row.event.as_ref().ok());
+        }
+        ids.retain(|id| page.is_truncated && page.rows.iter().all(|row| row.event_id != *id));
+    }
+    Ok(())
 }
 
 /// Checks the originals of repaired events, if the feed is in use.

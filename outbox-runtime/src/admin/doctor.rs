@@ -31,7 +31,7 @@ use crate::{
             Schema,
             indexes::{self, Defect, Index},
         },
-        outbox::{debezium, history, owner::OTHER_BROKER},
+        outbox::{debezium, history, local_types, owner::OTHER_BROKER},
         stats::{
             consumers::{self, ConsumerHealth, Inputs},
             doctor,
@@ -179,6 +179,7 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
         findings.extend(Box::pin(check_access(db, &schemas)).await);
     }
     if tables.contains("outbox_pending") {
+        findings.extend(Box::pin(check_local_types(db)).await);
         findings.push(check_sequences(db).await);
         let numbers = Box::pin(check_sequence_numbers(db)).await;
         // Both checks can fail for the same reason.
@@ -446,6 +447,13 @@ async fn check_revision(db: &DatabaseConnection, schema: Schema) -> Result<Optio
         }
         Err(error) => return Err(error),
     }))
+}
+
+async fn check_local_types(db: &DatabaseConnection) -> Option<Finding> {
+    let names = Vec::from_iter(local_types::list(db).await.ok()?);
+    let found = format!("brokers get only markers for the local event types `{}`", names.join("`, `"));
+    let remedy = "to publish a type, deploy it without `local` and run `outbox publish-type TYPE --reason TEXT`";
+    (!names.is_empty()).then(|| finding("events", Severity::Note, found, remedy))
 }
 
 async fn check_sequences(db: &DatabaseConnection) -> Finding {

@@ -169,6 +169,12 @@ pub enum AdminError {
     /// Debezium's snapshot would publish the original payloads of events that were replaced or skipped.
     #[error("cannot enable Debezium while the log contains repaired events; let cleanup delete them")]
     RepairedEvents,
+    /// Debezium would publish the payloads of local events.
+    #[error("cannot enable Debezium, which would publish the payloads of local event types; publish with a relay")]
+    LocalTypes,
+    /// The outbox has not recorded the event type as local.
+    #[error("event type `{0}` is not recorded as local; `outbox doctor` lists the local types")]
+    NotLocal(String),
     /// Debezium would bypass the subscriptions of the database transport.
     #[error(
         "cannot enable Debezium while consumers subscribe to the database transport; remove their subscriptions, \

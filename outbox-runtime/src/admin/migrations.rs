@@ -14,7 +14,7 @@ use crate::{
             apply::{self, Action, MigrateError},
             placement, script,
         },
-        outbox::{names, owner},
+        outbox::{local_types, names, owner},
         stats::overview,
     },
 };
@@ -29,6 +29,7 @@ use crate::{
 ///
 /// It also declares the program's aggregates in `outbox_aggregates`, so that the SQL function `outbox_append` accepts
 /// their names and enforces `tenant`. It skips this step if the role lacks the privileges.
+/// It records the event types with `#[event(local)]` in the same way, and refuses them if Debezium is enabled.
 ///
 /// Use [`MigrateOptions`] to create one set of tables, choose a PostgreSQL schema or the number of lanes, or get the
 /// SQL.
@@ -160,6 +161,7 @@ impl<'a> MigrateOptions<'a> {
                     return Err(MigrateError::OtherService(problem));
                 }
                 Box::pin(declare_aggregates(db)).await?;
+                Box::pin(local_types::declare_if_permitted(db)).await?;
             }
             Ok(changed)
         })

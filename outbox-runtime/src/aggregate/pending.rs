@@ -14,7 +14,7 @@ use super::{
 use crate::{
     event::{
         COMPATIBLE_VERSION_HEADER, DomainEvent, EventOf, HeaderBuilder, HeaderError, Headers, Payload, PayloadError,
-        PayloadInfo, to_payload,
+        PayloadInfo, local, to_payload,
     },
     telemetry::propagation,
 };
@@ -101,6 +101,7 @@ impl PendingEvent {
 
     fn with_body(info: PayloadInfo, body: Body) -> Self {
         let mut headers = propagation::headers();
+        local::add_header(info.event_type, headers.unchecked_mut());
         if info.compatible_version < info.version {
             headers.unchecked_mut().insert(COMPATIBLE_VERSION_HEADER.to_owned(), info.compatible_version.to_string());
         }

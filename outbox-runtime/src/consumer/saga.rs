@@ -34,7 +34,7 @@ use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, HeaderBuilder, Headers,
-        MAX_AGGREGATE_ID, TENANT_HEADER, with_tenant_prefix,
+        MAX_AGGREGATE_ID, TENANT_HEADER, local, with_tenant_prefix,
     },
     notify::signal,
     saga::{
@@ -414,6 +414,7 @@ impl SagaRunner {
 
     fn event(&self, key: &str, message: Message, mut headers: Headers) -> NewEvent {
         let Message { id, is_command, event_type, version, compatible_version, payload } = message;
+        local::add_header(event_type, &mut headers);
         if compatible_version < version {
             headers.insert(COMPATIBLE_VERSION_HEADER.to_owned(), compatible_version.to_string());
         }

@@ -8,7 +8,7 @@ use serde_path_to_error::Track;
 
 use super::{
     edit::edit_payload,
-    envelope::{Envelope, SKIPPED_EVENT},
+    envelope::{Envelope, LOCAL_EVENT, SKIPPED_EVENT},
     error::DecodeError,
     payload::{EventSet, Payload, PayloadInfo},
     redact::{Redactor, is_sensitive, without_value},
@@ -38,11 +38,12 @@ impl<P: Payload> EventSet for P {
 /// Stands for all types in [`EventSet::event_types`].
 pub(crate) const ANY_EVENT_TYPE: &str = "*";
 
-/// The set of all event types and versions, without upcasting. Excludes the [`SKIPPED_EVENT`] marker.
+/// The set of all event types and versions, without upcasting. Excludes the [`SKIPPED_EVENT`] and [`LOCAL_EVENT`]
+/// markers.
 #[diagnostic::do_not_recommend]
 impl EventSet for Envelope {
     fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
-        if raw.event_type == SKIPPED_EVENT {
+        if raw.event_type == SKIPPED_EVENT || raw.event_type == LOCAL_EVENT {
             return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
         }
         Ok(vec![raw.clone()])

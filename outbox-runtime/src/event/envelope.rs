@@ -12,6 +12,12 @@ use uuid::Uuid;
 /// version and the reason. Consumers advance their position without calling a handler.
 pub const SKIPPED_EVENT: &str = "outbox.skipped";
 
+/// The event type of the marker that a broker gets in place of an event with `#[event(local)]`.
+///
+/// The marker has the event's ID, time, aggregate, sequence number and tenant. Its payload is an empty object, and it
+/// has no other header of the event. Consumers advance their position without calling a handler.
+pub const LOCAL_EVENT: &str = "outbox.local";
+
 /// The event type that a source assigns to a message it cannot decode.
 ///
 /// Consumers quarantine these events. The payload has the message's location in the broker, its size and the first

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use super::{
     descriptor::{EventDescriptor, Redaction, Shape},
     emitted::emits,
-    envelope::{ERASED_HEADER, Envelope, Headers, SKIPPED_EVENT},
+    envelope::{ERASED_HEADER, Envelope, Headers, LOCAL_EVENT, SKIPPED_EVENT},
     erased::{Erased, Rule},
     error::DecodeError,
     headers::is_reserved,
@@ -208,7 +208,7 @@ fn erase_library_event(event: &mut Envelope) -> bool {
     if is_skipped {
         set(&mut event.payload, "/reason", ERASED_TEXT.into());
     }
-    is_skipped || event.event_type == Erased::TYPE
+    is_skipped || event.event_type == LOCAL_EVENT || event.event_type == Erased::TYPE
 }
 
 fn covers(rule: &Rule, event: &Envelope) -> bool {

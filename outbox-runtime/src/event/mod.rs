@@ -20,6 +20,8 @@ mod erased;
 mod error;
 mod foreign;
 pub(crate) mod headers;
+#[cfg(feature = "_database")]
+pub(crate) mod local;
 mod payload;
 #[cfg(all(feature = "_database", feature = "testing"))]
 mod reader;
@@ -48,8 +50,9 @@ pub(crate) use emitted::emitted_structs;
 #[cfg(feature = "_database")]
 pub(crate) use emitted::emitters;
 pub use envelope::{
-    COMPATIBLE_VERSION_HEADER, ERASED_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE,
-    MAX_EVENT_TYPE, MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
+    COMPATIBLE_VERSION_HEADER, ERASED_HEADER, Envelope, EventContext, Headers, LOCAL_EVENT, MAX_AGGREGATE_ID,
+    MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER,
+    SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 #[cfg(feature = "_database")]

@@ -33,7 +33,7 @@ use crate::{
     store::{
         cleanup::lease::CleanupTask,
         migrations::{check_outbox, pin_schemas},
-        outbox::{fanout, feed_writer, subscriptions::feed_state},
+        outbox::{fanout, feed_writer, local_types, subscriptions::feed_state},
         stats::database,
     },
     telemetry::{Health, quiet},
@@ -480,6 +480,7 @@ impl RelayBuilder {
             destination = destination.identified_by(move || std::future::ready(Ok(Some(name.clone()))));
         }
         copy::check_transport(destination.is_broker())?;
+        Box::pin(local_types::declare(&db)).await?;
         let identity = Arc::new(IdentityCheck::new(db.clone(), config.outbox_name.clone(), destination));
         Box::pin(claim_outbox(&db, &identity, config.is_beside_feed)).await?;
         config.database = Box::pin(quiet(database::label(&db))).await?;

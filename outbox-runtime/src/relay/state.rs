@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     db::StoreError,
-    event::SKIPPED_EVENT,
+    event::{LOCAL_EVENT, SKIPPED_EVENT},
     fault::{Mutation, is_mutated},
     store::{
         MAX_BUFFER_AGE,
@@ -907,8 +907,9 @@ impl RelayState {
         for event_id in &events {
             self.buffer.release_bytes(*event_id);
         }
-        let content_hash =
-            error.is_some().then(|| content_hash(&head.envelope.payload, &head.envelope.context.headers));
+        // The marker of a local event always differs from the log, and has no content that an error could quote.
+        let content_hash = (error.is_some() && head.envelope.event_type != LOCAL_EVENT)
+            .then(|| content_hash(&head.envelope.payload, &head.envelope.context.headers));
         let sequence = head.sequence();
         let head = head.to_head(key, lease);
         let hold = NewHold { head, sequence, state, attempts, retry_after, error, content_hash, events };

@@ -16,7 +16,7 @@ use crate::{
     event::{SHARED_SEQUENCE_ID, is_shared_sequence},
     store::{
         migrations::{Schema, check_outbox},
-        outbox::{history::Range, replays},
+        outbox::{history::Range, local_types, replays},
     },
     transport::{BoxPublisher, Publisher},
 };
@@ -160,6 +160,7 @@ impl Replay {
             check_outbox(&db).await?;
             if !publisher.destination().is_database() {
                 copy::check_transport(publisher.destination().is_broker())?;
+                Box::pin(local_types::declare(&db)).await?;
             }
             Schema::Outbox.check_settings(&db).await?;
             let mut point = match start {

@@ -17,7 +17,7 @@ use crate::{
         Dialect, FromRow, Params, StoreError,
         autocommit::{self, Plan},
     },
-    event::{ERASED_TEXT, SKIPPED_EVENT, UNREADABLE_EVENT, headers::tenant_prefix, is_sensitive},
+    event::{ERASED_TEXT, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, headers::tenant_prefix, is_sensitive},
 };
 
 /// Starts a stored error that has safe text, which ends at the first `]`.
@@ -68,7 +68,8 @@ pub(super) fn error_group(error: &str) -> String {
 /// [`safe`](crate::consumer::safe).
 pub fn redacted_error(event_type: Option<&str>, error: &str) -> String {
     // Application code never receives these events. The type of a corrupt event is empty.
-    let is_safe = |name: &str| matches!(name, "" | SKIPPED_EVENT | UNREADABLE_EVENT) || !is_sensitive(name);
+    let is_safe =
+        |name: &str| matches!(name, "" | LOCAL_EVENT | SKIPPED_EVENT | UNREADABLE_EVENT) || !is_sensitive(name);
     if event_type.is_some_and(is_safe) || is_library_error(error) || error == ERASED_TEXT {
         error.to_owned()
     } else {

@@ -55,7 +55,9 @@ use crate::{
         ConnectionPermit, ConnectionRef, PROBE, Session, StoreError, Tx, TxError, copy, default_options, in_effects,
         is_outage, without_deadlines,
     },
-    event::{ANY_EVENT_TYPE, DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, reply_to},
+    event::{
+        ANY_EVENT_TYPE, DecodeError, Envelope, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, reply_to,
+    },
     fault::{FaultPoint, reach},
     store::inbox::record::Record,
     telemetry::{chain, propagation::without_cause, span},
@@ -484,6 +486,7 @@ impl Processor {
         }
         if interest != Interest::Handled
             && !is_skipped
+            && event.event_type != LOCAL_EVENT
             && !config.knows_event_type(&event.event_type)
             && self.handlers.is_unknown(event)
         {
@@ -624,6 +627,7 @@ impl Processor {
             Ok(Handling::UnknownType)
                 if !self.instance.config.parks_unknown_types
                     || event.event_type == SKIPPED_EVENT
+                    || event.event_type == LOCAL_EVENT
                     || is_erasure(event) =>
             {
                 return Ok(Outcome::Unhandled { info, more_due, continuity });

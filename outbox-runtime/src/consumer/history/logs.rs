@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
 use crate::{
-    consumer::instance::shared::Instance,
+    consumer::instance::{shared::Instance, startup::refuse_local_types},
     db::{Dialect, StoreError, autocommit},
     event::{ANY_EVENT_TYPE, Erased, Payload as _},
     store::{
@@ -17,7 +17,7 @@ use crate::{
         migrations::Schema,
         outbox::{
             history::{self, MAX_CLOCK_SKEW, Range},
-            producer,
+            local_types, producer,
             route::Route,
             segments::{self, Segment},
         },
@@ -47,6 +47,9 @@ impl Logs {
         for db in &instance.config.logs {
             Schema::Outbox.check(db).await?;
             Schema::Outbox.check_settings(db).await?;
+            if transport.is_none() && instance.feed.get().is_none() {
+                refuse_local_types(&instance.config, &local_types::list(db).await?)?;
+            }
             let id = producer::id(db).await?;
             if let Some(other) = logs.insert(id.clone(), db.clone())
                 && database::label(&other).await? != database::label(db).await?

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     consumer::base::{config::Config, error::ConsumerError, types::Abort},
     db::{ConnectionRef, Dialect, StoreError, autocommit},
-    event::ANY_EVENT_TYPE,
+    event::{ANY_EVENT_TYPE, local::linked_types},
     store::{
         inbox::{
             record::{BEGINNING, Record, Stage},
@@ -24,7 +24,7 @@ use crate::{
         migrations::{Schema, check_inbox, check_outbox, pin_schemas},
         outbox::{
             history::{self, Selection},
-            producer,
+            local_types, producer,
         },
         stats::{database, doctor},
     },
@@ -64,9 +64,14 @@ pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Abort>>
     })
 }
 
-/// Refuses a setup in which a default projection cannot keep the feed's order, or an index has no log. `feed` is the
-/// database of the source.
+/// Refuses a setup in which a default projection cannot keep the feed's order, an index has no log, or a broker
+/// withholds a handled type. `feed` is the database of the source.
 pub(crate) async fn check_source(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Abort> {
+    if feed.is_none() {
+        let recorded = with_retry(instance, || Box::pin(local_types::list_if_visible(&instance.db))).await?;
+        refuse_local_types(&instance.config, &recorded)
+            .map_err(|error| Abort::Fatal(ConsumerError::InvalidConfig(error.to_string())))?;
+    }
     if instance.config.is_index && feed.is_none() && instance.config.logs.is_empty() {
         try_with_retry(instance, || producer::id(&instance.db)).await?.map_err(|error| {
             let problem = "an index on a broker must read the outbox of its rows to know its progress";
@@ -94,6 +99,18 @@ pub(crate) async fn check_source(instance: &Instance, feed: Option<&DatabaseConn
         }
     }
     Ok(())
+}
+
+/// Fails if a consumer of a broker handles a type that is local in this program, or that an outbox has `recorded`.
+pub(crate) fn refuse_local_types(config: &Config, recorded: &BTreeSet<String>) -> Result<(), StoreError> {
+    match config.event_types.iter().find(|name| linked_types().contains(**name) || recorded.contains(**name)) {
+        Some(name) => Err(StoreError::Setting {
+            problem: format!("cannot handle the local event type `{name}` through a broker, which gets only markers"),
+            remedy: "read the database transport, or use an `EventSet` without that type. If the type is no longer \
+                     local, run `outbox publish-type`",
+        }),
+        None => Ok(()),
+    }
 }
 
 /// Claims the declared tables. Returns why that is impossible.

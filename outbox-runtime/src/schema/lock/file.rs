@@ -73,6 +73,9 @@ pub(super) struct Origin {
     /// Whether an aggregate in the program that wrote the file emits the struct.
     #[serde(rename = "emitted", skip_serializing_if = "is_default")]
     pub(super) is_emitted: bool,
+    /// Whether the event is withheld from brokers.
+    #[serde(rename = "local", skip_serializing_if = "is_default")]
+    pub(super) is_local: bool,
     /// The oldest version whose readers can read the latest one, if they differ.
     #[serde(rename = "compatible-with", skip_serializing_if = "is_default")]
     pub(super) compatible: Option<u16>,
@@ -88,6 +91,7 @@ impl Origin {
         Self {
             crate_name: event.rust_path.split("::").next().unwrap_or_default().to_owned(),
             is_emitted: emitted_structs().any(|(_, emitted)| Some(emitted) == type_name),
+            is_local: event.local,
             compatible: (event.compatible_version < event.latest_version).then_some(event.compatible_version),
             renamed_to: (event.event_type != event_type).then(|| event.event_type.to_owned()),
         }

@@ -36,6 +36,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_sequences",
     "outbox_timers",
     "outbox_aggregates",
+    "outbox_local_types",
     "outbox_lanes",
     "outbox_relays",
     "outbox_owner",

@@ -112,6 +112,12 @@ CREATE TABLE outbox_aggregates (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The event types that are withheld from brokers.
+CREATE TABLE outbox_local_types (
+  event_type varchar(128) NOT NULL PRIMARY KEY
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- Lane leases. The fence increases with every claim.
 CREATE TABLE outbox_lanes (
   lane smallint PRIMARY KEY,

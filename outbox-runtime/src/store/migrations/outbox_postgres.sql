@@ -106,6 +106,11 @@ CREATE TABLE outbox_aggregates (
   requires_tenant boolean NOT NULL DEFAULT false
 );
 
+-- The event types that are withheld from brokers.
+CREATE TABLE outbox_local_types (
+  event_type text NOT NULL PRIMARY KEY
+);
+
 -- Lane leases. The fence increases with every claim.
 CREATE TABLE outbox_lanes (
   lane smallint PRIMARY KEY,

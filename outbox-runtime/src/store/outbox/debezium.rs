@@ -5,8 +5,9 @@
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
-use crate::db::{
-    Decode as _, Dialect, FromRow, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed,
+use crate::{
+    db::{Decode as _, Dialect, FromRow, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
+    event::local::{LOCAL_HEADER, linked_types},
 };
 
 /// Returns the connector's slot, or `None` if relays publish the outbox.
@@ -44,11 +45,24 @@ pub(crate) enum Obstacle {
     HeldEvents,
     RepairedEvents,
     Subscriptions,
+    LocalTypes,
+}
+
+/// Returns whether an event or timer was saved as local. Scans the whole log.
+async fn has_local_events(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    let filter = format!("WHERE headers -> '{LOCAL_HEADER}' IS NOT NULL");
+    let sql = format!("SELECT 1 FROM outbox_events {filter} UNION ALL SELECT 1 FROM outbox_timers {filter} LIMIT 1");
+    Ok(autocommit::query_one(db, &Dialect::Postgres.statement(sql, [])).await?.is_some())
 }
 
 /// Stops queueing events and creates a publication named `slot`, which must be a valid slot name.
 pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option<Obstacle>, StoreError> {
+    // The scan precedes the lock, which blocks saves.
+    if !linked_types().is_empty() || has_local_events(db).await? {
+        return Ok(Some(Obstacle::LocalTypes));
+    }
     let (tx, current) = lock(db).await?;
+    tx.execute_unprepared("LOCK TABLE outbox_local_types IN SHARE MODE").await?;
     let exists = async |sql: &str| {
         let statement = Dialect::Postgres.statement(format!("SELECT $1::text WHERE EXISTS ({sql})"), [slot.into()]);
         tx.query_one_raw(statement).await.map(|row| row.is_some())
@@ -62,6 +76,7 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
         _ if exists("SELECT FROM outbox_subscriptions UNION ALL SELECT FROM outbox_fanout").await? => {
             Some(Obstacle::Subscriptions)
         }
+        _ if exists("SELECT FROM outbox_local_types").await? => Some(Obstacle::LocalTypes),
         _ if exists("SELECT FROM outbox_holds").await? => Some(Obstacle::HeldEvents),
         _ => exists("SELECT FROM outbox_repairs").await?.then_some(Obstacle::RepairedEvents),
     };

@@ -124,10 +124,11 @@ pub(crate) struct LogRow {
 
 impl LogRow {
     /// Returns the columns of the event `e` and its repair `r`. `envelope` reads them by index.
-    fn columns(dialect: Dialect, PayloadColumns { content, omitted }: PayloadColumns) -> String {
+    fn columns(dialect: Dialect, route: Route, PayloadColumns { content, omitted }: PayloadColumns) -> String {
+        let event_type = route.event_type("r");
         format!(
             "e.recorded_at AS stored_at, {} AS tiebreaker, e.event_id, e.aggregate_type, e.aggregate_id,
-             e.aggregate_sequence, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END AS event_type,
+             e.aggregate_sequence, {event_type} AS event_type,
              COALESCE(r.schema_version, e.schema_version) AS schema_version, {content}, e.occurred_at,
              e.producer_id, e.sequence_name, e.sequence_id, {omitted}, e.schema_version AS stored_version",
             tiebreaker(dialect)
@@ -169,7 +170,7 @@ pub(crate) async fn read(
     max_bytes: usize,
 ) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let columns = LogRow::columns(dialect, PayloadColumns::new(dialect, "r", limit, max_bytes));
+    let columns = LogRow::columns(dialect, route, PayloadColumns::new(dialect, "r", limit, max_bytes));
     let (condition, values) = range.condition(dialect);
     let tiebreaker = tiebreaker(dialect);
     let repair = route.repair_of("e.event_id");
@@ -235,7 +236,7 @@ pub(crate) async fn read_selected(
         ),
         Dialect::Sqlite => ("j.n", format!("(SELECT key AS n, value AS id FROM json_each($1)) j CROSS JOIN {join}")),
     };
-    let columns = LogRow::columns(dialect, PayloadColumns::new(dialect, "r", ids.len().max(512), max_bytes));
+    let columns = LogRow::columns(dialect, route, PayloadColumns::new(dialect, "r", ids.len().max(512), max_bytes));
     let filter = selection.map(|selection| selection.bind(dialect, ["$2", "$3"])).unwrap_or_default();
     let sql = format!("SELECT {columns}, {index} FROM {tables} WHERE 1 = 1 {}", filter.sql);
     let statement = || dialect.statement(&sql, [dialect.uuids(ids)].into_iter().chain(filter.values.iter().cloned()));
@@ -275,7 +276,7 @@ pub(crate) async fn erasures_after(
 ) -> Result<Vec<Envelope>, StoreError> {
     let dialect = Dialect::of(db)?;
     let content = "e.payload, COALESCE(e.headers, '{}')".to_owned();
-    let columns = LogRow::columns(dialect, PayloadColumns { content, omitted: "NULL".to_owned() });
+    let columns = LogRow::columns(dialect, Route::Feed, PayloadColumns { content, omitted: "NULL".to_owned() });
     let sql = format!(
         "SELECT {columns} FROM outbox_events e LEFT JOIN outbox_repairs r ON 1 = 0
          WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence > $3 AND e.producer_id = $4
@@ -311,7 +312,7 @@ pub(crate) async fn read_sequence(
     };
     let newest = counter.get::<i64>(0)?.min(before.unwrap_or(i64::MAX).max(1) - 1);
     let content = "COALESCE(r.payload, e.payload), COALESCE(e.headers, '{}')".to_owned();
-    let columns = LogRow::columns(dialect, PayloadColumns { content, omitted: "NULL".to_owned() });
+    let columns = LogRow::columns(dialect, Route::Feed, PayloadColumns { content, omitted: "NULL".to_owned() });
     let sql = format!(
         "SELECT {columns} FROM outbox_events e LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
          WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence <= $3

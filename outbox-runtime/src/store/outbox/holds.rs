@@ -350,12 +350,13 @@ pub(crate) async fn due(
     };
     let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
     let now = dialect.now();
+    let event_type = Route::Relay.event_type("r");
     // The leading columns are those of a scan. They fall back to the hold's, so that an event that is missing from
     // the log can still be skipped.
     let select = format!(
         "SELECT h.lane, COALESCE(p.position, 0), h.event_id, COALESCE(e.aggregate_type, h.sequence_name),
            COALESCE(e.aggregate_id, h.sequence_id), h.aggregate_sequence,
-           CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
+           {event_type},
            COALESCE(r.schema_version, e.schema_version), {content},
            COALESCE(e.occurred_at, h.since),
            COALESCE(e.producer_id, (SELECT s.producer_id FROM outbox_sequences s

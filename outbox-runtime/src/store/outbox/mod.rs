@@ -20,6 +20,7 @@ pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
 pub(crate) mod lanes;
+pub(crate) mod local_types;
 pub(crate) mod log;
 pub(crate) mod names;
 pub(crate) mod owner;

@@ -17,7 +17,7 @@ use crate::{
         Dialect, Row as _, StoreError,
         autocommit::{self, Plan},
     },
-    event::{Envelope, Headers, SKIPPED_EVENT, reset_compatible_version},
+    event::{Envelope, Headers, LOCAL_EVENT, SKIPPED_EVENT, local, reset_compatible_version},
 };
 
 /// The problem of an event that has no log row.
@@ -66,13 +66,13 @@ pub(super) fn omitted_bytes(row: &QueryResult, index: usize) -> Result<Option<us
     Ok(row.get::<Option<i64>>(index)?.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)))
 }
 
-/// Decodes the headers of an event of `event_type`. A skip marker drops corrupt ones, so that it can be published.
+/// Decodes the headers of an event of `event_type`. A marker drops corrupt ones, so that it can be published.
 pub(super) fn headers(row: &QueryResult, index: usize, event_type: &str) -> Result<Headers, DbErr> {
     let headers = row.get::<serde_json::Value>(index).and_then(|value| {
         serde_json::from_value::<Headers>(value)
             .map_err(|error| DbErr::Type(format!("headers are not a map of strings: {error}")))
     });
-    if event_type == SKIPPED_EVENT { Ok(headers.unwrap_or_default()) } else { headers }
+    if matches!(event_type, SKIPPED_EVENT | LOCAL_EVENT) { Ok(headers.unwrap_or_default()) } else { headers }
 }
 
 pub(super) fn schema_version(row: &QueryResult, index: usize) -> Result<u16, DbErr> {
@@ -98,6 +98,8 @@ pub(super) trait PayloadRow: Send {
 }
 
 /// Completes the leading `rows` until their decoded events reach `max_bytes`, and drops the rest. Keeps at least one.
+///
+/// Every event for a broker passes through here, so this also turns local events into markers.
 pub(super) async fn load<T: PayloadRow>(
     db: &DatabaseConnection,
     route: Route,
@@ -123,7 +125,7 @@ pub(super) async fn load<T: PayloadRow>(
         let fetched = if large.is_empty() { HashMap::new() } else { Box::pin(fetch(db, route, large)).await? };
         for row in rows.iter_mut().skip(kept).take(step) {
             kept += 1;
-            match complete(row, &fetched) {
+            match complete(row, route, &fetched) {
                 Ok(bytes) => left = left.saturating_sub(bytes),
                 Err(problem) => row.set_corrupt(problem),
             }
@@ -144,9 +146,10 @@ async fn fetch(
     event_ids: Vec<Uuid>,
 ) -> Result<HashMap<Uuid, QueryResult>, StoreError> {
     let dialect = Dialect::of(db)?;
+    let event_type = route.event_type("r");
     // A repair may have been stored since the rows were selected, so this reads everything that a repair changes.
     let sql = format!(
-        "SELECT j.event_id, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
+        "SELECT j.event_id, {event_type},
            COALESCE(r.schema_version, e.schema_version), COALESCE(r.payload, e.payload), COALESCE(e.headers, '{{}}'),
            e.schema_version AS stored_version
          FROM {} j LEFT JOIN outbox_events e ON e.event_id = j.event_id
@@ -160,11 +163,14 @@ async fn fetch(
 }
 
 /// Decodes the row's payload if it was omitted. Returns the event's size in memory, or why it is corrupt.
-fn complete<T: PayloadRow>(row: &mut T, fetched: &HashMap<Uuid, QueryResult>) -> Result<usize, String> {
+fn complete<T: PayloadRow>(row: &mut T, route: Route, fetched: &HashMap<Uuid, QueryResult>) -> Result<usize, String> {
     let Some((envelope, omitted)) = row.event_mut() else { return Ok(0) };
     if omitted.is_some() {
         let result = fetched.get(&envelope.context.event_id).ok_or(MISSING)?;
         fill(envelope, result).map_err(|error| error.to_string())?;
+    }
+    if route == Route::Relay {
+        local::withhold(envelope);
     }
     Ok(envelope.memory_size())
 }

@@ -117,9 +117,10 @@ const QUEUE_COLUMNS: &str = "q.lane, q.position, q.event_id";
 /// Returns the select list that [`pending_row`] decodes, over pending row `p` and log row `e`.
 fn columns(dialect: Dialect, repair: &str, is_held: &str, rows: usize, max_bytes: usize) -> String {
     let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, repair, rows, max_bytes);
+    let event_type = Route::Relay.event_type(repair);
     format!(
         "p.lane, p.position, p.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence,
-         CASE {repair}.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
+         {event_type},
          COALESCE({repair}.schema_version, e.schema_version), {content},
          e.occurred_at, e.producer_id, e.sequence_name, e.sequence_id,
          {is_held}, {omitted}, e.schema_version AS stored_version"

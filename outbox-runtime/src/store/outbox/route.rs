@@ -7,7 +7,7 @@ use crate::db::Dialect;
 pub(crate) enum Route {
     /// An event is pending until it is in the feed. Readers get the original.
     Feed,
-    /// An event is pending until the broker has acknowledged it. Readers get its repair.
+    /// An event is pending until the broker has acknowledged it. Readers get its repair, or a marker if it is local.
     Relay,
 }
 
@@ -30,6 +30,17 @@ impl Route {
             }
         };
         format!("outbox_pending p {filter}")
+    }
+
+    /// Returns the type of the event `e`, or of the marker that replaces it. `repair` is the alias of its repair.
+    ///
+    /// A local type takes precedence over a skip, whose marker would keep the custom headers.
+    pub(super) fn event_type(self, repair: &str) -> String {
+        let if_local = match self {
+            Self::Feed => "",
+            Self::Relay => "WHEN e.event_type IN (SELECT t.event_type FROM outbox_local_types t) THEN 'outbox.local'",
+        };
+        format!("CASE {if_local} WHEN {repair}.kind = 'skip' THEN 'outbox.skipped' ELSE e.event_type END")
     }
 
     /// Returns the condition that `r` is a repair of the event with the ID `id`, and applies to this route.

@@ -9,6 +9,7 @@ use super::{error::TestError, queue::Message, recorder::Recorder};
 use crate::{
     bus::page,
     db::StoreError,
+    event::LOCAL_EVENT,
     service::Duty,
     store::{
         outbox::{
@@ -62,7 +63,7 @@ impl Outbox {
             Box::pin(fanout::enable(&self.db)).await?;
         }
         if self.duties.contains(&Duty::Relay) {
-            self.unpublished = self.read(&stepping::in_feed(&self.db).await?).await?;
+            self.unpublished = self.read(Route::Relay, &stepping::in_feed(&self.db).await?).await?;
         }
         if subscriptions::feed_state(&self.db).await?.has_fanout {
             self.last = feed::last(&self.db).await?;
@@ -78,8 +79,13 @@ impl Outbox {
             return Ok(false);
         }
         stepping::date_events(&self.db, &ids).await?;
-        for message in self.read(&ids).await? {
-            self.unpublished.push(message.clone());
+        let mut messages = self.read(Route::Relay, &ids).await?;
+        self.unpublished.extend_from_slice(&messages);
+        // The trace shows local events instead of their markers.
+        if messages.iter().any(|message| message.event.event_type == LOCAL_EVENT) {
+            messages = self.read(Route::Feed, &ids).await?;
+        }
+        for message in messages {
             recorder.record_event(&message.event, emitter)?;
         }
         Ok(true)
@@ -134,7 +140,7 @@ impl Outbox {
             return Ok(Vec::new());
         }
         let ids = stepping::published(&self.db, state.relay_since.unwrap_or_default()).await?;
-        self.read(&ids).await
+        self.read(Route::Relay, &ids).await
     }
 
     async fn read_feed(&self, mut start: i64) -> Result<Vec<Message>, StoreError> {
@@ -150,11 +156,11 @@ impl Outbox {
         Ok(messages)
     }
 
-    async fn read(&self, ids: &[Uuid]) -> Result<Vec<Message>, StoreError> {
+    async fn read(&self, route: Route, ids: &[Uuid]) -> Result<Vec<Message>, StoreError> {
         const MAX_BYTES: usize = 1 << 30;
         let mut messages = Vec::new();
         for chunk in ids.chunks(MAX_EVENTS) {
-            let rows = Box::pin(history::read_ids(&self.db, Route::Relay, chunk, MAX_BYTES)).await?.rows;
+            let rows = Box::pin(history::read_ids(&self.db, route, chunk, MAX_BYTES)).await?.rows;
             messages
                 .extend(rows.into_iter().map(|row| Message { event: Arc::new(row.into_envelope()), position: None }));
         }

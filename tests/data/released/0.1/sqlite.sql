@@ -102,6 +102,11 @@ CREATE TABLE outbox_aggregates (
   requires_tenant INTEGER NOT NULL DEFAULT 0
 );
 
+-- The event types that are withheld from brokers.
+CREATE TABLE outbox_local_types (
+  event_type TEXT NOT NULL PRIMARY KEY
+);
+
 -- Lane leases. The fence increases with every claim.
 CREATE TABLE outbox_lanes (
   lane INTEGER PRIMARY KEY,

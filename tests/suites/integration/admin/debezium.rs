@@ -160,3 +160,14 @@ async fn changing_the_publication_pauses_cleanup_and_forces_a_new_snapshot() {
         assert_eq!(db.count(&count).await, 0, "{change}");
     }
 }
+
+#[databases(postgres)]
+async fn local_types_and_events_of_another_program_prevent_the_mode(db: TestDb) {
+    db.run("INSERT INTO outbox_local_types VALUES ('order.noted')").await;
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::LocalTypes)));
+
+    db.run("DELETE FROM outbox_local_types").await;
+    db.run("SELECT outbox_append('order', '1', 'order.noted', 1, '{}')").await;
+    db.run(r#"UPDATE outbox_events SET headers = '{"outbox-local": "true"}'"#).await;
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::LocalTypes)));
+}

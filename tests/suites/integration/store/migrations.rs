@@ -157,7 +157,7 @@ async fn up_to_date_schema_is_only_read(db: TestDb) {
     assert!(sql.iter().all(|sql| sql.starts_with("SELECT")), "{sql:?}");
     let tables: Vec<_> =
         sql.iter().filter_map(|sql| sql.trim_end_matches(" /* outbox */").rsplit(' ').next()).collect();
-    assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_aggregates"]);
+    assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_aggregates", "outbox_local_types"]);
 }
 
 async fn assert_conflict(db: &TestDb, expected: &str) {

@@ -1,0 +1,41 @@
+//! The event types with `#[event(local)]`, and the marker that replaces their events on a broker.
+
+use std::{collections::BTreeSet, sync::LazyLock};
+
+use serde_json::json;
+
+use super::{
+    descriptor::EventDescriptor,
+    envelope::{Envelope, Headers, LOCAL_EVENT},
+    headers::TENANT_HEADER,
+};
+
+/// The header, with the value `true`, on events that were saved as local. It protects them even if the outbox has not
+/// recorded their type, because the process that saved them never calls `migrate`.
+pub(crate) const LOCAL_HEADER: &str = "outbox-local";
+
+/// Returns the current and former names of this program's local event types.
+pub(crate) fn linked_types() -> &'static BTreeSet<&'static str> {
+    static NAMES: LazyLock<BTreeSet<&'static str>> = LazyLock::new(|| {
+        let events = EventDescriptor::all().filter(|event| event.local);
+        events.flat_map(|event| event.formerly.iter().copied().chain([event.event_type])).collect()
+    });
+    &NAMES
+}
+
+/// Adds the [`LOCAL_HEADER`] to the headers of a new event if its type is local.
+pub(crate) fn add_header(event_type: &str, headers: &mut Headers) {
+    if linked_types().contains(event_type) {
+        headers.insert(LOCAL_HEADER.to_owned(), "true".to_owned());
+    }
+}
+
+/// Turns `event` into a marker if it was saved as local, or if its query has replaced its type with [`LOCAL_EVENT`].
+pub(crate) fn withhold(event: &mut Envelope) {
+    if event.event_type == LOCAL_EVENT || event.context.headers.contains_key(LOCAL_HEADER) {
+        LOCAL_EVENT.clone_into(&mut event.event_type);
+        event.schema_version = 1;
+        event.payload = json!({});
+        event.context.headers.retain(|name, _| name == TENANT_HEADER);
+    }
+}
