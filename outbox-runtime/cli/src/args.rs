@@ -179,6 +179,14 @@ pub(super) enum DatabaseCommand {
     /// Let the next relay take over the outbox, for example to switch brokers
     #[command(after_help = example(r#"reset-owner --reason "switching to Kafka""#))]
     ResetOwner(RepairArgs),
+    /// Stop withholding a local event type from brokers
+    #[command(after_help = example(r#"publish-type order.noted --reason "finance needs it""#))]
+    PublishType {
+        /// Event type, which no running release may declare with `local`
+        event_type: String,
+        #[command(flatten)]
+        repair: RepairArgs,
+    },
     /// Mark a restored database as a copy, so that it does not repeat external calls
     #[command(after_help = example("mark-copy --reason staging"))]
     MarkCopy {

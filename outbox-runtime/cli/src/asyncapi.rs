@@ -18,7 +18,7 @@ use super::{
 };
 
 const CHANNEL_DESCRIPTION: &str = "CloudEvents 1.0 in binary mode, delivered at least once. Ignore types that you do \
-    not handle, including `outbox.skipped`, which takes the place of an event that an operator has skipped.";
+    not handle, including `outbox.skipped` and `outbox.local`, which take the place of skipped and local events.";
 
 pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
     let directory = &args.files.schemas;
@@ -28,6 +28,9 @@ pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
     let mut titles = BTreeSet::new();
     for event_type in locked_schema::event_types(directory)? {
         let versions = locked_schema::read(directory, &event_type)?;
+        if versions.last_key_value().is_some_and(|(_, locked)| locked.origin.is_local) {
+            continue;
+        }
         let latest_description = versions.values().rev().find_map(|locked| locked.descriptions.get(""));
         for (version, locked) in &versions {
             let key = format!("{event_type}.v{version}");

@@ -31,6 +31,8 @@ pub(super) struct LockedSchema {
     pub(super) redaction: Option<Vec<RedactionRule>>,
     #[serde(default, rename = "x-dropped")]
     is_dropped: bool,
+    #[serde(default, rename = "x-origin")]
+    pub(super) origin: Origin,
     // Only the lock test uses these keywords. They are listed to keep them out of `keywords`.
     #[serde(default, rename = "x-samples")]
     _samples: IgnoredAny,
@@ -38,10 +40,15 @@ pub(super) struct LockedSchema {
     _accepted: IgnoredAny,
     #[serde(default, rename = "x-unerasable")]
     _unerasable: IgnoredAny,
-    #[serde(default, rename = "x-origin")]
-    _origin: IgnoredAny,
     #[serde(flatten)]
     pub(super) keywords: Map<String, Value>,
+}
+
+/// The facts about an event's declaration. They are up to date only in a file's last version.
+#[derive(Default, Deserialize)]
+pub(super) struct Origin {
+    #[serde(default, rename = "local")]
+    pub(super) is_local: bool,
 }
 
 /// The stored form of the redaction rule of a version.

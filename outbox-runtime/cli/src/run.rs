@@ -25,7 +25,7 @@ use super::{
     databases::{self, DEFAULT_CONNECTIONS, Shard},
     debezium, doctor, erase,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
-    events, migrate, names,
+    events, local_types, migrate, names,
     output::{Output, escape, sanitize},
     owner, parked, producer, relay, replay, retire, saga, status, subscriptions, timers, top, verify,
 };
@@ -294,6 +294,9 @@ async fn execute_on(
         }
         DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
         DatabaseCommand::MarkCopy { undo, repair } => Box::pin(copy::run(db, !*undo, repair)).await?,
+        DatabaseCommand::PublishType { event_type, repair } => {
+            Box::pin(local_types::publish(db, event_type, repair)).await?
+        }
         DatabaseCommand::ResetOwner(args) => Box::pin(owner::reset(db, args)).await?,
         DatabaseCommand::Relay(args) => {
             Box::pin(relay::run(&only(db), args, &cli.publishers, cli.log_format)).await?;
@@ -368,8 +371,8 @@ fn log_reveal(subject: &str, as_json: bool, err: &mut (dyn Write + Send)) {
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
-        Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, Parked, ProducerId, Relay, Replay, ResetOwner,
-        Retire, Saga, Status, Subscriptions, Timers, Top, Verify,
+        Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, Parked, ProducerId, PublishType, Relay, Replay,
+        ResetOwner, Retire, Saga, Status, Subscriptions, Timers, Top, Verify,
     };
 
     Ok(match command {
@@ -394,6 +397,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
         | Erase(_)
         | Erasures(_)
         | ResetOwner(_)
+        | PublishType { .. }
         | ProducerId { .. } => {
             vec![Schema::Outbox]
         }
