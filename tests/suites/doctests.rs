@@ -33,6 +33,9 @@ struct Children;
 #[doc = include_str!("../../book/src/recipes.md")]
 struct Recipes;
 
+#[doc = include_str!("../../book/src/local-events.md")]
+struct LocalEvents;
+
 #[doc = include_str!("../../book/src/loco.md")]
 struct Loco;
 
