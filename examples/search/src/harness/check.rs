@@ -147,20 +147,20 @@ mod tests {
         load_one_purchase(&db).await?;
         record_writes(&db).await?;
         Box::pin(outbox_runtime::migrate(&db)).await?;
-        let nobody = BTreeSet::new();
-        compare_writes(&db, &nobody, 0).await?;
+        let no_changes = BTreeSet::new();
+        compare_writes(&db, &no_changes, 0).await?;
 
         for sql in ["UPDATE customers SET spent_cents = spent_cents", "UPDATE purchases SET cents = cents"] {
             db.execute_unprepared(sql).await?;
-            assert!(compare_writes(&db, &nobody, 0).await.is_err(), "{sql}");
+            assert!(compare_writes(&db, &no_changes, 0).await.is_err(), "{sql}");
             db.execute_unprepared("DELETE FROM written").await?;
         }
 
         let row = purchase::Model { customer_id: 1, number: 2, date: "1998-01-18".parse()?, discs: 1, cents: 999 };
         Customer::modify(&db, 1, |customer| customer.buy(row.clone())).await?;
         db.execute_unprepared("DELETE FROM written").await?;
-        assert!(compare_writes(&db, &nobody, 0).await.is_err());
-        compare_writes(&db, &nobody, 1).await
+        assert!(compare_writes(&db, &no_changes, 0).await.is_err());
+        compare_writes(&db, &no_changes, 1).await
     }
 
     #[tokio::test]

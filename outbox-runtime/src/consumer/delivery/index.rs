@@ -140,7 +140,7 @@ pub trait ExternalIndex: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// After any error, smaller calls find the documents that fail. Those are
+    /// After any error, the library splits the call to isolate the failing documents. Those are
     /// [reported](crate::admin::failing_documents) and retried without a limit, while the others are sent. A failing
     /// document of an erasure is deleted from the index until it succeeds.
     ///
@@ -200,7 +200,7 @@ fn mark<'a>(
     Box::pin(async move { Ok(Documents::of(tx, delivery.consumer())?.mark(tx, &ids, is_erasure).await?) })
 }
 
-/// What a call sends for each ID.
+/// The content that a call sends for each ID.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
     Current,

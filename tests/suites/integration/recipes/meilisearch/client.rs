@@ -41,6 +41,8 @@ impl Meilisearch {
         }
         // `POST` replaces each document. `PUT` would keep the fields that it no longer has.
         if !documents.is_empty() {
+            // If the index is lost, adding documents could create one without your settings and other documents.
+            self.call(self.http.get(format!("{}/indexes/{}", self.url, self.index))).await?;
             self.run_task("documents?primaryKey=id", serde_json::to_vec(&documents)?).await?;
         }
         Ok(())

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use self::{
     client::Meilisearch,
     customer::{Customer, CustomerSearch, Model},
-    server::{MAX_REQUEST_BYTES, Server},
+    server::{MASTER_KEY, MAX_REQUEST_BYTES, Server},
 };
 
 const NAME: &str = "search-v1";
@@ -176,8 +176,10 @@ async fn only_errors_of_a_document_are_permanent() {
     let unauthorized = Meilisearch { key: "revoked".into(), ..server.client().await };
     assert_fails(&unauthorized, Some(valid.clone()), "403", false).await;
     server.run_task(Method::DELETE, "indexes/customers", Value::Null).await;
-    assert_fails(&client, Some(valid.clone()), "index_not_found", false).await;
-    assert_fails(&client, None, "index_not_found", false).await;
+    for client in [&client, &Meilisearch { key: MASTER_KEY.into(), ..server.client().await }] {
+        assert_fails(client, Some(valid.clone()), "404", false).await;
+        assert_fails(client, None, "index_not_found", false).await;
+    }
     server.kill().await;
     assert_fails(&client, Some(valid), "error sending request", false).await;
 }

@@ -17,7 +17,7 @@ use tokio::{
 
 use super::client::Meilisearch;
 
-const MASTER_KEY: &str = "the-master-key-of-the-tests";
+pub const MASTER_KEY: &str = "the-master-key-of-the-tests";
 pub const MAX_REQUEST_BYTES: usize = 100_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -65,7 +65,7 @@ impl Server {
 
     /// Returns a client whose key has the actions that the guide lists.
     pub async fn client(&self) -> Meilisearch {
-        let actions = ["documents.add", "documents.delete", "tasks.get"];
+        let actions = ["documents.add", "documents.delete", "indexes.get", "tasks.get"];
         let key = json!({ "actions": actions, "indexes": ["customers"], "expiresAt": null });
         let key = self.call(Method::POST, "keys", key).await["key"].as_str().unwrap().to_owned();
         Meilisearch { http: self.http.clone(), url: self.url(), key, index: "customers".into() }
