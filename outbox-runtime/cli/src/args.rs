@@ -281,8 +281,8 @@ pub(super) struct EraseArgs {
     /// Erase the events of --tenant, and keep those of the same ID that have no tenant
     #[arg(long, conflicts_with = "from")]
     pub(super) partial: bool,
-    /// Erase the ID even if the outbox has never seen it
-    #[arg(long, conflicts_with = "from")]
+    /// Erase an ID and notify consumers even if the outbox has never seen it
+    #[arg(long)]
     pub(super) force: bool,
     /// Repeat the erasures that `erasures --json` has written to this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["aggregate_type", "aggregate_id"])]

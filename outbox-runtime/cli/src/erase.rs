@@ -231,7 +231,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
     lines.push(format!("Events in the log: {}", erasure.events));
     lines.extend(describe_fields(erasure));
     if !erasure.is_known {
-        lines.push("The ID was unknown to this outbox.".to_owned());
+        lines.push("The ID was unknown to this outbox. If it had events, check the ID and the tenant.".to_owned());
     }
     if erasure.markers.is_empty() {
         lines.push("No consumer was notified, because this outbox did not own the sequence.".to_owned());

@@ -56,7 +56,7 @@ pub struct Erasure {
     /// The number of the aggregate's events in the log, including those that had nothing to erase.
     pub events: u64,
     /// The IDs of the appended [`Erased`] events: one, or in a shared sequence one per name of the aggregate. Empty in
-    /// a dry run, if the sequence has moved to another outbox, and if `outbox erase --from` lists an unknown ID.
+    /// a dry run, if the sequence has moved to another outbox, and for an unknown ID of an unforced `outbox erase`.
     pub markers: Vec<Uuid>,
     /// The fields that this or an earlier erasure has cleared in logged events and timers, by event type. `*` stands
     /// for the keys that no `redact` list names, because they may be data.

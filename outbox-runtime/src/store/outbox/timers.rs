@@ -108,7 +108,7 @@ pub(crate) enum TimerChange {
     Schedule(Box<NewTimer>),
     Cancel(String),
     /// Also allowed after a move, so that the aggregate's old row can be deleted. Creates a missing sequence, which
-    /// shows a later erasure that the row was in this database.
+    /// shows a later `outbox erase` that the row was in this database.
     CancelAll,
 }
 

@@ -126,7 +126,7 @@ async fn unknown_id_is_reported_and_fails_only_an_unforced_command(db: TestDb) {
     Box::pin(erased).await.unwrap();
 
     // A sequence outlives its events.
-    publish(&db, 4).await;
+    publish(&db, 6).await;
     db.run("DELETE FROM outbox_events").await;
     outbox_ok(&db, &erase_command(&["patient", "42"])).await;
 }
