@@ -53,7 +53,8 @@ impl Comparison {
         match db {
             _ if state.may_be_stale(db.as_tx()) => Self::Everything,
             ConnectionKind::Pool(_) => Self::Nothing,
-            ConnectionKind::Tx(tx) if state.is_last_statement_of(tx) => Self::Nothing,
+            // A mock would answer the query with the result that is meant for the update.
+            ConnectionKind::Tx(tx) if state.is_last_statement_of(tx) || tx.is_mock() => Self::Nothing,
             _ => Self::WrittenColumns,
         }
     }
@@ -139,6 +140,10 @@ impl Change {
         }
     }
 
+    pub(super) fn writes_children(&self) -> bool {
+        !self.plans.iter().all(Plan::is_empty)
+    }
+
     pub(super) fn collect_child_keys(&self, keys: &mut ChildKeys) {
         reparenting::collect(&self.plans, &[&self.given], keys);
     }
@@ -148,7 +153,7 @@ impl Change {
     pub(super) async fn write(&mut self, wrote: bool, tx: ConnectionRef<'_>) -> Result<Node, SaveFailure> {
         let aggregate = self.table.aggregate;
         let row = self.write_row(tx).await.map_err(|error| SaveFailure::from_write(aggregate, error, wrote))?;
-        if self.plans.iter().all(Plan::is_empty) && self.comparison != Comparison::WrittenColumns {
+        if !self.writes_children() && self.comparison != Comparison::WrittenColumns {
             let children = self.loaded.as_ref().map(|loaded| loaded.children.clone());
             return Ok(Node { row, children: children.unwrap_or_else(|| vec![Vec::new(); self.plans.len()]) });
         }
@@ -209,7 +214,7 @@ impl Change {
         if self.loaded.is_none() {
             return Err(failure(WriteError::NotFound { hook_ran_sql: false }));
         }
-        let has_children = !self.plans.iter().all(Plan::is_empty);
+        let has_children = self.writes_children();
         let partial = move |error| SaveFailure::from_write(aggregate, error, has_children);
         if self.comparison == Comparison::Everything || has_children {
             self.lock(tx).await.map_err(failure)?;

@@ -159,9 +159,15 @@ pub(super) fn is_generated_time(value: &Value) -> bool {
 
 /// Returns whether `value` is zero or empty. A time never is, because times computed from 1970 look like real ones.
 pub(super) fn is_zero(value: &Value) -> bool {
-    *value == value.dummy_value()
-        && !matches!(value, Value::ChronoDateTimeLocal(_))
-        && !is_time(value, "1970-01-01", "00:00:00")
+    *value == value.dummy_value() && !is_epoch(value)
+}
+
+/// Returns whether `value` is the default of a date or timestamp.
+pub(super) fn is_epoch(value: &Value) -> bool {
+    match value {
+        Value::ChronoDateTimeLocal(Some(time)) => *time == DateTime::UNIX_EPOCH,
+        _ => is_time(value, "1970-01-01", "00:00:00"),
+    }
 }
 
 /// Compares the SQL literal, which also covers the types of optional crates.

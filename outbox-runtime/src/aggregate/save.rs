@@ -144,11 +144,16 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
     Box::pin(async move {
         let Some(table) = roots.first().map(|root| root.state().table()) else { return Ok(Vec::new()) };
         let aggregate = table.aggregate;
+        // An invalid root ends the preparation, but the attempt covers the later ones too.
+        for root in &mut roots {
+            root.state_mut().mark_save_attempted();
+        }
         let changes =
             roots.iter_mut().map(|root| prepare(*root, Operation::Save, db)).collect::<Result<Vec<_>, _>>()?;
         let states: Vec<_> = roots.iter().map(|root| root.state()).collect();
         let states = states.as_slice();
         check_distinct(aggregate, states)?;
+        let writes_several_rows = changes.len() > 1 || changes.iter().any(Change::writes_children);
         let child_keys = check_reparenting(aggregate, &changes, db)?;
         // A child from another aggregate also has stored values, but needs the previous error's remedy.
         changes.iter().try_for_each(Change::check_generated)?;
@@ -165,6 +170,10 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
             root.refresh(stored);
             root.state_mut().mark_saved(commit_status.clone(), db.as_tx());
             results.push(saved);
+        }
+        // The hook or trigger of a later row may have changed a root after it was read back.
+        if let Some(tx) = db.as_tx().filter(|_| writes_several_rows) {
+            tx.writes().record_statement();
         }
         Ok(results)
     })

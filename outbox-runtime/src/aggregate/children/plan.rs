@@ -15,7 +15,7 @@ use super::{
 use crate::aggregate::{
     columns::TableColumn,
     error::WriteError,
-    placeholder::{Placeholders, is_generated_key, is_generated_time},
+    placeholder::{Placeholders, is_epoch, is_generated_key, is_generated_time},
     record::{Node, Record, integer_like},
 };
 
@@ -255,7 +255,7 @@ fn restore_unset(relation: &Relation, row: &mut Record, old: &Old, parent: &Pare
     let is_reparented = parent.loaded_index != Some(old.parent_index);
     let is_reset = |&column: &usize| {
         let value = row.get(column);
-        value != old.row.get(column) && (is_generated_time(&value) || value == Uuid::nil().into())
+        value != old.row.get(column) && (is_generated_time(&value) || is_epoch(&value) || value == Uuid::nil().into())
     };
     let mut is_rebuilt = relation.columns.generated.iter().any(is_reset);
     for &(from, to) in &relation.foreign_key {
@@ -274,7 +274,7 @@ fn restore_unset(relation: &Relation, row: &mut Record, old: &Old, parent: &Pare
     }
     for &column in &relation.columns.generated {
         let value = row.get(column);
-        if is_rebuilt && relation.columns.is_placeholder(column, &value) {
+        if is_rebuilt && (relation.columns.is_placeholder(column, &value) || is_epoch(&value)) {
             row.set(column, old.row.get(column))?;
         } else if value == value.as_null() && value != old.row.get(column) {
             return Err(relation.columns.error(

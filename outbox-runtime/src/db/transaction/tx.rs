@@ -420,6 +420,10 @@ impl Tx {
         self.enclosing.unsaved()
     }
 
+    pub(crate) fn is_mock(&self) -> bool {
+        self.pool.is_mock_connection()
+    }
+
     pub(crate) fn is_savepoint(&self) -> bool {
         self.link.is_some()
     }

@@ -65,7 +65,7 @@ async fn supplied_value_of_a_generated_column_fails_the_insert(db: TestDb) {
             assert!(error.to_string().contains(column) && error.to_string().contains("`append`"), "{error}");
         }
         // A stored row can have any value.
-        loaded(board).expect(column);
+        drop(loaded(board).expect(column));
     }
     assert_eq!(db.stored("boards").await, [0; 4]);
 }
@@ -375,5 +375,16 @@ fn ambiguous_placeholders_are_refused() {
         (loaded(cleared).unwrap_err(), "was set to `None`"),
     ] {
         assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn rebuilt_child_keeps_its_generated_time() {
+    let stored = loaded(Board::open("A:x")).unwrap();
+    for last_update in [Generated::generated(), DateTime::default()] {
+        let mut board = stored.clone();
+        let card = &mut board.lists[0].cards[0];
+        *card = board::card::Model { last_update, ..card.clone() };
+        assert_eq!(loaded(board).unwrap().lists, stored.lists);
     }
 }

@@ -51,7 +51,7 @@ async fn column_that_a_statement_has_changed_cannot_be_saved(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn version_does_not_hide_a_changed_column_of_the_root_or_a_child(db: TestDb) {
-    prepare(&db, "A:x").await;
+    drop(prepare(&db, "A:x").await);
     for table in ["boards", "board_cards"] {
         let rename = format!("UPDATE {table} SET title = 'helper'");
         let edit = |board: &mut Board| {
@@ -77,7 +77,7 @@ async fn version_does_not_hide_a_changed_column_of_the_root_or_a_child(db: TestD
 
 #[databases(sqlite, postgres, mariadb)]
 async fn changes_to_other_columns_are_kept_and_reach_the_root(db: TestDb) {
-    prepare(&db, "A:x").await;
+    drop(prepare(&db, "A:x").await);
     let work = in_tx(&db, async |tx: &Tx| {
         let mut board = Board::load(tx, 1).await?;
         tx.execute_unprepared("UPDATE boards SET quota = 50").await?;
@@ -105,4 +105,18 @@ async fn save_of_another_root_can_change_the_column_through_a_trigger(db: TestDb
         Ok(tally.save(tx).await?)
     });
     assert_superseded(&work.await.unwrap_err(), "tallies.total");
+}
+
+#[databases(sqlite)]
+async fn save_of_a_child_can_change_its_root_through_a_trigger(db: TestDb) {
+    drop(prepare(&db, "A:").await);
+    db.run("CREATE TRIGGER charge AFTER INSERT ON board_cards BEGIN UPDATE boards SET quota = quota - 1; END").await;
+    let work = in_tx(&db, async |tx: &Tx| {
+        let mut board = Board::load(tx, 1).await?;
+        board.add("x");
+        board.save(tx).await?;
+        board.quota += 10;
+        Ok(board.save(tx).await?)
+    });
+    assert_superseded(&work.await.unwrap_err(), "boards.quota");
 }
