@@ -155,8 +155,8 @@ pub enum SaveError {
     /// where the save does not replace it.
     #[error(
         "cannot save aggregate `{aggregate}`: {place} contains the placeholder of a generated value; take it from the \
-         argument of `emit_with` or `schedule_timer_with`, save its row first, use `now()` for a time, or list a \
-         column that has a default in `generated`"
+         argument of `emit_with` or `schedule_timer_with`, save its row first, use `now()` for a time, or write a \
+         constant default in Rust; list a column in `generated` only if the application never chooses its first value"
     )]
     #[non_exhaustive]
     Placeholder {
@@ -327,6 +327,10 @@ pub enum SaveError {
 /// [`DbErr::RecordNotUpdated`], as in SeaORM's `update`. Any other error is wrapped; see [`find_cause`].
 impl From<SaveError> for DbErr {
     fn from(error: SaveError) -> Self {
+        if matches!(&error, SaveError::Db { source, .. } if may_be_missing_table(source)) {
+            // The message suggests a remedy, which the driver's error lacks.
+            tracing::warn!(%error, "save failed");
+        }
         match error {
             SaveError::Db { source, .. } => source,
             SaveError::Tx(error) => error.into(),

@@ -183,7 +183,8 @@ pub enum TxError {
     /// Plain SeaORM calls, other pools and spawned tasks are not detected.
     #[error(
         "cannot write on the pool inside a handler or `transact`, because the write would commit separately; pass `tx` \
-         to `save` or `modify`, and do not start another `transact`; {POOL_FUNCTION_HINT}"
+         to `save` or `modify`, and do not start another `transact`; if the write must survive a rollback, make it \
+         after `transact` has returned; {POOL_FUNCTION_HINT}"
     )]
     Nested,
     /// A write or transaction was started on a consumer's pool inside its effects closure. No statement was sent. If

@@ -107,7 +107,7 @@ pub(crate) fn refuse_local_types(config: &Config, recorded: &BTreeSet<String>) -
         Some(name) => Err(StoreError::Setting {
             problem: format!("cannot handle the local event type `{name}` through a broker, which gets only markers"),
             remedy: "read the database transport, or use an `EventSet` without that type. If the type is no longer \
-                     local, run `outbox publish-type`",
+                     local, run `outbox publish-type TYPE --reason TEXT`",
         }),
         None => Ok(()),
     }

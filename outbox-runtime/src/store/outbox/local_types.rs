@@ -38,7 +38,7 @@ pub(crate) async fn declare(db: &DatabaseConnection) -> Result<(), StoreError> {
             tracing::warn!(
                 %event_type,
                 "event type is recorded as local and stays withheld from brokers; declare it with `local`, or run \
-                 `outbox publish-type`"
+                 `outbox publish-type TYPE --reason TEXT`"
             );
         }
     }
