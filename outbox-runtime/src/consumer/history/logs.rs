@@ -6,7 +6,10 @@ use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
 use crate::{
-    consumer::instance::{shared::Instance, startup::refuse_local_types},
+    consumer::{
+        base::config::Config,
+        instance::{shared::Instance, startup::refuse_local_types},
+    },
     db::{Dialect, StoreError, autocommit},
     event::{ANY_EVENT_TYPE, Erased, Payload as _},
     store::{
@@ -19,6 +22,7 @@ use crate::{
             history::{self, MAX_CLOCK_SKEW, Range},
             local_types, producer,
             route::Route,
+            search::Scope,
             segments::{self, Segment},
         },
         stats::database,
@@ -159,32 +163,41 @@ impl Logs {
         Ok(())
     }
 
-    /// Records the earlier events of a type or log that a projection has gained since its catch-up began.
-    pub(crate) async fn find_unhandled(&self, added: &BTreeSet<String>, record: &mut Record) -> Result<(), StoreError> {
+    /// Searches for earlier events of the types and logs that a projection has gained since its catch-up began.
+    pub(crate) async fn find_unhandled(
+        &self,
+        config: &Config,
+        added: &BTreeSet<String>,
+        record: &Record,
+    ) -> Result<Vec<RebuildReason>, StoreError> {
+        let mut reasons = Vec::new();
         for (id, db) in &self.all {
             let read_at = record.catch_up.finished_at.unwrap_or(record.created_at);
-            if !record.catch_up.logs.contains_key(id) && history::exists(db, "producer_id", id, read_at).await? {
-                record.require_rebuild(RebuildReason::AddedLog { producer_id: id.clone() });
+            if !record.catch_up.logs.contains_key(id)
+                && history::exists(db, Scope::All, "producer_id", id, read_at).await?
+            {
+                reasons.push(RebuildReason::AddedLog { producer_id: id.clone() });
             }
-            let expired = history::expired(db, BEGINNING).await?;
-            for (name, since) in &record.event_types.clone() {
-                if added.contains(name)
-                    && (name == ANY_EVENT_TYPE
-                        || expired.contains_key(name)
-                        || history::exists(db, "event_type", name, *since).await?)
+            for name in added {
+                let Some(since) = record.event_types.get(name) else { continue };
+                let unrelated = config.unrelated_aggregates(record, &BTreeSet::from([name.clone()]));
+                // Expiry is checked last, because cleanup can delete the only match during the search.
+                if name == ANY_EVENT_TYPE
+                    || history::exists(db, Scope::Except(&unrelated), "event_type", name, *since).await?
+                    || history::expired(db, BEGINNING).await?.contains_key(name)
                 {
-                    record.require_rebuild(RebuildReason::AddedType { event_type: name.clone() });
+                    reasons.push(RebuildReason::AddedType { event_type: name.clone() });
                 }
             }
         }
-        Ok(())
+        Ok(reasons)
     }
 
     /// Returns whether a log has this producer ID, or events of a sequence that has kept it after a move.
     pub(crate) async fn has_producer(&self, id: &str, now: DateTime<Utc>) -> Result<bool, StoreError> {
         let mut is_found = self.all.contains_key(id);
         for db in self.all.values() {
-            is_found = is_found || history::exists(db, "producer_id", id, now + MAX_CLOCK_SKEW).await?;
+            is_found = is_found || history::exists(db, Scope::All, "producer_id", id, now + MAX_CLOCK_SKEW).await?;
         }
         Ok(is_found)
     }

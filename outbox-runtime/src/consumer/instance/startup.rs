@@ -22,10 +22,7 @@ use crate::{
             tables::Conflict,
         },
         migrations::{Schema, check_inbox, check_outbox, pin_schemas},
-        outbox::{
-            history::{self, Selection},
-            local_types, producer,
-        },
+        outbox::{history, local_types, producer, search::Scope},
         stats::{database, doctor},
     },
     telemetry::chain,
@@ -309,9 +306,10 @@ pub(crate) async fn has_older_events(
     log: &DatabaseConnection,
 ) -> Result<bool, StoreError> {
     let selects = !config.has_unlisted_types && !config.parks_unknown_types && !record.handles(ANY_EVENT_TYPE);
-    let event_types = record.event_types.keys().cloned().collect();
-    let selection = selects.then(|| Selection { sequence_names: BTreeSet::new(), event_types });
-    Box::pin(history::has_older(log, selection.as_ref(), record.created_at)).await
+    let event_types: BTreeSet<_> = record.event_types.keys().cloned().collect();
+    let unrelated = config.unrelated_aggregates(record, &event_types);
+    let event_types = selects.then_some(&event_types);
+    Box::pin(history::has_older(log, Scope::Except(&unrelated), event_types, record.created_at)).await
 }
 
 /// The events from before a consumer's creation in the outbox of its service, which a broker's new queue cannot show.
@@ -332,7 +330,7 @@ pub(crate) enum OlderEvents {
 pub(crate) async fn search_service(instance: &Instance, record: &Record) -> Result<OlderEvents, StoreError> {
     let Instance { db, config, .. } = instance;
     if autocommit::query_one(db, &Dialect::of(db)?.table_exists("outbox_events")).await?.is_none()
-        || StoreError::unless_denied(history::has_older(db, None, record.created_at).await)? != Some(true)
+        || StoreError::unless_denied(history::has_older(db, Scope::All, None, record.created_at).await)? != Some(true)
     {
         return Ok(OlderEvents::None);
     }
@@ -341,7 +339,6 @@ pub(crate) async fn search_service(instance: &Instance, record: &Record) -> Resu
     }
     // A program that links only the event types does not know their aggregates.
     let Some(sequence_names) = config.aggregates.clone() else { return Ok(OlderEvents::Unhandled) };
-    let selection = Selection { sequence_names, event_types: BTreeSet::new() };
-    let is_read = Box::pin(history::has_older(db, Some(&selection), record.created_at)).await?;
+    let is_read = Box::pin(history::has_older(db, Scope::Only(&sequence_names), None, record.created_at)).await?;
     Ok(if is_read { OlderEvents::Unhandled } else { OlderEvents::OfOtherAggregates })
 }

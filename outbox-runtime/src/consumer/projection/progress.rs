@@ -208,13 +208,20 @@ pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Re
     if added.is_empty() && logs.ids().all(|id| before.catch_up.logs.contains_key(&id)) {
         return Ok(());
     }
-    let mut record = before.clone();
-    logs.find_unhandled(&added, &mut record).await?;
-    record.added_types = &before.added_types - &added;
-    record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
+    let reasons = Box::pin(logs.find_unhandled(&instance.config, &added, before)).await?;
     let change = |stored: &mut Entry| {
-        if stored.record == *before {
-            stored.record = record.clone();
+        let record = &mut stored.record;
+        // A search can take long, so an unrelated change of the record must not discard its result.
+        if record.is_same_turn(before)
+            && record.catch_up == before.catch_up
+            && record.event_types == before.event_types
+            && record.added_types == before.added_types
+        {
+            for reason in &reasons {
+                record.require_rebuild(reason.clone());
+            }
+            record.added_types = &before.added_types - &added;
+            record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
         }
     };
     instance.store.registry.update(&instance.db, &change).await.map(drop)

@@ -16,6 +16,7 @@ use super::{
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::envelope,
     route::Route,
+    search::{self, Scope},
 };
 use crate::{
     db::{
@@ -28,14 +29,15 @@ use crate::{
     store::cleanup::scan::Cursor,
 };
 
-/// Limits the queries that scan past all pending events, or past the events of other aggregates.
+/// Limits the queries that scan past all pending events, or past all sequences of an aggregate type.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_mins(10);
 /// A pending event of this age is history to a new consumer. Younger ones are usually from its own deployment.
 const MAX_PENDING_AGE: TimeDelta = TimeDelta::days(1);
 /// How far a producer's clock, by which a start selects events, may be ahead of its log's.
 pub(crate) const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
 /// The condition that the feed or a relay has delivered the event `e`.
-const IS_PUBLISHED: &str = "(SELECT p.in_feed FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT FALSE";
+pub(super) const IS_PUBLISHED: &str =
+    "(SELECT p.in_feed FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT FALSE";
 
 /// The events that follow `after` and were recorded no later than `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +49,7 @@ pub(crate) struct Range {
 impl Range {
     /// Returns the range from `from` to the newest committed event, regardless of the clock.
     pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Result<Self, StoreError> {
-        let until = first_time(db, "ORDER BY e.recorded_at DESC", Vec::new()).await?.unwrap_or_default();
+        let until = first_time(db, "ORDER BY e.recorded_at DESC").await?.unwrap_or_default();
         Ok(Self::between(from, until))
     }
 
@@ -247,7 +249,7 @@ pub(crate) async fn read_selected(
 }
 
 /// The place of an erasure marker in its sequence.
-#[derive(Debug, FromRow)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, FromRow)]
 pub(crate) struct Marker {
     producer_id: String,
     pub(crate) sequence_name: String,
@@ -263,9 +265,8 @@ impl Marker {
 
 /// Returns all erasure markers. Scans the whole log.
 pub(crate) async fn markers(db: &DatabaseConnection) -> Result<Vec<Marker>, StoreError> {
-    let sql = "SELECT producer_id, sequence_name, sequence_id, aggregate_sequence FROM outbox_events
-               WHERE event_type = 'outbox.erased'";
-    autocommit::fetch_all(db, &Dialect::of(db)?.statement(sql, [])).await
+    let columns = "producer_id, sequence_name, sequence_id, aggregate_sequence";
+    Ok(search::distinct::<Marker>(db, columns, "e.event_type = 'outbox.erased'").await?.into_iter().collect())
 }
 
 /// Returns the erasure markers that follow the number `after` in a sequence, in order.
@@ -361,33 +362,36 @@ pub(crate) async fn expired(
 
 /// Returns whether any event has been published, even if it has expired since.
 pub(crate) async fn has_published(db: &DatabaseConnection) -> Result<bool, StoreError> {
-    Ok(scan(db, &format!("AND {IS_PUBLISHED} ORDER BY e.recorded_at"), Vec::new()).await?
-        || !expired(db, DateTime::UNIX_EPOCH).await?.is_empty())
+    let filter = format!("AND {IS_PUBLISHED} ORDER BY e.recorded_at");
+    let oldest = with_timeout(SCAN_TIMEOUT, without_deadlines(Box::pin(first_time(db, &filter)))).await?;
+    Ok(oldest.is_some() || !expired(db, DateTime::UNIX_EPOCH).await?.is_empty())
 }
 
-/// Returns whether a consumer that was created at `time` has a history: selected events that were published, have
-/// expired or have been pending for long. `None` selects all events.
+/// Returns whether a consumer that was created at `time` has a history: events in `scope` that were published, have
+/// expired or have been pending for long. `None` selects all event types.
 pub(crate) async fn has_older(
     db: &DatabaseConnection,
-    selection: Option<&Selection>,
+    scope: Scope<'_>,
+    event_types: Option<&BTreeSet<String>>,
     time: DateTime<Utc>,
 ) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    let Filter { sql, values } = selection.map(|selection| selection.bind(dialect, ["$3", "$4"])).unwrap_or_default();
-    let filter = format!("{sql} AND e.recorded_at <= $1 AND (e.recorded_at < $2 OR {IS_PUBLISHED})");
-    let times = [time, time - MAX_PENDING_AGE].map(|time| dialect.timestamp(time));
-    if scan(db, &filter, times.into_iter().chain(values).collect()).await? {
+    let mut condition = format!("e.recorded_at <= $1 AND (e.recorded_at < $2 OR {IS_PUBLISHED})");
+    let mut values = vec![dialect.timestamp(time), dialect.timestamp(time - MAX_PENDING_AGE)];
+    if let Some(types) = event_types {
+        condition = format!("{} AND {condition}", dialect.in_list("e.event_type", "$3"));
+        values.push(dialect.list(types.iter().cloned()));
+    }
+    if search::exists(db, scope, &condition, &values).await? {
         return Ok(true);
     }
     let expired = expired(db, DateTime::UNIX_EPOCH).await?;
-    match selection {
-        _ if expired.is_empty() => Ok(false),
-        Some(selection) if !expired.keys().any(|name| selection.event_types.contains(name)) => {
-            let search = without_deadlines(Box::pin(lacks_first_event(db, &selection.sequence_names)));
-            Ok(StoreError::unless_denied(with_timeout(SCAN_TIMEOUT, search).await)?.unwrap_or(true))
-        }
-        _ => Ok(true),
+    let has_expired = expired.keys().any(|name| event_types.is_none_or(|types| types.contains(name)));
+    if has_expired && let Scope::Only(names) = scope {
+        let search = without_deadlines(Box::pin(lacks_first_event(db, names)));
+        return Ok(StoreError::unless_denied(with_timeout(SCAN_TIMEOUT, search).await)?.unwrap_or(true));
     }
+    Ok(has_expired)
 }
 
 /// Returns whether a sequence with one of these names has lost its first event.
@@ -401,10 +405,6 @@ async fn lacks_first_event(db: &DatabaseConnection, names: &BTreeSet<String>) ->
            WHERE e.sequence_name = s.sequence_name AND e.sequence_id = s.sequence_id AND e.aggregate_sequence = 1)
          LIMIT 1", dialect.in_list("s.sequence_name", "$1"));
     Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.list(names.iter().cloned())])).await?.is_some())
-}
-
-async fn scan(db: &DatabaseConnection, filter: &str, values: Vec<Value>) -> Result<bool, StoreError> {
-    Ok(with_timeout(SCAN_TIMEOUT, without_deadlines(Box::pin(first_time(db, filter, values)))).await?.is_some())
 }
 
 /// Returns the lowest number below `before` whose event belongs to a consumer with this start.
@@ -442,23 +442,20 @@ pub(super) fn newest_published(dialect: Dialect) -> Statement {
     dialect.statement(sql, [])
 }
 
-/// Returns whether an event with `value` in `column` was recorded no later than `until`. May read the whole log.
+/// Returns whether an event with `value` in `column` was recorded no later than `until`. May read all of `scope`.
 pub(crate) async fn exists(
     db: &DatabaseConnection,
+    scope: Scope<'_>,
     column: &'static str,
     value: &str,
     until: DateTime<Utc>,
 ) -> Result<bool, StoreError> {
-    let values = vec![value.into(), Dialect::of(db)?.timestamp(until)];
-    Ok(first_time(db, &format!("AND e.{column} = $1 AND e.recorded_at <= $2"), values).await?.is_some())
+    let values = [value.into(), Dialect::of(db)?.timestamp(until)];
+    search::exists(db, scope, &format!("e.{column} = $1 AND e.recorded_at <= $2"), &values).await
 }
 
-async fn first_time(
-    db: &DatabaseConnection,
-    filter: &str,
-    values: Vec<Value>,
-) -> Result<Option<DateTime<Utc>>, StoreError> {
+async fn first_time(db: &DatabaseConnection, filter: &str) -> Result<Option<DateTime<Utc>>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!("SELECT e.recorded_at FROM outbox_events e WHERE e.recorded_at IS NOT NULL {filter} LIMIT 1");
-    autocommit::fetch_optional(db, &dialect.statement(sql, values)).await
+    autocommit::fetch_optional(db, &dialect.statement(sql, [])).await
 }

@@ -31,6 +31,7 @@ pub(crate) mod recurring;
 pub(crate) mod repair;
 pub(crate) mod replays;
 pub(crate) mod route;
+pub(crate) mod search;
 pub(crate) mod segments;
 pub(crate) mod subscriptions;
 pub(crate) mod timers;

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sea_orm::{DatabaseConnection, Value};
 
+use super::search;
 use crate::db::{Dialect, Params, StoreError, autocommit};
 
 /// The content of `outbox_aggregates`.
@@ -78,6 +79,11 @@ pub(crate) async fn sequence_names(db: &DatabaseConnection) -> Result<BTreeSet<S
     Ok(names.into_iter().collect())
 }
 
+/// Returns the names of the sequences that have an event in the log.
+pub(super) async fn in_log(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
+    Ok(distinct_names(db, "outbox_events").await?.into_iter().collect())
+}
+
 /// Returns the name of the sequences of `aggregate_type`. It differs only for the new name of a renamed aggregate.
 ///
 /// A new name is undeclared if its service does not call `migrate`. It is then found by index if the aggregate
@@ -100,7 +106,8 @@ pub(crate) async fn resolve(
             }
         }
     }
-    let latest = first(db, &format!("{SELECT} ORDER BY event_id DESC"), vec![aggregate_type.into()]).await?;
+    let values = [Value::from(aggregate_type)];
+    let latest = Box::pin(search::newest::<String>(db, "e.sequence_name", "e.aggregate_type = $1", &values)).await?;
     Ok(latest.unwrap_or_else(|| aggregate_type.to_owned()))
 }
 

@@ -5,7 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
 use super::query::fetch;
-use crate::db::{ConnectionRef, Dialect, StoreError, autocommit, is_permission_denied};
+use crate::{
+    db::{ConnectionRef, Dialect, StoreError, autocommit, is_permission_denied},
+    event::is_shared_sequence,
+    store::outbox::{names, search},
+};
 
 /// Returns the server settings that affect durability, locking or performance.
 pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String, String>, StoreError> {
@@ -143,12 +147,13 @@ pub(crate) async fn sequences_behind(
 ///
 /// Joining or leaving a shared sequence also starts a new sequence, but deliberately.
 pub(crate) async fn split_aggregates(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    let sql = "WITH known AS (SELECT DISTINCT aggregate_type, sequence_name FROM outbox_events
-                              UNION SELECT aggregate_type, sequence_name FROM outbox_aggregates)
-               SELECT a.aggregate_type AS name FROM known a JOIN known b
-                 ON a.aggregate_type IN (b.aggregate_type, b.sequence_name) AND a.sequence_name <> b.sequence_name
-               WHERE a.sequence_name NOT LIKE 'outbox.shared.%' AND b.sequence_name NOT LIKE 'outbox.shared.%'";
-    fetch_names(db, sql).await
+    let mut known = search::distinct::<(String, String)>(db, "e.aggregate_type, e.sequence_name", "1 = 1").await?;
+    known.extend(names::declared(db).await?);
+    known.retain(|(_, original)| !is_shared_sequence(original));
+    let is_split = |name: &String, original: &String| {
+        known.iter().any(|other| (other.0 == *name || other.1 == *name) && other.1 != *original)
+    };
+    Ok(known.iter().filter(|(name, original)| is_split(name, original)).map(|(name, _)| name.clone()).collect())
 }
 
 /// Fails if the role lacks a privilege that every consumer needs. Leaves other errors to the statements that matter.
