@@ -19,7 +19,7 @@ use crate::{
         },
         migrations::Schema,
         outbox::{
-            history::{self, MAX_CLOCK_SKEW, Range},
+            history::{self, MAX_CLOCK_SKEW, Range, Selection},
             local_types, producer,
             route::Route,
             search::Scope,
@@ -146,19 +146,35 @@ impl Logs {
     }
 
     /// Fixes the end of each log that the catch-up has not begun to read. The subscription must exist, so that it
-    /// receives every event that commits later.
-    pub(crate) async fn measure(&self, record: &mut Record, now: DateTime<Utc>) -> Result<(), StoreError> {
+    /// receives every event that commits later. Sets `record.waiting` instead if needed events expire meanwhile.
+    pub(crate) async fn measure(
+        &self,
+        config: &Config,
+        record: &mut Record,
+        now: DateTime<Utc>,
+    ) -> Result<(), StoreError> {
         let from = (record.start.unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
         for (id, db) in &self.all {
-            if let unread @ None = record.catch_up.logs.entry(id.clone()).or_default() {
-                if self.feed.is_some() && self.all.len() == 1 {
-                    let segments = unread.insert(segments::since(db, from).await?);
-                    record.catch_up.total = segments.iter().map(Segment::size).sum::<Option<u64>>().unwrap_or(0);
-                } else {
-                    *unread = Some(vec![Segment::Time(Range::since(db, from).await?)]);
-                    record.catch_up.measured_at.get_or_insert(now);
-                }
+            if record.catch_up.logs.entry(id.clone()).or_default().is_some() {
+                continue;
             }
+            let unread = if self.feed.is_some() && self.all.len() == 1 {
+                let mut unread = segments::since(db, from).await?;
+                if let Some(rest) = Box::pin(skip_unrelated(db, config, record, &unread)).await? {
+                    // Cleanup may have deleted an event before the search reached it. Later checks cover only `rest`.
+                    self.check(record).await?;
+                    if record.waiting.is_some() {
+                        return Ok(());
+                    }
+                    unread = rest;
+                }
+                record.catch_up.total = unread.iter().map(Segment::size).sum::<Option<u64>>().unwrap_or(0);
+                unread
+            } else {
+                record.catch_up.measured_at.get_or_insert(now);
+                vec![Segment::Time(Range::since(db, from).await?)]
+            };
+            record.catch_up.logs.insert(id.clone(), Some(unread));
         }
         Ok(())
     }
@@ -201,6 +217,26 @@ impl Logs {
         }
         Ok(is_found)
     }
+}
+
+/// Returns the part of `unread` that a new reader needs, or `None` if it must read everything.
+async fn skip_unrelated(
+    db: &DatabaseConnection,
+    config: &Config,
+    record: &Record,
+    unread: &[Segment],
+) -> Result<Option<Vec<Segment>>, StoreError> {
+    // A rebuild does not rely on declarations, and any aggregate can have an erasure marker.
+    if record.was_reset || record.catch_up.is_repeated || record.handles(Erased::TYPE) {
+        return Ok(None);
+    }
+    let Some(sequence_names) = record.sequence_names() else { return Ok(None) };
+    let selection = Selection { sequence_names, event_types: record.event_types.keys().cloned().collect() };
+    let unrelated = config.unrelated_aggregates(record, &selection.event_types);
+    if unrelated.is_empty() {
+        return Ok(None);
+    }
+    segments::trim(db, unread, &selection, &unrelated).await
 }
 
 /// Returns whether `db` has the outbox of this producer, and grants access to it.
