@@ -24,17 +24,19 @@ pub use crate::store::outbox::{
 use crate::{
     db::StoreError,
     store::{
-        outbox::{details, log},
+        outbox::{
+            details,
+            log::{self, MAX_SCANNED},
+        },
         preview,
     },
 };
 
-const MAX_SCANNED: u64 = 5_000;
-
 /// Returns up to `limit` events that match `filter`.
 ///
 /// Events are ordered by ID, which is creation order apart from clock skew between producers. The newest event comes
-/// first, unless the filter selects only unpublished events.
+/// first, unless the filter selects only unpublished events. A filter that has no index can read the whole log, in
+/// statements that each examine 5,000 events.
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails.

@@ -18,6 +18,9 @@ use crate::{
     event::{CAUSATION_HEADER, CORRELATION_HEADER, TENANT_HEADER, headers::tenant_prefix, is_shared_sequence},
 };
 
+/// How many events one statement of a listing examines, unless an index finds them.
+pub(crate) const MAX_SCANNED: u64 = 5_000;
+
 /// Returns whether a committed event with this ID is in the log.
 pub(crate) async fn event_exists(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
@@ -140,7 +143,6 @@ pub(crate) async fn list(
     limit: u32,
     max_scanned: Option<u64>,
 ) -> Result<(Vec<LoggedEvent>, Option<Uuid>), StoreError> {
-    let dialect = Dialect::of(db)?;
     let sequence_names = match (filter.aggregate_type, filter.aggregate_id) {
         // Resolving an undeclared name can read the whole log.
         (Some(name), _) if max_scanned.is_some() => names::resolve_declared(db, name).await?.map(|name| [name].into()),
@@ -148,9 +150,34 @@ pub(crate) async fn list(
         (None, Some(_)) => Some(names::sequence_names(db).await?),
         (None, None) => None,
     };
-    let mut query = LoggedEvent::select();
     // The log is indexed by sequence. Within a shared sequence, an aggregate's events can only be found by scanning.
     let sequence_names = sequence_names.filter(|names| !names.iter().any(|name| is_shared_sequence(name)));
+    if max_scanned.is_some() || sequence_names.is_some() {
+        return Box::pin(list_page(db, filter, sequence_names, limit, max_scanned)).await;
+    }
+    let mut filter = *filter;
+    let mut events = Vec::new();
+    loop {
+        let (page, last_scanned) = Box::pin(list_page(db, &filter, None, limit, Some(MAX_SCANNED))).await?;
+        events.extend(page);
+        if last_scanned.is_none() || events.len() >= limit as usize {
+            events.truncate(limit as usize);
+            return Ok((events, None));
+        }
+        filter.after = last_scanned;
+    }
+}
+
+/// Runs one query of a [listing](list). `sequence_names` are those of the filter's aggregate, if they are known.
+async fn list_page(
+    db: &DatabaseConnection,
+    filter: &EventFilter<'_>,
+    sequence_names: Option<BTreeSet<String>>,
+    limit: u32,
+    max_scanned: Option<u64>,
+) -> Result<(Vec<LoggedEvent>, Option<Uuid>), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut query = LoggedEvent::select();
     let by_sequence = sequence_names.is_some();
     query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
     let prefix = filter.tenant.filter(|_| by_sequence).map(tenant_prefix).unwrap_or_default();
@@ -163,15 +190,6 @@ pub(crate) async fn list(
     ] {
         query.and_where_option(value.map(|value| Expr::col(("s", column)).eq(value)));
     }
-    if let Some(id) = filter.correlation_id {
-        // The first event of a chain has no header, and passes on its own ID.
-        let is_first = id.parse::<Uuid>().ok().map(|id| Expr::col(("s", "event_id")).eq(dialect.uuid(id)));
-        let is_correlated = header(dialect, CORRELATION_HEADER).eq(id);
-        query.and_where(is_first.into_iter().fold(is_correlated, sea_orm::ExprTrait::or));
-    }
-    query.and_where_option(filter.tenant.map(|tenant| header(dialect, TENANT_HEADER).eq(tenant)));
-    query.and_where_option(filter.without_tenant.then(|| header(dialect, TENANT_HEADER).is_null()));
-    query.and_where_option(filter.caused_by.map(|id| header(dialect, CAUSATION_HEADER).eq(id.to_string())));
     // Drive the query from the smallest table that has all matching events.
     let table = match filter.state {
         Some(EventState::Retrying | EventState::Quarantined) => "outbox_holds",
@@ -205,17 +223,46 @@ pub(crate) async fn list(
     }
     let last = last_scanned.map(|last| dialect.uuid(last));
     let range = range.add_option(last.map(|last| if is_descending { id().gte(last) } else { id().lte(last) }));
+    if is_descending && !by_sequence {
+        // The view has no headers. One pass over this range of the log is far cheaper than a lookup for each row.
+        let headers = header_condition(dialect, filter, |name| Expr::cust(header_of(dialect, "s", name)));
+        if !headers.is_empty() {
+            let mut matches = Query::select();
+            matches.expr(id()).from_as("outbox_events", "s").cond_where(range.clone().add(headers));
+            query.and_where(id().in_subquery(matches));
+        }
+    } else {
+        query.cond_where(header_condition(dialect, filter, |name| header(dialect, name)));
+    }
     query.cond_where(range).order_by_expr(id(), order()).limit(u64::from(limit));
     Ok((fetch(db, &query).await?, last_scanned))
 }
 
+/// Returns the filter's conditions on the headers of the event `s`. `value` returns the value of a header.
+fn header_condition(dialect: Dialect, filter: &EventFilter<'_>, value: impl Fn(&str) -> Expr) -> Condition {
+    let is_correlated = filter.correlation_id.map(|id| {
+        // The first event of a chain has no header, and passes on its own ID.
+        let is_first = id.parse::<Uuid>().ok().map(|id| Expr::col(("s", "event_id")).eq(dialect.uuid(id)));
+        is_first.into_iter().fold(value(CORRELATION_HEADER).eq(id), sea_orm::ExprTrait::or)
+    });
+    Condition::all()
+        .add_option(is_correlated)
+        .add_option(filter.tenant.map(|tenant| value(TENANT_HEADER).eq(tenant)))
+        .add_option(filter.without_tenant.then(|| value(TENANT_HEADER).is_null()))
+        .add_option(filter.caused_by.map(|id| value(CAUSATION_HEADER).eq(id.to_string())))
+}
+
 /// Returns SQL for the value of a header of the event `o`. It is null if the headers are corrupt.
 pub(super) fn header_value(dialect: Dialect, name: &str) -> String {
-    let extract = format!(r#"json_extract(o.headers, '$."{name}"')"#);
+    header_of(dialect, "o", name)
+}
+
+fn header_of(dialect: Dialect, event: &str, name: &str) -> String {
+    let extract = format!(r#"json_extract({event}.headers, '$."{name}"')"#);
     match dialect {
-        Dialect::Postgres => format!("o.headers ->> '{name}'"),
-        Dialect::MySql => format!("CASE WHEN json_valid(o.headers) THEN json_unquote({extract}) END"),
-        Dialect::Sqlite => format!("CASE WHEN json_valid(o.headers) THEN {extract} END"),
+        Dialect::Postgres => format!("{event}.headers ->> '{name}'"),
+        Dialect::MySql => format!("CASE WHEN json_valid({event}.headers) THEN json_unquote({extract}) END"),
+        Dialect::Sqlite => format!("CASE WHEN json_valid({event}.headers) THEN {extract} END"),
     }
 }
 
