@@ -15,7 +15,7 @@ use crate::db::{
 };
 
 /// How many events one statement examines.
-const PAGE_ROWS: usize = 2_000;
+const PAGE_ROWS: u64 = 2_000;
 
 /// The sequence names that a search covers.
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +44,7 @@ pub(crate) async fn exists(
     };
     // The order of IDs is close to that of the rows on disk, so it is the faster way to read everything.
     let Some(names) = names else {
-        return Ok(Box::pin(newest::<Uuid>(db, "e.event_id", condition, values)).await?.is_some());
+        return Ok(Box::pin(newest::<i64>(db, "e.aggregate_sequence", condition, values)).await?.is_some());
     };
     for name in &names {
         if Box::pin(exists_under(db, name, condition, values)).await? {
@@ -52,6 +52,15 @@ pub(crate) async fn exists(
         }
     }
     Ok(false)
+}
+
+/// A matching event of a page, or else its last event.
+#[derive(FromRow)]
+struct PageResult {
+    sequence_id: String,
+    aggregate_sequence: i64,
+    is_match: bool,
+    examined: u64,
 }
 
 /// Searches the sequences with this name.
@@ -68,18 +77,20 @@ async fn exists_under(
         let mut params = Params(values.to_vec());
         let (name, id, number) = (params.bind(name), params.bind(after.0), params.bind(after.1));
         let follows = dialect.follows(["e.sequence_id", "e.aggregate_sequence"], [&id, &number]);
-        // Returns a match if the page has one, and otherwise its last row.
         let sql = format!(
-            "SELECT e.sequence_id, e.aggregate_sequence, ({condition}) IS TRUE AS is_match
+            "SELECT e.sequence_id, e.aggregate_sequence, ({condition}) IS TRUE AS is_match, count(*) OVER () AS examined
              FROM (SELECT e.sequence_id, e.aggregate_sequence, e.event_id, e.event_type, e.producer_id, e.recorded_at
                    FROM outbox_events e {index} WHERE e.sequence_name = {name} AND {follows}
                    ORDER BY e.sequence_id, e.aggregate_sequence LIMIT {PAGE_ROWS}) e
              ORDER BY 3 DESC, 1 DESC, 2 DESC LIMIT 1"
         );
         let statement = dialect.statement(sql, params.0);
-        match autocommit::fetch_optional::<(String, i64, bool)>(Plan::Custom(db), &statement).await? {
-            Some((id, number, false)) => after = (id, number),
-            last => return Ok(last.is_some()),
+        match autocommit::fetch_optional::<PageResult>(Plan::Custom(db), &statement).await? {
+            // A short page ends the search, because a busy aggregate might never yield an empty one.
+            Some(row) if !row.is_match && row.examined == PAGE_ROWS => {
+                after = (row.sequence_id, row.aggregate_sequence)
+            }
+            last => return Ok(last.is_some_and(|row| row.is_match)),
         }
     }
 }

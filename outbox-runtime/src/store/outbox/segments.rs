@@ -165,7 +165,7 @@ async fn first_position(
     let mut missing: HashSet<_> =
         events.iter().filter(|event| event.is_published).map(|event| event.event_id).collect();
     let mut first = end;
-    // The first page is read even if nothing is missing, because the events of the last batch can still be in the queue.
+    // The first page is read even if nothing is missing, because the last batch's events can still be in the queue.
     // It extends beyond `end` to find the events that have been published since then.
     let (mut from, mut until) = (end - TAIL, end + TAIL);
     while end - from <= MAX_SEARCHED {
