@@ -20,4 +20,5 @@ mod rollback;
 mod starts;
 mod switching;
 mod tables;
+mod unrelated;
 mod versions;

@@ -1,0 +1,208 @@
+//! The events of unrelated aggregates do not slow down a deployment, and skipping them loses no other event.
+
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use outbox_runtime::{
+    Consumer,
+    admin::{
+        ConsumerProgress,
+        unstable::{
+            self,
+            events::{self, EventFilter},
+        },
+    },
+    transport::StartFrom,
+};
+use outbox_test_support::{
+    Kind, TestDb,
+    bus::{publish_to_feed, until_read},
+    consumer::make_ledger,
+    load::{FillSpec, fill},
+    projection::{
+        Joined, Ordered, Visited, catch_up, caught_up, expire, join,
+        journal::{applied, journal, record, without_handlers},
+        order, rebuild, start, until_progress, visit,
+    },
+    retention::{age, published_long_ago},
+};
+
+/// Publishes `events` events of `tally` to the feed. That aggregate is linked, and no reader here handles its events.
+async fn add_unrelated(db: &TestDb, first_id: i64, events: i64) {
+    fill(db, FillSpec::new(first_id, events / 10, 10)).await;
+    let reader = Consumer::builder(db.conn.clone(), "visits").start_from(StartFrom::Beginning).on(record::<Visited>);
+    let running = start(db, reader).await;
+    caught_up(&running).await;
+    until_read(db).await;
+    running.stop().await.unwrap();
+}
+
+/// Returns how many events the last catch-up of the journal has passed.
+async fn passed(db: &TestDb) -> u64 {
+    let records = db.texts("SELECT record FROM consumer_registry WHERE consumer_name = 'journal'").await;
+    records[0].parse::<serde_json::Value>().unwrap()["catch_up"]["read"].as_u64().unwrap()
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn first_catch_up_begins_at_its_first_event_and_a_rebuild_reads_everything(db: TestDb) {
+    make_ledger(&db.conn).await;
+    add_unrelated(&db, 1, 1_000).await;
+    order(&db, 2..=2).await;
+    add_unrelated(&db, 1_000, 5_000).await;
+    order(&db, 1..=1).await;
+    publish_to_feed(&db).await;
+    // The clock must not decide where the catch-up begins.
+    age(&db, "outbox_feed", "published_at", 2, "1 = 1").await;
+
+    catch_up(&db, journal(&db)).await;
+    assert_eq!((applied(&db).await.as_str(), passed(&db).await), ("2 1", 5_002));
+    rebuild(&db, journal(&db)).await.unwrap();
+    catch_up(&db, journal(&db)).await;
+    assert_eq!((applied(&db).await.as_str(), passed(&db).await), ("2 1", 6_002));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn first_catch_up_keeps_unhandled_predecessors_and_events_from_before_the_feed(db: TestDb) {
+    make_ledger(&db.conn).await;
+    order(&db, 3..=3).await;
+    published_long_ago(&db).await;
+    add_unrelated(&db, 1, 3_000).await;
+    visit(&db, 1..=1).await;
+    join(&db, 1..=1).await;
+    publish_to_feed(&db).await;
+
+    catch_up(&db, journal(&db)).await;
+    assert_eq!((applied(&db).await.as_str(), passed(&db).await), ("3 1", 3));
+    assert_eq!(db.rows("consumer_parked").await, 0);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn search_for_an_added_type_reaches_the_last_page_of_a_listed_aggregate(db: TestDb) {
+    make_ledger(&db.conn).await;
+    fill(&db, FillSpec::new(1, 3, 1_500)).await;
+    db.run("UPDATE outbox_events SET event_type = 'buy.ordered' WHERE sequence_id = '3' AND aggregate_sequence = 1500")
+        .await;
+    join(&db, 1..=1).await;
+    published_long_ago(&db).await;
+    catch_up(&db, without_handlers(&db).on(record::<Joined>)).await;
+
+    let projection = start(&db, journal(&db).aggregates(["tally"])).await;
+    until_progress(&db, |progress| matches!(progress, ConsumerProgress::NeedsRebuild { .. })).await;
+    projection.stop().await.unwrap();
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn listing_continues_past_pages_without_a_match(db: TestDb) {
+    fill(&db, FillSpec::new(0, 11_000, 1)).await;
+    let headers = serde_json::json!({ outbox_runtime::event::CORRELATION_HEADER: "chain" });
+    db.run(&format!("UPDATE outbox_events SET headers = '{headers}' WHERE aggregate_id IN ('0', '999', '1000')")).await;
+    let mut filter = EventFilter::default();
+    filter.correlation_id = Some("chain");
+    for (limit, expected) in [(2, "1000 999"), (5, "1000 999 0")] {
+        let found = events::list(&db.conn, &filter, limit).await.unwrap();
+        assert_eq!(found.into_iter().map(|event| event.aggregate_id).collect::<Vec<_>>().join(" "), expected);
+    }
+}
+
+/// Returns how many buffers of the log and the feed `work` uses. `db` must have a single connection.
+async fn buffers(db: &TestDb, work: impl FnOnce(&TestDb) -> LocalBoxFuture<'_, ()>) -> i64 {
+    // A session reports its counts when it ends. This includes the sessions of dedicated pools.
+    const END_SESSIONS: &str = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
+        WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'";
+    db.run_and_flush(END_SESSIONS).await;
+    let before = db.buffers("outbox_(events|feed)").await;
+    let mut session = db.share();
+    session.conn = db.connect_with(4).await;
+    work(&session).await;
+    session.conn.close_by_ref().await.unwrap();
+    db.run_and_flush(END_SESSIONS).await;
+    db.buffers("outbox_(events|feed)").await - before
+}
+
+/// The operations whose cost is compared. Each builds on the previous ones.
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    NewConsumer,
+    NewProjection,
+    AddedType,
+    RestartAndIdle,
+    Cleanup,
+    Status,
+    ListNewest,
+    ListCorrelated,
+    Doctor,
+}
+
+impl Operation {
+    async fn run(self, db: &TestDb) {
+        match self {
+            Self::NewConsumer => {
+                catch_up(db, Consumer::builder(db.conn.clone(), "orders").on(record::<Ordered>)).await;
+            }
+            Self::NewProjection => {
+                join(db, 1..=3).await;
+                publish_to_feed(db).await;
+                catch_up(db, without_handlers(db).on(record::<Joined>)).await;
+                assert_eq!(applied(db).await, "1 2 3");
+            }
+            Self::AddedType => {
+                let running = start(db, journal(db)).await;
+                caught_up(&running).await;
+                db.until(r#"SELECT count(*) FROM consumer_registry WHERE record NOT LIKE '%"added_types":[]%'"#, 0)
+                    .await;
+                running.stop().await.unwrap();
+            }
+            Self::RestartAndIdle => {
+                let running = start(db, journal(db)).await;
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                running.stop().await.unwrap();
+            }
+            Self::Cleanup => assert_eq!(expire(db).await, 0),
+            Self::Status => {
+                Box::pin(unstable::status(&db.conn)).await.unwrap();
+                Box::pin(unstable::examine_quickly(&db.conn)).await.unwrap();
+            }
+            Self::ListNewest => assert_eq!(events::list(&db.conn, &EventFilter::default(), 5).await.unwrap().len(), 5),
+            Self::ListCorrelated => {
+                let mut filter = EventFilter::default();
+                filter.correlation_id = Some("unknown");
+                assert!(events::list(&db.conn, &filter, 5).await.unwrap().is_empty());
+            }
+            Self::Doctor => {
+                Box::pin(unstable::examine(&db.conn)).await.unwrap();
+            }
+        }
+    }
+}
+
+#[databases(extended(postgres))]
+async fn buffers_do_not_grow_with_unrelated_history(db: TestDb) {
+    const SMALL: i64 = 10_000;
+    const LARGE: i64 = 100_000;
+    let mut logs = [(db.share(), SMALL), (TestDb::new(Kind::Postgres).await, LARGE)];
+    for (log, size) in &mut logs {
+        log.run("ALTER TABLE outbox_events SET (autovacuum_enabled = false)").await;
+        log.run("ALTER TABLE outbox_feed SET (autovacuum_enabled = false)").await;
+        make_ledger(&log.conn).await;
+        add_unrelated(log, 1, *size).await;
+        log.run("VACUUM ANALYZE").await;
+        log.conn = log.connect_with(1).await;
+    }
+    // A scan of the large log takes about 2,000 buffers. Searches without an index may scan it, but a lookup for each
+    // event would take several buffers per event.
+    for (operation, allowance) in [
+        (Operation::NewConsumer, 500),
+        (Operation::NewProjection, 500),
+        (Operation::AddedType, 500),
+        (Operation::RestartAndIdle, 500),
+        (Operation::Cleanup, 500),
+        (Operation::Status, 500),
+        (Operation::ListNewest, 500),
+        (Operation::ListCorrelated, LARGE / 5),
+        (Operation::Doctor, LARGE / 2),
+    ] {
+        let small = buffers(&logs[0].0, |db| Box::pin(operation.run(db))).await;
+        let large = buffers(&logs[1].0, |db| Box::pin(operation.run(db))).await;
+        assert!((1..=2 * small + allowance).contains(&large), "{operation:?} used {small} and {large} buffers");
+    }
+}
