@@ -900,8 +900,12 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// events of other aggregates. By default it finds its aggregates in the program, and records every event if none
     /// of them emits one of its types.
     ///
-    /// The list only affects speed. If another aggregate emits a handled type, the consumer reads that one too,
-    /// starting with this event. It never stops reading an aggregate.
+    /// If another aggregate emits a handled type, the consumer reads that one too, starting with this event. It never
+    /// stops reading an aggregate.
+    ///
+    /// Also list an aggregate of this program that has stored a handled type without declaring it, for example because
+    /// the type has moved to another aggregate. Otherwise a first start or an added handler can overlook those earlier
+    /// events. A rebuild always finds them.
     pub fn aggregates(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.config.aggregates = Some(names.into_iter().map(Into::into).collect());
         self
