@@ -29,6 +29,13 @@ pub(crate) fn is_erasure(event: &Envelope) -> bool {
     event.event_type == Erased::TYPE && !event.context.is_foreign()
 }
 
+/// Returns whether the event is an erasure's marker, or replaces one that an operator has skipped.
+pub(crate) fn stands_for_erasure(event: &Envelope) -> bool {
+    let is_skipped = event.event_type == SKIPPED_EVENT
+        && event.payload.get("event_type").and_then(|name| name.as_str()) == Some(Erased::TYPE);
+    is_erasure(event) || (is_skipped && !event.context.is_foreign())
+}
+
 /// Removes all custom headers.
 pub(crate) fn erase_headers(headers: &mut Headers) {
     headers.retain(|name, _| is_reserved(name));

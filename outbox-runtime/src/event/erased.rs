@@ -16,6 +16,7 @@ use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payl
 ///
 /// A consumer clears its own stored copies of the earlier events when this one arrives. Add a handler to clean a read
 /// model too; the delivery names the aggregate. The event needs no handler, even if unknown types are parked.
+/// A handler receives the erasures of all aggregates, including those whose other events the consumer filters out.
 ///
 /// An earlier event that has not been applied keeps its place. If it has [lost a value](Envelope::is_erased), its
 /// handlers see the erased values, and by default it runs no effects and starts no saga. If a handler rejects it, the

@@ -58,6 +58,7 @@ pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequen
 #[cfg(feature = "_database")]
 pub(crate) use erase::{
     ERASED_TEXT, cleared_fields, declared_rules, erase_copy, erase_headers, erase_original, is_erasure,
+    stands_for_erasure,
 };
 pub use erased::Erased;
 pub(crate) use error::chain;

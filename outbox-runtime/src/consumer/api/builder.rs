@@ -901,7 +901,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// of them emits one of its types.
     ///
     /// If another aggregate emits a handled type, the consumer reads that one too, starting with this event. It never
-    /// stops reading an aggregate.
+    /// stops reading an aggregate. A handler for [`Erased`](crate::event::Erased) receives the erasures of all
+    /// aggregates, and does not make the consumer read their other events.
     ///
     /// Also list an aggregate of this program that has stored a handled type without declaring it, for example because
     /// the type has moved to another aggregate. Otherwise a first start or an added handler can overlook those earlier

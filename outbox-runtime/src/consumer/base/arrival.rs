@@ -9,6 +9,9 @@
 //! An accepted gap is not a join: its events were expected, so a live copy is a conflict until the inbox rows of its
 //! time have expired.
 //!
+//! An erasure never begins a sequence that the consumer has filtered out, because the next filtered event would be a
+//! gap. It leaves the position at 0, and raises the first number past itself, so that a late original is dropped.
+//!
 //! Once its inbox row has expired, a duplicate is recognized by the position. A restored producer's event with a reused
 //! number can be just as old, but it occurred after every event that the consumer has applied in that sequence.
 
@@ -142,7 +145,12 @@ impl Arrival {
             return self.precedes_start || route != Route::Live || is_expected;
         }
         // Clocks differ, so an aggregate that has begun needs all of its later events, whatever their time.
-        let has_begun = position > 0 || first.is_some() || head.is_some_and(|(_, head)| head < sequence);
+        let has_begun = if joining == Joining::AfterFiltering {
+            // An erasure stores a first number, and may be parked before it, without beginning the sequence.
+            position > 0 || head.is_some_and(|(_, head)| head < sequence && first <= Some(head))
+        } else {
+            position > 0 || first.is_some() || head.is_some_and(|(_, head)| head < sequence)
+        };
         self.precedes_start && (is_passed || !has_begun)
     }
 }
@@ -182,6 +190,24 @@ pub(crate) fn decide(arrival: &Arrival) -> DeliveryDecision {
         DeliveryDecision::Apply if first > Some(sequence) => DeliveryDecision::Join,
         decision => decision,
     }
+}
+
+/// Decides how an erasure proceeds in a sequence that the consumer filters out, or once did. Returns `None` if the
+/// consumer has begun the sequence before the erasure, which is then an ordinary event.
+pub(crate) fn decide_filtered_erasure(arrival: &Arrival) -> Option<DeliveryDecision> {
+    let Arrival { event_id, sequence, position, head, precedes_start, evidence, .. } = *arrival;
+    let first = evidence.first_sequence;
+    if (position > 0 && first <= Some(sequence)) || sequence > MAX_JOINED_SEQUENCE {
+        return None;
+    }
+    Some(match head {
+        Some((id, _)) if id == event_id => DeliveryDecision::AlreadyParked,
+        // The inbox row of an erasure never expires.
+        _ if evidence.is_processed => DeliveryDecision::Duplicate,
+        Some((_, head)) if head < sequence => DeliveryDecision::Blocked,
+        _ if precedes_start && first.is_none_or(|first| sequence < first) => DeliveryDecision::BeforeStart,
+        _ => DeliveryDecision::Apply,
+    })
 }
 
 /// Classifies an unprocessed event by its sequence.

@@ -10,8 +10,8 @@ use super::retention::InboxRetention;
 use crate::{
     backoff::RetryPolicy,
     event::{
-        ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, EventDescriptor, FOREIGN_PRODUCER, MISSED_HEADER,
-        emitters, is_shared_sequence,
+        ANY_EVENT_TYPE, AggregateDescriptor, Envelope, Erased, EventContext, EventDescriptor, FOREIGN_PRODUCER,
+        MISSED_HEADER, Payload as _, emitters, is_shared_sequence,
     },
     saga::Saga,
     store::inbox::{
@@ -141,10 +141,13 @@ impl Config {
     }
 
     /// Returns the sequence names of the listed aggregates and of those that emit a handled type, or `None` if a type
-    /// could belong to any.
+    /// could belong to any. [`Erased`] adds no aggregate, because a consumer that handles it never filters it out.
     pub(crate) fn resolve_aggregates(&self) -> Option<BTreeSet<String>> {
-        let emitters: Vec<_> = self.event_types.iter().map(|name| emitters(name)).collect();
-        let is_unknown = emitters.is_empty() || emitters.iter().any(Vec::is_empty);
+        let types = self.event_types.iter().filter(|name| **name != Erased::TYPE);
+        let emitters: Vec<_> = types.map(|name| emitters(name)).collect();
+        let is_unknown = self.event_types.is_empty()
+            || (emitters.is_empty() && self.has_unlisted_types)
+            || emitters.iter().any(Vec::is_empty);
         if self.parks_unknown_types || (is_unknown && self.aggregates.is_none()) {
             return None;
         }

@@ -31,7 +31,7 @@ use crate::{
         },
     },
     db::{StoreError, Tx, default_options},
-    event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
+    event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, stands_for_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{
         Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange,
@@ -63,6 +63,8 @@ pub(crate) struct ReadyEvent {
     /// The aggregate's position before this event.
     position: i64,
     via: ReadyVia,
+    /// Whether it precedes the first number of a filtered sequence, and so leaves the position unchanged.
+    precedes_first: bool,
     /// Whether its row is inserted as unhandled.
     pub(crate) is_unhandled: bool,
 }
@@ -76,6 +78,9 @@ impl ReadyEvent {
             // Starting the sequence here would turn the events that were filtered out after this one into a gap.
             let is_next = self.position > 0 && arrival::is_next(self.position, self.event.context.aggregate_sequence);
             return if is_next { Continuity::Next } else { Continuity::OutOfOrder };
+        }
+        if self.precedes_first {
+            return if self.position == 0 { Continuity::Next } else { Continuity::OutOfOrder };
         }
         arrival::continuity(
             self.position,
@@ -201,6 +206,7 @@ impl<'a> InboxTx<'a> {
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
             // must not set one, because that would prevent rebuilds.
             let advances = sequence > ready.position
+                && !ready.precedes_first
                 && (is_new || !ready.event.context.is_foreign())
                 && (ready.via != ReadyVia::Late || ready.continuity(instance) == Continuity::Next);
             if advances {
@@ -354,14 +360,20 @@ impl<'a> InboxTx<'a> {
     }
 
     async fn plan_delivery(
-        self,
+        mut self,
         event: &Arc<Envelope>,
         failed: Option<&FailedAttempt>,
         is_postponed: bool,
         is_unhandled: bool,
     ) -> Result<Plan, AttemptError> {
         let is_ordered = self.instance.config.is_ordered() && !event.context.is_foreign();
+        let is_filtered_erasure = self.turn.was_filtered && stands_for_erasure(event);
+        if is_filtered_erasure {
+            // The consumer also needs the erasures from before it began to read the aggregate.
+            self.turn.start = self.instance.turn().start;
+        }
         if is_ordered
+            && !is_filtered_erasure
             && failed.is_none()
             && !is_postponed
             && !self.turn.precedes_start(event)
@@ -374,16 +386,21 @@ impl<'a> InboxTx<'a> {
         let arrival = self.lock_arrival(event, is_ordered, failed).await?;
         let Arrival { position, sequence, head, .. } = arrival;
         let via = ReadyVia::Delivered { has_blocked_events: head.is_some() };
-        let decision = arrival::decide(&arrival);
-        // An erasure that has overtaken this event has either advanced the position or is parked.
+        let erasure_decision = if is_filtered_erasure { arrival::decide_filtered_erasure(&arrival) } else { None };
+        let precedes_first = matches!(erasure_decision, Some(DeliveryDecision::Apply | DeliveryDecision::Blocked));
+        if precedes_first {
+            self.store.positions.join_after(self.tx, &key_of(event), sequence).await?;
+        }
+        let decision = erasure_decision.unwrap_or_else(|| arrival::decide(&arrival));
+        // An erasure that has overtaken this event has advanced the position or the first number, or is parked.
         let may_be_erased =
             matches!(decision, DeliveryDecision::Apply | DeliveryDecision::Join | DeliveryDecision::Gap)
-                && (sequence <= position || head.is_some());
+                && (sequence <= position || arrival.evidence.first_sequence > Some(sequence) || head.is_some());
         let erased = if may_be_erased { self.store.erasures.erased_copy(self.tx, event).await? } else { None };
         let copy = erased.map_or_else(|| Arc::clone(event), Arc::new);
         // The original's failure says nothing about an erased payload.
         let failed = failed.filter(|failed| failed.info.event().is_none_or(|tried| tried.payload == copy.payload));
-        let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via, is_unhandled };
+        let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via, precedes_first, is_unhandled };
         let (reason, error) = match decision {
             DeliveryDecision::Apply if is_postponed && failed.is_none() => {
                 let reason = ParkReason::BehindParked;
@@ -432,6 +449,7 @@ impl<'a> InboxTx<'a> {
                     attempt: 1,
                     position,
                     via: ReadyVia::FastPath,
+                    precedes_first: false,
                     is_unhandled,
                 })
             }
@@ -463,7 +481,9 @@ impl<'a> InboxTx<'a> {
         // instead of recorded, and another instance may have applied it since.
         let is_next =
             arrival::is_next(position, sequence) || (event.context.is_foreign() && arrival.route == Route::Live);
-        if !is_next || head.is_some() || (!is_ordered && failed.is_some()) {
+        // In a filtered sequence, an erasure may have raised the first number without advancing the position.
+        let may_precede_first = self.turn.was_filtered && (position == 0 || !is_ordered) && !event.context.is_foreign();
+        if !is_next || may_precede_first || head.is_some() || (!is_ordered && failed.is_some()) {
             arrival.evidence = Box::pin(store.positions.evidence(tx, &key, &event.context)).await?;
             let retention = self.instance.config.retention;
             // Age alone must not make an ordered consumer drop an event that has waited for it in the transport.
@@ -521,9 +541,11 @@ impl<'a> InboxTx<'a> {
         let mut searched = HashSet::new();
         for event in events {
             bytes += event.memory_size();
+            let needs_evidence = self.turn.was_filtered && self.turn.precedes_start(event);
             let is_plain = bytes <= MAX_PARKED_BYTES
+                && !needs_evidence
                 && previous <= event.context.aggregate_sequence
-                && !is_erasure(event)
+                && !stands_for_erasure(event)
                 && !instance.is_supersedable(event)
                 && !instance.is_for_another(event)
                 && arrival::decide(&self.arrival(event, position, head)) == DeliveryDecision::Blocked;
@@ -631,7 +653,8 @@ impl<'a> InboxTx<'a> {
     ) -> Result<Plan, AttemptError> {
         let Self { store, tx, .. } = self;
         // A late event is treated as the next one. Recording it detects a duplicate.
-        let previous = if head.is_late { head.sequence.saturating_sub(1) } else { position };
+        let is_late = head.is_late || self.precedes_first(key, head.sequence).await?;
+        let previous = if is_late { head.sequence.saturating_sub(1) } else { position };
         if !arrival::is_next(previous, head.sequence) && store.processed.contains(tx, head.event_id).await? {
             store.parked.remove(tx, head.event_id).await?;
             let more_due = store.parked.unblock_head(tx, key, position).await?;
@@ -660,6 +683,11 @@ impl<'a> InboxTx<'a> {
         Ok(Plan::Commit(outcome))
     }
 
+    /// Returns [`ReadyEvent::precedes_first`] for a parked event.
+    async fn precedes_first(self, key: &str, sequence: i64) -> Result<bool, DbErr> {
+        Ok(self.turn.was_filtered && self.store.positions.first(self.tx, key).await? > Some(sequence))
+    }
+
     /// Plans the next attempt of a parked event, or records the failure if that attempt has already been made.
     async fn next_attempt(
         self,
@@ -680,7 +708,9 @@ impl<'a> InboxTx<'a> {
         let size = envelope.memory_size();
         let early_by = entry.due_in.filter(|delay| !delay.is_zero() && entry.reason == Some(ParkReason::Failing));
         let circumstances = Circumstances { age: entry.age, early_by, is_erased: envelope.is_erased() };
-        let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via, is_unhandled: false };
+        let event = Arc::new(envelope);
+        let precedes_first = self.precedes_first(&key_of(&event), entry.sequence).await?;
+        let ready = ReadyEvent { event, attempt, position, via, precedes_first, is_unhandled: false };
         let retry = ParkedRetry {
             ready,
             info,

@@ -10,7 +10,7 @@ use super::logs::Logs;
 use crate::{
     consumer::base::config::Config,
     db::{Dialect, StoreError},
-    event::ANY_EVENT_TYPE,
+    event::{ANY_EVENT_TYPE, stands_for_erasure},
     store::{
         MAX_BUFFER_AGE,
         inbox::record::{CatchUp, Record},
@@ -154,10 +154,11 @@ impl Input<'_> {
 /// Adds the sequences of `rows` to the selection. Returns whether one was new, so that the rows must be read again.
 ///
 /// If an unexpected aggregate emits a handled type, the consumer begins to read it, and needs its other events too.
+/// An erasure is applied without them.
 fn widen(selection: &mut Option<Selection>, rows: &[LogRow]) -> bool {
     let Some(Selection { sequence_names, .. }) = selection else { return false };
     let before = sequence_names.len();
-    for event in rows.iter().filter_map(|row| row.event.as_ref().ok()) {
+    for event in rows.iter().filter_map(|row| row.event.as_ref().ok()).filter(|event| !stands_for_erasure(event)) {
         sequence_names.insert(event.context.ordering_key().name.to_owned());
     }
     sequence_names.len() > before

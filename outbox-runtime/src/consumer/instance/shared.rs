@@ -41,6 +41,8 @@ pub(crate) struct Turn {
     /// `None` for the beginning.
     pub(crate) start: Option<DateTime<Utc>>,
     pub(crate) joining: Joining,
+    /// Whether the consumer filters out the sequence, or once did. Only [`Instance::turn_for`] sets this.
+    pub(crate) was_filtered: bool,
     pub(crate) is_catch_up: bool,
     /// See [`Record::repairs_since`].
     pub(crate) repairs_since: DateTime<Utc>,
@@ -177,6 +179,7 @@ impl Instance {
         Turn {
             start: turn.start.max(added_at),
             joining: if was_filtered || record.is_unneeded(key) { Joining::AfterFiltering } else { turn.joining },
+            was_filtered,
             ..*turn
         }
     }
@@ -199,6 +202,7 @@ impl Instance {
             generation: record.generation,
             start,
             joining,
+            was_filtered: false,
             is_catch_up: record.stage == Stage::Reading,
             repairs_since: record.repairs_since(),
             overlap_until: record.catch_up.finished_at,

@@ -17,7 +17,7 @@ use crate::{
     telemetry::{chain, quiet},
 };
 
-/// Reads the record. If one of `events` has a handler after all, adds its aggregate first.
+/// Reads the record. If one of `events` has a handler after all, adds its aggregate first. An erasure adds none.
 pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> Option<Box<Record>> {
     let instance @ Instance { name, db, store, status, .. } = processor.instance();
     let query = async {
@@ -31,6 +31,7 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
         let record = entry?.record;
         let handled = events
             .iter()
+            .filter(|event| !record.is_handled_erasure(event))
             .filter(|event| record.handles(&event.event_type) || processor.interest(event) == Interest::Handled);
         let names: BTreeSet<_> = handled.map(|event| event.context.ordering_key().name).collect();
         if names.iter().all(|name| record.reads(name)) {

@@ -2,7 +2,8 @@
 //!
 //! Events of an aggregate that it reads must advance the position, so they are collected into batches. Events of other
 //! aggregates are only acknowledged. A newer release may have begun to read them, so they wait until the consumer's
-//! record has been read again.
+//! record has been read again. A handled erasure of such an aggregate waits with them, so that it cannot overtake an
+//! event that turns out to be needed, and is then applied.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -84,7 +85,7 @@ impl Unhandled {
     /// Keeps a delivery, or passes it to the scheduler after the earlier ones of its aggregate.
     pub(crate) fn push(&mut self, mut delivery: UnackedDelivery, scheduler: &mut Scheduler, now: Instant) {
         let event = delivery.event();
-        if self.record.handles(&event.event_type) {
+        if self.record.handles(&event.event_type) || self.record.is_handled_erasure(&event) {
             delivery.interest = Interest::Handled;
         }
         if is_filtered(&self.record, &event) {
@@ -133,11 +134,15 @@ impl Unhandled {
         self.record = record;
         self.has_handled = false;
         let mut confirmed = Vec::new();
-        for (index, delivery) in mem::take(&mut self.filtered).into_iter().enumerate() {
-            if index < count && is_filtered(&self.record, &delivery.event()) {
-                confirmed.push(delivery);
-            } else {
+        for (index, mut delivery) in mem::take(&mut self.filtered).into_iter().enumerate() {
+            let event = delivery.event();
+            if index >= count || !is_filtered(&self.record, &event) {
                 self.push(delivery, scheduler, now);
+            } else if self.record.is_handled_erasure(&event) {
+                delivery.interest = Interest::Handled;
+                scheduler.push_delivery(delivery);
+            } else {
+                confirmed.push(delivery);
             }
         }
         self.step = Step::Confirmed(confirmed);

@@ -195,7 +195,8 @@ impl Stepper {
 
     /// Returns whether the event needs a transaction. Call [`discover`](Self::discover) first.
     pub(crate) fn reads(&self, event: &Envelope) -> bool {
-        !is_filtered(&self.record, event) && !self.instance().is_for_another(event)
+        (!is_filtered(&self.record, event) || self.record.is_handled_erasure(event))
+            && !self.instance().is_for_another(event)
     }
 
     /// Begins to read the event's aggregate if that unexpectedly emits a handled type.

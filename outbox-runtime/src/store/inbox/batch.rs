@@ -45,7 +45,8 @@ impl Batches {
     ///
     /// All callers must sort `ranges` by key to avoid deadlocks. Aggregates with parked events are skipped without
     /// waiting for their lock: a retry in another instance would stall the whole batch. On PostgreSQL, all are
-    /// skipped on another server than `server`.
+    /// skipped on another server than `server`. A range that precedes the first number that the consumer owes is
+    /// skipped too, because an erasure may have overtaken it.
     pub(crate) async fn record(
         &self,
         tx: &impl ConnectionTrait,
@@ -117,11 +118,11 @@ impl Batches {
                SELECT r.key, r.last, r.latest, b.ctid AS seen_ctid, b.xmin AS seen_xmin
                FROM unnest((SELECT {keys}::text[]), (SELECT {afters}::bigint[]), (SELECT {lasts}::bigint[]),
                  (SELECT {times}::bigint[])) WITH ORDINALITY AS r (key, after, last, latest, ord)
-               LEFT JOIN LATERAL (SELECT ctid, xmin, last_sequence FROM consumer_positions
+               LEFT JOIN LATERAL (SELECT ctid, xmin, first_sequence, last_sequence FROM consumer_positions
                  WHERE consumer_name = $1 AND ordering_key = r.key LIMIT 1) b ON true
                WHERE EXISTS (SELECT 1 FROM timeouts)
                  AND (SELECT 1 FROM consumer_parked q WHERE {parked} LIMIT 1) IS NULL
-                 AND r.after = COALESCE(b.last_sequence, 0)
+                 AND r.after = COALESCE(b.last_sequence, 0) AND (b.first_sequence > r.after + 1) IS NOT TRUE
                ORDER BY r.ord
              ), inserted AS (
                INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
@@ -179,10 +180,12 @@ impl Batches {
     ) -> Result<Vec<&'r EventRange>, DbErr> {
         let PositionList { table, index, key, .. } = PositionList::new(self.scope.dialect());
         // Subqueries with a limit do one index lookup per row, regardless of the planner's estimate for the list.
+        // No range follows -1, which stands for a position whose next number is not owed.
         let parked = parked_for(self.scope.dialect(), key);
         let sql = format!(
             "SELECT
-               (SELECT p.last_sequence FROM consumer_positions p
+               (SELECT CASE WHEN p.first_sequence > p.last_sequence + 1 THEN -1 ELSE p.last_sequence END
+                FROM consumer_positions p
                 WHERE p.consumer_name = $1 AND p.ordering_key = {key}
                 LIMIT 1) AS last_sequence,
                (SELECT q.event_id FROM consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked

@@ -117,6 +117,14 @@ impl Positions {
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
+    /// Raises the first owed number past `sequence`, unless the consumer has begun the [locked](Self::lock) sequence.
+    pub(crate) async fn join_after(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_positions SET first_sequence = $3
+                   WHERE consumer_name = $1 AND ordering_key = $2 AND last_sequence = 0
+                     AND COALESCE(first_sequence, 0) < $3";
+        tx.execute_raw(self.scope.key_statement(sql, key, [sequence.saturating_add(1).into()])).await.map(drop)
+    }
+
     /// Like [`join`](Self::join), but needs no lock, and does nothing if the consumer has joined the sequence.
     pub(crate) async fn join_once(&self, db: &DatabaseConnection, key: &str, sequence: i64) -> Result<(), StoreError> {
         let sql = format!(

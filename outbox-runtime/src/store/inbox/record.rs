@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::states::{FormerFeed, Input, Kind, MissingLog, Order, RebuildReason, Refusal, TableConflict, WaitReason};
 use crate::{
-    event::{ANY_EVENT_TYPE, Envelope, OrderingKey, UNREADABLE_EVENT},
+    event::{ANY_EVENT_TYPE, Envelope, Erased, OrderingKey, Payload as _, UNREADABLE_EVENT, stands_for_erasure},
     fault::{Mutation, is_mutated},
     store::{
         outbox::{route::Route, segments::Segment},
@@ -548,6 +548,16 @@ impl Record {
 
     pub(crate) fn reads(&self, sequence_name: &str) -> bool {
         self.reads_since(sequence_name).is_some()
+    }
+
+    /// Returns whether it receives the erasure markers of the sequences with this name.
+    pub(crate) fn reads_erasures(&self, sequence_name: &str) -> bool {
+        self.reads(sequence_name) || self.handles(Erased::TYPE)
+    }
+
+    /// Returns whether the event is an erasure marker that it needs even if it filters out the sequence.
+    pub(crate) fn is_handled_erasure(&self, event: &Envelope) -> bool {
+        stands_for_erasure(event) && self.handles(Erased::TYPE)
     }
 
     pub(crate) fn add_aggregate(&mut self, sequence_name: &str, now: DateTime<Utc>) {

@@ -104,6 +104,10 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let parked = ParkedEvents::new(scope.clone(), RetryOrder::Sequence);
     if is_erasure(event) {
         Box::pin(erasures.apply(tx, event)).await?;
+        // As in a delivery, an erasure must not begin a filtered sequence.
+        if !record.has_always_read(context.ordering_key().name) {
+            Positions::new(scope.clone()).join_after(tx, &key, context.aggregate_sequence).await?;
+        }
     }
     let erased = erasures.erased_copy(tx, event).await?;
     let reason = ParkReason::BehindParked;
