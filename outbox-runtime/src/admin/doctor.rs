@@ -1002,19 +1002,19 @@ fn check_documents(ConsumerHealth { name, failing_documents, .. }: &ConsumerHeal
 async fn check_delayed_erasures(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
     let mut findings = Vec::new();
     for entry in registry::list(db).await? {
-        if halts::find(db, &entry).await?.is_none() {
-            continue;
-        }
+        let Some(halt) = halts::find(db, &entry).await? else { continue };
         let mut markers = history::markers(db).await?;
-        markers.retain(|marker| entry.record.reads(&marker.sequence_name));
+        markers.retain(|marker| entry.record.reads_erasures(&marker.sequence_name));
         let mut delayed = 0;
         for page in markers.chunks(500) {
             let keys: Vec<_> =
                 page.iter().map(|marker| (marker.key().to_string(), marker.aggregate_sequence)).collect();
             // Unlike inbox rows, positions never expire.
             let spans = verify::spans(db, &entry.name, &keys).await?;
-            for (marker, span) in page.iter().zip(spans) {
-                delayed += u64::from(span.is_none_or(|(_, position)| position < marker.aggregate_sequence));
+            for ((key, sequence), span) in keys.into_iter().zip(spans) {
+                // In a filtered sequence, a marker raises the first number instead, even if it then fails.
+                let is_ahead = span.is_none_or(|(first, position)| position < sequence && first <= sequence);
+                delayed += u64::from(is_ahead || (key == halt.ordering_key && sequence >= halt.aggregate_sequence));
             }
         }
         if delayed > 0 {

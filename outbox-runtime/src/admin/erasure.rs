@@ -218,7 +218,9 @@ async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<Co
             omissions.extend(omitted);
         }
         let Some(state) = states.into_iter().min() else { break };
-        let state = (state != ErasureState::NotReceived || entry.record.reads(&erasure.sequence_name)).then_some(state);
+        // A projection that was rebuilt without its handler has recorded the marker, but will never reach it again.
+        let is_awaited = matches!(state, ErasureState::NotReceived | ErasureState::Parked);
+        let state = (!is_awaited || entry.record.reads_erasures(&erasure.sequence_name)).then_some(state);
         let has_handler = handled_since.is_some();
         let consumer = entry.alias.unwrap_or(entry.name);
         consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });

@@ -23,7 +23,7 @@ use crate::{
             record::{Verdict, Verification},
             registry::{Entry, Registry},
         },
-        outbox::names,
+        outbox::{history, names},
         stats::verify as store,
     },
 };
@@ -181,14 +181,24 @@ impl Verify {
         }
         let received = store::received_names(&self.db, &subject.name).await?;
         let mut selected = self.select(subject, &origins, &received, &mut report).await?;
-        selected.retain(|(_, name)| subject.record.reads(name));
+        selected.retain(|(_, name)| subject.record.reads_erasures(name));
+        let mut markers = Vec::new();
+        if selected.iter().any(|(_, name)| !subject.record.reads(name)) {
+            for origin in &origins {
+                markers.extend(Box::pin(history::markers(&origin.db)).await?);
+            }
+        }
         let mut scans = Vec::new();
         let mut capacity = MAX_CANDIDATES;
         let selects_all = self.aggregate_types.is_empty();
         for prefix in &selected {
             let reader = Reader::new(&subject.record, prefix, received.contains(prefix));
             let mut scan = Scan::new(subject, &origins, prefix, reader, capacity);
-            Box::pin(scan.run(&mut report)).await?;
+            if scan.is_filtered() {
+                Box::pin(scan.run_on_erasures(&markers, &mut report)).await?;
+            } else {
+                Box::pin(scan.run(&mut report)).await?;
+            }
             capacity -= scan.undecided().len();
             scans.push(scan);
         }
@@ -203,7 +213,8 @@ impl Verify {
             return Ok(Report { progress, ..subject.empty_report() });
         }
         if report.verdict() == Verdict::Complete {
-            report.candidates.clocks = scans.iter().filter_map(Scan::clock).collect();
+            report.candidates.clocks =
+                scans.iter().filter(|scan| !scan.is_filtered()).filter_map(Scan::clock).collect();
         }
         Ok(report)
     }
@@ -244,7 +255,7 @@ impl Verify {
             report.other_producers = others;
             // A handler for every type does not show which of a broker's topics the consumer reads.
             let has_known_topics = !record.handles(ANY_EVENT_TYPE) || record.input.subscription().is_some();
-            for prefix @ (id, name) in stored.iter().filter(|(_, name)| record.reads(name)) {
+            for prefix @ (id, name) in stored.iter().filter(|(_, name)| record.reads_erasures(name)) {
                 if has_known_topics || record.added_aggregates.contains_key(name) {
                     read.insert(prefix.clone());
                 } else if !read.contains(prefix) {

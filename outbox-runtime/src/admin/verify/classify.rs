@@ -6,7 +6,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 
 use super::sides::Prefix;
 use crate::{
-    event::ANY_EVENT_TYPE,
+    event::{ANY_EVENT_TYPE, Erased, Payload as _},
     store::{
         inbox::record::{BEGINNING, Record},
         stats::verify::Logged,
@@ -64,7 +64,9 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(record: &'a Record, (producer_id, name): &Prefix, is_received: bool) -> Self {
-        let added_at = record.reads_since(name).filter(|_| !record.has_always_read(name));
+        // Only the erasures of a filtered sequence are verified. They have been read since they have had a handler.
+        let since = record.reads_since(name).or_else(|| record.handles_since(Erased::TYPE));
+        let added_at = since.filter(|_| !record.has_always_read(name));
         let Record { policy, start, created_at, .. } = *record;
         let is_partial = record.accepts_partial_history || (record.is_projection() && record.catch_up.logs.is_empty());
         // A join that a catch-up has caused is dated at the start.

@@ -9,7 +9,11 @@
 //! Sequences have no gaps, so an ordered consumer's position accounts for all earlier events. Each consumer records the
 //! settings under which that does not hold in `consumer_registry`; its events are then looked up in the inbox.
 
-use std::{collections::HashMap, mem, time::Instant};
+use std::{
+    collections::{BTreeSet, HashMap},
+    mem,
+    time::Instant,
+};
 
 use chrono::{DateTime, Utc};
 
@@ -23,7 +27,10 @@ use crate::{
     admin::error::AdminError,
     store::{
         inbox::record::{BEGINNING, add_loss},
-        outbox::{history, route::Route},
+        outbox::{
+            history::{self, Marker},
+            route::Route,
+        },
         stats::verify::{self as store, Located, Logged, Numbered, PAGE_ROWS},
     },
 };
@@ -130,6 +137,25 @@ impl<'a> Scan<'a> {
         let conflicts = store::count_conflicts(db, consumer, &self.prefix, &end).await?;
         report.add_count(EventState::Unrecoverable, conflicts);
         Ok(())
+    }
+
+    /// Returns whether the consumer filters out these sequences, and needs only their erasures.
+    pub(super) fn is_filtered(&self) -> bool {
+        !self.subject.record.reads(self.name)
+    }
+
+    /// Examines those of `markers` that belong to these sequences, in place of [`run`](Self::run).
+    pub(super) async fn run_on_erasures(&mut self, markers: &[Marker], report: &mut Report) -> Result<(), AdminError> {
+        let mut events = BTreeSet::new();
+        for marker in markers {
+            let key = marker.key();
+            if key.producer_id == self.producer_id && key.name == self.name {
+                events.insert((key.id.to_owned(), marker.aggregate_sequence));
+            }
+        }
+        self.undecided =
+            events.into_iter().map(|event| Undecided { event, seen_at: None, awaited: Awaited::Publication }).collect();
+        self.recheck(&[], report).await
     }
 
     fn key(&self, id: &str) -> String {
