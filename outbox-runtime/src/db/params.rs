@@ -85,6 +85,15 @@ impl Insert {
         self.source(|row, _| format!("VALUES {earlier}({row}) {on_conflict}"))
     }
 
+    /// Like [`build`](Self::build), but only for the rows `v` that meet `condition`. Requires PostgreSQL.
+    pub(crate) fn build_where(mut self, condition: &str, on_conflict: &str) -> Statement {
+        let earlier = std::mem::take(&mut self.earlier_rows);
+        let columns = self.columns.join(", ");
+        self.source(|row, _| {
+            format!("SELECT * FROM (VALUES {earlier}({row})) v ({columns}) WHERE {condition} {on_conflict}")
+        })
+    }
+
     /// Overwrites the other columns if a row with the same `key` exists.
     pub(crate) fn upsert(self, key: &[&str]) -> Statement {
         let others: Vec<_> = self.columns.iter().copied().filter(|column| !key.contains(column)).collect();

@@ -6,7 +6,7 @@
 //! A consumer is expected to run while it has a heartbeat row. A clean stop marks the row instead of deleting it, so
 //! only an operator can end the reports.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{retry::with_retry, shared::Instance};
 use crate::{
     consumer::base::{status::OutageGuard, types::Abort},
-    db::is_blocked_by_handler,
+    db::{HeartbeatPool, is_blocked_by_handler},
     store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
     telemetry::{chain, quiet},
 };
@@ -24,6 +24,8 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits the drift of the clock that dates lag measurements.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+/// The delay before another attempt to write a row that was locked.
+const LOCKED_DELAY: Duration = Duration::from_millis(200);
 const STALLED_AFTER: Duration = Duration::from_mins(5);
 /// How long a heartbeat may delay the shutdown. If the last one is lost, the previous one expires.
 pub(crate) const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
@@ -46,17 +48,20 @@ pub(crate) async fn check_peers(instance: &Instance) -> Result<(), Abort> {
 
 pub(crate) struct Heartbeat<'a> {
     instance: &'a Instance,
+    /// Set once heartbeats are repeated, unless they must use the application's pool.
+    pool: Option<Arc<HeartbeatPool>>,
     progress: Progress,
     outage: Option<OutageGuard<'a>>,
 }
 
 impl<'a> Heartbeat<'a> {
     pub(crate) fn new(instance: &'a Instance) -> Self {
-        Self { instance, progress: Progress::new(Instant::now()), outage: None }
+        Self { instance, pool: None, progress: Progress::new(Instant::now()), outage: None }
     }
 
     /// Writes heartbeats until `work` completes.
     pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        self.pool = HeartbeatPool::of(&self.instance.db);
         let ended = CancellationToken::new();
         let work = async {
             let _end = ended.clone().drop_guard();
@@ -72,7 +77,12 @@ impl<'a> Heartbeat<'a> {
             let problem = has_failed.then(|| "stopped by an error".to_owned());
             let report =
                 Report { state: ConsumerState::Stopped, ttl: Duration::ZERO, problem, ..self.report(Instant::now()) };
-            let _ = timeout(limit, self.write(&report)).await;
+            let write = async {
+                while !self.write(&report).await {
+                    sleep(LOCKED_DELAY).await;
+                }
+            };
+            let _ = timeout(limit, write).await;
         })
     }
 
@@ -88,21 +98,22 @@ impl<'a> Heartbeat<'a> {
                 stop.cancelled().await;
                 sleep(limit).await;
             };
+            let clock = follow_clock(self.instance, stop);
             tokio::select! {
-                () = self.repeat(stop) => {}
+                ((), ()) = join(self.repeat(stop), clock) => {}
                 () = deadline => {}
             }
         })
     }
 
     async fn repeat(&mut self, stop: &CancellationToken) {
-        let Instance { db, config, store, status, .. } = self.instance;
+        let Instance { config, status, presence, .. } = self.instance;
         let interval = HEARTBEAT_INTERVAL.min(config.lease / 5);
         let mut written = None;
         let mut due_at = Instant::now() + interval;
-        let mut clock_read_at = Instant::now();
         while timeout_at(due_at.min(Instant::now() + CHECK_INTERVAL), stop.cancelled()).await.is_err() {
             let now = Instant::now();
+            presence.set_pool_wait(self.pool.as_deref().map_or(Duration::ZERO, HeartbeatPool::application_wait));
             let report = self.report(now);
             let summary =
                 Some((report.state, report.is_withdrawn, report.problem.clone(), report.lag, status.incidents()));
@@ -111,26 +122,33 @@ impl<'a> Heartbeat<'a> {
             }
             written = summary;
             due_at = now + interval;
-            self.write(&report).await;
-            if report.drained_at.is_some()
-                && now - clock_read_at >= CLOCK_INTERVAL
-                && let Ok(entry) = Box::pin(quiet(store.registry.load(db))).await
-            {
-                status.set_clock(entry.now);
-                clock_read_at = now;
+            if presence.is_cut_off() {
+                self.outage = Some(status.outage_guard());
+            } else if !self.write(&report).await {
+                due_at = due_at.min(Instant::now() + LOCKED_DELAY);
             }
         }
     }
 
+    /// Returns `false` if the row is locked, in which case the caller should try again soon.
+    ///
     /// Ignores the pool's quota, so that slow handlers cannot make the instance appear dead.
-    async fn write(&mut self, report: &Report) {
+    async fn write(&mut self, report: &Report) -> bool {
         let Instance { name, db, store, status, presence, .. } = self.instance;
-        match quiet(store.heartbeat.write(db, report)).await {
-            Ok(()) => presence.record_heartbeat(Instant::now()),
-            Err(_) if is_blocked_by_handler(db) => {}
-            Err(error) => tracing::warn!(consumer = &**name, error = chain(&error), "failed to write a heartbeat"),
+        let target = self.pool.as_deref().map_or(db, HeartbeatPool::db);
+        let result = quiet(store.heartbeat.try_write(target, report)).await;
+        match &result {
+            Ok(true) => presence.record_heartbeat(Instant::now()),
+            Err(error) if !is_blocked_by_handler(db) => {
+                tracing::warn!(consumer = &**name, error = chain(error), "failed to write a heartbeat");
+            }
+            _ => {}
+        }
+        if let (Err(_), Some(pool)) = (&result, &self.pool) {
+            pool.record_failure();
         }
         self.outage = presence.has_lapsed(Instant::now()).then(|| status.outage_guard());
+        result.unwrap_or(true)
     }
 
     fn report(&mut self, now: Instant) -> Report {
@@ -158,6 +176,18 @@ impl<'a> Heartbeat<'a> {
             error_age,
             loss_age,
             drained_at,
+        }
+    }
+}
+
+/// Reads the database clock regularly. This waits for the application's pool, so it must not delay a heartbeat.
+async fn follow_clock(instance: &Instance, stop: &CancellationToken) {
+    let Instance { db, store, status, .. } = instance;
+    while timeout(CLOCK_INTERVAL, stop.cancelled()).await.is_err() {
+        if status.drained_at().is_some()
+            && let Ok(entry) = Box::pin(quiet(store.registry.load(db))).await
+        {
+            status.set_clock(entry.now);
         }
     }
 }

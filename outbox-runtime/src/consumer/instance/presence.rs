@@ -24,6 +24,8 @@ struct State {
     is_withdrawn: bool,
     /// Whether a [`LeaseGuard`] exists.
     is_sending: bool,
+    /// For how long the application's pool has provided no connection, if heartbeats have their own.
+    pool_wait: Duration,
     written_at: Option<Instant>,
     /// The first heartbeat after the latest gap.
     regular_since: Option<Instant>,
@@ -36,17 +38,17 @@ impl Presence {
         Self { assignment: Arc::default(), lease, state: Mutex::default() }
     }
 
-    /// Returns whether the instance is stopping or stalled, and therefore gives up its lease.
+    /// Returns whether the instance is stopping, stalled or without connections, and therefore gives up its lease.
     pub(crate) fn is_withdrawn(&self) -> bool {
         let state = self.state();
-        state.is_withdrawn && !state.is_sending
+        self.must_withdraw(&state) && !state.is_sending
     }
 
     /// Postpones a withdrawal until the guard is dropped, so that the next holder of an index's lease does not send
     /// while a call is running. Returns `None` if the instance has withdrawn.
     pub(crate) fn keep_lease(&self) -> Option<LeaseGuard<'_>> {
         let mut state = self.state();
-        state.is_sending = !state.is_withdrawn;
+        state.is_sending = !self.must_withdraw(&state);
         state.is_sending.then(|| LeaseGuard(self))
     }
 
@@ -54,10 +56,21 @@ impl Presence {
         self.state().is_withdrawn = is_withdrawn;
     }
 
+    pub(crate) fn set_pool_wait(&self, wait: Duration) {
+        self.state().pool_wait = wait;
+    }
+
+    /// Returns whether the instance has had no connection for so long that its heartbeats must stop. It cannot record
+    /// the results of its calls, so other instances would otherwise wait for them forever.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.state().pool_wait >= self.slot_timeout()
+    }
+
     pub(crate) fn record_heartbeat(&self, now: Instant) {
         // A busy pool can delay a heartbeat for longer than the lease. If the slots moved then, their next owner would
         // repeat the running calls.
-        self.assignment.renew(now + self.lease.max(HEARTBEAT_TIMEOUT));
+        let remaining = self.slot_timeout().saturating_sub(self.state().pool_wait);
+        self.assignment.renew(now + remaining);
         let mut state = self.state();
         if self.has_gap(&state, now) {
             state.regular_since = Some(now);
@@ -71,7 +84,7 @@ impl Presence {
 
     /// Returns whether heartbeats have failed for so long that the instance can have no slots of the feed.
     pub(crate) fn has_lapsed(&self, now: Instant) -> bool {
-        self.state().written_at.is_some_and(|at| now - at >= self.lease.max(HEARTBEAT_TIMEOUT))
+        self.is_cut_off() || self.state().written_at.is_some_and(|at| now - at >= self.slot_timeout())
     }
 
     /// Returns whether this instance's heartbeats have been regular during the last lease. After an outage of the
@@ -97,8 +110,17 @@ impl Presence {
         self.steady_for(now) >= self.reset_window()
     }
 
+    fn slot_timeout(&self) -> Duration {
+        self.lease.max(HEARTBEAT_TIMEOUT)
+    }
+
+    fn must_withdraw(&self, state: &State) -> bool {
+        // The last fifth of the lease is the time to notice the wait and to report it.
+        state.is_withdrawn || state.pool_wait >= self.lease * 4 / 5
+    }
+
     fn has_gap(&self, state: &State, now: Instant) -> bool {
-        state.written_at.is_none_or(|at| now - at >= self.reset_window() / 6)
+        state.written_at.is_none_or(|at| (now - at).max(state.pool_wait) >= self.reset_window() / 6)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -129,6 +151,22 @@ mod tests {
         for second in (12..30).step_by(2) {
             presence.record_heartbeat(at(second));
             assert_eq!(presence.is_steady(at(second)), second >= 22);
+        }
+    }
+
+    #[test]
+    fn instance_without_connections_gives_up_its_lease_and_then_its_slots() {
+        let presence = Presence::new(Duration::from_secs(10));
+        let start = Instant::now();
+        presence.assignment.join();
+        for second in 0..40 {
+            let wait = Duration::from_secs(second);
+            presence.set_pool_wait(wait);
+            presence.record_heartbeat(start + wait);
+            assert_eq!(presence.is_withdrawn(), second >= 8);
+            assert_eq!(presence.assignment.id(start + wait).is_none(), second >= 30);
+            assert_eq!(presence.is_cut_off(), second >= 30);
+            assert!(!presence.covers_reset_window(start + wait));
         }
     }
 

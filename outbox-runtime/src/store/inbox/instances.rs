@@ -3,13 +3,30 @@
 use std::{env, sync::LazyLock, time::Duration};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, TryGetError, Value};
+use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, TryGetError, Value};
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::db::{Column, FromRow, Insert, Row as _, StoreError, autocommit, dialect::millis};
+use crate::db::{Column, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit, dialect::millis};
 
+const TABLE: &str = "consumer_instances";
 const KEY: &str = "consumer_name, instance_id";
+/// The columns that each heartbeat overwrites.
+const UPDATED: [&str; 12] = [
+    "state",
+    "heartbeat_at",
+    "expires_at",
+    "is_withdrawn",
+    "problem",
+    "refusal",
+    "last_error",
+    "lag_events",
+    "progress_at",
+    "error_at",
+    "loss_at",
+    "drained_at",
+];
+
 /// Reports show an instance as stopped once its heartbeat is this old.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -80,7 +97,7 @@ impl Column for ConsumerState {
 }
 
 /// The contents of a heartbeat. It has ages instead of local times, so that the row uses only the database clock.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Report {
     pub(crate) state: ConsumerState,
     /// How long other instances wait for the next heartbeat.
@@ -144,6 +161,59 @@ pub(crate) struct Caller {
     pub(crate) silence: Duration,
 }
 
+/// A report, and the row in which to store it.
+struct Heartbeat {
+    row: InstanceRow,
+    report: Report,
+}
+
+/// Creates or updates the rows that are not locked, and returns their instance IDs.
+async fn write_unlocked(db: &DatabaseConnection, heartbeats: &[Heartbeat]) -> Result<Vec<Uuid>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let locked = if dialect == Dialect::MySql { find_locked(db, heartbeats).await? } else { Vec::new() };
+    let mut insert = Insert::new(dialect, TABLE);
+    let mut written = Vec::new();
+    for Heartbeat { row, report } in heartbeats.iter().filter(|one| !locked.contains(&one.row.id)) {
+        insert = row.add_report(insert, report);
+        written.push(row.id);
+    }
+    if written.is_empty() {
+        return Ok(written);
+    }
+    let upsert = dialect.upsert(KEY, &UPDATED);
+    if dialect == Dialect::Postgres {
+        let stored = "SELECT 1 FROM consumer_instances i
+            WHERE i.consumer_name = v.consumer_name AND i.instance_id = v.instance_id";
+        let is_free = format!("({stored} FOR NO KEY UPDATE SKIP LOCKED) IS NOT NULL OR ({stored}) IS NULL");
+        let statement = insert.build_where(&is_free, &format!("{upsert} RETURNING instance_id"));
+        return autocommit::fetch_all(db, &statement).await;
+    }
+    autocommit::query_one(db, &insert.build(&upsert)).await?;
+    Ok(written)
+}
+
+/// Returns the instances whose rows are locked on MySQL, where a write cannot skip them.
+///
+/// This keeps no lock, because the transaction of a frozen process would block a takeover. If a row is locked just
+/// afterwards, the write waits for the dedicated pool's short lock timeout.
+async fn find_locked(db: &DatabaseConnection, heartbeats: &[Heartbeat]) -> Result<Vec<Uuid>, StoreError> {
+    let dialect = Dialect::MySql;
+    let mut params = Params::default();
+    let mut keys = Vec::new();
+    for Heartbeat { row, .. } in heartbeats {
+        let (name, id) = (params.bind(row.scope.consumer()), params.bind(dialect.uuid(row.id)));
+        keys.push(format!("consumer_name = {name} AND instance_id = {id}"));
+    }
+    let select = format!("SELECT instance_id FROM {TABLE} FORCE INDEX (PRIMARY) WHERE {}", keys.join(" OR "));
+    let lock = dialect.statement(format!("{select} FOR UPDATE SKIP LOCKED"), params.0.clone());
+    let free: Vec<Uuid> = autocommit::fetch_all(db, &lock).await?;
+    if free.len() == heartbeats.len() {
+        return Ok(Vec::new());
+    }
+    let stored: Vec<Uuid> = autocommit::fetch_all(db, &dialect.statement(select, params.0)).await?;
+    Ok(stored.into_iter().filter(|id| !free.contains(id)).collect())
+}
+
 /// The row of one instance.
 #[derive(Clone, Debug)]
 pub(crate) struct InstanceRow {
@@ -171,26 +241,26 @@ impl InstanceRow {
 
     /// Creates or updates the row.
     pub(crate) async fn write(&self, db: &DatabaseConnection, report: &Report) -> Result<(), StoreError> {
-        const UPDATED: [&str; 12] = [
-            "state",
-            "heartbeat_at",
-            "expires_at",
-            "is_withdrawn",
-            "problem",
-            "refusal",
-            "last_error",
-            "lag_events",
-            "progress_at",
-            "error_at",
-            "loss_at",
-            "drained_at",
-        ];
+        // Unlike `execute`, this retries after a lost connection.
+        autocommit::query_one(db, &self.upsert(report)).await.map(drop)
+    }
 
+    fn upsert(&self, report: &Report) -> Statement {
         let dialect = self.scope.dialect();
+        self.add_report(Insert::new(dialect, TABLE), report).build(&dialect.upsert(KEY, &UPDATED))
+    }
 
+    /// Like [`write`](Self::write), but returns `false` if the row is locked. Waiting would delay the other heartbeats
+    /// on the connection.
+    pub(crate) async fn try_write(&self, db: &DatabaseConnection, report: &Report) -> Result<bool, StoreError> {
+        let heartbeats = [Heartbeat { row: self.clone(), report: report.clone() }];
+        Ok(Box::pin(write_unlocked(db, &heartbeats)).await?.contains(&self.id))
+    }
+
+    fn add_report(&self, insert: Insert, report: &Report) -> Insert {
+        let dialect = self.scope.dialect();
         let drained_at = dialect.timestamp(report.drained_at.unwrap_or_default());
-        let insert = self
-            .row(report.state, report.ttl)
+        self.add_row(insert, report.state, report.ttl)
             .sql("is_withdrawn", |params| dialect.without_flush(&params.bind(report.is_withdrawn)))
             .value("problem", report.problem.clone())
             .value("refusal", report.refusal.clone())
@@ -200,22 +270,19 @@ impl InstanceRow {
             .sql("error_at", |params| dialect.ago(&params.bind(report.error_age.map(millis))))
             .sql("loss_at", |params| dialect.ago(&params.bind(report.loss_age.map(millis))))
             .value("drained_at", if report.drained_at.is_some() { drained_at } else { drained_at.as_null() })
-            .build(&dialect.upsert(KEY, &UPDATED));
-        // Unlike `execute`, this retries after a lost connection.
-        autocommit::query_one(db, &insert).await.map(drop)
     }
 
     /// Extends the heartbeat. Creates the row if it does not exist.
     pub(crate) async fn renew(&self, tx: &impl ConnectionTrait, ttl: Duration) -> Result<(), DbErr> {
         let upsert = self.scope.dialect().upsert(KEY, &["heartbeat_at", "expires_at", "is_withdrawn"]);
-        tx.execute_raw(self.row(ConsumerState::Running, ttl).value("is_withdrawn", false).build(&upsert))
-            .await
-            .map(drop)
+        let row = self.add_row(Insert::new(self.scope.dialect(), TABLE), ConsumerState::Running, ttl);
+        tx.execute_raw(row.value("is_withdrawn", false).build(&upsert)).await.map(drop)
     }
 
-    fn row(&self, state: ConsumerState, ttl: Duration) -> Insert {
+    fn add_row(&self, insert: Insert, state: ConsumerState, ttl: Duration) -> Insert {
         let dialect = self.scope.dialect();
-        Insert::new(dialect, "consumer_instances")
+        insert
+            .next_row()
             .value("consumer_name", self.scope.consumer())
             .value("instance_id", dialect.uuid(self.id))
             .value("state", state.to_string())

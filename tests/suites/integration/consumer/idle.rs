@@ -1,13 +1,21 @@
-//! Database load of an idle consumer.
+//! The database load and the heartbeats of idle consumers.
 
 use std::time::{Duration, Instant};
 
-use outbox_runtime::Consumer;
+use futures_util::future::try_join_all;
+use outbox_runtime::{
+    Consumer, Delivery, Service, Tx,
+    consumer::{ConsumerState, effects::Effects},
+};
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
-    consumer::{Broker, add, make_ledger, until},
+    consumer::{Added, Broker, add, event, make_ledger, until},
+    fixtures::tally::Opened,
     proxy::Wiretap,
+    wait::{eventually, within},
 };
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionTrait as _};
+use tokio::{sync::mpsc, time::sleep};
 
 /// A poll for due retries and a heartbeat each take one statement every two seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,4 +41,97 @@ async fn idle_consumer_runs_one_statement_per_second() {
     let limit = usize::try_from(elapsed.as_secs()).unwrap() + 3;
     assert!((1..=limit).contains(&statements.len()), "{elapsed:?}: {statements:#?}");
     assert!(tokio::time::timeout(Duration::ZERO, status.changed()).await.is_err());
+}
+
+/// Starts the projections `view_0`, `view_1` and so on, and waits until they have become idle.
+async fn start_projections(db: &TestDb, pool: &DatabaseConnection, count: usize) -> Service {
+    let mut service = Service::builder(pool.clone());
+    for index in 0..count {
+        let name = format!("view_{index}");
+        db.run(&format!("CREATE TABLE IF NOT EXISTS {name} (id bigint PRIMARY KEY)")).await;
+        service = service.projection(&name, |view| view.table(&name).on(async |_: Opened, _: Delivery, _: &Tx| Ok(())));
+    }
+    let service = service.start().await.unwrap();
+    eventually(db, &format!("SELECT count(applied_until) = {count} FROM consumer_registry")).await;
+    sleep(Duration::from_secs(3)).await;
+    service
+}
+
+/// Waits until the time in `column` has advanced in exactly `rows` rows of `table`.
+async fn wait_for_writes(db: &TestDb, table: &str, column: &str, rows: usize) {
+    let latest = db.texts(&format!("SELECT concat(max({column}), '') FROM {table}")).await.remove(0);
+    eventually(db, &format!("SELECT count(*) = {rows} FROM {table} WHERE {column} > '{latest}'")).await;
+}
+
+#[databases(extended(postgres, mariadb))]
+async fn locked_rows_do_not_delay_other_readers(db: TestDb) {
+    let _service = start_projections(&db, &db.connect_with(10).await, 6).await;
+    let lock = db.begin().await;
+    for index in 0..4 {
+        let filter = format!("WHERE consumer_name = 'view_{index}'");
+        let id = db.texts(&format!("SELECT concat(instance_id, '') FROM consumer_instances {filter}")).await.remove(0);
+        lock.execute_unprepared(&format!("SELECT 1 FROM consumer_registry {filter} FOR UPDATE")).await.unwrap();
+        let sql = format!("SELECT 1 FROM consumer_instances {filter} AND instance_id = '{id}' FOR UPDATE");
+        lock.execute_unprepared(&sql).await.unwrap();
+    }
+    for _ in 0..3 {
+        wait_for_writes(&db, "consumer_instances", "heartbeat_at", 2).await;
+        wait_for_writes(&db, "consumer_registry", "applied_until", 2).await;
+    }
+    lock.rollback().await.unwrap();
+    wait_for_writes(&db, "consumer_instances", "heartbeat_at", 6).await;
+    db.run("DELETE FROM consumer_instances WHERE consumer_name = 'view_0'").await;
+    eventually(&db, "SELECT count(*) = 6 FROM consumer_instances").await;
+}
+
+#[databases(extended(postgres, mariadb))]
+async fn rollout_during_a_busy_pool_does_not_repeat_a_call(db: TestDb) {
+    let (sender, mut mails) = mpsc::unbounded_channel();
+    let start = |pool: DatabaseConnection| {
+        let sender = sender.clone();
+        let consumer = Consumer::builder(pool, "mail").effects(async move |_: Added, _: Delivery, effects: Effects| {
+            let sender = sender.clone();
+            let call = async move || {
+                sender.send(()).unwrap();
+                sleep(Duration::from_secs(5)).await;
+                Ok(())
+            };
+            effects.timeout(Duration::from_mins(1)).at_least_once("mail", call).await?;
+            Ok(())
+        });
+        let (broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        broker
+    };
+    let sale = event("a", 1);
+    let pool = db.connect_with(4).await;
+    let old = start(pool.clone());
+    old.deliver(&sale).await;
+    within(mails.recv()).await.unwrap();
+
+    let held = within(try_join_all((0..4).map(|_| pool.begin()))).await.unwrap();
+    let new = start(db.connect_with(4).await);
+    new.deliver(&sale).await;
+    sleep(Duration::from_secs(15)).await;
+    drop(held);
+    eventually(&db, "SELECT count(*) = 1 FROM consumer_processed").await;
+    assert!(mails.is_empty());
+}
+
+#[databases(extended(postgres, mariadb))]
+async fn reader_with_an_exhausted_pool_stays_alive_but_gives_up_its_work(db: TestDb) {
+    let pool = db.connect_with(4).await;
+    let _first = start_projections(&db, &pool, 1).await;
+    let held = within(try_join_all((0..4).map(|_| pool.begin()))).await.unwrap();
+    let second = start_projections(&db, &db.connect_with(4).await, 1).await;
+    let mut status = second.status().consumer("view_0").unwrap();
+    until(&mut status, |status| status.state() == ConsumerState::Running).await;
+
+    // Other instances wait for the calls of an instance until its heartbeat expires.
+    let now = if db.kind == Kind::Postgres { "now()" } else { "UTC_TIMESTAMP(6)" };
+    let alive = format!("FROM consumer_instances WHERE expires_at > {now}");
+    assert_eq!(db.count(&format!("SELECT count(*) {alive} AND is_withdrawn")).await, 1);
+    eventually(&db, &format!("SELECT count(*) = 1 {alive}")).await;
+    drop(held);
+    eventually(&db, &format!("SELECT count(*) = 2 {alive}")).await;
 }
