@@ -2,6 +2,7 @@
 
 mod audited;
 pub(crate) mod autocommit;
+pub(crate) mod batch;
 mod classify;
 pub(crate) mod copy;
 mod deadline;
@@ -17,6 +18,7 @@ mod quota;
 pub(crate) mod reads;
 mod row;
 mod schemas;
+pub(crate) mod tick;
 mod timeout;
 mod transaction;
 

@@ -41,7 +41,7 @@ use crate::{
     },
     db::{
         ConnectionRef, StoreError, autocommit, copy, failover::reconnect_if_read_only, is_blocked_by_handler,
-        is_outage, with_deadlines,
+        is_outage, tick, with_deadlines,
     },
     store::{
         inbox::{
@@ -63,6 +63,12 @@ const OVERLAP: TimeDelta = TimeDelta::minutes(10);
 
 /// How often a projection records its progress while it is processing events.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The longest delay between two reads of the record.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a standby waits for a shared read. That involves more tables, whose locks must not delay a takeover.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a turn has failed.
 #[derive(Debug, thiserror::Error)]
@@ -273,7 +279,24 @@ impl<'a> Lifecycle<'a> {
 
     /// Returns the delays between two reads of the record.
     fn poll_delays(&self) -> Backoff {
-        Backoff::new(MIN_POLL_INTERVAL, Duration::from_secs(1).min(self.instance.config.lease / 3))
+        Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL.min(self.instance.config.lease / 3))
+    }
+
+    /// Returns the next of the [`poll_delays`](Self::poll_delays). Once they have stopped growing, they end on a tick.
+    fn next_delay(&self, delays: &mut Backoff) -> Duration {
+        let delay = delays.next();
+        let is_longest = delay >= MAX_POLL_INTERVAL / 2 && self.instance.config.lease / 3 >= MAX_POLL_INTERVAL;
+        if is_longest { tick::align(MAX_POLL_INTERVAL) } else { delay }
+    }
+
+    /// Reads the row at the start of a turn. The standbys of a process share the query.
+    async fn load(&self) -> Result<Entry, StoreError> {
+        let Instance { db, store, status, .. } = self.instance;
+        let is_standby = status.current().is_standby();
+        if is_standby && let Ok(Some(summary)) = timeout(SUMMARY_TIMEOUT, self.instance.summary()).await {
+            return Ok(summary.entry);
+        }
+        store.registry.load(db).await
     }
 
     async fn take_turns(&self, reader: &mut Reader<'_>) -> Result<(), ConsumerError> {
@@ -295,7 +318,7 @@ impl<'a> Lifecycle<'a> {
             let delay = match result {
                 Ok(Next::End) => return Ok(()),
                 Ok(Next::Turn) => Duration::ZERO,
-                Ok(Next::Wait(limit)) => polls.next().min(limit),
+                Ok(Next::Wait(limit)) => self.next_delay(&mut polls).min(limit),
                 Err(TurnError::Fatal(error)) => return Err(error),
                 Err(TurnError::Store(error)) if error.is_closed() => return Err(ConsumerError::Closed(error)),
                 Err(TurnError::Store(error)) => {
@@ -326,7 +349,7 @@ impl<'a> Lifecycle<'a> {
     /// Performs the actions that [`next_step`] requires, and returns the role that follows them.
     pub(crate) async fn prepare(&self, reader: &mut Reader<'_>, kept: &mut TurnState) -> Result<Role, TurnError> {
         let Instance { db, config, store, status, .. } = self.instance;
-        let entry = store.registry.load(db).await?;
+        let entry = Box::pin(self.load()).await?;
         status.set_paused(entry.is_paused);
         let before = status.current();
         kept.facts.begin_turn(&entry.record);
@@ -646,9 +669,13 @@ impl<'a> Lifecycle<'a> {
         let mut processed = status.current().processed();
         loop {
             let is_busy = mem::replace(&mut processed, status.current().processed()) != processed;
-            sleep(if is_busy { delays.next().min(BUSY_INTERVAL) } else { delays.next() }).await;
+            sleep(if is_busy { delays.next().min(BUSY_INTERVAL) } else { self.next_delay(&mut delays) }).await;
             let step = async {
-                let mut entry = store.registry.load(db).await?;
+                let summary = if is_busy { None } else { self.instance.summary().await };
+                let (mut entry, is_idle) = match summary {
+                    Some(summary) => (summary.entry, summary.is_clear),
+                    None => (store.registry.load(db).await?, false),
+                };
                 if !entry.record.is_same_turn(turn) {
                     return Ok(false);
                 }
@@ -662,7 +689,7 @@ impl<'a> Lifecycle<'a> {
                         unopened.insert(Progress::new(self.instance, Logs::open(self.instance, turn, log).await?, turn))
                     }
                 };
-                progress.update(&mut entry).await?;
+                progress.update(&mut entry, is_idle).await?;
                 status.set_state(ConsumerState::Running, &entry);
                 Ok(true)
             };

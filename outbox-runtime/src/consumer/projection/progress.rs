@@ -12,12 +12,12 @@ use chrono::{DateTime, TimeDelta, Utc};
 
 use crate::{
     consumer::{base::config::Config, history::logs::Logs, instance::shared::Instance},
-    db::StoreError,
+    db::{StoreError, batch},
     store::{
         inbox::{record::Record, registry::Entry, states::MissingLog},
         outbox::subscriptions,
         stats::{
-            progress::{self, Queue},
+            progress::{self, FeedProgressOf, Queue},
             verify::now,
         },
     },
@@ -92,12 +92,15 @@ impl<'a> Progress<'a> {
     }
 
     /// Stores what the projection has applied or lacks. `entry` must have just been read, and is updated.
-    pub(crate) async fn update(&mut self, entry: &mut Entry) -> Result<(), StoreError> {
+    ///
+    /// `is_idle` means that `entry` comes from a clear [summary](Instance::summary). Other projections are then at the
+    /// same step, and share its statements.
+    pub(crate) async fn update(&mut self, entry: &mut Entry, is_idle: bool) -> Result<(), StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         if self.logs.is_empty() {
             return Ok(());
         }
-        if let Some(seen) = self.observe(entry).await? {
+        if let Some(seen) = self.observe(entry, is_idle).await? {
             self.received = self.received.max(self.marks.update(entry.now, &seen));
         }
         // If these change the record, nothing is stored until the next call.
@@ -107,7 +110,9 @@ impl<'a> Progress<'a> {
         }
         if entry.record.is_projection() {
             self.check_producers(entry).await?;
-            self.instance.find_recreated_tables().await?;
+            if !is_idle {
+                self.instance.find_recreated_tables().await?;
+            }
             find_unhandled(self.instance, &self.logs, &entry.record).await?;
         }
         if self.received > entry.applied_until
@@ -119,10 +124,13 @@ impl<'a> Progress<'a> {
         Ok(())
     }
 
-    async fn observe(&self, entry: &Entry) -> Result<Option<Observation>, StoreError> {
+    async fn observe(&self, entry: &Entry, is_idle: bool) -> Result<Option<Observation>, StoreError> {
         let Instance { name, db, status, .. } = self.instance;
         if let Some(log) = self.logs.feed() {
-            let Some(feed) = progress::of_feed(log, entry.record.input.subscription()).await? else { return Ok(None) };
+            let Some(id) = entry.record.input.subscription() else { return Ok(None) };
+            let shared = if is_idle { batch::submit(log, FeedProgressOf(id)).await } else { None };
+            let feed = if shared.is_some() { shared } else { progress::of_feed(log, Some(id)).await? };
+            let Some(feed) = feed else { return Ok(None) };
             // A later protection belongs to a rebuild that is about to reset the projection.
             let obsolete_until = entry.record.catch_up.finished_at.max(Some(entry.now - MAX_RESET_TIME));
             if feed.protected_at.is_some() && feed.protected_at <= obsolete_until {

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::reader::Reader;
 use crate::{
     consumer::base::status::StatusReporter,
+    db::tick,
     telemetry::chain,
     transport::{Incoming, LagFuture, SourceError},
 };
@@ -121,7 +122,7 @@ impl LagMonitor {
                     Box::pin(ready((!self.can_measure).then(|| Measurement { started_at, ..Measurement::default() })))
                 };
             } else {
-                self.step = Box::pin(sleep(self.interval).map(|()| None));
+                self.step = Box::pin(sleep(tick::align(self.interval)).map(|()| None));
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::{
         base::{status::OutageGuard, types::AggregateKey},
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
-    db::{StoreError, is_blocked_by_handler},
+    db::{StoreError, is_blocked_by_handler, tick},
     telemetry::{chain, quiet},
 };
 
@@ -68,7 +68,22 @@ impl<'a> Poller<'a> {
         let connection = self.stop.run_until_cancelled(timeout(MAX_QUOTA_WAIT, quota.acquire())).await?;
         findings.starvation = (connection.is_err() && quota.is_crowded_out()).then(|| status.stall_guard());
         let findings = &mut *findings;
-        let query = self.query(limit, findings.has_backlog, &mut findings.has_retried_earlier_failures);
+        let has_backlog = findings.has_backlog;
+        let has_retried = &mut findings.has_retried_earlier_failures;
+        let query = async move {
+            let _connection = if *has_retried && !has_backlog && tick::is_recent() {
+                // The other consumers need a permit to get this far, and SQLite has only one.
+                drop(connection);
+                if let Some(summary) = self.instance.summary().await.filter(|summary| summary.is_clear) {
+                    status.set_paused(summary.entry.is_paused);
+                    return Ok((Vec::new(), tick::align(IDLE_INTERVAL)));
+                }
+                self.stop.run_until_cancelled(timeout(MAX_QUOTA_WAIT, quota.acquire())).await
+            } else {
+                Some(connection)
+            };
+            Box::pin(self.query(limit, has_backlog, has_retried)).await
+        };
         let mut query = pin!(quiet(query));
         let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
             result
@@ -111,7 +126,7 @@ impl<'a> Poller<'a> {
         }
         let schedule = store.parked.schedule(db).await?;
         status.set_paused(schedule.is_paused);
-        let remaining = schedule.next_due.map_or(IDLE_INTERVAL, |remaining| remaining.min(INTERVAL));
+        let remaining = schedule.next_due.map_or(tick::align(IDLE_INTERVAL), |remaining| remaining.min(INTERVAL));
         if !remaining.is_zero() {
             if !*has_retried_earlier_failures && !schedule.is_paused {
                 let keys = store.parked.due_early(db, limit).await?;

@@ -12,6 +12,7 @@ pub(crate) mod effects;
 pub(super) mod envelope;
 pub(crate) mod erasure;
 pub(crate) mod halts;
+pub(crate) mod idle;
 pub(crate) mod instances;
 pub(crate) mod lookup;
 mod occurrences;

@@ -23,7 +23,7 @@ use super::{
 use crate::db::{Decode as _, Dialect, FromRow, Row as _, StoreError, TxError, autocommit, begin, read_committed};
 
 const TABLE: &str = "consumer_registry";
-const WITH_LEASE: &str = "(SELECT i.expires_at FROM consumer_instances i WHERE NOT i.is_withdrawn
+pub(super) const WITH_LEASE: &str = "(SELECT i.expires_at FROM consumer_instances i WHERE NOT i.is_withdrawn
     AND i.consumer_name = consumer_registry.consumer_name AND i.instance_id = consumer_registry.reader_id)";
 /// For the transactions of applications, which may lack access to the heartbeats or conflict with them.
 const WITHOUT_LEASE: &str = "NULL";
@@ -51,7 +51,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    fn decode(row: &QueryResult) -> Result<Self, StoreError> {
+    pub(super) fn decode(row: &QueryResult) -> Result<Self, StoreError> {
         let stored_record: String = row.get("record")?;
         let record = serde_json::from_str(&stored_record)
             .map_err(|error| StoreError::Corrupt { table: TABLE, found: format!("record: {error}") })?;
@@ -121,7 +121,7 @@ pub(crate) struct Fence {
     pub(crate) has_failure: bool,
 }
 
-fn select(dialect: Dialect, lease: &str, filter: &str) -> String {
+pub(super) fn select(dialect: Dialect, lease: &str, filter: &str) -> String {
     let now = dialect.now();
     let server = dialect.server();
     format!(

@@ -4,7 +4,10 @@ use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
 use crate::{
-    db::{Dialect, FromRow, StoreError, autocommit},
+    db::{
+        Dialect, FromRow, StoreError, autocommit,
+        batch::{Replies, Request},
+    },
     store::outbox::{
         debezium,
         feed::END,
@@ -43,8 +46,9 @@ impl Queue {
 }
 
 /// One snapshot of the queue, the feed and a subscription.
-#[derive(Debug, FromRow)]
+#[derive(Clone, Copy, Debug, FromRow)]
 pub(crate) struct FeedProgress {
+    subscription_id: i64,
     #[row(try_with = Queue::from_row)]
     pub(crate) queue: Queue,
     pub(crate) end_position: i64,
@@ -58,12 +62,31 @@ pub(crate) async fn of_feed(
     db: &DatabaseConnection,
     subscription: Option<i64>,
 ) -> Result<Option<FeedProgress>, StoreError> {
-    let sql = format!(
-        "SELECT {}, {END} AS end_position, s.next_position, s.protected_at
-         FROM outbox_subscriptions s WHERE s.subscription_id = $1",
-        Queue::columns(Dialect::of(db)?, Route::Feed)
-    );
-    autocommit::fetch_optional(db, &Dialect::of(db)?.statement(sql, [subscription.into()])).await
+    let Some(id) = subscription else { return Ok(None) };
+    Ok(FeedProgressOf::run(db, &[FeedProgressOf(id)]).await?.pop().flatten())
+}
+
+/// Requests the [`FeedProgress`] of the subscription with this ID.
+pub(crate) struct FeedProgressOf(pub(crate) i64);
+
+impl Request for FeedProgressOf {
+    type Reply = FeedProgress;
+
+    fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, FeedProgress> {
+        let ids: Vec<i64> = requests.iter().map(|request| request.0).collect();
+        Box::pin(async move {
+            let dialect = Dialect::of(db)?;
+            let sql = format!(
+                "SELECT s.subscription_id, {}, {END} AS end_position, s.next_position, s.protected_at
+                 FROM outbox_subscriptions s WHERE {}",
+                Queue::columns(dialect, Route::Feed),
+                dialect.in_list("s.subscription_id", "$1")
+            );
+            let statement = dialect.statement(sql, [dialect.list(ids.clone())]);
+            let rows: Vec<FeedProgress> = autocommit::fetch_all(db, &statement).await?;
+            Ok(ids.iter().map(|id| rows.iter().find(|row| row.subscription_id == *id).copied()).collect())
+        })
+    }
 }
 
 /// Returns the relays' queue, and the part of the write-ahead log that Debezium has not confirmed.

@@ -135,3 +135,16 @@ async fn reader_with_an_exhausted_pool_stays_alive_but_gives_up_its_work(db: Tes
     drop(held);
     eventually(&db, &format!("SELECT count(*) = 2 {alive}")).await;
 }
+
+#[databases(extended(postgres))]
+async fn shared_reads_keep_the_states_of_readers_apart(db: TestDb) {
+    let service = start_projections(&db, &db.connect_with(10).await, 4).await;
+    db.run("UPDATE consumer_registry SET record = '7' WHERE consumer_name = 'view_0'").await;
+    db.run("UPDATE consumer_registry SET paused_at = now() WHERE consumer_name = 'view_1'").await;
+    db.run("DROP TABLE view_2").await;
+    db.run("CREATE TABLE view_2 (id bigint PRIMARY KEY)").await;
+    until(&mut service.status().consumer("view_1").unwrap(), |status| status.state() == ConsumerState::Paused).await;
+    eventually(&db, "SELECT count(*) = 1 FROM consumer_tables WHERE table_id = to_regclass('view_2')").await;
+    let healthy = "(SELECT * FROM consumer_registry WHERE consumer_name = 'view_3') r";
+    wait_for_writes(&db, healthy, "applied_until", 1).await;
+}

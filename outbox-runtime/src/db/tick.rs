@@ -1,0 +1,55 @@
+//! A schedule on which the idle loops of a process wake together, so that they can [share statements](super::batch).
+
+use std::{sync::LazyLock, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::clock;
+
+/// The time between two ticks. It leaves room for the statements of a loop that must run once per second.
+pub(crate) const PERIOD: Duration = Duration::from_millis(900);
+/// How late a loop may wake and still expect to meet others.
+const TOLERANCE: Duration = Duration::from_millis(100);
+
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Shortens a delay so that it ends on a tick. Loops with the same `limit` use the same ticks.
+///
+/// A delay of less than [`PERIOD`] stays as it is.
+pub(crate) fn align(limit: Duration) -> Duration {
+    align_at(EPOCH.elapsed(), limit)
+}
+
+/// Returns whether a tick has just occurred. At other times, waiting for a batch would only add latency.
+pub(crate) fn is_recent() -> bool {
+    let elapsed = EPOCH.elapsed();
+    clock::simulated().is_none() && elapsed >= PERIOD && remainder(elapsed, PERIOD) < TOLERANCE
+}
+
+fn align_at(elapsed: Duration, limit: Duration) -> Duration {
+    let stride = limit.saturating_sub(remainder(limit, PERIOD));
+    limit.saturating_sub(remainder(elapsed.saturating_add(limit), stride))
+}
+
+/// Returns zero if `divisor` is zero.
+fn remainder(time: Duration, divisor: Duration) -> Duration {
+    let nanos = time.as_nanos().checked_rem(divisor.as_nanos()).unwrap_or(0);
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aligned_delay_ends_on_a_tick_and_is_never_longer() {
+        for elapsed in (0..20_000).step_by(50).map(Duration::from_millis) {
+            assert_eq!(align_at(elapsed, PERIOD / 2), PERIOD / 2);
+            for (seconds, ticks) in [(1, 1), (2, 2), (10, 11)] {
+                let delay = align_at(elapsed, Duration::from_secs(seconds));
+                assert!(!delay.is_zero() && delay <= Duration::from_secs(seconds));
+                assert!(remainder(elapsed + delay, PERIOD * ticks).is_zero());
+            }
+        }
+    }
+}
