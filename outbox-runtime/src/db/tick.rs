@@ -10,6 +10,8 @@ use crate::clock;
 pub(crate) const PERIOD: Duration = Duration::from_millis(900);
 /// How late a loop may wake and still expect to meet others.
 const TOLERANCE: Duration = Duration::from_millis(100);
+/// How long after a tick its reads have usually finished.
+const WRITE_DELAY: Duration = Duration::from_millis(80);
 
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
@@ -18,6 +20,11 @@ static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// A delay of less than [`PERIOD`] stays as it is.
 pub(crate) fn align(limit: Duration) -> Duration {
     align_at(EPOCH.elapsed(), limit)
+}
+
+/// Like [`align`], but for a write, which follows the reads of its tick.
+pub(crate) fn align_write(limit: Duration) -> Duration {
+    align_at(EPOCH.elapsed().saturating_sub(WRITE_DELAY), limit)
 }
 
 /// Returns whether a tick has just occurred. At other times, waiting for a batch would only add latency.

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{retry::with_retry, shared::Instance};
 use crate::{
     consumer::base::{status::OutageGuard, types::Abort},
-    db::{HeartbeatPool, is_blocked_by_handler},
+    db::{HeartbeatPool, is_blocked_by_handler, tick},
     store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
     telemetry::{chain, quiet},
 };
@@ -78,7 +78,7 @@ impl<'a> Heartbeat<'a> {
             let report =
                 Report { state: ConsumerState::Stopped, ttl: Duration::ZERO, problem, ..self.report(Instant::now()) };
             let write = async {
-                while !self.write(&report).await {
+                while !self.write(&report, false).await {
                     sleep(LOCKED_DELAY).await;
                 }
             };
@@ -110,7 +110,7 @@ impl<'a> Heartbeat<'a> {
         let Instance { config, status, presence, .. } = self.instance;
         let interval = HEARTBEAT_INTERVAL.min(config.lease / 5);
         let mut written = None;
-        let mut due_at = Instant::now() + interval;
+        let mut due_at = Instant::now() + tick::align_write(interval);
         while timeout_at(due_at.min(Instant::now() + CHECK_INTERVAL), stop.cancelled()).await.is_err() {
             let now = Instant::now();
             presence.set_pool_wait(self.pool.as_deref().map_or(Duration::ZERO, HeartbeatPool::application_wait));
@@ -121,10 +121,11 @@ impl<'a> Heartbeat<'a> {
                 continue;
             }
             written = summary;
-            due_at = now + interval;
+            let is_shared = now >= due_at && interval >= tick::PERIOD;
+            due_at = Instant::now() + tick::align_write(interval);
             if presence.is_cut_off() {
                 self.outage = Some(status.outage_guard());
-            } else if !self.write(&report).await {
+            } else if !self.write(&report, is_shared).await {
                 due_at = due_at.min(Instant::now() + LOCKED_DELAY);
             }
         }
@@ -133,10 +134,14 @@ impl<'a> Heartbeat<'a> {
     /// Returns `false` if the row is locked, in which case the caller should try again soon.
     ///
     /// Ignores the pool's quota, so that slow handlers cannot make the instance appear dead.
-    async fn write(&mut self, report: &Report) -> bool {
+    async fn write(&mut self, report: &Report, is_shared: bool) -> bool {
         let Instance { name, db, store, status, presence, .. } = self.instance;
         let target = self.pool.as_deref().map_or(db, HeartbeatPool::db);
-        let result = quiet(store.heartbeat.try_write(target, report)).await;
+        let shared = if is_shared { store.heartbeat.write_shared(target, report).await } else { None };
+        let result = match shared {
+            Some(is_written) => Ok(is_written),
+            None => quiet(store.heartbeat.try_write(target, report)).await,
+        };
         match &result {
             Ok(true) => presence.record_heartbeat(Instant::now()),
             Err(error) if !is_blocked_by_handler(db) => {

@@ -14,7 +14,7 @@ use crate::{
     consumer::{base::config::Config, history::logs::Logs, instance::shared::Instance},
     db::{StoreError, batch},
     store::{
-        inbox::{record::Record, registry::Entry, states::MissingLog},
+        inbox::{idle, record::Record, registry::Entry, states::MissingLog},
         outbox::subscriptions,
         stats::{
             progress::{self, FeedProgressOf, Queue},
@@ -115,10 +115,18 @@ impl<'a> Progress<'a> {
             }
             find_unhandled(self.instance, &self.logs, &entry.record).await?;
         }
-        if self.received > entry.applied_until
-            && entry.record.fill.is_none()
-            && let Some(time) = self.sent().await?
+        if self.received <= entry.applied_until || entry.record.fill.is_some() {
+            return Ok(());
+        }
+        if is_idle
+            && entry.record.is_projection()
+            && self.blocked.is_none()
+            && let Some(time) = self.received
+            && idle::advance(db, entry, time).await
         {
+            return Ok(());
+        }
+        if let Some(time) = self.sent().await? {
             store.registry.advance(db, entry, time).await?;
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, Statement};
 use serde_json::json;
 
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::db::{
     Dialect, Params, Row as _, autocommit,
-    batch::{Replies, Request},
+    batch::{self, Replies, Request},
     dialect::json_list,
 };
 
@@ -79,6 +80,60 @@ impl Request for Summarize {
                 }
             }
             Ok(requests.iter().map(|request| found.get(&request.consumer).cloned()).collect())
+        })
+    }
+}
+
+/// Like [`Registry::advance`](registry::Registry::advance), but skips a row that is locked or has parked events. One may
+/// have been parked and acknowledged since the [`Summary`] was read.
+///
+/// Returns `false` if the caller must run its own statements. That is always so on MySQL, where an update can neither
+/// skip locked rows nor read the parked events without locking them.
+pub(crate) async fn advance(db: &DatabaseConnection, entry: &mut Entry, time: DateTime<Utc>) -> bool {
+    let request = Advance {
+        consumer: entry.name.clone(),
+        record: entry.stored_record.clone(),
+        server: entry.record.server,
+        time,
+    };
+    let is_written = match Dialect::of(db).ok() {
+        Some(Dialect::Postgres) => batch::submit(db, request).await,
+        _ => None,
+    };
+    if is_written == Some(true) {
+        entry.applied_until = Some(time);
+    }
+    is_written.is_some()
+}
+
+struct Advance {
+    consumer: String,
+    record: String,
+    server: i64,
+    time: DateTime<Utc>,
+}
+
+impl Request for Advance {
+    /// Whether the row was written.
+    type Reply = bool;
+
+    fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, bool> {
+        let sql = format!(
+            "UPDATE consumer_registry u SET applied_until = due.reached
+             FROM (SELECT r.consumer_name, (d ->> 3)::timestamptz AS reached, number
+               FROM consumer_registry r, jsonb_array_elements($1::jsonb) WITH ORDINALITY AS j (d, number)
+               WHERE r.consumer_name = d ->> 0 AND r.record = d ->> 1 AND {} = (d ->> 2)::bigint
+                 AND (r.applied_until IS NULL OR r.applied_until < (d ->> 3)::timestamptz) AND NOT {}
+               FOR NO KEY UPDATE OF r SKIP LOCKED) due
+             WHERE u.consumer_name = due.consumer_name RETURNING due.number",
+            Dialect::Postgres.server(),
+            has_parked(Dialect::Postgres)
+        );
+        let rows = requests.iter().map(|one| json!([one.consumer, one.record, one.server, one.time.to_rfc3339()]));
+        let statement = Dialect::Postgres.statement(sql, [json_list(rows)]);
+        Box::pin(async move {
+            let written: Vec<i64> = autocommit::fetch_all(db, &statement).await?;
+            Ok((1_i64..).take(requests.len()).map(|number| Some(written.contains(&number))).collect())
         })
     }
 }

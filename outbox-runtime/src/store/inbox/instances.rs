@@ -7,7 +7,11 @@ use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, S
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::db::{Column, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit, dialect::millis};
+use crate::db::{
+    Column, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit,
+    batch::{self, Replies, Request},
+    dialect::millis,
+};
 
 const TABLE: &str = "consumer_instances";
 const KEY: &str = "consumer_name, instance_id";
@@ -167,6 +171,18 @@ struct Heartbeat {
     report: Report,
 }
 
+impl Request for Heartbeat {
+    /// Whether the row was written.
+    type Reply = bool;
+
+    fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, bool> {
+        Box::pin(async move {
+            let written = write_unlocked(db, requests).await?;
+            Ok(requests.iter().map(|request| Some(written.contains(&request.row.id))).collect())
+        })
+    }
+}
+
 /// Creates or updates the rows that are not locked, and returns their instance IDs.
 async fn write_unlocked(db: &DatabaseConnection, heartbeats: &[Heartbeat]) -> Result<Vec<Uuid>, StoreError> {
     let dialect = Dialect::of(db)?;
@@ -255,6 +271,11 @@ impl InstanceRow {
     pub(crate) async fn try_write(&self, db: &DatabaseConnection, report: &Report) -> Result<bool, StoreError> {
         let heartbeats = [Heartbeat { row: self.clone(), report: report.clone() }];
         Ok(Box::pin(write_unlocked(db, &heartbeats)).await?.contains(&self.id))
+    }
+
+    /// Like [`try_write`](Self::try_write), but in a [batch](batch::submit) with the heartbeats of other consumers.
+    pub(crate) async fn write_shared(&self, db: &DatabaseConnection, report: &Report) -> Option<bool> {
+        batch::submit(db, Heartbeat { row: self.clone(), report: report.clone() }).await
     }
 
     fn add_report(&self, insert: Insert, report: &Report) -> Insert {

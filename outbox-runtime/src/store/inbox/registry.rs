@@ -36,7 +36,7 @@ pub(crate) struct Entry {
     pub(crate) alias: Option<String>,
     pub(crate) record: Record,
     /// The text from which `record` was decoded.
-    stored_record: String,
+    pub(super) stored_record: String,
     /// A projection has applied every event that was committed before this time.
     pub(crate) applied_until: Option<DateTime<Utc>>,
     pub(crate) is_paused: bool,

@@ -148,3 +148,18 @@ async fn shared_reads_keep_the_states_of_readers_apart(db: TestDb) {
     let healthy = "(SELECT * FROM consumer_registry WHERE consumer_name = 'view_3') r";
     wait_for_writes(&db, healthy, "applied_until", 1).await;
 }
+
+/// Separate statements would be more than 40 per second. Shared ones are about three.
+#[databases(extended(postgres))]
+async fn idle_projections_share_their_statements(db: TestDb) {
+    let tap = Wiretap::start(db.address().to_owned()).await;
+    let _service = start_projections(&db, &tap.pool(&db, 12).await, 10).await;
+    tap.take();
+    for _ in 0..10 {
+        wait_for_writes(&db, "consumer_registry", "applied_until", 10).await;
+    }
+    let tables = ["consumer_registry", "consumer_instances", "consumer_parked", "consumer_tables"];
+    let mut statements = tap.take();
+    statements.retain(|sql| tables.iter().any(|table| sql.contains(table)));
+    assert!((10..100).contains(&statements.len()), "{statements:#?}");
+}
