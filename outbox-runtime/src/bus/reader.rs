@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use sea_orm::DatabaseConnection;
+use sea_orm::{DatabaseConnection, DbBackend};
 use tokio::{
     sync::{
         Notify,
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{StoreError, pool::RelayPool, with_timeout},
+    db::{StoreError, pool::RelayPool, tick, with_timeout},
     fault::{FaultPoint, reach},
     notify::{
         ListenerState,
@@ -222,7 +222,7 @@ impl Reader {
             let handover = async {
                 if cursor.slots != 0 {
                     reach(FaultPoint::BeforeCursor).await?;
-                    cursors::store(&self.db, self.last.id, &[cursor], Duration::ZERO).await?;
+                    cursors::store(&self.db, self.last.id, &[cursor], Duration::ZERO, false).await?;
                     cursors::leave(&self.db, cursor.instance_id).await?;
                 }
                 if subscriber.is_member() {
@@ -341,8 +341,12 @@ impl Reader {
         let interval = self.shortest(|options| options.lease) / 5;
         let is_heartbeat = self.heartbeat_at <= now;
         let mut next_expiry = interval;
+        let follows_tick = self.db.get_database_backend() == DbBackend::Sqlite && interval >= tick::PERIOD;
+        // No events are read while this waits for other writes, so only an idle bus does that.
+        let shares_commit = follows_tick && self.subscribers.iter().all(|one| one.stored == Some(one.cursor()));
+        let next_heartbeat = now + if follows_tick { tick::align_write(interval) } else { interval };
         let due = self.subscribers.iter_mut().filter(|one| is_heartbeat || one.stored != Some(one.cursor()));
-        if let Some(all) = store(&self.db, &self.last, due.collect(), interval * 5).await? {
+        if let Some(all) = store(&self.db, &self.last, due.collect(), interval * 5, shares_commit).await? {
             self.subscribers.retain_mut(|subscriber| {
                 let Some(progress) = all.get(&subscriber.subscription_id) else {
                     let error = DatabaseBusError::Unsubscribed(subscriber.consumer.name.clone());
@@ -356,7 +360,7 @@ impl Reader {
         }
         if is_heartbeat {
             self.feed_writer.raise_floor(&self.db).await?;
-            self.heartbeat_at = now + interval;
+            self.heartbeat_at = next_heartbeat;
         }
         self.heartbeat_at = self.heartbeat_at.min(Instant::now() + next_expiry);
         self.store_at = self.heartbeat_at.min(now + STORE_INTERVAL);
@@ -367,7 +371,7 @@ impl Reader {
     async fn leave(&mut self) -> Result<(), StoreError> {
         let mut closed: Vec<_> = self.subscribers.extract_if(.., |one| one.buffer.is_closed()).collect();
         (self.heartbeat_at, self.store_at) = (Instant::now(), Instant::now());
-        store(&self.db, &self.last, closed.iter_mut().collect(), Duration::ZERO).await?;
+        store(&self.db, &self.last, closed.iter_mut().collect(), Duration::ZERO, false).await?;
         for subscriber in closed {
             cursors::leave(&self.db, subscriber.instance_id).await?;
         }
@@ -397,13 +401,14 @@ async fn store(
     last: &Batch,
     subscribers: Vec<&mut Subscriber>,
     ttl: Duration,
+    shares_commit: bool,
 ) -> Result<Option<HashMap<i64, Progress>>, StoreError> {
     let cursors: Vec<_> = subscribers.iter().map(|subscriber| subscriber.cursor()).collect();
     if cursors.is_empty() {
         return Ok(None);
     }
     reach(FaultPoint::BeforeCursor).await?;
-    cursors::store(db, last.id, &cursors, ttl).await?;
+    cursors::store(db, last.id, &cursors, ttl, shares_commit).await?;
     let all = cursors::load(db).await?;
     let raised = |(id, progress): (&i64, &Progress)| {
         let floor = progress.slots.into_iter().fold(last.end, i64::min);

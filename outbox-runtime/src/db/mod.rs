@@ -9,6 +9,7 @@ mod deadline;
 pub(crate) mod dialect;
 mod error;
 pub(crate) mod failover;
+pub(crate) mod group_commit;
 mod heartbeat_pool;
 mod params;
 pub(crate) mod pool;

@@ -27,6 +27,11 @@ pub(crate) fn align_write(limit: Duration) -> Duration {
     align_at(EPOCH.elapsed().saturating_sub(WRITE_DELAY), limit)
 }
 
+/// Returns the time until the writes of the current tick, or zero if they have begun.
+pub(crate) fn until_writes() -> Duration {
+    WRITE_DELAY.saturating_sub(remainder(EPOCH.elapsed(), PERIOD))
+}
+
 /// Returns whether a tick has just occurred. At other times, waiting for a batch would only add latency.
 pub(crate) fn is_recent() -> bool {
     let elapsed = EPOCH.elapsed();

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, Statement};
 use serde_json::json;
+use tokio::time::sleep;
 
 use super::{
     registry::{self, Entry, WITH_LEASE},
@@ -14,6 +15,7 @@ use crate::db::{
     Dialect, Params, Row as _, autocommit,
     batch::{self, Replies, Request},
     dialect::json_list,
+    group_commit, tick,
 };
 
 /// Returns the condition that the consumer `r` has a parked event.
@@ -98,6 +100,10 @@ pub(crate) async fn advance(db: &DatabaseConnection, entry: &mut Entry, time: Da
     };
     let is_written = match Dialect::of(db).ok() {
         Some(Dialect::Postgres) => batch::submit(db, request).await,
+        Some(Dialect::Sqlite) => {
+            sleep(tick::until_writes()).await;
+            group_commit::execute(db, request.into_sqlite()).await.map(|rows| rows > 0)
+        }
         _ => None,
     };
     if is_written == Some(true) {
@@ -111,6 +117,18 @@ struct Advance {
     record: String,
     server: i64,
     time: DateTime<Utc>,
+}
+
+impl Advance {
+    fn into_sqlite(self) -> Statement {
+        let sql = format!(
+            "UPDATE consumer_registry AS r SET applied_until = $3
+             WHERE consumer_name = $1 AND record = $2 AND (applied_until IS NULL OR applied_until < $3)
+               AND NOT {}",
+            has_parked(Dialect::Sqlite)
+        );
+        Dialect::Sqlite.statement(sql, [self.consumer.into(), self.record.into(), Dialect::Sqlite.timestamp(self.time)])
+    }
 }
 
 impl Request for Advance {

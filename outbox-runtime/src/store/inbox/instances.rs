@@ -11,6 +11,7 @@ use crate::db::{
     Column, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit,
     batch::{self, Replies, Request},
     dialect::millis,
+    group_commit,
 };
 
 const TABLE: &str = "consumer_instances";
@@ -275,6 +276,9 @@ impl InstanceRow {
 
     /// Like [`try_write`](Self::try_write), but in a [batch](batch::submit) with the heartbeats of other consumers.
     pub(crate) async fn write_shared(&self, db: &DatabaseConnection, report: &Report) -> Option<bool> {
+        if self.scope.dialect() == Dialect::Sqlite {
+            return group_commit::execute(db, self.upsert(report)).await.map(|rows| rows > 0);
+        }
         batch::submit(db, Heartbeat { row: self.clone(), report: report.clone() }).await
     }
 

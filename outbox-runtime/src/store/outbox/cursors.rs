@@ -12,6 +12,7 @@ use super::feed::BatchId;
 use crate::db::{
     Dialect, FromRow, Row as _, StoreError, autocommit,
     dialect::{json_list, millis},
+    group_commit,
 };
 
 pub(crate) const SLOTS: usize = 64;
@@ -75,11 +76,14 @@ fn write_condition(dialect: Dialect) -> String {
 }
 
 /// Stores cursors with a heartbeat. Does nothing if the database has lost `last`, up to which they refer to the feed.
+///
+/// With `shares_commit`, waits briefly for the other periodic writes of the process. That is only for SQLite.
 pub(crate) async fn store(
     db: &DatabaseConnection,
     last: BatchId,
     cursors: &[Cursor],
     ttl: Duration,
+    shares_commit: bool,
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
@@ -92,6 +96,9 @@ pub(crate) async fn store(
     );
     let rows = cursors.iter().map(|row| json!([row.subscription_id, row.instance_id, row.slots, row.next_position]));
     let statement = dialect.statement(sql, last.values(json_list(rows)).into_iter().chain([millis(ttl).into()]));
+    if shares_commit && group_commit::execute(db, statement.clone()).await.is_some() {
+        return Ok(());
+    }
     // Unlike `execute`, this retries after a lost connection.
     autocommit::query_one(db, &statement).await.map(drop)
 }

@@ -163,3 +163,21 @@ async fn idle_projections_share_their_statements(db: TestDb) {
     statements.retain(|sql| tables.iter().any(|table| sql.contains(table)));
     assert!((10..100).contains(&statements.len()), "{statements:#?}");
 }
+
+#[databases(extended(sqlite))]
+async fn idle_projections_share_their_commits(db: TestDb) {
+    let pool = db.connect_with(1).await;
+    let _service = start_projections(&db, &pool, 10).await;
+    let (sender, commits) = std::sync::mpsc::channel();
+    let mut connection = pool.get_sqlite_connection_pool().acquire().await.unwrap();
+    connection.lock_handle().await.unwrap().set_commit_hook(move || {
+        let _ = sender.send(());
+        true
+    });
+    drop(connection);
+    for _ in 0..10 {
+        wait_for_writes(&db, "consumer_registry", "applied_until", 10).await;
+    }
+    let count = commits.try_iter().count();
+    assert!((9..40).contains(&count), "{count}");
+}
