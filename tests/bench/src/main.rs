@@ -15,6 +15,7 @@ mod disk;
 mod evolution;
 mod fanout;
 mod growth;
+mod idle;
 mod index;
 mod isolation;
 mod latency;
@@ -134,6 +135,8 @@ enum Suite {
     Verify(verify::VerifyArguments),
     /// Measures the time to sample all gauges with a large backlog.
     Sample(sample::SampleArguments),
+    /// Counts the statements and commits of an idle service.
+    Idle(idle::IdleArguments),
     /// Measures idle CPU use and the delay caused by a slow aggregate.
     Overhead(overhead::OverheadArguments),
     /// Measures the peak memory use of a relay, a replay and a consumer with a backlog of large events.
@@ -191,6 +194,7 @@ impl Suite {
             Self::Growth(arguments) => (postgres, arguments.options.json),
             Self::Evolution(arguments) => (None, arguments.options.json),
             Self::Sample(arguments) => (Some(arguments.database), arguments.options.json),
+            Self::Idle(arguments) => (postgres, arguments.options.json),
             Self::Overhead(arguments) => (postgres, arguments.options.json),
             Self::Memory(arguments) => (postgres, arguments.options.json),
             Self::Soak(_) => (postgres, false),
@@ -235,10 +239,10 @@ async fn main() -> anyhow::Result<ExitCode> {
         if database.is_some_and(|kind| kind != DatabaseKind::Sqlite) {
             ensure_servers(&suite)?;
         }
-        // `peers` measures other programs, which are always release builds. Sizes do not depend on the build.
+        // `peers` measures other programs, which are always release builds. Counts do not depend on the build.
         // Applications run their tests in debug builds.
         let is_debug = env!("BENCH_PROFILE") != "release"
-            && !matches!(suite, Suite::Peers(_) | Suite::Disk(_) | Suite::TestClock(_));
+            && !matches!(suite, Suite::Peers(_) | Suite::Disk(_) | Suite::Idle(_) | Suite::TestClock(_));
         // Print the parsed arguments so that defaults are included.
         machine::describe(database, &format!("{suite:?}"), is_debug, json_output).await?;
     }
@@ -276,6 +280,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         Suite::Growth(arguments) => Box::pin(growth::run(&arguments)).await,
         Suite::Evolution(arguments) => Box::pin(evolution::run(&arguments)).await,
         Suite::Sample(arguments) => Box::pin(sample::run(&arguments)).await,
+        Suite::Idle(arguments) => Box::pin(idle::run(&arguments)).await,
         Suite::Overhead(arguments) => Box::pin(overhead::run(&arguments)).await,
         Suite::Memory(arguments) => Box::pin(memory::run(&arguments)).await,
         Suite::MemoryChild { role, url, events } => Box::pin(memory::run_child(role, &url, events)).await,
