@@ -2,6 +2,8 @@
 
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(crate) mod test_clock;
+#[cfg(all(feature = "_database", feature = "testing"))]
+pub(crate) mod test_run;
 
 use chrono::{DateTime, SubsecRound as _, Utc};
 

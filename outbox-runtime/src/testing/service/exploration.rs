@@ -16,6 +16,7 @@ use super::{
 use crate::clock::{
     self,
     test_clock::{TestClock, default_start},
+    test_run::TestRun,
 };
 
 const DEFAULT_SEEDS: u64 = 16;
@@ -156,6 +157,8 @@ where
             let test_clock = TestClock::install();
             let start = default_start();
             for seed in seeds {
+                let _run = TestRun::begin()
+                    .ok_or_else(|| TestError::Invalid("another exploration is running on this runtime".into()))?;
                 test_clock.set(start);
                 RUN.scope(Run { seed, engines: RefCell::default() }, run_once(Box::pin(test()), &excluded)).await?;
             }
