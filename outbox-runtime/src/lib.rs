@@ -67,6 +67,8 @@ pub mod retention;
 pub mod saga;
 #[cfg(feature = "schema-lock")]
 pub mod schema;
+#[cfg(all(feature = "_database", feature = "testing"))]
+mod seed;
 #[cfg(feature = "_database")]
 mod service;
 #[cfg(feature = "_database")]

@@ -22,6 +22,8 @@ mod load;
 mod modify;
 mod pending;
 mod placeholder;
+#[cfg(feature = "testing")]
+pub(crate) mod races;
 mod record;
 mod root;
 mod row;

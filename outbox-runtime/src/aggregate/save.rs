@@ -205,6 +205,8 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
         let work = async move |tx: ConnectionRef<'_>| {
             lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
             change.delete(tx).await?;
+            #[cfg(feature = "testing")]
+            super::races::run(aggregate, tx, &timers).await?;
             let events = append_events(aggregate, tx, new_events).await?;
             let cancelled_timers = change_timers(aggregate, tx, timers).await?;
             Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers, returned: () })
@@ -353,6 +355,8 @@ async fn write_all(
         let queue = resolved.as_ref().unwrap_or(queue);
         new_events.extend(build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?);
         let timers = build_timers(aggregate, sequence_name, &queue.timers, &aggregate_id)?;
+        #[cfg(feature = "testing")]
+        super::races::run(aggregate, tx, &timers).await?;
         rows.push((stored, aggregate_id, queue.events.len(), timers));
     }
     let mut appended = append_events(aggregate, tx, &new_events).await?.into_iter();

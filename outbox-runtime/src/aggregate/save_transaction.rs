@@ -134,6 +134,8 @@ where
             guard.finish();
             match result {
                 Ok(value) => {
+                    #[cfg(feature = "testing")]
+                    super::races::watch(tx);
                     if !events.ids.is_empty() {
                         tx.on_commit(signal::committed);
                     }
@@ -168,6 +170,8 @@ where
 {
     let tx = begin(db, default_options(db)).await?.in_session_schema();
     let result = work(ConnectionRef::transaction(&tx)).await;
+    #[cfg(feature = "testing")]
+    super::races::end_transaction();
     match result {
         Ok(value) => {
             if events.ids.is_empty() {

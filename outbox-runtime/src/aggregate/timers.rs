@@ -32,6 +32,8 @@ pub(super) fn change<'t>(
         let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<String>, SaveFailure> {
             // The caller may already have written the row, so invalid input must fail the transaction.
             let changes = changes?;
+            #[cfg(feature = "testing")]
+            super::races::run(aggregate, tx, &changes).await?;
             change_timers(aggregate, tx, changes).await
         };
         let (cancelled, _) = save_transaction::run(aggregate, tx, EventIds::appended(&[]), work).await?;

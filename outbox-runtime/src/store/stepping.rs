@@ -140,6 +140,23 @@ pub(crate) async fn set_retry_time(
     execute(db, sql, vec![consumer.into(), dialect.uuid(event_id), dialect.timestamp(time)]).await
 }
 
+pub(crate) async fn set_document_time(
+    db: &DatabaseConnection,
+    index: &str,
+    document_id: &str,
+    time: DateTime<Utc>,
+) -> Result<(), StoreError> {
+    let time = Dialect::of(db)?.timestamp(time);
+    let sql = "UPDATE consumer_documents SET due_at = $3 WHERE consumer_name = $1 AND document_id = $2";
+    execute(db, sql, vec![index.into(), document_id.into(), time]).await
+}
+
+pub(crate) async fn make_timer_due(db: &DatabaseConnection, timer_id: Uuid) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!("UPDATE outbox_timers SET fire_at = {} WHERE timer_id = $1", dialect.now());
+    execute(db, &sql, vec![dialect.uuid(timer_id)]).await
+}
+
 /// Lets a consumer's cancelled calls time out.
 pub(crate) async fn expire_calls(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
     let now = Dialect::of(db)?.now();

@@ -6,7 +6,7 @@
 //! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
 //! | A handler, by calling it | [`DeliveryBuilder`] |
 //! | A whole service, with its timers, retries and sagas | [`TestService`] |
-//! | The same under other orders, duplicates and faults | [`explore`] |
+//! | The same under delays, other orders and faults | [`explore`], with [`should_fail`] in fakes |
 //! | That a rebuild reproduces a projection's tables | [`TestService::check_rebuilds`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | The transitions of a saga | [`SagaTest`] |
@@ -20,6 +20,7 @@ pub mod conformance;
 mod contracts;
 mod delivery;
 mod emitted;
+mod fakes;
 mod local;
 mod map;
 mod mock;
@@ -32,6 +33,7 @@ mod service;
 pub use contracts::Contracts;
 pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
+pub use fakes::should_fail;
 #[doc(hidden)]
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use map::EventMap;

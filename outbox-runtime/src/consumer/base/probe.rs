@@ -1,16 +1,37 @@
 //! Injects faults into one instance's attempts, and records their calls. It does nothing in a running consumer.
 
 use std::{
+    collections::HashSet,
     mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use chrono::TimeDelta;
+use tokio::task::futures::TaskLocalFuture;
 use uuid::Uuid;
 
 use super::types::{AttemptError, Outcome};
-use crate::{clock::test_clock::ClockShift, event::Envelope};
+use crate::{
+    clock::{test_clock::ClockShift, test_run},
+    event::Envelope,
+    seed::{self, Hazard},
+};
+
+/// Limits the faults of one work item. A closure that names its steps at random would otherwise be repeated forever.
+const MAX_FAULTS: usize = 128;
+
+tokio::task_local! {
+    static IS_BEST_EFFORT: bool;
+}
+
+pub(crate) fn in_step<F: Future>(step: &str, call: F) -> TaskLocalFuture<bool, F> {
+    IS_BEST_EFFORT.scope(seed::is_best_effort(step), call)
+}
+
+pub(crate) fn is_in_best_effort_step() -> bool {
+    IS_BEST_EFFORT.try_with(|is_best_effort| *is_best_effort).unwrap_or(false)
+}
 
 /// The interference with one work item.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,6 +47,7 @@ pub(crate) struct Faults {
 #[derive(Debug)]
 pub(crate) enum Observation {
     Call { step: String, key: Uuid, error: Option<String> },
+    PreventedCall { step: String },
     LostResponse { step: String },
     Rollback,
 }
@@ -39,7 +61,11 @@ pub(crate) fn has_failed_call(observations: &Observations) -> bool {
 /// How the probe has ended an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intervention {
+    /// A rollback or a lost response.
     Fault,
+    /// A step or a fake has failed before taking effect. No other fault follows in that attempt, because the repeat
+    /// would make the call even if the application has ignored its error.
+    PreventedCall,
     DiscardedFailure,
 }
 
@@ -48,14 +74,35 @@ struct State {
     faults: Faults,
     intervention: Option<Intervention>,
     observations: Observations,
+    /// The steps and fakes that have failed once.
+    prevented: HashSet<(Hazard, String)>,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Probe(Mutex<Option<State>>);
+impl State {
+    fn prevent(&mut self, hazard: Hazard, name: &str) -> bool {
+        let is_prevented = self.intervention.is_none()
+            && self.prevented.len() < MAX_FAULTS
+            && seed::inject(hazard)
+            && self.prevented.insert((hazard, name.to_owned()));
+        if is_prevented {
+            self.intervention = Some(Intervention::PreventedCall);
+        }
+        is_prevented
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Probe(Arc<Mutex<Option<State>>>);
 
 impl Probe {
+    /// Returns the probe of the work item that an exploration is running. A fake server calls this from its own task.
+    pub(crate) fn current() -> Option<Self> {
+        test_run::with(|last: &mut Self| last.clone()).filter(Self::is_active)
+    }
+
     pub(crate) fn begin(&self, faults: Faults) {
         *self.state() = Some(State { faults, ..State::default() });
+        test_run::with(|last: &mut Self| last.clone_from(self));
     }
 
     pub(crate) fn finish(&self) -> Observations {
@@ -73,12 +120,13 @@ impl Probe {
     /// Returns the error with which the transaction must roll back, if any. It causes no delay and uses no attempt.
     pub(crate) fn veto(&self, outcomes: &[Outcome]) -> Option<AttemptError> {
         let mut state = self.state();
-        let State { faults, intervention, observations } = state.as_mut()?;
+        let State { faults, intervention, observations, .. } = state.as_mut()?;
         let applied = outcomes.iter().find_map(|outcome| match outcome {
             Outcome::Applied { info, .. } => info.event.clone(),
             _ => None,
         });
         if let Some(event) = applied
+            && *intervention != Some(Intervention::PreventedCall)
             && mem::take(&mut faults.rolls_back)
         {
             observations.push((event, Observation::Rollback));
@@ -92,16 +140,37 @@ impl Probe {
         Some(AttemptError::Contended(Duration::ZERO))
     }
 
+    /// Returns whether a step fails instead of making its call.
+    pub(crate) fn fail_step(&self, event: &Arc<Envelope>, step: &str) -> bool {
+        let mut state = self.state();
+        let Some(state) = state.as_mut() else { return false };
+        let fails = !seed::is_best_effort(step) && state.prevent(Hazard::Step, step);
+        if fails {
+            state.observations.push((Arc::clone(event), Observation::PreventedCall { step: step.to_owned() }));
+        }
+        fails
+    }
+
+    /// Returns whether a fake fails.
+    pub(crate) fn fail_fake(&self, name: &str) -> bool {
+        self.state().as_mut().is_some_and(|state| state.prevent(Hazard::Fake, name))
+    }
+
+    pub(crate) fn has_prevented_call(&self) -> bool {
+        self.state().as_ref().is_some_and(|state| state.intervention == Some(Intervention::PreventedCall))
+    }
+
     /// Returns whether the response of a successful call is lost.
     pub(crate) fn lose_response(&self, event: &Arc<Envelope>, step: &str) -> bool {
-        // A closure that names its steps at random would otherwise be repeated forever.
-        const MAX_OBSERVATIONS: usize = 128;
+        if self.has_prevented_call() || seed::is_best_effort(step) {
+            return false;
+        }
         let mut state = self.state();
-        let Some(State { faults, intervention, observations }) = state.as_mut() else { return false };
+        let Some(State { faults, intervention, observations, .. }) = state.as_mut() else { return false };
         let was_lost = observations
             .iter()
             .any(|(_, seen)| matches!(seen, Observation::LostResponse { step: lost } if lost == step));
-        let is_lost = faults.loses_responses && !was_lost && observations.len() < MAX_OBSERVATIONS;
+        let is_lost = faults.loses_responses && !was_lost && observations.len() < MAX_FAULTS;
         if is_lost {
             observations.push((Arc::clone(event), Observation::LostResponse { step: step.to_owned() }));
             *intervention = Some(Intervention::Fault);
@@ -118,6 +187,9 @@ impl Probe {
     }
 
     pub(crate) fn record_call(&self, event: &Arc<Envelope>, step: &str, key: Uuid, error: Option<String>) {
+        if error.is_some() && self.has_prevented_call() {
+            return;
+        }
         if let Some(state) = self.state().as_mut() {
             state.observations.push((Arc::clone(event), Observation::Call { step: step.to_owned(), key, error }));
         }

@@ -302,6 +302,12 @@ impl Sender {
         } else {
             self.call(self.index.page(fill.after.as_deref(), size, db, config.handler_timeout)).await
         };
+        #[cfg(feature = "testing")]
+        let page = if page.is_err() && self.instance.probe.has_prevented_call() {
+            self.call(self.index.page(fill.after.as_deref(), size, db, config.handler_timeout)).await
+        } else {
+            page
+        };
         let ids = match page {
             Ok(ids) => ids,
             Err(failure) => {
@@ -366,6 +372,13 @@ impl Sender {
         let started_at = Instant::now();
         let write = self.index.write(ids, version, content, db, config.handler_timeout);
         let result = self.call(write).instrument(span.clone()).await;
+        // An injected failure postpones no document.
+        #[cfg(feature = "testing")]
+        let result = if result.is_err() && self.instance.probe.has_prevented_call() {
+            self.call(self.index.write(ids, version, content, db, config.handler_timeout)).await
+        } else {
+            result
+        };
         status.record_handler("(send)", started_at);
         if let Err(failure) = &result {
             span::fail(&span, failure.error_type());

@@ -329,6 +329,22 @@ impl EffectContext {
         })
     }
 
+    /// Lets the test that runs the consumer, if any, replace a call with a failure.
+    #[cfg(feature = "testing")]
+    pub(super) fn intercept<T, F>(&self, step: &str, call: F) -> impl Future<Output = Result<T, CallError>> + use<T, F>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        use futures_util::future::{Either, err};
+
+        if self.instance.probe.fail_step(&self.event, step) {
+            // An application may treat a rejection as final, so the outcome is unknown.
+            Either::Left(err::<T, CallError>("the test has failed the call".into()))
+        } else {
+            Either::Right(crate::consumer::base::probe::in_step(step, call))
+        }
+    }
+
     /// Reports a call to the test that runs the consumer, if any. The test may lose the response of a repeatable call.
     #[cfg(feature = "testing")]
     pub(super) fn observe<T>(&self, step: &str, claim: &Claim, result: Result<T, CallError>) -> Result<T, CallError> {

@@ -103,7 +103,7 @@ impl Effects {
         let _step = self.context.step_guard();
         match self.context.start(step, self.timeout, Takeover::OnExpiry).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
-            StepStart::Claimed(claim) => self.execute(step, &claim, call(self.key(step))).await,
+            StepStart::Claimed(claim) => self.execute(step, &claim, async { call(self.key(step)).await }).await,
         }
     }
 
@@ -171,7 +171,7 @@ impl Effects {
         let _step = self.context.step_guard();
         match self.context.start(step, self.timeout, Takeover::AfterLease).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
-            StepStart::Claimed(claim) => self.execute(step, &claim, call()).await,
+            StepStart::Claimed(claim) => self.execute(step, &claim, async { call().await }).await,
         }
     }
 
@@ -183,6 +183,9 @@ impl Effects {
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, EffectError> {
         let span = span::effect(step);
+        // A test may drop `call`, so it must not invoke the application's closure before it is polled.
+        #[cfg(feature = "testing")]
+        let call = self.context.intercept(step, call);
         let finished = Box::pin(timeout_at(claim.deadline, call).instrument(span.clone())).await;
         let result = finished.unwrap_or_else(|_| Err(format!("call timed out after {:?}", self.timeout).into()));
         #[cfg(feature = "testing")]

@@ -230,7 +230,7 @@ impl Stepper {
                 (_, Some(Intervention::DiscardedFailure)) => break Outcome::Unchanged,
                 (Ok(Next::Suspend { rejection: Some(error), .. }), _) => return Err(error.into()),
                 (Ok(Next::RecordFailure), fault) if fault.is_none() || is_permanent => prior,
-                (Ok(Next::RecordFailure | Next::Suspend { .. }), Some(Intervention::Fault)) => PriorAttempt::None,
+                (Ok(Next::RecordFailure | Next::Suspend { .. }), Some(_)) => PriorAttempt::None,
                 (Ok(Next::Suspend { .. }), None) if contentions < MAX_CONTENTIONS => {
                     // The timeout of a cancelled call cannot pass while the clock stands still.
                     contentions += 1;
@@ -255,7 +255,8 @@ impl Stepper {
                 .unwrap_or_default()
                 .pop()
                 .unwrap_or_default();
-            if probe.take_intervention().is_none() {
+            // A handler that ignores the error of a fake commits despite the intervention.
+            if probe.take_intervention().is_none() || !outcomes.is_empty() {
                 for outcome in &outcomes {
                     status.record(outcome);
                 }
@@ -269,7 +270,9 @@ impl Stepper {
         let Some(sender) = self.processor.sender(&self.record).filter(|_| self.mode == Mode::Live) else {
             return Ok(0);
         };
+        self.instance().probe.begin(Faults::default());
         let sent = Box::pin(sender.drain()).await?;
+        self.instance().probe.finish();
         if self.record.fill.is_some() {
             let Instance { db, store, .. } = self.instance();
             self.record = store.registry.load(db).await?.record;

@@ -6,12 +6,12 @@
 use std::{collections::HashSet, time::Duration};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::{
-    append::{NewEvent, append, intern},
+    append::{NewEvent, append, dialect_of, intern},
     timers::NOT_RECURRING,
 };
 use crate::{
@@ -137,12 +137,18 @@ pub(crate) async fn fire(
     }
     let ids: Vec<_> =
         timers.iter().filter(|timer| !skipped.contains(&timer.sequence)).map(|timer| timer.timer_id).collect();
-    let mut rows = take(&tx, dialect, &ids).await?.decode::<TimerRow>()?;
-    rows.sort_by_key(|row| (row.fire_at, row.timer_id));
-    let events = rows.into_iter().map(new_event).collect::<Result<Vec<_>, _>>()?;
-    append(&tx, &events).await?;
+    fire_in(&tx, &ids).await?;
     tx.commit().await.map_err(TxError::from_commit)?;
     Ok(skipped)
+}
+
+/// Deletes the timers with these IDs and appends their events, earliest first.
+pub(crate) async fn fire_in(tx: &impl ConnectionTrait, ids: &[Uuid]) -> Result<(), DbErr> {
+    let dialect = dialect_of(tx)?;
+    let mut rows = take(tx, dialect, ids).await?.decode::<TimerRow>()?;
+    rows.sort_by_key(|row| (row.fire_at, row.timer_id));
+    let events = rows.into_iter().map(new_event).collect::<Result<Vec<_>, _>>()?;
+    append(tx, &events).await.map(drop)
 }
 
 pub(super) fn is_lock_timeout(db: &DatabaseConnection, error: &DbErr) -> bool {
@@ -197,7 +203,7 @@ struct TimerRow {
 }
 
 /// Deletes timers and returns their [rows](TimerRow).
-async fn take(tx: &TransactionGuard, dialect: Dialect, ids: &[Uuid]) -> Result<Vec<QueryResult>, DbErr> {
+async fn take(tx: &impl ConnectionTrait, dialect: Dialect, ids: &[Uuid]) -> Result<Vec<QueryResult>, DbErr> {
     const COLUMNS: &str =
         "timer_id, fire_at, sequence_name, aggregate_type, aggregate_id, event_type, schema_version, payload, headers";
     let statement = |sql: String| dialect.statement(sql, [dialect.uuids(ids)]);

@@ -69,7 +69,7 @@ fn tenant(row: &QueryResult) -> Result<Option<String>, DbErr> {
 }
 
 /// The aggregate that a timer belongs to.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     sequence_name: String,
     /// The values of `owner` that its timers can have. New timers get the first.

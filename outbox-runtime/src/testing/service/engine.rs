@@ -1,9 +1,9 @@
 //! Decides which step runs next, and when the clock moves.
 //!
 //! Deliveries come first, so that a retry never uses an attempt, and a saga never times out, only because the schedule
-//! has withheld another event.
+//! has reordered the events. Only `elapse` lets time pass while deliveries are waiting.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashSet, mem, sync::Arc};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use tokio_util::sync::CancellationToken;
@@ -22,11 +22,13 @@ use super::{
     worker::{Worker, next_work},
 };
 use crate::{
+    aggregate::races,
     clock::{self, test_clock::TestClock},
     consumer::{instance::shared::Instance, stepping::stepper::Mode},
     db::StoreError,
     event::Envelope,
     recurring::Runner,
+    seed,
     service::{Blueprint, start_runner},
     store::stepping::{self, Deadline},
     timers::fire_due,
@@ -49,6 +51,8 @@ pub(super) struct Engine {
     inboxes: HashSet<String>,
     schedule: Schedule,
     recorder: Recorder,
+    /// The time for which readers have been late since the service last settled.
+    lateness: TimeDelta,
     /// The number of steps that earlier calls have returned.
     reported_steps: usize,
     /// The names that had a problem at the end of the last call.
@@ -82,6 +86,7 @@ impl Engine {
             }
         }
         let Deployment { outboxes, workers, recorder, inboxes, .. } = Box::pin(Deployment::start(services)).await?;
+        seed::set_active(true);
         Ok(Self {
             clock: test_clock,
             started_at: clock::now(),
@@ -91,6 +96,7 @@ impl Engine {
             inboxes,
             schedule: Schedule::new(seed),
             recorder,
+            lateness: TimeDelta::zero(),
             reported_steps: 0,
             reported_problems: Vec::new(),
             has_rebuilt: false,
@@ -115,6 +121,9 @@ impl Engine {
         let started_at = clock::now();
         Box::pin(self.begin_call()).await?;
         let is_idle = Box::pin(self.work(goal)).await?;
+        if matches!(goal, Goal::Time(_)) {
+            Box::pin(self.make_up_retries(expected)).await?;
+        }
         Box::pin(self.store_progress()).await?;
         if !is_idle {
             return Ok(self.take_trace(started_at, Vec::new()));
@@ -131,12 +140,54 @@ impl Engine {
         }
     }
 
+    /// Works until `end` without the readers that the seed makes late. Leaves its steps and problems to the next call.
+    pub(super) async fn elapse(&mut self, end: DateTime<Utc>) -> Result<(), TestError> {
+        Box::pin(self.begin_call()).await?;
+        let count = self.workers.len();
+        seed::with_plan(|plan| plan.readers = plan.readers.max(count));
+        let mut names = Vec::new();
+        for index in self.schedule.late_workers(count) {
+            if let Some(worker) = self.workers.get_mut(index) {
+                worker.is_late = true;
+                names.push(worker.name().to_owned());
+            }
+        }
+        if !names.is_empty() {
+            self.recorder.note(format!("  late: {}", names.join(", ")));
+            self.lateness += end - clock::now();
+        }
+        let result = Box::pin(self.work(Goal::Time(end))).await;
+        for worker in &mut self.workers {
+            worker.is_late = false;
+        }
+        result?;
+        Ok(Box::pin(self.store_progress()).await?)
+    }
+
+    /// Runs the retries for which there would have been time if no reader had been late. Does not move the clock.
+    async fn make_up_retries(&mut self, expected: &[String]) -> Result<(), TestError> {
+        const MAX_ROUNDS: usize = 100;
+        let mut remaining = mem::take(&mut self.lateness);
+        for _ in 0..MAX_ROUNDS {
+            let mut workers: Vec<_> = self.workers.iter_mut().collect();
+            workers.retain(|worker| expected.iter().all(|name| name != worker.name()));
+            let next = workers.iter().filter_map(|worker| worker.next_retry()).min();
+            let Some(wait) = next.map(|time| time - clock::now()).filter(|wait| *wait <= remaining) else { break };
+            remaining -= wait;
+            for worker in workers {
+                worker.hasten_retries(wait).await?;
+            }
+            Box::pin(self.work(Goal::Time(clock::now()))).await?;
+        }
+        Ok(())
+    }
+
     /// Returns `false` if a single step has left further work unexamined.
     async fn work(&mut self, goal: Goal) -> Result<bool, TestError> {
         let steps = self.recorder.steps().len();
         let mut rounds = 0;
         while goal != Goal::OneStep || self.recorder.steps().len() == steps {
-            if Box::pin(self.deliver(|_| true)).await? || Box::pin(self.send_documents()).await? {
+            if Box::pin(self.deliver(|worker| !worker.is_late)).await? || Box::pin(self.send_documents()).await? {
                 continue;
             }
             rounds += 1;
@@ -147,6 +198,7 @@ impl Engine {
             if self.store_occurrences().await? {
                 self.store_occurrences().await?;
             }
+            self.restore_races().await?;
             let timers = self.timers().await?;
             if timers.iter().any(is_due) {
                 Box::pin(self.fire_timers(&timers)).await?;
@@ -188,6 +240,8 @@ impl Engine {
 
     /// Traces the new events and queues them. `emitter` is `None` for the test, which may also have replayed events.
     async fn publish(&mut self, emitter: Option<&str>) -> Result<(), TestError> {
+        // The commit of a plain SeaORM transaction cannot be observed.
+        races::end_transaction();
         for (index, outbox) in self.outboxes.iter_mut().enumerate() {
             let has_events = Box::pin(outbox.observe(&mut self.recorder, emitter.unwrap_or(TEST))).await?;
             if !has_events && emitter.is_some() {
@@ -253,6 +307,16 @@ impl Engine {
         Ok(has_changed)
     }
 
+    /// Makes the timers due that have won a race against a transaction that then rolled back.
+    async fn restore_races(&self) -> Result<(), StoreError> {
+        for timer_id in races::take_fired() {
+            for outbox in &self.outboxes {
+                stepping::make_timer_due(outbox.db(), timer_id).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn timers(&self) -> Result<Vec<Deadline>, StoreError> {
         let mut timers = Vec::new();
         for outbox in &self.outboxes {
@@ -285,7 +349,8 @@ impl Engine {
     }
 
     fn live_instances(&self) -> Vec<&Instance> {
-        self.workers.iter().filter(|worker| worker.stepper().mode() == Mode::Live).map(Worker::instance).collect()
+        let live = self.workers.iter().filter(|worker| !worker.is_late && worker.stepper().mode() == Mode::Live);
+        live.map(Worker::instance).collect()
     }
 
     async fn saga_deadlines(&self) -> Result<Vec<Deadline>, StoreError> {
@@ -368,6 +433,8 @@ impl Engine {
     fn take_trace(&mut self, started_at: DateTime<Utc>, problems: Vec<Problem>) -> Trace {
         let steps = self.recorder.steps().get(self.reported_steps..).unwrap_or_default().to_vec();
         self.reported_steps += steps.len();
+        // The steps of `elapse` precede the call.
+        let started_at = steps.first().map_or(started_at, |step| step.at.min(started_at));
         Trace::new(started_at, steps, problems)
     }
 

@@ -11,15 +11,16 @@ use tokio::sync::Mutex;
 use super::{
     engine::Engine,
     error::{SEED_VARIABLE, TestError, list},
+    seeds::Seeds,
     trace::Trace,
 };
-use crate::clock::{
-    self,
-    test_clock::{TestClock, default_start},
-    test_run::TestRun,
+use crate::{
+    clock::{
+        self,
+        test_clock::{TestClock, default_start},
+    },
+    seed::{self, Plan},
 };
-
-const DEFAULT_SEEDS: u64 = 16;
 
 /// One run of the test.
 struct Run {
@@ -74,19 +75,31 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 ///
 /// # Seeds
 ///
-/// | Seed | Order | Faults |
-/// | --- | --- | --- |
-/// | 0 | Oldest event first, as without an exploration | None |
-/// | 1 | Newest event first, consumers in reverse, projections last | None |
-/// | 2 | Projections first | Every handler is rolled back, every response lost and every event repeated, once |
-/// | 3 | The aggregate with the newest event first | Every response is lost once |
-/// | Others | Random | Random |
+/// | Seed | Order | Late in `elapse` | Faults |
+/// | --- | --- | --- | --- |
+/// | 0 | Oldest event first | None | None |
+/// | 1 | Newest event first, consumers in reverse, projections last | All | None |
+/// | 2 | Projections first | None | Every handler is rolled back, every response lost and every event repeated, once |
+/// | 3 | The aggregate with the newest event first | None | Every response is lost once |
+/// | 4 | Oldest event first | None | Every step fails once before its call |
+/// | 5 | Oldest event first | None | Every timer fires just before it is cancelled or postponed |
+/// | 6 | Oldest event first | None | `should_fail` returns `true` whenever it may |
+/// | 7, 8 | Oldest event first | All, in odd or even calls | None |
+/// | 9 to 99 | The late reader last | One reader per seed | None |
+/// | From 100 | Random | Random | Random |
 ///
-/// Only undelivered events can change places, so save them without settling in between. Aggregates, shared sequences
-/// and default projections keep their order, except in an
+/// Seeds 4 to 99 are skipped unless an earlier run has used the feature that they vary.
+///
+/// Only undelivered events can change places, so call [`elapse`](crate::testing::TestService::elapse) between actions.
+/// Aggregates, shared sequences and default projections keep their order, except in an
 /// [unordered](crate::consumer::ConsumerBuilder::unordered) consumer.
-/// Deliveries precede the timers and saga deadlines of the same time; to act after a timer has fired, use
-/// [`fire_next_timer`](crate::testing::TestService::fire_next_timer).
+///
+/// When a timer wins the race with a save, its event precedes the events of that save, and the cancellation reports
+/// that it has already fired. The clock does not move, so test a handler that compares its event with `now()` with
+/// [`fire_next_timer`](crate::testing::TestService::fire_next_timer). If the same timer is later scheduled for a time
+/// that would already have passed, a failed run is repeated without that race.
+///
+/// A step of any kind can fail before its call, with the same error as for a lost response.
 ///
 /// A lost response fails its step with [`EffectError::Unknown`](crate::consumer::effects::EffectError::Unknown) after
 /// the call has succeeded, so a fake must deduplicate by key like the real service. Steps that run `at_least_once` lose
@@ -104,7 +117,7 @@ pub fn explore<'a, T, F>(test: F) -> Exploration<'a, F>
 where
     F: AsyncFnMut() -> anyhow::Result<T> + 'a,
 {
-    Exploration { test, count: DEFAULT_SEEDS, only: None, excluded: Vec::new(), borrows: PhantomData }
+    Exploration { test, plan: Plan::default(), count: None, only: None, excluded: Vec::new(), borrows: PhantomData }
 }
 
 /// The options of [`explore`]. Await it to run the test.
@@ -113,22 +126,42 @@ where
 #[must_use = "an exploration runs when it is awaited"]
 pub struct Exploration<'a, F> {
     test: F,
-    count: u64,
+    plan: Plan,
+    count: Option<u64>,
     only: Option<u64>,
     excluded: Vec<String>,
     borrows: PhantomData<&'a ()>,
 }
 
 impl<F> Exploration<'_, F> {
-    /// Sets the number of seeds, which start at 0. Defaults to 16; 0 is treated as 1. The first four are systematic.
+    /// Sets the number of seeds to run, not counting skipped ones; 0 is treated as 1. Defaults to the systematic seeds
+    /// and two random ones.
     pub fn seeds(mut self, count: u64) -> Self {
-        self.count = count.max(1);
+        self.count = Some(count.max(1));
         self
     }
 
     /// Runs only this seed. Defaults to the environment variable `OUTBOX_EXPLORE_SEED`, if that is set.
     pub fn seed(mut self, seed: u64) -> Self {
         self.only = Some(seed);
+        self
+    }
+
+    /// Injects no failure into the step `name`, because the application deliberately ignores its errors.
+    /// [`should_fail`](crate::testing::should_fail) returns `false` inside that step, and for a fake of that name.
+    ///
+    /// Call this for each step. A trailing `*` matches any suffix.
+    pub fn best_effort(mut self, name: &str) -> Self {
+        self.plan.best_effort.add(name);
+        self
+    }
+
+    /// Never fires the timer `name` early when it is cancelled or replaced. Use this if a stale event is acceptable,
+    /// such as a reminder that arrives just after the payment.
+    ///
+    /// Call this for each timer. A trailing `*` matches any suffix.
+    pub fn harmless_timer(mut self, name: &str) -> Self {
+        self.plan.harmless_timers.add(name);
         self
     }
 
@@ -150,17 +183,17 @@ where
     type IntoFuture = Pin<Box<dyn Future<Output = Result<(), TestError>> + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { mut test, count, only, excluded, .. } = self;
+        let Self { mut test, plan, count, only, excluded, .. } = self;
         Box::pin(async move {
-            let seeds = only.or(seed_from_environment()?).map_or(0..=count - 1, |seed| seed..=seed);
+            let mut seeds = Seeds::new(plan, count, only.or(seed_from_environment()?));
             // The fixtures of the closure already need the clock.
             let test_clock = TestClock::install();
             let start = default_start();
-            for seed in seeds {
-                let _run = TestRun::begin()
-                    .ok_or_else(|| TestError::Invalid("another exploration is running on this runtime".into()))?;
+            while let Some((seed, _run)) = seeds.begin()? {
                 test_clock.set(start);
-                RUN.scope(Run { seed, engines: RefCell::default() }, run_once(Box::pin(test()), &excluded)).await?;
+                let scenario = Box::pin(test()).inspect(|_| seed::set_active(false));
+                let result = RUN.scope(Run { seed, engines: RefCell::default() }, run_once(scenario, &excluded)).await;
+                seeds.finish(result)?;
             }
             Ok(())
         })

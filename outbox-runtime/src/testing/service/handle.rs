@@ -145,11 +145,33 @@ impl TestService {
     ///
     /// Fails like `settle`. A problem counts only if it remains at the end.
     pub async fn advance(&self, duration: Duration) -> Result<Trace, TestError> {
-        let end = TimeDelta::from_std(duration).ok().and_then(|delta| clock::now().checked_add_signed(delta));
-        let Some(end) = end.filter(|end| end.year() < 9_999) else {
-            return Err(TestError::Invalid(format!("cannot advance by {duration:?}; the time would be out of range")));
-        };
-        self.run(Goal::Time(end.trunc_subsecs(6))).await
+        let end = time_after(duration)?;
+        self.run(Goal::Time(end)).await
+    }
+
+    /// Moves the clock forward by `duration` while consumers, projections and indexes may be late. Call this between
+    /// the actions of a test, and [`settle`](Self::settle) before its assertions.
+    ///
+    /// In an [exploration](crate::testing::explore), the seed decides which readers run: all, none, or all but one.
+    /// Otherwise all of them run. Timers always fire on time. The steps become part of the next call's trace.
+    ///
+    /// Failed events use no attempts while a reader is late. The next `settle` or `advance` runs the retries that they
+    /// have missed. A late participant can make a saga's step time out.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`advance`](Self::advance), except that it leaves all problems for the next call to report.
+    #[doc(alias("lag", "late"))]
+    pub async fn elapse(&self, duration: Duration) -> Result<(), TestError> {
+        self.elapse_boxed(duration).await
+    }
+
+    fn elapse_boxed(&self, duration: Duration) -> BoxFuture<'_, Result<(), TestError>> {
+        Box::pin(async move {
+            let mut engine = self.engine.lock().await;
+            let end = time_after(duration)?;
+            engine.elapse(end).await
+        })
     }
 
     /// [Advances](Self::advance) to the next timer and fires it, but does not deliver its event. Timers with the same
@@ -254,7 +276,7 @@ impl TestService {
     /// It likewise refuses an `INSERT`, `UPDATE` or `DELETE` on a table that is neither declared nor excluded.
     ///
     /// Other reads, such as through a captured pool or a view, are detected only if the row has changed since the live
-    /// delivery. To find those, settle between the test's actions.
+    /// delivery. To find those, call [`elapse`](Self::elapse) between the test's actions.
     ///
     /// It omits a projection that is paused, or has an expected problem, no log or
     /// [unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables). It also omits one that lacks a handler
@@ -345,6 +367,14 @@ impl TestServiceBuilder {
             })
         })
     }
+}
+
+fn time_after(duration: Duration) -> Result<DateTime<Utc>, TestError> {
+    let end = TimeDelta::from_std(duration).ok().and_then(|delta| clock::now().checked_add_signed(delta));
+    let Some(end) = end.filter(|end| end.year() < 9_999) else {
+        return Err(TestError::Invalid(format!("cannot advance by {duration:?}; the time would be out of range")));
+    };
+    Ok(end.trunc_subsecs(6))
 }
 
 fn into_foreign(event: Envelope) -> Result<Envelope, TestError> {

@@ -12,6 +12,7 @@ mod queue;
 mod rebuild;
 mod recorder;
 mod schedule;
+mod seeds;
 mod snapshot;
 pub(super) mod trace;
 mod worker;

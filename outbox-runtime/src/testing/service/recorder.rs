@@ -17,6 +17,7 @@ use crate::{
         types::Outcome,
     },
     event::{CAUSATION_HEADER, Envelope},
+    seed,
 };
 
 #[derive(Default)]
@@ -89,6 +90,9 @@ impl Recorder {
                 Observation::Rollback => {
                     self.note(format!("  fault: {consumer} rolled back {label} after its handler"));
                 }
+                Observation::PreventedCall { step } => {
+                    self.note(format!("  fault: {consumer} failed to call `{step}` for {label} (see `best_effort`)"));
+                }
                 Observation::LostResponse { step } => {
                     self.note(format!("  fault: {consumer} lost the response of `{step}` for {label}"));
                 }
@@ -127,6 +131,7 @@ impl Recorder {
     }
 
     fn push(&mut self, text: String, detail: Detail) {
+        self.steps.extend(seed::take_notes().into_iter().map(Step::note));
         self.steps.push(Step { at: clock::now(), text, detail });
     }
 }

@@ -1,10 +1,10 @@
-//! The choices of a seed: the next delivery, its faults and the size of its batch. Performs no I/O.
+//! The choices of a seed: the next delivery, its faults, its batch and the late readers. Performs no I/O.
 
 use std::{cmp::Reverse, collections::HashMap};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::consumer::base::probe::Faults;
+use crate::{consumer::base::probe::Faults, seed::Strategy};
 
 /// A delivery that production could run next.
 #[derive(Clone, Copy, Debug)]
@@ -20,22 +20,12 @@ pub(super) struct Candidate<'a> {
     pub(super) last_number: usize,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Strategy {
-    OldestFirst,
-    /// Also reverses the consumers, and runs the projections last.
-    NewestFirst,
-    /// Also runs the projections first, so that they see every intermediate state.
-    AllFaults,
-    /// Loses responses without rollbacks, which would repeat a call whose error a closure has ignored.
-    NewestSequenceFirst,
-    Random,
-}
-
 #[derive(Debug)]
 pub(super) struct Schedule {
     seed: u64,
     draws: u64,
+    /// The number of calls of `elapse`.
+    gaps: u64,
     strategy: Strategy,
     /// By worker and ordering key. Independent choices would rarely delay one aggregate for long.
     priorities: HashMap<(usize, String), u64>,
@@ -43,34 +33,46 @@ pub(super) struct Schedule {
 
 impl Schedule {
     pub(super) fn new(seed: u64) -> Self {
-        let strategy = match seed {
-            0 => Strategy::OldestFirst,
-            1 => Strategy::NewestFirst,
-            2 => Strategy::AllFaults,
-            3 => Strategy::NewestSequenceFirst,
-            _ => Strategy::Random,
-        };
-        Self { seed, draws: 0, strategy, priorities: HashMap::new() }
+        Self { seed, draws: 0, gaps: 0, strategy: Strategy::of(seed), priorities: HashMap::new() }
     }
 
     pub(super) fn reorders(&self) -> bool {
-        !matches!(self.strategy, Strategy::OldestFirst | Strategy::AllFaults)
+        matches!(self.strategy, Strategy::NewestFirst | Strategy::NewestSequenceFirst | Strategy::Random)
     }
 
     /// Returns the worker and index of the chosen candidate.
     pub(super) fn choose(&mut self, candidates: &[Candidate<'_>]) -> Option<(usize, usize)> {
         let all = candidates.iter();
         let chosen = match self.strategy {
-            Strategy::OldestFirst => all.min_by_key(|next| (next.number, !next.is_projection)),
+            Strategy::OldestFirst | Strategy::Always(_) | Strategy::Alternating { .. } => {
+                all.min_by_key(|next| (next.number, !next.is_projection))
+            }
             Strategy::NewestFirst => all.max_by_key(|next| (!next.is_projection, next.number, next.worker)),
             Strategy::AllFaults => all.min_by_key(|next| (!next.is_projection, next.number)),
             Strategy::NewestSequenceFirst => all.min_by_key(|next| Reverse(next.last_number)),
+            Strategy::LateReader(late) => all.min_by_key(|next| (next.worker == late, next.number)),
             Strategy::Random => all.max_by_key(|next| self.priority(next)),
         }?;
         if self.one_in(3) {
             self.priorities.remove(&(chosen.worker, chosen.key.to_owned()));
         }
         Some((chosen.worker, chosen.index))
+    }
+
+    /// Returns the indexes of the workers that do nothing during the next `elapse`.
+    pub(super) fn late_workers(&mut self, count: usize) -> Vec<usize> {
+        self.gaps += 1;
+        match self.strategy {
+            Strategy::NewestFirst => (0..count).collect(),
+            Strategy::Alternating { starts_late } if starts_late != self.gaps.is_multiple_of(2) => (0..count).collect(),
+            Strategy::LateReader(index) => vec![index],
+            Strategy::Random => match self.draw() % 3 {
+                0 => Vec::new(),
+                1 => (0..count).collect(),
+                _ => (0..count).max_by_key(|_| self.draw()).into_iter().collect(),
+            },
+            _ => Vec::new(),
+        }
     }
 
     pub(super) fn faults(&mut self) -> Faults {

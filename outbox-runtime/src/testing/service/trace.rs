@@ -6,7 +6,10 @@ use chrono::{DateTime, Utc};
 use uuid::{Uuid, fmt::Hyphenated};
 
 use super::problem::Problem;
-use crate::event::{Envelope, EventSet};
+use crate::{
+    clock,
+    event::{Envelope, EventSet},
+};
 
 /// The events, deliveries and external calls of one call of a [`TestService`](crate::testing::TestService).
 ///
@@ -73,6 +76,12 @@ pub(super) struct Step {
     pub(super) detail: Detail,
 }
 
+impl Step {
+    pub(super) fn note(text: String) -> Self {
+        Self { at: clock::now(), text, detail: Detail::None }
+    }
+}
+
 #[derive(Clone)]
 pub(super) enum Detail {
     Event { event: Arc<Envelope>, cause: Option<Arc<Envelope>> },
@@ -113,7 +122,7 @@ impl Trace {
         deliveries.collect()
     }
 
-    /// Returns the external calls, except those whose response an exploration has lost.
+    /// Returns the external calls, except those that an exploration has made fail.
     pub fn calls(&self) -> Vec<&TracedCall> {
         let calls = self.steps.iter().filter_map(|step| match &step.detail {
             Detail::Call(call) => Some(call),
@@ -130,6 +139,10 @@ impl Trace {
     /// Returns whether the trace has no steps.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
+    }
+
+    pub(super) fn add_notes(&mut self, notes: Vec<String>) {
+        self.steps.extend(notes.into_iter().map(Step::note));
     }
 
     pub(super) fn started_at(&self) -> DateTime<Utc> {

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use uuid::Uuid;
 
 use super::{
@@ -64,6 +64,8 @@ pub(super) struct Worker {
     retried_at: HashMap<Uuid, DateTime<Utc>>,
     /// The recorder's progress at each failure that another event may resolve.
     failed_at: HashMap<Uuid, u64>,
+    /// Whether the current call withholds all its work.
+    pub(super) is_late: bool,
 }
 
 impl Worker {
@@ -77,6 +79,7 @@ impl Worker {
             documents: Vec::new(),
             retried_at: HashMap::new(),
             failed_at: HashMap::new(),
+            is_late: false,
         }
     }
 
@@ -291,7 +294,7 @@ impl Worker {
 
     /// Sends the due documents of an index. Returns whether it has sent any.
     pub(super) async fn send_documents(&mut self, recorder: &mut Recorder) -> Result<bool, StoreError> {
-        if !self.instance().config.is_index {
+        if self.is_late || !self.instance().config.is_index {
             return Ok(false);
         }
         let sent = self.stepper.send_documents().await?;
@@ -305,6 +308,31 @@ impl Worker {
 
     pub(super) fn documents(&self) -> &[Deadline] {
         &self.documents
+    }
+
+    /// Returns the next time at which a parked event or a failed document is retried.
+    pub(super) fn next_retry(&self) -> Option<DateTime<Utc>> {
+        let documents = self.documents.iter().filter(|row| row.last_error.is_some()).filter_map(|row| row.due_at);
+        self.retries().filter_map(|row| row.retry_at).chain(documents).filter(|time| *time > clock::now()).min()
+    }
+
+    /// Moves the retries closer, as if `delta` had passed.
+    pub(super) async fn hasten_retries(&mut self, delta: TimeDelta) -> Result<(), StoreError> {
+        let Instance { name, db, .. } = self.instance();
+        for row in &self.parked {
+            if let Some(time) = row.retry_at {
+                self.set_retry_time(row, time - delta).await?;
+            }
+        }
+        for row in &self.documents {
+            if let Some(time) = row.due_at
+                && row.last_error.is_some()
+            {
+                stepping::set_document_time(db, name, &row.subject, time - delta).await?;
+            }
+        }
+        self.retried_at.clear();
+        self.load_parked().await
     }
 
     /// Returns the queue of the current turn.
@@ -399,6 +427,10 @@ pub(super) fn next_work<'a>(
         early.extend(
             worker.retries().filter(|row| worker.may_succeed(row, recorder.progress())).map(|row| (index, row)),
         );
+    }
+    if workers.iter().any(|worker| worker.is_late) {
+        // A handler may depend on the late reader, and would use up its attempts while it waits.
+        due.retain(|(_, row)| row.attempt_count == 0);
     }
     let order = |(_, row): &(usize, &Parked)| (row.attempt_count, recorder.find(row.event_id));
     let (index, work) = if let Some((index, place)) = schedule.choose(&deliveries) {

@@ -11,7 +11,7 @@ use regex::Regex;
 /// A top-level module may import modules of earlier layers only.
 const LAYERS: [&[&str]; 14] = [
     &["clock"],
-    &["event", "fault", "settings"],
+    &["event", "fault", "seed", "settings"],
     &["telemetry", "saga", "backoff", "rate_limiter"],
     &["db"],
     &["store"],

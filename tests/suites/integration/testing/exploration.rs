@@ -122,7 +122,7 @@ async fn waiting_for_other_aggregates_never_exhausts_the_retries(kind: Kind) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn random_seeds_differ_and_repeat_their_steps_despite_random_ids(kind: Kind) {
     let mut all = BTreeSet::new();
-    for seed in [4, 5, u64::MAX] {
+    for seed in [100, 101, u64::MAX] {
         let mut traces = Vec::new();
         for _ in 0..2 {
             explore(async || {

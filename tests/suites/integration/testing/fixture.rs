@@ -102,7 +102,7 @@ pub fn on_broker(db: &TestDb, consumer: &str) -> ServiceBuilder {
     Service::builder(db.conn.clone()).transport(LocalBus::new([consumer]).unwrap())
 }
 
-/// Returns the number of seeds to explore. Each needs a new database, so servers get only the systematic ones.
+/// Returns the number of seeds to explore. Each needs a new database, so servers get fewer.
 pub fn seeds(kind: Kind) -> u64 {
-    if kind == Kind::Sqlite { 8 } else { 4 }
+    if kind == Kind::Sqlite { 8 } else { 5 }
 }

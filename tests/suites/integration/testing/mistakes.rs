@@ -17,7 +17,7 @@ use super::fixture::*;
 
 /// Asserts that `test` first fails at `first_seed` because of `reason`, repeats that failure, and passes once it is
 /// corrected. Returns the report.
-async fn assert_found(
+pub(super) async fn assert_found(
     first_seed: u64,
     reason: &str,
     test: impl AsyncFn(&TestDb, bool) -> anyhow::Result<()>,

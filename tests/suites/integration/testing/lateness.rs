@@ -1,0 +1,99 @@
+//! Late readers expose mistakes, and do not fail correct applications.
+
+use outbox_runtime::{RetryPolicy, consumer::effects::CallError, now, prelude::*, testing::explore};
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::{account::Account, tally::Opened},
+    test_service::{DAY, HOUR, deploy},
+};
+
+use super::{fixture::*, mistakes::assert_found};
+
+#[tokio::test]
+async fn request_checks_stock_that_consumers_add_and_take() {
+    async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
+        let app = deploy(db, [accounts(db)]).await?;
+        // The first tally supplies one item, and each later one takes it.
+        open(db, 1).await;
+        for id in 2..=3 {
+            app.elapse(HOUR).await?;
+            if db.rows(if is_correct { "tallies" } else { "accounts" }).await == 1 {
+                open(db, id).await;
+            }
+        }
+        app.settle().await?;
+        assert!(db.rows("accounts").await <= 2, "oversold");
+        Ok(())
+    }
+    let text = assert_found(8, "oversold", test).await;
+    assert!(text.contains("late: accounts"), "{text}");
+}
+
+#[tokio::test]
+async fn request_assumes_that_two_readers_are_equally_far() {
+    async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
+        let app = deploy(db, [accounts(db), consumer(db, "audit").on(note_id::<Opened>)]).await?;
+        open(db, 1).await;
+        app.elapse(HOUR).await?;
+        if is_correct {
+            app.settle().await?;
+        }
+        assert!(db.rows("accounts").await <= db.rows("notes").await, "the note is missing");
+        Ok(())
+    }
+    assert_found(10, "the note is missing", test).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn waiting_for_a_late_reader_uses_no_attempts(kind: Kind) {
+    async fn follow(_: Opened, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+        drop(Account::load(tx, 1_i64).await?);
+        Ok(())
+    }
+    explore(async || {
+        let db = database(kind).await;
+        let follower = consumer(&db, "follower").retries(RetryPolicy::default().max_attempts(2)).on(follow);
+        let app = deploy(&db, [accounts(&db), follower]).await?;
+        open(&db, 1).await;
+        app.elapse(DAY).await?;
+        assert_eq!(app.settle().await?.events::<Opened>().len(), 1);
+        Ok(db)
+    })
+    .await
+    .unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn late_reader_makes_up_its_retries_without_moving_the_clock(kind: Kind) {
+    async fn charge(_: Opened, delivery: Delivery, effects: Effects) -> anyhow::Result<()> {
+        let is_up = delivery.attempt() > 2;
+        effects.idempotent("charge", async move |_| if is_up { Ok(()) } else { Err(CallError::from("down")) }).await?;
+        Ok(())
+    }
+    explore(async || {
+        let db = database(kind).await;
+        let app = deploy(&db, [consumer(&db, "billing").effects(charge)]).await?;
+        let end = now() + HOUR;
+        open(&db, 1).await;
+        app.elapse(HOUR).await?;
+        assert_eq!(app.settle().await?.calls().iter().map(|call| call.at).collect::<Vec<_>>(), [end; 3]);
+        Ok(db)
+    })
+    .seed(1)
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn seeds_for_unused_features_are_skipped() {
+    let runs = Requests::default();
+    explore(async || {
+        runs.add("run");
+        let db = database(Kind::Sqlite).await;
+        deploy(&db, [accounts(&db)]).await?.settle().await?;
+        Ok(db)
+    })
+    .await
+    .unwrap();
+    assert_eq!(runs.all().len(), 6);
+}
