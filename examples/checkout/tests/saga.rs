@@ -41,6 +41,7 @@ async fn only_completed_checkouts_move_money_and_stock() -> Result<(), TestError
     explore(async || {
         let (db, app) = start().await?;
         shop::place(&db, 1, 2, 3_000).await?;
+        app.elapse(Duration::from_secs(1)).await?;
         shop::place(&db, 2, STOCK + 1, 1_000).await?; // Out of stock.
         shop::place(&db, 3, 1, 20_000).await?; // Declined.
         shop::place(&db, LOST_REPLY, 1, 1_000).await?;
@@ -56,7 +57,6 @@ async fn only_completed_checkouts_move_money_and_stock() -> Result<(), TestError
         assert_eq!(totals(&db).await?, (2, 3_000));
         Ok(())
     })
-    .seeds(8)
     .await
 }
 

@@ -109,6 +109,7 @@ async fn stock_bills_and_sales_agree_under_every_seed() -> Result<(), TestError>
         let initial = shop.tea_in_stock().await?;
         let paid = shop.order_tea(2).await?;
         let unpaid = shop.order_tea(3).await?;
+        shop.app.elapse(Duration::from_mins(1)).await?;
         Order::modify(&shop.ordering, paid, Order::pay).await?;
 
         shop.app.advance(PAYMENT_PERIOD).await?;

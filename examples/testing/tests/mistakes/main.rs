@@ -7,6 +7,8 @@
 mod order;
 mod shop;
 
+use std::time::Duration;
+
 use anyhow::Result;
 use expect_test::expect_file;
 use outbox_runtime::testing::{Contracts, EventMap, TestError, explore};
@@ -18,6 +20,8 @@ use crate::{
 };
 
 const ADA: i64 = 7;
+const BOB: i64 = 8;
+const MINUTE: Duration = Duration::from_mins(1);
 
 async fn run(scenario: impl AsyncFn(Shop) -> Result<()>, mistake: Mistake) -> Result<(), TestError> {
     explore(async || scenario(Shop::start(mistake).await?).await).await
@@ -32,6 +36,43 @@ async fn find(scenario: impl AsyncFn(Shop) -> Result<()>, mistake: Mistake, firs
     format!("{error}\n")
 }
 
+// ANCHOR: stock
+async fn last_item_is_sold_once(shop: Shop) -> Result<()> {
+    shop.order_if_in_stock(ADA).await?;
+    shop.app.elapse(MINUTE).await?;
+    shop.order_if_in_stock(BOB).await?;
+    shop.app.settle().await?;
+    assert_eq!(shop.gateway.count(), 1, "charges");
+    Ok(())
+}
+// ANCHOR_END: stock
+
+#[tokio::test]
+async fn stock_taken_by_a_consumer_is_found() {
+    run(last_item_is_sold_once, Mistake::None).await.unwrap();
+    find(last_item_is_sold_once, Mistake::LateStock, 1, "charges").await;
+}
+
+// ANCHOR: extension
+async fn extended_order_stays_open(shop: Shop) -> Result<()> {
+    let id = Order::place(ADA, 4_200).save(&shop.db).await?.id;
+    shop.app.elapse(MINUTE).await?;
+    Order::modify(&shop.db, id, Order::renew_deadline).await?;
+    shop.app.settle().await?;
+    assert_eq!(Order::read(&shop.db, id).await?.status, "unpaid");
+
+    shop.app.advance(20 * MINUTE).await?;
+    assert_eq!(Order::read(&shop.db, id).await?.status, "cancelled");
+    Ok(())
+}
+// ANCHOR_END: extension
+
+#[tokio::test]
+async fn ignored_extension_is_found() {
+    run(extended_order_stays_open, Mistake::None).await.unwrap();
+    find(extended_order_stays_open, Mistake::IgnoredExtension, 5, "cancelled").await;
+}
+
 // ANCHOR: charge
 async fn order_is_charged_once(shop: Shop) -> Result<()> {
     Order::place(ADA, 4_200).save(&shop.db).await?;
@@ -42,20 +83,19 @@ async fn order_is_charged_once(shop: Shop) -> Result<()> {
 // ANCHOR_END: charge
 
 #[tokio::test]
-async fn missing_consumer_and_missing_key_are_found() {
+async fn missing_consumer_missing_key_and_ignored_error_are_found() {
     run(order_is_charged_once, Mistake::None).await.unwrap();
     find(order_is_charged_once, Mistake::MissingConsumer, 0, "charges").await;
     find(order_is_charged_once, Mistake::MissingKey, 2, "charges").await;
+    find(order_is_charged_once, Mistake::IgnoredError, 4, "charges").await;
 }
 
-// ANCHOR: email
 async fn order_is_confirmed_once(shop: Shop) -> Result<()> {
     Order::place(ADA, 4_200).save(&shop.db).await?;
     shop.app.settle().await?;
     assert_eq!(shop.mailer.count(), 1, "emails");
     Ok(())
 }
-// ANCHOR_END: email
 
 #[tokio::test]
 async fn email_from_a_handler_is_found() {
@@ -63,7 +103,6 @@ async fn email_from_a_handler_is_found() {
     find(order_is_confirmed_once, Mistake::DirectEmail, 2, "emails").await;
 }
 
-// ANCHOR: points
 async fn new_customer_earns_points(shop: Shop) -> Result<()> {
     shop.register(ADA).await?;
     Order::place(ADA, 4_200).save(&shop.db).await?;
@@ -71,7 +110,6 @@ async fn new_customer_earns_points(shop: Shop) -> Result<()> {
     assert_eq!(shop.points(ADA).await?, 42, "points");
     Ok(())
 }
-// ANCHOR_END: points
 
 #[tokio::test]
 async fn assumed_order_between_aggregates_is_found() {
@@ -97,15 +135,13 @@ async fn unchecked_timer_is_found() {
     find(last_moment_payment_counts, Mistake::UncheckedTimer, 0, "cancelled").await;
 }
 
-// ANCHOR: rebuild
 async fn changed_order_is_rebuilt(shop: Shop) -> Result<()> {
     let id = Order::place(ADA, 4_200).save(&shop.db).await?.id;
-    shop.app.settle().await?;
+    shop.app.elapse(MINUTE).await?;
     Order::modify(&shop.db, id, |order| order.cents += 500).await?;
     shop.app.settle().await?;
     Ok(())
 }
-// ANCHOR_END: rebuild
 
 #[tokio::test]
 async fn projection_that_reads_the_clock_or_a_row_is_found() {

@@ -21,7 +21,9 @@ pub struct Placed {
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "order.payment_due", version = 1)]
-pub struct PaymentDue {}
+pub struct PaymentDue {
+    pub pay_by: i64,
+}
 
 #[aggregate(root = Order, name = "order", events(Placed, PaymentDue))]
 #[sea_orm::model]
@@ -32,16 +34,25 @@ pub struct Model {
     pub id: i64,
     pub cents: i64,
     pub status: String,
+    /// In seconds since the Unix epoch.
+    pub pay_by: i64,
 }
 
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
     pub fn place(customer: i64, cents: i64) -> Self {
-        let mut order = Self::new(Model { id: i64::generated(), cents, status: "unpaid".into() });
+        let mut order = Self::new(Model { id: i64::generated(), cents, status: "unpaid".into(), pay_by: 0 });
         order.emit(Placed { customer, cents, note: None });
-        order.schedule_timer("payment", now() + TimeDelta::minutes(15), PaymentDue {});
+        order.renew_deadline();
         order
+    }
+
+    /// Gives the customer 15 minutes from now to pay.
+    pub fn renew_deadline(&mut self) {
+        let pay_by = now() + TimeDelta::minutes(15);
+        self.pay_by = pay_by.timestamp();
+        self.schedule_timer("payment", pay_by, PaymentDue { pay_by: pay_by.timestamp() });
     }
 
     pub fn pay(&mut self) {

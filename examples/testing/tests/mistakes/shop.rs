@@ -6,13 +6,21 @@ use std::{
 };
 
 use anyhow::Result;
-use outbox_runtime::{ServiceBuilder, consumer::effects::CallError, now, prelude::*, testing::TestService};
+use outbox_runtime::{
+    ServiceBuilder,
+    consumer::effects::CallError,
+    now,
+    prelude::*,
+    testing::{TestService, should_fail},
+};
 use sea_orm::{
     ConnectionTrait as _, Database, DatabaseConnection, DbBackend, EntityTrait as _, Schema, Statement, Value,
     prelude::Uuid,
 };
 
 use crate::order::{Customer, Entity, Order, PaymentDue, Placed, Registered};
+
+const TAKE_ITEM: &str = "UPDATE stock SET items = items - 1";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mistake {
@@ -22,6 +30,9 @@ pub enum Mistake {
     MissingKey,
     AssumedOrder,
     UncheckedTimer,
+    LateStock,
+    IgnoredError,
+    IgnoredExtension,
     ReadsClock,
     ReadsRow,
     MisspelledField,
@@ -33,6 +44,7 @@ pub fn service(db: DatabaseConnection, mailer: Fake, gateway: Fake, mistake: Mis
         .consumer("loyalty", |consumer| loyalty(consumer, mistake))
         .consumer("expiry", |consumer| expiry(consumer, mistake))
         .projection("quotes", |projection| quotes(projection, mistake));
+    let service = if mistake == Mistake::LateStock { service.consumer("stock", stock) } else { service };
     if mistake == Mistake::MissingConsumer {
         return service;
     }
@@ -48,12 +60,12 @@ struct Misspelled {
 fn mail(consumer: ConsumerBuilder, mailer: Fake, mistake: Mistake) -> ConsumerBuilder {
     match mistake {
         Mistake::DirectEmail => consumer.on(async move |_: Placed, _: Delivery, _: &Tx| {
-            mailer.call(None);
+            mailer.call(None)?;
             Ok(())
         }),
         Mistake::MisspelledField => consumer.on(async |_: Misspelled, _: Delivery, _: &Tx| Ok(())),
         _ => consumer.effects(async move |_: Placed, _: Delivery, effects: Effects| {
-            effects.idempotent("confirm", async |key| Ok::<_, CallError>(mailer.call(Some(key)))).await?;
+            effects.idempotent("confirm", async |key| mailer.call(Some(key)).map_err(CallError::from)).await?;
             Ok(())
         }),
     }
@@ -62,9 +74,18 @@ fn mail(consumer: ConsumerBuilder, mailer: Fake, mistake: Mistake) -> ConsumerBu
 fn billing(consumer: ConsumerBuilder, gateway: Fake, mistake: Mistake) -> ConsumerBuilder {
     consumer.effects(async move |_: Placed, _: Delivery, effects: Effects| {
         let sends_key = mistake != Mistake::MissingKey;
-        effects.idempotent("charge", async |key| Ok::<_, CallError>(gateway.call(sends_key.then_some(key)))).await?;
+        let result = effects
+            .idempotent("charge", async |key| gateway.call(sends_key.then_some(key)).map_err(CallError::from))
+            .await;
+        if mistake != Mistake::IgnoredError {
+            result?;
+        }
         Ok(())
     })
+}
+
+fn stock(consumer: ConsumerBuilder) -> ConsumerBuilder {
+    consumer.on(async |_: Placed, _: Delivery, tx: &Tx| execute(tx, TAKE_ITEM, Vec::new()).await)
 }
 
 fn loyalty(consumer: ConsumerBuilder, mistake: Mistake) -> ConsumerBuilder {
@@ -84,10 +105,11 @@ fn loyalty(consumer: ConsumerBuilder, mistake: Mistake) -> ConsumerBuilder {
 }
 
 fn expiry(consumer: ConsumerBuilder, mistake: Mistake) -> ConsumerBuilder {
-    consumer.on(async move |_: PaymentDue, delivery: Delivery, tx: &Tx| {
+    consumer.on(async move |due: PaymentDue, delivery: Delivery, tx: &Tx| {
         let id: i64 = delivery.aggregate_key()?;
         let mut order = Order::load(tx, id).await?;
-        if order.status == "unpaid" || mistake == Mistake::UncheckedTimer {
+        let is_current = order.pay_by == due.pay_by || mistake == Mistake::IgnoredExtension;
+        if (order.status == "unpaid" && is_current) || mistake == Mistake::UncheckedTimer {
             order.status = "cancelled".into();
             order.save(tx).await?;
         }
@@ -120,9 +142,12 @@ async fn execute(tx: &Tx, sql: &str, values: Vec<Value>) -> Result<()> {
 pub struct Fake(Arc<Mutex<HashSet<Uuid>>>);
 
 impl Fake {
-    /// Returns whether the request was new.
-    fn call(&self, key: Option<Uuid>) -> bool {
-        self.0.lock().unwrap().insert(key.unwrap_or_else(Uuid::now_v7))
+    fn call(&self, key: Option<Uuid>) -> Result<()> {
+        let key = key.unwrap_or_else(Uuid::now_v7);
+        let mut keys = self.0.lock().unwrap();
+        anyhow::ensure!(keys.contains(&key) || !should_fail("provider"), "the provider is unavailable");
+        keys.insert(key);
+        Ok(())
     }
 
     pub fn count(&self) -> usize {
@@ -132,6 +157,7 @@ impl Fake {
 
 #[derive(Debug)]
 pub struct Shop {
+    mistake: Mistake,
     pub db: DatabaseConnection,
     pub app: TestService,
     pub mailer: Fake,
@@ -145,12 +171,29 @@ impl Shop {
         db.execute(&Schema::new(DbBackend::Sqlite).create_table_from_entity(Entity)).await?;
         db.execute_unprepared("CREATE TABLE accounts (customer INTEGER PRIMARY KEY, points INTEGER)").await?;
         db.execute_unprepared("CREATE TABLE quotes (id INTEGER PRIMARY KEY, day TEXT, cents INTEGER)").await?;
+        db.execute_unprepared("CREATE TABLE stock AS SELECT 1 AS items").await?;
         let mailer = Fake::default();
         let gateway = Fake::default();
         let service = service(db.clone(), mailer.clone(), gateway.clone(), mistake);
         // The reports contain dates.
         let app = TestService::builder().service(service).start_at("2026-03-02T09:00:00Z".parse()?).start().await?;
-        Ok(Self { db, app, mailer, gateway })
+        Ok(Self { mistake, db, app, mailer, gateway })
+    }
+
+    /// Places an order, unless the shop's only item is sold.
+    pub async fn order_if_in_stock(&self, customer: i64) -> Result<()> {
+        let takes_item = self.mistake != Mistake::LateStock;
+        transact(&self.db, async move |tx: &Tx| {
+            let in_stock = Statement::from_string(DbBackend::Sqlite, "SELECT 1 FROM stock WHERE items > 0");
+            if tx.query_one_raw(in_stock).await?.is_some() {
+                if takes_item {
+                    execute(tx, TAKE_ITEM, Vec::new()).await?;
+                }
+                Order::place(customer, 4_200).save(tx).await?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     pub async fn register(&self, customer: i64) -> Result<()> {
