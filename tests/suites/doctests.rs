@@ -141,6 +141,9 @@ struct GracefulShutdown;
 #[doc = include_str!("../../book/src/testing.md")]
 struct Testing;
 
+#[doc = include_str!("../../book/src/testing-tools.md")]
+struct TestingTools;
+
 #[doc = include_str!("../../book/src/operations.md")]
 struct Operations;
 
