@@ -27,9 +27,10 @@ pub(super) fn current() -> Option<DateTime<Utc>> {
     clocks().get(&runtime).filter(|state| state.handles > 0).map(|state| state.time)
 }
 
-/// Returns the next whole second of the system clock. It follows all fixtures, and any column can store it.
+/// Returns a time within the next second of the system clock, so that it follows all fixtures. Its fraction reveals
+/// code that rounds a time to seconds or milliseconds.
 pub(crate) fn default_start() -> DateTime<Utc> {
-    Utc::now().trunc_subsecs(0) + TimeDelta::seconds(1)
+    Utc::now().trunc_subsecs(0) + TimeDelta::microseconds(1_678_901)
 }
 
 /// Replaces the system and database clocks on a runtime, until its last handle is dropped.

@@ -73,7 +73,11 @@ impl Batches {
         } else {
             "value ->> 0, NULLIF(value ->> 1, '') FROM json_each($2)".to_owned()
         };
-        let sql = format!("INSERT INTO consumer_processed (consumer_name, event_id, unhandled_type) SELECT $1, {rows}");
+        let (time_column, time) = super::processed::test_time(self.scope.dialect());
+        let sql = format!(
+            "INSERT INTO consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
+             SELECT {time}$1, {rows}"
+        );
         let events = json_list(ranges.iter().flat_map(|range| &range.events).map(|event| json!(event)));
         tx.execute_raw(self.scope.statement(sql, [events])).await?;
         self.upsert_positions(
@@ -113,6 +117,7 @@ impl Batches {
         // inserts first: they can wait for another batch's updates, but never the reverse, so batches cannot deadlock.
         //
         // Event IDs mostly increase with time. Inserting them in order fills the pages of the primary key.
+        let (time_column, time) = super::processed::test_time(self.scope.dialect());
         let sql = format!(
             "WITH timeouts AS MATERIALIZED ({timeouts}), ready AS MATERIALIZED (
                SELECT r.key, r.last, r.latest, b.ctid AS seen_ctid, b.xmin AS seen_xmin
@@ -135,8 +140,8 @@ impl Batches {
              ), advanced AS (
                SELECT ordering_key FROM inserted UNION ALL SELECT ordering_key FROM updated
              ), recorded AS (
-               INSERT INTO consumer_processed (consumer_name, event_id, unhandled_type)
-               SELECT $1, e.event_id, NULLIF(e.unhandled_type, '')
+               INSERT INTO consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
+               SELECT {time}$1, e.event_id, NULLIF(e.unhandled_type, '')
                FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[]),
                  (SELECT {unhandled_types}::text[]))
                  AS e (event_id, key, unhandled_type)

@@ -216,6 +216,7 @@ impl Positions {
              WHERE EXISTS (SELECT FROM ready) AND consumer_name = $1 AND ordering_key = $2 AND last_sequence = $3 - 1
                AND p.xmin = (SELECT b.xmin FROM consumer_positions b WHERE b.consumer_name = $1 AND b.ordering_key = $2)"
         };
+        let (time_column, time) = super::processed::test_time(self.scope.dialect());
         let sql = format!(
             "WITH ready AS MATERIALIZED (
                {timeouts} AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked})
@@ -223,8 +224,8 @@ impl Positions {
                {advance}
                RETURNING consumer_name
              ), recorded AS (
-               INSERT INTO consumer_processed (consumer_name, event_id, unhandled_type)
-               SELECT consumer_name, $4, $7 FROM advanced
+               INSERT INTO consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
+               SELECT {time}consumer_name, $4, $7 FROM advanced
                ON CONFLICT DO NOTHING RETURNING event_id
              )
              SELECT EXISTS (SELECT 1 FROM recorded) AS is_new FROM advanced"

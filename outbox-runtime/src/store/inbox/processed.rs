@@ -8,7 +8,13 @@ use sea_orm::{ConnectionTrait, DbErr};
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::event::MAX_EVENT_TYPE;
+use crate::{clock, db::Dialect, event::MAX_EVENT_TYPE};
+
+/// Returns prefixes for the columns and values of an insert. They are empty unless a test has a clock, which the
+/// default of `processed_at` cannot read.
+pub(super) fn test_time(dialect: Dialect) -> (&'static str, String) {
+    clock::simulated().map(|_| ("processed_at, ", format!("{}, ", dialect.now()))).unwrap_or_default()
+}
 
 /// Returns the `unhandled_type` of an unhandled event, or `None` if no event can be declared with its type.
 pub(crate) fn unhandled_type(event_type: &str) -> Option<&str> {
@@ -40,7 +46,7 @@ impl ProcessedEvents {
         unhandled_type: Option<&str>,
     ) -> Result<bool, DbErr> {
         let row = self.scope.event_row("consumer_processed", event_id).value("skipped", is_skipped);
-        let row = row.value("unhandled_type", unhandled_type.map(str::to_owned));
+        let row = row.value("unhandled_type", unhandled_type.map(str::to_owned)).default_now("processed_at");
         Ok(tx.execute_raw(row.unless_present(&["consumer_name", "event_id"])).await?.rows_affected() == 1)
     }
 

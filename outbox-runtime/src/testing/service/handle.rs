@@ -333,7 +333,8 @@ impl TestServiceBuilder {
     /// Sets the clock's initial time, which must be later than the Unix epoch. It cannot move the clock back for a
     /// database in which consumers have already run.
     ///
-    /// Defaults to the time of the test's previous service, or else to the next whole second of the real time.
+    /// Defaults to the time of the test's previous service, or else to the next second of the real time plus 0.678901
+    /// seconds. The fraction reveals a deadline that a column or a conversion rounds.
     pub fn start_at(mut self, time: DateTime<Utc>) -> Self {
         self.start = Some(time);
         self

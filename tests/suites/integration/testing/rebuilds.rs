@@ -1,6 +1,7 @@
 //! `check_rebuilds` compares a projection's tables before and after a later rebuild.
 
 use outbox_runtime::{
+    admin::erasure,
     event::Erased,
     now,
     prelude::*,
@@ -9,7 +10,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{account::Credited, tally::Opened},
-    test_service::{DAY, deploy},
+    test_service::{DAY, deploy, service},
 };
 use sea_orm::{ConnectionTrait as _, DbErr};
 
@@ -18,7 +19,7 @@ use super::fixture::*;
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "patron.enrolled", version = 1, redact(email))]
 pub struct Enrolled {
-    email: String,
+    pub email: String,
 }
 
 #[aggregate(name = "patron", key = i64, events(Enrolled))]
@@ -218,4 +219,17 @@ async fn exchanged_values_are_reported_with_their_columns(kind: Kind) {
     let error = app.check_rebuilds(&[]).await.unwrap_err();
     let TestError::Mismatch { columns, .. } = error else { panic!("{error:?}") };
     assert_eq!(columns, ["place", "note"]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn erasure_at_the_start_of_a_test_is_confirmed(kind: Kind) {
+    let db = database(kind).await;
+    let shop = service(&db).consumer("mail", |mail| mail.on(note_email).on(note_id::<Erased>));
+    let app = TestService::builder().service(shop).start_at(now() + DAY).start().await.unwrap();
+    Box::pin(enrol_and_erase(&db, &app)).await;
+    let inboxes = [db.conn.clone()];
+    let found = erasure::report(&db.conn, "patron", "1", None, &inboxes).await.unwrap().unwrap();
+    assert_ne!(found.consumers[0].state.as_ref().unwrap(), &erasure::ErasureState::Unconfirmed);
+    let at_start = "SELECT count(*) FROM consumer_processed p JOIN consumer_erasures e ON processed_at = received_at";
+    assert_eq!(db.count(at_start).await, 2);
 }
