@@ -113,6 +113,8 @@ pub async fn consumptions(
 /// record. It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If
 /// the log is in another database or is not readable, the wait times out.
 ///
+/// Under a `testing::TestService`, a wait with a non-zero timeout runs the reader and then checks once.
+///
 /// # Errors
 /// Returns [`StoreError`] if a query fails, or outlasts both the timeout and five seconds.
 ///
@@ -136,6 +138,8 @@ pub async fn wait_for_consumer(
     event_id: Uuid,
     timeout: Duration,
 ) -> Result<Consumption, StoreError> {
+    #[cfg(feature = "testing")]
+    let timeout = crate::consumer::stepping::waits::run_reader(db, consumer, Some(event_id), timeout).await?;
     let started = Instant::now();
     let remaining = || timeout.saturating_sub(started.elapsed());
     let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);

@@ -158,6 +158,8 @@ pub enum WaitError {
 /// }
 /// ```
 ///
+/// Under a `testing::TestService`, a wait with a non-zero timeout runs the reader and then checks once.
+///
 /// # Errors
 /// After `timeout`, returns the reason that the reader has not caught up. Only a failed query ends the wait earlier,
 /// because a retry, an operator or a new release can resolve the other problems. An event that is committed and parked
@@ -190,6 +192,8 @@ fn run<'a>(
     timeout: Duration,
 ) -> BoxFuture<'a, Result<(), WaitError>> {
     Box::pin(async move {
+        #[cfg(feature = "testing")]
+        let timeout = crate::consumer::stepping::waits::run_reader(db, name, None, timeout).await?;
         let started = Instant::now();
         let remaining = || timeout.saturating_sub(started.elapsed());
         let limit = || remaining().max(MIN_QUERY_TIMEOUT);

@@ -6,11 +6,19 @@ tokio::task_local! {
     static TABLES: RefCell<UsedTables>;
 }
 
-/// The names are in lowercase and have no schemas.
+/// The names are in lowercase.
 #[derive(Default)]
 pub(crate) struct UsedTables {
     pub(crate) read: BTreeSet<String>,
-    pub(crate) written: BTreeSet<String>,
+    pub(crate) written: BTreeSet<Write>,
+}
+
+/// The target of a statement that changes rows.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Write {
+    pub(crate) table: String,
+    pub(crate) schema: Option<String>,
+    pub(crate) is_insert: bool,
 }
 
 /// Runs `future`, and also returns the tables that it has used.
@@ -38,14 +46,14 @@ fn scan(sql: &str) -> Vec<String> {
             while tokens.next_if_eq(&".").is_some() {
                 name = tokens.next();
             }
-            names.extend(name.filter(|name| *name != "select").map(|name| name.trim_matches(['"', '`']).to_owned()));
+            names.extend(name.filter(|name| *name != "select").map(unquote));
         }
     }
     names
 }
 
 /// Returns the target of each `INSERT INTO`, `UPDATE` and `DELETE FROM`.
-fn scan_writes(sql: &str) -> Vec<String> {
+fn scan_writes(sql: &str) -> Vec<Write> {
     const MODIFIERS: [&str; 9] = ["or", "abort", "fail", "ignore", "replace", "rollback", "low_priority", "only", "["];
     let sql = format!(";{}", sql.to_lowercase());
     let mut tokens = tokenize(&sql);
@@ -54,7 +62,11 @@ fn scan_writes(sql: &str) -> Vec<String> {
     let mut names = Vec::new();
     while let [previous, tail @ ..] = rest {
         rest = tail;
-        let ([keyword, _, ".", name, ..] | [keyword, name, ..]) = tail else { break };
+        let (keyword, schema, name) = match tail {
+            [keyword, schema, ".", name, ..] => (keyword, Some(*schema), name),
+            [keyword, name, ..] => (keyword, None, name),
+            _ => break,
+        };
         let is_write = match *keyword {
             // `REPLACE INTO` has lost its first word.
             "into" => matches!(*previous, "insert" | "merge" | ";"),
@@ -64,10 +76,14 @@ fn scan_writes(sql: &str) -> Vec<String> {
             _ => false,
         };
         if is_write {
-            names.push(name.trim_matches(['"', '`']).to_owned());
+            names.push(Write { table: unquote(name), schema: schema.map(unquote), is_insert: *keyword == "into" });
         }
     }
     names
+}
+
+fn unquote(name: &str) -> String {
+    name.trim_matches(['"', '`']).to_owned()
 }
 
 /// Splits `sql` into words, quoted text and single characters. Omits comments.
@@ -108,7 +124,8 @@ mod tests {
             "WITH c AS (SELECT 1 FROM b FOR UPDATE OF b) UPDATE ONLY a SET n = 1",
             "SELECT 1 FROM b FOR NO KEY UPDATE NOWAIT; DELETE FROM a",
         ] {
-            assert_eq!(scan_writes(sql), ["a"], "{sql}");
+            let tables: Vec<_> = scan_writes(sql).into_iter().map(|write| write.table).collect();
+            assert_eq!(tables, ["a"], "{sql}");
         }
     }
 

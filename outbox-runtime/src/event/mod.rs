@@ -71,6 +71,8 @@ pub(crate) use payload::PayloadInfo;
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(crate) use reader::Reader;
+#[cfg(all(feature = "_database", feature = "testing"))]
+pub(crate) use redact::has_redacted_fields;
 #[cfg(feature = "_database")]
 pub(crate) use redact::is_sensitive;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};

@@ -127,7 +127,7 @@ pub(crate) fn is_sensitive(event_type: &str) -> bool {
     EventDescriptor::find(event_type).is_none() || has_redacted_fields(event_type)
 }
 
-fn has_redacted_fields(event_type: &str) -> bool {
+pub(crate) fn has_redacted_fields(event_type: &str) -> bool {
     EventDescriptor::all_of(event_type).any(|event| !event.redactions.is_empty())
 }
 

@@ -4,10 +4,13 @@ use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
 
-use super::outbox::{
-    completion::delete_by_id,
-    route::{Route, rows_in_feed},
-    timers::NOT_RECURRING,
+use super::{
+    inbox::tables::Table,
+    outbox::{
+        completion::delete_by_id,
+        route::{Route, rows_in_feed},
+        timers::NOT_RECURRING,
+    },
 };
 use crate::db::{Dialect, FromRow, StoreError, autocommit};
 
@@ -66,6 +69,34 @@ pub(crate) async fn published(db: &DatabaseConnection, since: DateTime<Utc>) -> 
     let sql = "SELECT event_id FROM outbox_events WHERE event_id NOT IN (SELECT event_id FROM outbox_pending)
                  AND recorded_at >= $1 ORDER BY recorded_at, aggregate_sequence, event_id";
     fetch(db, sql, vec![Dialect::of(db)?.timestamp(since)]).await
+}
+
+/// Returns the ID and type of every event in the log.
+pub(crate) async fn logged(db: &DatabaseConnection) -> Result<Vec<(Uuid, String)>, StoreError> {
+    fetch(db, "SELECT event_id, event_type FROM outbox_events", Vec::new()).await
+}
+
+/// Finds a table by its name in lowercase. The result has a schema only if `schema` is set.
+pub(crate) async fn find_table(
+    db: &DatabaseConnection,
+    schema: Option<&str>,
+    name: &str,
+) -> Result<Option<Table>, StoreError> {
+    let sql = match Dialect::of(db)? {
+        Dialect::Postgres => {
+            "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+             WHERE lower(c.relname) = $1 AND c.relpersistence <> 't'
+               AND COALESCE(lower(n.nspname) = $2, pg_table_is_visible(c.oid))"
+        }
+        Dialect::MySql => {
+            "SELECT CAST(table_schema AS CHAR), CAST(table_name AS CHAR) FROM information_schema.tables
+             WHERE lower(table_name) = $1 AND table_schema = COALESCE($2, DATABASE())"
+        }
+        Dialect::Sqlite => "SELECT 'main', name FROM sqlite_schema WHERE lower(name) = $1 AND COALESCE($2 = 'main', 1)",
+    };
+    let values = vec![name.into(), schema.map(str::to_owned).into()];
+    let found = fetch::<(String, String)>(db, sql, values).await?.pop();
+    Ok(found.map(|(stored, name)| Table { schema: schema.and(Some(stored)), name }))
 }
 
 /// Returns the documents that an index has yet to send.

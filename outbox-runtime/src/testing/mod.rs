@@ -43,6 +43,7 @@ pub use reset::reset;
 pub use roots::{loaded, preview};
 pub use saga::SagaTest;
 pub use service::{
+    database::database,
     error::TestError,
     exploration::{Exploration, explore},
     handle::{TestService, TestServiceBuilder},

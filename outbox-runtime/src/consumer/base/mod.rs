@@ -10,6 +10,8 @@ pub(crate) mod outcome;
 #[cfg(feature = "testing")]
 pub(crate) mod probe;
 pub(crate) mod retention;
+#[cfg(feature = "testing")]
+pub(crate) mod sent;
 pub(crate) mod status;
 pub(crate) mod suspects;
 pub(crate) mod types;

@@ -7,6 +7,8 @@ use sea_orm::DatabaseConnection;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
+#[cfg(feature = "testing")]
+use crate::consumer::base::sent;
 use crate::{
     consumer::base::{
         delivery::Delivery,
@@ -74,8 +76,8 @@ pub trait ExternalIndex: Send + Sync + 'static {
     ///
     /// IDs are stored and logged as JSON. To change their format, add the index under a new name.
     type Id: Clone + Debug + Ord + Serialize + DeserializeOwned + Send + Sync;
-    /// The content of a document.
-    type Document: Send;
+    /// The content of a document. Only tests serialize it, to compare the sent documents with a fresh load.
+    type Document: Serialize + Send;
 
     /// Returns the IDs of the documents that the event creates, changes or deletes. Additional IDs are harmless.
     ///
@@ -140,8 +142,8 @@ pub trait ExternalIndex: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// After any error, the library splits the call to isolate the failing documents. Those are
-    /// [reported](crate::admin::failing_documents) and retried without a limit, while the others are sent. A failing
+    /// After any error, the library splits the call to isolate the failing documents. It
+    /// [reports](crate::admin::failing_documents) and retries them without a limit, and sends the others. A failing
     /// document of an erasure is deleted from the index until it succeeds.
     ///
     /// Return [`permanent`] if the index rejects a document's content. Any other error may be an outage, so it slows
@@ -218,6 +220,15 @@ pub(crate) trait AnyIndex: Send + Sync {
         limit: Duration,
     ) -> BoxFuture<'a, Result<Vec<String>, HandlerError>>;
 
+    /// Loads the documents without sending them.
+    #[cfg(feature = "testing")]
+    fn load_copies<'a>(
+        &'a self,
+        ids: &'a [String],
+        db: &'a DatabaseConnection,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<sent::Copies, HandlerError>>;
+
     /// Loads and sends the documents.
     fn write<'a>(
         &'a self,
@@ -263,9 +274,33 @@ impl<I: ExternalIndex> AnyIndex for I {
                 Content::Deleted => Vec::new(),
             };
             let writes = into_writes(ids, documents, version)?;
-            within::<()>("send", limit, Box::pin(self.send(writes))).await
+            #[cfg(feature = "testing")]
+            let copies = if sent::is_observed() { copy_all(&writes) } else { sent::Copies::new() };
+            within::<()>("send", limit, Box::pin(self.send(writes))).await?;
+            #[cfg(feature = "testing")]
+            sent::record(copies);
+            Ok(())
         })
     }
+
+    #[cfg(feature = "testing")]
+    fn load_copies<'a>(
+        &'a self,
+        ids: &'a [String],
+        db: &'a DatabaseConnection,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<sent::Copies, HandlerError>> {
+        Box::pin(async move {
+            let ids = ids.iter().map(|id| decode(id)).collect::<Result<Vec<I::Id>, _>>()?;
+            let documents = within::<Vec<(I::Id, I::Document)>>("load", limit, Box::pin(self.load(&ids, db))).await?;
+            Ok(copy_all(&into_writes(ids, documents, 0)?))
+        })
+    }
+}
+
+#[cfg(feature = "testing")]
+fn copy_all<Id: Serialize, D: Serialize>(writes: &[IndexWrite<Id, D>]) -> sent::Copies {
+    writes.iter().map(|write| sent::copy(&write.id, &write.document)).collect()
 }
 
 async fn within<T>(

@@ -169,6 +169,11 @@ impl Processor {
         Some(Sender::new(index, Arc::clone(&self.instance), Arc::clone(&self.watchdog), record.clone()))
     }
 
+    #[cfg(feature = "testing")]
+    pub(crate) fn index(&self) -> Option<Arc<dyn super::index::AnyIndex>> {
+        self.handlers.index.clone()
+    }
+
     pub(crate) fn has_effects(&self) -> bool {
         self.handlers.has_effects()
     }

@@ -15,7 +15,7 @@ use crate::{
             probe::{Faults, Intervention, Observations},
             types::{Abort, Interest, Outcome, PriorAttempt, WorkItem},
         },
-        delivery::{erasure::run_erasure_pass, processor::Processor},
+        delivery::{erasure::run_erasure_pass, index::AnyIndex, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
             retry::{Next, Retry},
@@ -121,6 +121,10 @@ impl Stepper {
 
     pub(crate) fn instance(&self) -> &Instance {
         self.processor.instance()
+    }
+
+    pub(crate) fn index(&self) -> Option<Arc<dyn AnyIndex>> {
+        self.processor.index()
     }
 
     pub(crate) fn mode(&self) -> Mode {

@@ -7,6 +7,7 @@ use std::{collections::HashSet, mem, sync::Arc};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::{
     chains::MAX_REPETITIONS,
@@ -57,8 +58,8 @@ pub(super) struct Engine {
     reported_steps: usize,
     /// The names that had a problem at the end of the last call.
     reported_problems: Vec<String>,
-    /// Whether the last call has compared the rebuilds.
-    has_rebuilt: bool,
+    /// The exclusions of the last `check_rebuilds`, which also apply to the final checks.
+    excluded: Vec<String>,
 }
 
 impl Engine {
@@ -99,7 +100,7 @@ impl Engine {
             lateness: TimeDelta::zero(),
             reported_steps: 0,
             reported_problems: Vec::new(),
-            has_rebuilt: false,
+            excluded: Vec::new(),
         })
     }
 
@@ -112,8 +113,20 @@ impl Engine {
         &self.inboxes
     }
 
-    pub(super) fn needs_rebuild_check(&self) -> bool {
-        !self.has_rebuilt && self.workers.iter().any(is_projection)
+    pub(super) fn outboxes(&self) -> &[Outbox] {
+        &self.outboxes
+    }
+
+    pub(super) fn workers(&self) -> &[Worker] {
+        &self.workers
+    }
+
+    pub(super) fn projections(&mut self) -> impl Iterator<Item = &mut Worker> {
+        self.workers.iter_mut().filter(|worker| is_projection(worker))
+    }
+
+    pub(super) fn excluded(&self) -> &[String] {
+        &self.excluded
     }
 
     /// Works towards `goal`. Fails unless exactly the `expected` names then have a problem.
@@ -157,11 +170,56 @@ impl Engine {
             self.lateness += end - clock::now();
         }
         let result = Box::pin(self.work(Goal::Time(end))).await;
+        self.release_late_workers();
+        result?;
+        Ok(Box::pin(self.store_progress()).await?)
+    }
+
+    /// Settles without faults before the final checks. The problems that the last call has reported may remain.
+    pub(super) async fn finish(&mut self) -> Result<(), TestError> {
+        self.schedule = Schedule::new(0);
+        let tolerated = self.reported_problems.clone();
+        match self.run(Goal::Time(clock::now()), &tolerated).await {
+            Ok(_) | Err(TestError::MissingProblem(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Runs one reader for a wait, until it has processed `event` or else everything that is due. Leaves its steps and
+    /// problems to the next call.
+    pub(super) async fn run_reader(&mut self, reader: usize, event: Option<Uuid>) -> Result<(), TestError> {
+        Box::pin(self.begin_call()).await?;
+        if event.is_none() {
+            let timers = self.timers().await?;
+            Box::pin(self.fire_timers(&timers)).await?;
+        }
+        for (index, worker) in self.workers.iter_mut().enumerate() {
+            worker.is_late = index != reader;
+        }
+        let result = Box::pin(self.deliver_until(reader, event)).await;
+        self.release_late_workers();
+        result?;
+        Ok(Box::pin(self.store_progress()).await?)
+    }
+
+    async fn deliver_until(&mut self, reader: usize, event: Option<Uuid>) -> Result<(), TestError> {
+        while let Some(worker) = self.workers.get(reader).filter(|worker| event.is_none_or(|id| worker.may_await(id))) {
+            // A failing handler may need the result of another reader.
+            if worker.retries().next().is_some() {
+                self.release_late_workers();
+            }
+            if !Box::pin(self.deliver(|worker| !worker.is_late)).await? {
+                break;
+            }
+        }
+        Box::pin(self.send_documents()).await?;
+        Ok(())
+    }
+
+    fn release_late_workers(&mut self) {
         for worker in &mut self.workers {
             worker.is_late = false;
         }
-        result?;
-        Ok(Box::pin(self.store_progress()).await?)
     }
 
     /// Runs the retries for which there would have been time if no reader had been late. Does not move the clock.
@@ -229,7 +287,6 @@ impl Engine {
 
     /// Reads the changes that the test has made since the last call.
     async fn begin_call(&mut self) -> Result<(), TestError> {
-        self.has_rebuilt = false;
         self.publish(None).await?;
         for worker in &mut self.workers {
             Box::pin(worker.begin_turn(&mut self.recorder)).await?;
@@ -438,19 +495,26 @@ impl Engine {
         Trace::new(started_at, steps, problems)
     }
 
-    /// Lets the projections catch up, and compares each with its rebuild. Returns how many it could compare.
-    pub(super) async fn check_rebuilds(&mut self, excluded: &[String]) -> Result<usize, TestError> {
+    /// Lets the projections catch up. Fails if one that is not `exempt` has a new problem.
+    pub(super) async fn run_projections(&mut self, exempt: &[String]) -> Result<(), TestError> {
         Box::pin(self.begin_call()).await?;
-        self.has_rebuilt = true;
         while Box::pin(self.deliver(is_projection)).await? {}
-        let problems = self.unreported_problems(is_projection);
-        if !problems.is_empty() {
-            return Err(TestError::Problems(self.take_trace(clock::now(), problems)));
-        }
+        let mut problems = self.unreported_problems(is_projection);
+        problems.retain(|problem| !exempt.contains(&problem.name));
+        if problems.is_empty() { Ok(()) } else { Err(TestError::Problems(self.take_trace(clock::now(), problems))) }
+    }
+
+    /// Compares each projection with its rebuild. Returns how many it could compare.
+    pub(super) async fn check_rebuilds(&mut self, excluded: &[String]) -> Result<usize, TestError> {
+        excluded.clone_into(&mut self.excluded);
+        Box::pin(self.run_projections(&[])).await?;
         let mut compared = 0;
         for worker in &mut self.workers {
-            if worker.is_drained() && worker.problems().is_empty() {
-                compared += usize::from(Box::pin(rebuild::check(worker, &self.clock, excluded)).await?);
+            if is_projection(worker) && worker.is_drained() && worker.problems().is_empty() {
+                match Box::pin(rebuild::check(worker, excluded)).await {
+                    Err(TestError::Unchecked { .. }) => {}
+                    result => compared += usize::from(result?),
+                }
             }
         }
         Box::pin(self.store_progress()).await?;

@@ -24,9 +24,9 @@ pub enum TestError {
     Cycle(String),
     /// A rebuild has changed a table. Rows are formatted as `column = value, …`.
     #[error(
-        "a rebuild has changed the columns {columns:?} of `{table}`; if they held erased data, clear it in a handler \
-         for `Erased`. Otherwise derive them only from the events, without the clock or other tables, or exclude \
-         generated ones as \"{table}.COLUMN\"\nbefore:\n{}\nafter:\n{}",
+        "a rebuild has changed the columns {columns:?} of `{table}`; derive them only from the events, without random \
+         values such as new UUIDs, the clock or other tables. If they held erased data, clear it in a handler for \
+         `Erased`. If nothing refers to a generated value, exclude it as \"{table}.COLUMN\"\nbefore:\n{}\nafter:\n{}",
         list(.only_live),
         list(.only_rebuilt)
     )]
@@ -65,6 +65,43 @@ pub enum TestError {
         /// The table, in lowercase and without its schema.
         table: String,
     },
+    /// A custom reset does not clear an unmanaged table into which the projection inserts rows.
+    #[error(
+        "the reset of projection `{name}` leaves its rows in `{table}`; delete them in the function passed to \
+         `reset`, or exclude \"{table}\" if they must survive a rebuild"
+    )]
+    #[non_exhaustive]
+    IncompleteReset {
+        /// The projection's name.
+        name: String,
+        /// The table that the reset has not changed.
+        table: String,
+    },
+    /// The documents that an index has sent differ from a fresh load.
+    #[error(
+        "index `{name}` has stale documents; emit an event for every change and deletion of the rows that `load` \
+         reads, and return the document's ID from `affected`. If a field may be stale, exclude \"{name}.FIELD\"\n{}",
+        list(.documents)
+    )]
+    #[non_exhaustive]
+    StaleDocuments {
+        /// The index's name.
+        name: String,
+        /// The ID of each stale document, with its sent and its current content.
+        documents: Vec<String>,
+    },
+    /// The final checks of an exploration cannot rebuild a projection, load an index or erase an aggregate.
+    #[error("cannot check `{name}`: {reason}. To omit the check, add `.unchecked(\"{name}\")` to the exploration")]
+    #[non_exhaustive]
+    Unchecked {
+        /// The name of the projection, index or aggregate type.
+        name: String,
+        /// The obstacle.
+        reason: String,
+    },
+    /// The test's [database](crate::testing::database) could not be created, migrated or dropped.
+    #[error("failed to create or drop the test's database; check the URL, and that its user may create databases")]
+    Database(#[source] BoxError),
     /// An exploration has found a failure.
     #[error(
         "seed {seed} failed: {failure}\n\nsteps since {}:\n{}\n\nrepeat it with `.seed({seed})` or `{}={seed}`",
@@ -82,7 +119,7 @@ pub enum TestError {
         trace: Trace,
     },
     /// A projection could not be rebuilt.
-    #[error("failed to rebuild projection `{name}`; fix the cause, or exclude its tables if it is never rebuilt")]
+    #[error("failed to rebuild projection `{name}`; fix the cause, or mark it as `unchecked` if it is never rebuilt")]
     #[non_exhaustive]
     Rebuild {
         /// The projection's name.

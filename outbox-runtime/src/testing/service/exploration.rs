@@ -1,14 +1,13 @@
 //! Repeats a test under many seeds.
 
-use std::{
-    any::Any, cell::RefCell, collections::HashSet, env, marker::PhantomData, panic::AssertUnwindSafe, pin::Pin,
-    sync::Arc,
-};
+use std::{any::Any, cell::RefCell, env, marker::PhantomData, panic::AssertUnwindSafe, pin::Pin, sync::Arc};
 
 use futures_util::FutureExt as _;
 use tokio::sync::Mutex;
 
 use super::{
+    checks::Checks,
+    database::Databases,
     engine::Engine,
     error::{SEED_VARIABLE, TestError, list},
     seeds::Seeds,
@@ -25,7 +24,7 @@ use crate::{
 /// One run of the test.
 struct Run {
     seed: u64,
-    /// These outlive their services, for the rebuilds and the report.
+    /// These outlive their services, for the final checks and the report.
     engines: RefCell<Vec<Arc<Mutex<Engine>>>>,
 }
 
@@ -42,16 +41,15 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 }
 
 /// Runs `test` once per seed, with the orders and faults that production can cause. After each run, it
-/// [rebuilds and compares](crate::testing::TestService::check_rebuilds) the projections.
+/// [checks](#final-checks) the projections and indexes.
 ///
-/// The closure must create a fresh database, its fakes and a [`TestService`](crate::testing::TestService). The rebuilds
-/// need that database, so if a guard such as a temporary directory removes it, **return the guard**. Alternatively, end
-/// the closure with `check_rebuilds`.
+/// The closure must create a fresh [database](crate::testing::database), its fakes and a
+/// [`TestService`](crate::testing::TestService). The final checks still need them, so if a guard such as a temporary
+/// directory or a mock server removes one, **return the guard**.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{prelude::*, testing::{TestError, TestService, explore}};
-/// # async fn fresh_database() -> anyhow::Result<sea_orm::DatabaseConnection> { unimplemented!() }
+/// use outbox_runtime::{prelude::*, testing::{TestError, TestService, database, explore}};
 /// # fn shop(_: sea_orm::DatabaseConnection, _: Gateway) -> outbox_runtime::ServiceBuilder { unimplemented!() }
 /// # #[derive(Clone, Default)]
 /// # struct Gateway;
@@ -59,7 +57,7 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 ///
 /// async fn order_is_charged_once() -> Result<(), TestError> {
 ///     explore(async || {
-///         let db = fresh_database().await?;
+///         let db = database("postgres://postgres@localhost/postgres").await?;
 ///         let gateway = Gateway::default();
 ///         let app = TestService::new(shop(db.clone(), gateway.clone())).await?;
 ///         Order::place(4_200).save(&db).await?;
@@ -110,6 +108,20 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 /// [`start_at`](crate::testing::TestServiceBuilder::start_at). Transactions never overlap, so an exploration **does not
 /// find lock races**.
 ///
+/// # Final checks
+///
+/// After the closure has returned, the exploration stops injecting faults and does the following:
+///
+/// 1. It settles the last deployment on each database.
+/// 2. It compares the documents that each index has sent with a fresh load, as JSON. It ignores the order of arrays,
+///    the effect of [`now`](crate::now), and fields that differ between two loads.
+/// 3. It [rebuilds and compares](crate::testing::TestService::check_rebuilds) each projection.
+/// 4. It erases each aggregate whose events have redacted fields, in its tenant, except running sagas. Each projection
+///    must then finish another rebuild.
+///
+/// It omits only readers that are paused, had a problem at the end of the last call, or are
+/// [unchecked](Exploration::unchecked). Any other reader that cannot be checked fails the test.
+///
 /// # Errors
 ///
 /// Awaiting the result returns [`TestError::Seed`] with the steps of the first run that fails or panics.
@@ -117,7 +129,14 @@ pub fn explore<'a, T, F>(test: F) -> Exploration<'a, F>
 where
     F: AsyncFnMut() -> anyhow::Result<T> + 'a,
 {
-    Exploration { test, plan: Plan::default(), count: None, only: None, excluded: Vec::new(), borrows: PhantomData }
+    Exploration {
+        test,
+        plan: Plan::default(),
+        count: None,
+        only: None,
+        checks: Checks::default(),
+        borrows: PhantomData,
+    }
 }
 
 /// The options of [`explore`]. Await it to run the test.
@@ -129,7 +148,7 @@ pub struct Exploration<'a, F> {
     plan: Plan,
     count: Option<u64>,
     only: Option<u64>,
-    excluded: Vec<String>,
+    checks: Checks,
     borrows: PhantomData<&'a ()>,
 }
 
@@ -165,12 +184,19 @@ impl<F> Exploration<'_, F> {
         self
     }
 
-    /// Leaves `"table.column"` or a whole `"table"` out of the comparison of rebuilds. Call this for each one.
+    /// Leaves `"table.column"`, a whole `"table"` or `"index.field"` out of the final checks. Call this for each one.
     ///
     /// Excluding an aggregate's table allows projections to read it, which is safe only for values that never change.
     /// Excluding an undeclared table allows them to write it.
     pub fn exclude(mut self, name: &str) -> Self {
-        self.excluded.push(name.to_owned());
+        self.checks.excluded.push(name.to_owned());
+        self
+    }
+
+    /// Omits the projection or index `name` from the final checks, or does not erase the aggregate type `name` in them.
+    /// Use this for a projection that is never rebuilt. Call this for each name.
+    pub fn unchecked(mut self, name: &str) -> Self {
+        self.checks.unchecked.push(name.to_owned());
         self
     }
 }
@@ -183,19 +209,25 @@ where
     type IntoFuture = Pin<Box<dyn Future<Output = Result<(), TestError>> + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { mut test, plan, count, only, excluded, .. } = self;
+        let Self { mut test, plan, count, only, checks, .. } = self;
         Box::pin(async move {
             let mut seeds = Seeds::new(plan, count, only.or(seed_from_environment()?));
             // The fixtures of the closure already need the clock.
             let test_clock = TestClock::install();
             let start = default_start();
-            while let Some((seed, _run)) = seeds.begin()? {
-                test_clock.set(start);
-                let scenario = Box::pin(test()).inspect(|_| seed::set_active(false));
-                let result = RUN.scope(Run { seed, engines: RefCell::default() }, run_once(scenario, &excluded)).await;
-                seeds.finish(result)?;
-            }
-            Ok(())
+            let databases = Arc::new(Databases::default());
+            let runs = async {
+                while let Some((seed, _run)) = seeds.begin()? {
+                    test_clock.set(start);
+                    let scenario = Box::pin(test()).inspect(|_| seed::set_active(false));
+                    let checked =
+                        Box::pin(RUN.scope(Run { seed, engines: RefCell::default() }, run_once(scenario, &checks)));
+                    seeds.finish(databases.lend(checked).await)?;
+                }
+                Ok::<(), TestError>(())
+            };
+            let result = runs.await;
+            result.and(databases.remove().await)
         })
     }
 }
@@ -205,7 +237,7 @@ fn seed_from_environment() -> Result<Option<u64>, TestError> {
     text.parse().map(Some).map_err(|_| TestError::Invalid(format!("`{SEED_VARIABLE}` is `{text}`; set a number")))
 }
 
-async fn run_once<T>(test: impl Future<Output = anyhow::Result<T>>, excluded: &[String]) -> Result<(), TestError> {
+async fn run_once<T>(test: impl Future<Output = anyhow::Result<T>>, checks: &Checks) -> Result<(), TestError> {
     let result = AssertUnwindSafe(test).catch_unwind().await;
     let engines = RUN.try_with(|run| run.engines.take()).unwrap_or_default();
     let failure = match result {
@@ -214,12 +246,10 @@ async fn run_once<T>(test: impl Future<Output = anyhow::Result<T>>, excluded: &[
                 "the closure of `explore` must start a `TestService` in its own task".into(),
             ));
         }
-        Ok(Ok(_guard)) => match Box::pin(check_rebuilds(&engines, excluded)).await {
-            Ok(()) => return Ok(()),
-            Err(error @ (TestError::Store(_) | TestError::Consumer { .. })) => {
-                format!("{error:?}\nthe rebuilds need the database; if a guard removes it, return that guard")
-            }
-            Err(error) => describe(&error.into()),
+        Ok(Ok(_guard)) => match AssertUnwindSafe(Box::pin(checks.run(&engines))).catch_unwind().await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => describe(&error),
+            Err(panic) => describe_panic(&*panic),
         },
         Ok(Err(error)) => describe(&error),
         Err(panic) => describe_panic(&*panic),
@@ -235,25 +265,13 @@ async fn run_once<T>(test: impl Future<Output = anyhow::Result<T>>, excluded: &[
     Err(TestError::Seed { seed: current_seed(), failure, trace: Trace::new(started_at, steps, Vec::new()) })
 }
 
-/// Checks the last deployment on each database.
-async fn check_rebuilds(engines: &[Arc<Mutex<Engine>>], excluded: &[String]) -> Result<(), TestError> {
-    let mut replaced = HashSet::new();
-    for engine in engines.iter().rev() {
-        let mut engine = engine.lock().await;
-        if engine.needs_rebuild_check() && engine.inboxes().is_disjoint(&replaced) {
-            engine.check_rebuilds(excluded).await?;
-        }
-        replaced.extend(engine.inboxes().iter().cloned());
-    }
-    Ok(())
-}
-
 fn describe(error: &anyhow::Error) -> String {
-    match error.downcast_ref::<TestError>() {
+    let causes = error.chain().map(|cause| match cause.downcast_ref::<TestError>() {
         // The report has the steps already.
         Some(TestError::Problems(trace)) => format!("the service has unfinished work\n{}", list(trace.problems())),
-        _ => format!("{error:#}"),
-    }
+        _ => cause.to_string(),
+    });
+    causes.collect::<Vec<_>>().join(": ")
 }
 
 fn describe_panic(payload: &(dyn Any + Send)) -> String {

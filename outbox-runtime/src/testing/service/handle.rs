@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     clock,
+    consumer::stepping::waits::{self, Driver},
     event::{COMPATIBLE_VERSION_HEADER, CloudEvents, Envelope, Payload},
     service::{Blueprint, ServiceBuilder, ServiceError},
 };
@@ -87,8 +88,9 @@ use crate::{
 /// # Limits
 ///
 /// Transactions never overlap, so the service **does not find lock races**. It applies no rate limits, runs no periodic
-/// verification, and deletes nothing from the log or the inbox. Code that waits for a consumer succeeds only after a
-/// call such as [`settle`](Self::settle).
+/// verification, and deletes nothing from the log or the inbox. Code that
+/// [waits for a reader](crate::admin::wait_for_consumer) runs that reader, except inside a handler or an effect, where
+/// the wait times out.
 ///
 /// Do not run a real service on the same runtime or database, or keep a transaction open during a call. The methods
 /// are not cancel safe.
@@ -264,7 +266,7 @@ impl TestService {
         })
     }
 
-    /// Lets the projections catch up, rebuilds each of them over a year later, and compares their declared tables. The
+    /// Lets the projections catch up, rebuilds each of them over a year later, and compares their tables. The
     /// clock then returns to its previous time.
     ///
     /// `excluded` lists the differences to ignore, such as generated keys, as `"table.column"` or `"table"`.
@@ -278,9 +280,11 @@ impl TestService {
     /// Other reads, such as through a captured pool or a view, are detected only if the row has changed since the live
     /// delivery. To find those, call [`elapse`](Self::elapse) between the test's actions.
     ///
-    /// It omits a projection that is paused, or has an expected problem, no log or
-    /// [unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables). It also omits one that lacks a handler
-    /// of an earlier deployment, as after a rollback.
+    /// [Unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables) are found in the handlers' SQL. If the
+    /// reset forgets one, the result is [`TestError::IncompleteReset`].
+    ///
+    /// It omits a projection that is paused or has an expected problem. Unlike the final checks of an exploration, it
+    /// also omits one that lacks a log, a reset, or a handler of an earlier deployment.
     ///
     /// # Errors
     ///
@@ -297,7 +301,7 @@ impl TestService {
             let mut engine = self.engine.lock().await;
             if Box::pin(engine.check_rebuilds(&excluded)).await? == 0 {
                 return Err(TestError::Invalid(
-                    "no running projection has a log, all its handlers and only declared tables".into(),
+                    "no running projection has a log, all its handlers and tables that it can reset".into(),
                 ));
             }
             Ok(())
@@ -360,12 +364,25 @@ impl TestServiceBuilder {
             let engine = Box::pin(Engine::start(services, self.start, exploration::current_seed())).await?;
             let engine = Arc::new(tokio::sync::Mutex::new(engine));
             exploration::register(&engine);
+            let driver: Arc<dyn Driver> = engine.clone();
+            for (index, worker) in engine.lock().await.workers().iter().enumerate() {
+                waits::register(&driver, index, worker.stepper());
+            }
             Ok(TestService {
                 engine,
                 expected: Mutex::default(),
                 producer_id: Uuid::now_v7(),
                 sequences: Mutex::default(),
             })
+        })
+    }
+}
+
+impl Driver for tokio::sync::Mutex<Engine> {
+    fn run_reader(&self, index: usize, event: Option<Uuid>, limit: Duration) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let Ok(mut engine) = tokio::time::timeout(limit, self.lock()).await else { return Ok(()) };
+            Box::pin(engine.run_reader(index, event)).await.map_err(|error| format!("{error:?}"))
         })
     }
 }

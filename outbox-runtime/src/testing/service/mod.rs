@@ -1,8 +1,12 @@
 //! Runs an application's services step by step, under a test's clock. Start with `engine`.
 
 mod chains;
+mod checks;
+pub(super) mod database;
 mod deployment;
+mod documents;
 mod engine;
+mod erasure;
 pub(super) mod error;
 pub(super) mod exploration;
 pub(super) mod handle;

@@ -9,7 +9,7 @@ use super::{error::TestError, queue::Message, recorder::Recorder};
 use crate::{
     bus::page,
     db::StoreError,
-    event::LOCAL_EVENT,
+    event::{LOCAL_EVENT, has_redacted_fields},
     service::Duty,
     store::{
         outbox::{
@@ -141,6 +141,13 @@ impl Outbox {
         }
         let ids = stepping::published(&self.db, state.relay_since.unwrap_or_default()).await?;
         self.read(Route::Relay, &ids).await
+    }
+
+    /// Returns the events of the log whose types have redacted fields.
+    pub(super) async fn redacted_events(&self) -> Result<Vec<Message>, StoreError> {
+        let logged = stepping::logged(&self.db).await?;
+        let ids: Vec<_> = logged.into_iter().filter(|(_, name)| has_redacted_fields(name)).map(|(id, _)| id).collect();
+        self.read(Route::Feed, &ids).await
     }
 
     async fn read_feed(&self, mut start: i64) -> Result<Vec<Message>, StoreError> {

@@ -6,6 +6,8 @@ use std::{
     sync::Arc,
 };
 
+use uuid::Uuid;
+
 use super::{recorder::Recorder, schedule::Candidate};
 use crate::{
     consumer::base::{config::Config, types::key_of},
@@ -36,6 +38,10 @@ impl Queue {
 
     pub(super) fn get(&self, index: usize) -> Option<&Message> {
         self.0.get(index).map(|queued| &queued.message)
+    }
+
+    pub(super) fn contains(&self, event_id: Uuid) -> bool {
+        self.0.iter().any(|queued| queued.message.event.context.event_id == event_id)
     }
 
     pub(super) fn push(&mut self, message: Message, recorder: &mut Recorder) {

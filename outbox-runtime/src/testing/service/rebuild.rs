@@ -1,6 +1,6 @@
 //! Rebuilds a projection at a much later time, compares its tables and checks what it reads and writes.
 
-use std::slice;
+use std::{collections::BTreeMap, slice};
 
 use chrono::TimeDelta;
 
@@ -13,55 +13,123 @@ use super::{
 };
 use crate::{
     aggregate::linked_tables,
-    clock::{self, test_clock::TestClock},
+    clock::test_clock::ClockShift,
     consumer::instance::shared::Instance,
-    db::{StoreError, reads},
+    db::{
+        StoreError,
+        reads::{self, UsedTables},
+    },
     store::{
-        inbox::{record::Stage, states::Refusal},
+        inbox::{record::Stage, states::Refusal, tables::Table},
         migrations::is_library_table,
+        stepping,
     },
 };
 
 /// Changes every field of a date and time, and the weekday.
 const DELAY: TimeDelta = TimeDelta::seconds(((409 * 24 + 7) * 60 + 13) * 60 + 17);
 
-/// Returns `false` if the worker owns no tables to compare, or cannot be rebuilt.
-pub(super) async fn check(worker: &mut Worker, test_clock: &TestClock, excluded: &[String]) -> Result<bool, TestError> {
-    let name = worker.name().to_owned();
-    let live = snapshots(worker.instance(), excluded).await?;
-    let record = worker.stepper().record();
-    if live.is_empty() || record.stage == Stage::New || !worker.instance().config.has_version_of(record) {
+/// Returns `false` if the projection has no tables to compare.
+pub(super) async fn check(worker: &mut Worker, excluded: &[String]) -> Result<bool, TestError> {
+    let mut tables = find_tables(worker).await?;
+    if tables.is_empty() {
+        // Only an earlier deployment may have applied events. A rebuild shows which tables this one writes.
+        reset(worker).await?;
+        Box::pin(catch_up(worker)).await?;
+        tables = find_tables(worker).await?;
+    }
+    let names = tables.keys().map(|table| &table.name);
+    let allowed: Vec<_> = names.chain(excluded).map(|table| table.to_lowercase()).collect();
+    tables.retain(|table, _| !excluded.contains(&table.to_string()) && !excluded.contains(&table.name));
+    if tables.is_empty() {
         return Ok(false);
     }
-    match Box::pin(worker.stepper().reset()).await? {
-        None => {}
-        Some(Refusal::NoLog | Refusal::NoReset | Refusal::MissingHandler(_)) => return Ok(false),
-        Some(refusal) => return Err(TestError::Rebuild { name, source: refusal.to_string().into() }),
-    }
-    let mut recorder = Recorder::default();
-    Box::pin(worker.begin_turn(&mut recorder)).await?;
-    // Only the deliveries run later, so that the projection's record has no future times afterwards.
-    let now = clock::now();
-    test_clock.set(now + DELAY);
-    let (result, used) = reads::observe(Box::pin(deliver_history(worker, &mut recorder))).await;
-    test_clock.set(now);
-    result?;
-    worker.update_turn(&mut recorder).await?;
-    if let Some(problem) = worker.problems().first() {
-        return Err(TestError::Rebuild { name, source: problem.to_string().into() });
-    }
-    let rebuilt = snapshots(worker.instance(), excluded).await?;
-    live.iter().zip(&rebuilt).try_for_each(|(live, rebuilt)| live.compare(rebuilt))?;
-    let declared = worker.instance().config.tables.iter().map(|table| &table.name);
-    let allowed: Vec<_> = declared.chain(excluded).map(|table| table.to_lowercase()).collect();
-    if let Some(table) = used.written.into_iter().find(|table| !is_library_table(table) && !allowed.contains(table)) {
-        return Err(TestError::UndeclaredWrite { name, table });
+    Box::pin(compare(worker, &tables, excluded)).await?;
+
+    let name = worker.name().to_owned();
+    let used = worker.used_tables();
+    let mut written = used.written.iter().map(|write| &write.table);
+    if let Some(table) = written.find(|table| !is_library_table(table) && !allowed.contains(table))
+        && !worker.instance().config.has_unmanaged_tables
+    {
+        return Err(TestError::UndeclaredWrite { name, table: table.clone() });
     }
     // If the live deliveries followed an aggregate's last change, both results are equally wrong.
     let linked: Vec<_> = linked_tables().into_iter().map(str::to_lowercase).collect();
-    match used.read.into_iter().find(|table| linked.contains(table) && !allowed.contains(table)) {
-        Some(table) => Err(TestError::AggregateRead { name, table }),
+    match used.read.iter().find(|table| linked.contains(table) && !allowed.contains(table)) {
+        Some(table) => Err(TestError::AggregateRead { name, table: table.clone() }),
         None => Ok(true),
+    }
+}
+
+/// The tables of a projection. The value is `true` for an unmanaged table into which it has inserted rows.
+type Tables = BTreeMap<Table, bool>;
+
+/// Returns the declared tables, and the unmanaged ones that the handlers have written.
+async fn find_tables(worker: &Worker) -> Result<Tables, StoreError> {
+    let Instance { db, config, .. } = worker.instance();
+    let mut tables: Tables = config.tables.iter().map(|table| (table.clone(), false)).collect();
+    for write in &worker.used_tables().written {
+        if config.has_unmanaged_tables
+            && !is_library_table(&write.table)
+            && let Some(table) = stepping::find_table(db, write.schema.as_deref(), &write.table).await?
+        {
+            *tables.entry(table).or_default() |= write.is_insert;
+        }
+    }
+    Ok(tables)
+}
+
+async fn compare(worker: &mut Worker, tables: &Tables, excluded: &[String]) -> Result<(), TestError> {
+    let db = worker.instance().db.clone();
+    let mut snapshots = Vec::new();
+    for (table, has_inserted) in tables {
+        snapshots.push((table, *has_inserted, Snapshot::read(&db, table, excluded).await?));
+    }
+    let cleared = reset(worker).await?.written;
+    // Upserts would reproduce the rows of a forgotten table. The snapshot accounts for `TRUNCATE` and cascades.
+    for (table, has_inserted, live) in &snapshots {
+        let is_cleared = cleared.iter().any(|write| write.table == table.name.to_lowercase());
+        if *has_inserted && !is_cleared && !live.is_empty() && Snapshot::read(&db, table, excluded).await? == *live {
+            return Err(TestError::IncompleteReset { name: worker.name().to_owned(), table: table.to_string() });
+        }
+    }
+    Box::pin(catch_up(worker)).await?;
+    for (table, _, live) in &snapshots {
+        live.compare(&Snapshot::read(&db, table, excluded).await?)?;
+    }
+    Ok(())
+}
+
+/// Begins a rebuild. Returns the tables that the reset has used.
+pub(super) async fn reset(worker: &Worker) -> Result<UsedTables, TestError> {
+    let name = worker.name().to_owned();
+    let record = worker.stepper().record();
+    if !worker.is_drained() || record.stage == Stage::New || !worker.instance().config.has_version_of(record) {
+        return Err(TestError::Unchecked { name, reason: "this version of the projection is not live".into() });
+    }
+    let (refusal, used) = reads::observe(Box::pin(worker.stepper().reset())).await;
+    match refusal? {
+        None => Ok(used),
+        Some(refusal @ (Refusal::NoLog | Refusal::NoReset | Refusal::MissingHandler(_))) => {
+            Err(TestError::Unchecked { name, reason: refusal.to_string() })
+        }
+        Some(refusal) => Err(TestError::Rebuild { name, source: refusal.to_string().into() }),
+    }
+}
+
+/// Finishes a rebuild. Fails if the projection stops at an event.
+pub(super) async fn catch_up(worker: &mut Worker) -> Result<(), TestError> {
+    let mut recorder = Recorder::default();
+    Box::pin(worker.begin_turn(&mut recorder)).await?;
+    // Only the deliveries run later, so that the projection's record has no future times afterwards.
+    let shift = ClockShift::new(DELAY);
+    Box::pin(deliver_history(worker, &mut recorder)).await?;
+    drop(shift);
+    worker.update_turn(&mut recorder).await?;
+    match worker.problems().first() {
+        Some(problem) => Err(TestError::Rebuild { name: worker.name().to_owned(), source: problem.to_string().into() }),
+        None => Ok(()),
     }
 }
 
@@ -71,14 +139,4 @@ async fn deliver_history(worker: &mut Worker, recorder: &mut Recorder) -> Result
         worker.run(work, &mut schedule, recorder).await?;
     }
     Ok(())
-}
-
-async fn snapshots(instance: &Instance, excluded: &[String]) -> Result<Vec<Snapshot>, StoreError> {
-    let mut snapshots = Vec::new();
-    for table in &instance.config.tables {
-        if !excluded.contains(&table.to_string()) {
-            snapshots.push(Snapshot::read(&instance.db, table, excluded).await?);
-        }
-    }
-    Ok(snapshots)
 }

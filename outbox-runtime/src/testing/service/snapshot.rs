@@ -8,6 +8,7 @@ use crate::{
     store::inbox::tables::Table,
 };
 
+#[derive(PartialEq, Eq)]
 pub(super) struct Snapshot {
     table: String,
     columns: Vec<String>,
@@ -60,6 +61,10 @@ impl Snapshot {
         }
         rows.sort_unstable();
         Ok(Self { table: table.to_string(), columns, rows })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
     }
 
     pub(super) fn compare(&self, rebuilt: &Self) -> Result<(), TestError> {

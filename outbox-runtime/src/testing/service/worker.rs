@@ -20,12 +20,16 @@ use crate::{
     consumer::{
         base::{
             probe::{Faults, has_failed_call},
+            sent::{self, Copies},
             types::{Outcome, WorkItem},
         },
         instance::shared::Instance,
         stepping::stepper::{Mode, Stepper},
     },
-    db::{ConnectionRef, StoreError},
+    db::{
+        ConnectionRef, StoreError,
+        reads::{self, UsedTables},
+    },
     event::{BoxError, Envelope},
     store::{
         inbox::ParkReason,
@@ -64,6 +68,10 @@ pub(super) struct Worker {
     retried_at: HashMap<Uuid, DateTime<Utc>>,
     /// The recorder's progress at each failure that another event may resolve.
     failed_at: HashMap<Uuid, u64>,
+    /// The tables that the handlers of a projection have used.
+    used_tables: UsedTables,
+    /// The last state that an index has sent of each document.
+    sent: Copies,
     /// Whether the current call withholds all its work.
     pub(super) is_late: bool,
 }
@@ -79,6 +87,8 @@ impl Worker {
             documents: Vec::new(),
             retried_at: HashMap::new(),
             failed_at: HashMap::new(),
+            used_tables: UsedTables::default(),
+            sent: Copies::new(),
             is_late: false,
         }
     }
@@ -103,6 +113,19 @@ impl Worker {
     /// Returns the position of the first event of the feed that is still queued.
     pub(super) fn position(&self) -> Option<i64> {
         self.live.get(0)?.position
+    }
+
+    pub(super) fn used_tables(&self) -> &UsedTables {
+        &self.used_tables
+    }
+
+    pub(super) fn sent(&self) -> &Copies {
+        &self.sent
+    }
+
+    /// Returns whether the event is queued, or may be parked or part of a catch-up.
+    pub(super) fn may_await(&self, event_id: Uuid) -> bool {
+        self.live.contains(event_id) || !self.parked.is_empty() || !self.history.is_empty()
     }
 
     pub(super) fn is_drained(&self) -> bool {
@@ -188,6 +211,16 @@ impl Worker {
         schedule: &mut Schedule,
         recorder: &mut Recorder,
     ) -> Result<(), TestError> {
+        if !self.instance().config.is_projection {
+            return self.perform(work, schedule, recorder).await;
+        }
+        let (result, used) = reads::observe(Box::pin(self.perform(work, schedule, recorder))).await;
+        self.used_tables.read.extend(used.read);
+        self.used_tables.written.extend(used.written);
+        result
+    }
+
+    async fn perform(&mut self, work: Work, schedule: &mut Schedule, recorder: &mut Recorder) -> Result<(), TestError> {
         let result = match work {
             Work::Deliver(index) => Box::pin(self.deliver(index, schedule, recorder)).await,
             Work::Retry(row) => Box::pin(self.retry(&row, schedule.faults(), recorder)).await,
@@ -297,7 +330,9 @@ impl Worker {
         if self.is_late || !self.instance().config.is_index {
             return Ok(false);
         }
-        let sent = self.stepper.send_documents().await?;
+        let (result, copies) = sent::observe(Box::pin(self.stepper.send_documents())).await;
+        self.sent.extend(copies);
+        let sent = result?;
         let Instance { name, db, .. } = self.stepper.instance();
         self.documents = stepping::documents(db, name).await?;
         if sent > 0 {

@@ -154,8 +154,8 @@ async fn first_deployment_of_an_exploration_starts_after_its_fixtures(kind: Kind
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn exploration_omits_the_rebuild_after_a_rollback_removes_a_handler(kind: Kind) {
-    explore(async || {
+async fn exploration_needs_an_exemption_after_a_rollback_removes_a_handler(kind: Kind) {
+    async fn test(kind: Kind) -> anyhow::Result<TestDb> {
         let db = database(kind).await;
         let app = deploy(&db, [report(&db).on(note_id::<Opened>).on(note_id::<Raised>)]).await?;
         let mut tally = Tally::open(1, 5);
@@ -164,8 +164,8 @@ async fn exploration_omits_the_rebuild_after_a_rollback_removes_a_handler(kind: 
         app.settle().await?;
         settle(&db, [report(&db).on(note_id::<Opened>)]).await?;
         Ok(db)
-    })
-    .seeds(1)
-    .await
-    .unwrap();
+    }
+    let error = explore(|| test(kind)).await.unwrap_err();
+    assert!(error.to_string().contains("cannot check `report`: cannot rebuild without a handler"), "{error}");
+    explore(|| test(kind)).unchecked("report").seeds(1).await.unwrap();
 }

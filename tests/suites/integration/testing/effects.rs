@@ -8,7 +8,7 @@ use outbox_runtime::{
     testing::{ProblemKind, explore},
 };
 use outbox_test_support::{
-    Kind,
+    Kind, TestDb,
     fixtures::tally::Opened,
     test_service::{HOUR, assert_problem, deploy},
 };
@@ -42,8 +42,8 @@ async fn note_outcome(_: Opened, delivery: Delivery, outcome: EffectOutcome<Stri
     write_note(tx, format!("{text}, attempt {}", delivery.attempt())).await
 }
 
-/// Returns the trace as text.
-async fn assert_fulfilled_once(kind: Kind) -> anyhow::Result<String> {
+/// Returns the trace as text, and the database for the final checks.
+async fn assert_fulfilled_once(kind: Kind) -> anyhow::Result<(String, TestDb)> {
     let db = database(kind).await;
     let requests = Requests::default();
     let remote = requests.clone();
@@ -56,18 +56,18 @@ async fn assert_fulfilled_once(kind: Kind) -> anyhow::Result<String> {
     let trace = app.settle().await?;
     assert_eq!(notes(&db).await, ["receipt 7, attempt 1"]);
     assert_eq!((requests.all().len(), trace.calls().len(), trace.deliveries().len(), now()), (3, 3, 1, start));
-    Ok(trace.to_string())
+    Ok((trace.to_string(), db))
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn faults_repeat_no_effect_and_use_neither_attempts_nor_time(kind: Kind) {
     explore(async || {
-        let text = Box::pin(assert_fulfilled_once(kind)).await?;
+        let (text, db) = Box::pin(assert_fulfilled_once(kind)).await?;
         for fault in ["response of `charge`", "response of `ship`", "rolled back #1", "#1 tally.opened again"] {
             assert_eq!(text.matches(fault).count(), 1, "{fault}");
         }
         assert_eq!(text.matches("fault:").count(), 4);
-        Ok(())
+        Ok(db)
     })
     .seed(2)
     .await
@@ -121,7 +121,7 @@ async fn key_from_the_clock_changes_after_each_lost_response(kind: Kind) {
     async fn note_time(_: Opened, _: Delivery, _: EffectOutcome<()>, tx: &Tx) -> anyhow::Result<()> {
         write_note(tx, now().to_string()).await
     }
-    async fn test(kind: Kind) -> anyhow::Result<()> {
+    async fn test(kind: Kind) -> anyhow::Result<TestDb> {
         let db = database(kind).await;
         let requests = Requests::default();
         let remote = requests.clone();
@@ -133,7 +133,7 @@ async fn key_from_the_clock_changes_after_each_lost_response(kind: Kind) {
         app.settle().await?;
         assert_eq!(notes(&db).await, [start.to_string()]);
         assert_eq!((requests.all().len(), now()), (4, start));
-        Ok(())
+        Ok(db)
     }
     explore(|| test(kind)).seed(2).await.unwrap();
 }
