@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod order;
+mod read_models;
 mod shop;
 
 use std::time::Duration;

@@ -25,7 +25,11 @@ pub struct PaymentDue {
     pub pay_by: i64,
 }
 
-#[aggregate(root = Order, name = "order", events(Placed, PaymentDue))]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "order.withdrawn", version = 1)]
+pub struct Withdrawn {}
+
+#[aggregate(root = Order, name = "order", events(Placed, PaymentDue, Withdrawn))]
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
 #[sea_orm(table_name = "orders")]
@@ -53,6 +57,10 @@ impl Order {
         let pay_by = now() + TimeDelta::minutes(15);
         self.pay_by = pay_by.timestamp();
         self.schedule_timer("payment", pay_by, PaymentDue { pay_by: pay_by.timestamp() });
+    }
+
+    pub fn withdraw(&mut self) {
+        self.emit(Withdrawn {});
     }
 
     pub fn pay(&mut self) {

@@ -132,7 +132,7 @@ fn quotes(projection: ProjectionBuilder, mistake: Mistake) -> ProjectionBuilder 
     })
 }
 
-async fn execute(tx: &Tx, sql: &str, values: Vec<Value>) -> Result<()> {
+pub async fn execute(tx: &Tx, sql: &str, values: Vec<Value>) -> Result<()> {
     tx.execute_raw(Statement::from_sql_and_values(DbBackend::Sqlite, sql, values)).await?;
     Ok(())
 }
