@@ -20,6 +20,7 @@ use std::{
 
 use serde_json::json;
 use tokio::time::{Instant, timeout};
+use uuid::Uuid;
 
 use crate::{
     consumer::{
@@ -161,6 +162,8 @@ pub(crate) struct Scheduler {
     queues: HashMap<AggregateKey, VecDeque<Task>>,
     /// The number of tasks in `ready` and `queues`.
     queued: usize,
+    /// The IDs of all queued events and of some earlier ones. Only these need a search for a duplicate.
+    recent: HashSet<Uuid>,
     batch_key: Option<BatchKeyFn>,
     /// Whether all deliveries share one queue, as if they belonged to one aggregate.
     is_serial: bool,
@@ -214,8 +217,12 @@ impl Scheduler {
 
     /// Returns the earliest time at which a waiting delivery was read from a log.
     pub(crate) fn oldest_read(&self) -> Option<Instant> {
+        self.deliveries().filter_map(|delivery| delivery.read_at).min()
+    }
+
+    fn deliveries(&self) -> impl Iterator<Item = &UnackedDelivery> {
         let tasks = self.ready.iter().map(|(_, task)| task).chain(self.queues.values().flatten());
-        tasks.filter_map(|task| if let Task::Deliver(delivery) = task { delivery.read_at } else { None }).min()
+        tasks.filter_map(|task| if let Task::Deliver(delivery) = task { Some(delivery) } else { None })
     }
 
     /// Queues a delivery, or attaches it to a queued delivery of the same event.
@@ -225,7 +232,9 @@ impl Scheduler {
     pub(crate) fn push_delivery(&mut self, mut delivery: UnackedDelivery) {
         let context = &delivery.event.context;
         let key = if self.is_serial { String::new() } else { context.ordering_key().to_string() };
-        for task in self.queues.get_mut(&key).into_iter().flatten() {
+        self.prune_recent();
+        let may_be_queued = !self.recent.insert(context.event_id);
+        for task in self.queues.get_mut(&key).filter(|_| may_be_queued).into_iter().flatten() {
             if let Task::Deliver(original) = task
                 && original.event.context.event_id == context.event_id
                 // The original may be addressed to another consumer, and would then be ignored.
@@ -242,6 +251,13 @@ impl Scheduler {
             None => Some(String::new()),
         };
         self.push(key, Task::Deliver(delivery));
+    }
+
+    /// Forgets the events that are no longer queued, once they are a large majority.
+    fn prune_recent(&mut self) {
+        if self.recent.len() > 4 * self.queued.max(MAX_BATCH_SIZE) {
+            self.recent = self.deliveries().map(|delivery| delivery.event.context.event_id).collect();
+        }
     }
 
     /// Adds the result of a poll to the retries that wait for [`admit_retry`](Self::admit_retry).
@@ -434,6 +450,7 @@ impl Scheduler {
         let Some(queue) = self.queues.get_mut(&key) else { return };
         self.queued += deliveries.len();
         for delivery in deliveries.into_iter().rev() {
+            self.recent.insert(delivery.event.context.event_id);
             queue.push_front(Task::Deliver(UnackedDelivery { batch_key: None, ..delivery }));
         }
         if let Some(task) = queue.pop_front() {
@@ -476,8 +493,6 @@ impl Scheduler {
 
 #[cfg(test)]
 mod tests {
-    use uuid::Uuid;
-
     use super::*;
     use crate::consumer::base::memory::MemoryBudget;
 
@@ -656,6 +671,24 @@ mod tests {
             }
             assert_eq!((is_postponed, scheduler.overruns.len()), (expected, 0));
         }
+    }
+
+    #[test]
+    fn duplicates_are_found_without_remembering_every_event() {
+        let mut scheduler = Scheduler::new(None, true);
+        deliver(&mut scheduler, 0..5);
+        for id in 5..3_000 {
+            let queued = scheduler.deliveries().last().map(UnackedDelivery::event);
+            deliver(&mut scheduler, [id]);
+            if let Some(event) = queued {
+                let copy = Incoming::new(Envelope::clone(&event), async || Ok(()));
+                scheduler.push_delivery(UnackedDelivery::new(copy, MemoryBudget::new(1).reserve(0)));
+            }
+            assert_eq!(scheduler.queued(), 6);
+            assert!(scheduler.next_job(SINGLE, 1, Instant::now()).is_some());
+            finish(&mut scheduler, vec![String::new()]);
+        }
+        assert!(scheduler.recent.len() <= 4 * MAX_BATCH_SIZE + 1);
     }
 
     #[test]
