@@ -296,6 +296,9 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
         if let Some(notice) = consumer.version_notice() {
             let _ = write!(text, "\n\n`{name}`: {}", escape(&notice));
         }
+        if let Some(reason) = &consumer.unbatched_reason {
+            let _ = write!(text, "\n\n`{name}` does not batch, because {}.", escape(reason));
+        }
         if let Some(time) = paused_for {
             let _ = write!(text, "\n\nConsumer `{name}` has been paused for {}.", format_age(*time));
         }
@@ -329,6 +332,7 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
             "kind": consumer.kind(),
         "failing_documents": consumer.failing_documents,
             "progress": progress_json(&consumer.progress),
+            "unbatched_reason": consumer.unbatched_reason,
             "version_notice": consumer.version_notice(),
             "state": consumer.state.to_string(),
             "instances": consumer.instances.iter().map(|instance| json!({

@@ -869,7 +869,8 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
             } else {
                 "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`"
             };
-            report(Severity::Warning, format!("is {lag} events behind"), remedy);
+            let cause = consumer.unbatched_reason.as_ref().map(|why| format!(" and does not batch, because {why}"));
+            report(Severity::Warning, format!("is {lag} events behind{}", cause.unwrap_or_default()), remedy);
         }
         _ => {}
     }

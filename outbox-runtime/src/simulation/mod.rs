@@ -95,7 +95,7 @@ impl Scenario {
         let config = Config {
             is_projection,
             concurrency: (!is_projection).then(|| pick([1, 2, 16])),
-            batch_size: pick([None, Some(16)]),
+            batch_size: pick([Some(1), Some(16)]),
             rate_limit: pick([None, None, None, Some(5)]),
             // Each event counts as one byte.
             max_buffer_bytes: pick([4, 48, usize::MAX]),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ConnectionTrait, DatabaseConnection, EntityName};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, EntityName};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -21,6 +21,7 @@ use crate::{
     consumer::{
         base::{
             config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY},
+            default_batches::DefaultBatches,
             delivery::Delivery,
             error::{ConsumerError, HandlerError},
             memory::MemoryBudget,
@@ -836,8 +837,9 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Lets up to this many deliveries share a transaction, so that fast handlers process a backlog sooner. Defaults to
-    /// 1, a transaction per handled event, or to 256 with a [batch handler](Self::on_batch). Clamped to `1..=256`.
+    /// Lets up to this many deliveries share a transaction, so that fast handlers process a backlog sooner. Clamped to
+    /// `1..=256`. A consumer defaults to 1, a transaction per handled event, or to 256 with a
+    /// [batch handler](Self::on_batch). Most projections [batch by default](#default-batches-of-a-projection).
     ///
     /// **Batched handlers share a transaction**, including its row locks, deferred constraints, PostgreSQL's `now()`
     /// and `SET LOCAL` settings. See [`batch_key`](Self::batch_key) if a setting depends on the event. On MySQL, a
@@ -854,14 +856,29 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// timeout, and otherwise to single events.
     ///
     /// Events that are out of order, follow a parked event or have [`effects`](Self::effects) are never batched.
+    ///
+    /// # Default batches of a projection
+    ///
+    /// Without this option, a projection in the feed's order batches up to 256 consecutive events of one tenant. It
+    /// does not if it has middleware, unmanaged tables or a rate limit, or if a declared table is a view or has
+    /// row-level security, a trigger or a deferrable constraint. It checks the tables once a minute during a backlog.
+    ///
+    /// In such a batch, savepoints, `SET`, `RESET`, `PRAGMA`, `set_config` and MySQL's procedure calls return an error.
+    /// The batch then rolls back without counting an attempt, and the instance stops batching. Statements inside a
+    /// database function are not detected.
+    ///
+    /// These batches are sized to take 100 milliseconds, and roll back between two handlers after a second. On SQLite,
+    /// the times are 50 and 100 milliseconds, and a pause after each batch lets other writers proceed.
+    ///
+    /// Setting a size replaces all of these rules, and 1 disables batches.
     pub fn batch_size(mut self, deliveries: usize) -> Self {
         self.config.batch_size = Some(deliveries.clamp(1, MAX_BATCH_SIZE));
         self
     }
 
     /// Lets events share a [batch](Self::batch_size) only if `key` returns the same value for them. `None` gives an
-    /// event its own transaction, as does a panic. Without a key, a batch can contain any events. This does not enable
-    /// batching.
+    /// event its own transaction, as does a panic. This does not enable batching. Without a key, a batch can contain
+    /// any events, except that a projection's default batches always separate tenants.
     ///
     /// This example batches the events of each tenant. Events that were saved outside
     /// [`with_tenant`](crate::aggregate::with_tenant) have no such header, so they are not batched.
@@ -1052,6 +1069,7 @@ impl<K: 'static> ConsumerBuilder<K> {
         K: HasHandlers,
     {
         self.handlers.add_middleware(middleware);
+        self.config.has_middleware = true;
         self
     }
 
@@ -1146,6 +1164,7 @@ impl ConsumerBuilder {
     pub(crate) fn into_processor(self) -> Result<Processor, ConsumerError> {
         let Self { db, name, mut config, status, mut handlers, .. } = self;
         handlers.skips_older_versions = config.skips_older_versions;
+        config.separate_tenants();
         let acts = handlers.has_effects() || !config.sagas.is_empty();
         let may_skip = config.is_unordered || config.quarantines_gaps || config.join_mid_stream.is_some();
         if config.is_projection && (acts || may_skip || config.start_from != Some(StartFrom::Beginning)) {
@@ -1215,6 +1234,7 @@ impl ConsumerBuilder {
             .map_err(ConsumerError::Tables)?;
         let (schemas, turn, suspects, tracked_version, shutdown) = Default::default();
         let instance = Instance {
+            default_batches: DefaultBatches::new(db.get_database_backend() == DbBackend::Sqlite).into(),
             presence: Presence::new(config.lease),
             #[cfg(feature = "testing")]
             probe: crate::consumer::base::probe::Probe::default(),

@@ -11,7 +11,7 @@ use crate::{
     backoff::RetryPolicy,
     event::{
         ANY_EVENT_TYPE, AggregateDescriptor, Envelope, Erased, EventContext, EventDescriptor, FOREIGN_PRODUCER,
-        MISSED_HEADER, Payload as _, emitters, is_shared_sequence,
+        MISSED_HEADER, Payload as _, TENANT_HEADER, emitters, is_shared_sequence,
     },
     saga::Saga,
     store::inbox::{
@@ -37,6 +37,7 @@ pub(crate) struct Config {
     pub(crate) orders_by_aggregate: bool,
     pub(crate) tables: Vec<Table>,
     pub(crate) has_unmanaged_tables: bool,
+    pub(crate) has_middleware: bool,
     pub(crate) version: u32,
     /// Whether the consumer uses the database and transport of a service.
     pub(crate) is_in_service: bool,
@@ -208,8 +209,41 @@ impl Config {
         !self.is_unordered
     }
 
-    /// Returns the configured batch size, or 1 if another option disables batching.
+    /// Returns whether it is a projection that batches without a `batch_size`, if its tables and handlers allow that.
+    pub(crate) fn batches_by_default(&self) -> bool {
+        self.keeps_feed_order() && self.batch_size.is_none() && self.batching_obstacle().is_none()
+    }
+
+    /// Describes the option that prevents the default batches of a projection in the feed's order.
+    pub(crate) fn batching_obstacle(&self) -> Option<&'static str> {
+        if !self.keeps_feed_order() || self.batch_size.is_some() {
+            None
+        } else if self.has_middleware {
+            Some("it has middleware")
+        } else if self.has_unmanaged_tables {
+            Some("it has unmanaged tables")
+        } else {
+            self.rate_limit.map(|_| "it has a rate limit")
+        }
+    }
+
+    /// Adds the tenant to the key of default batches. Events without a tenant share a key. Called at startup.
+    pub(crate) fn separate_tenants(&mut self) {
+        if !self.batches_by_default() {
+            return;
+        }
+        let custom = self.batch_key.take();
+        self.batch_key = Some(Arc::new(move |event: &EventContext| {
+            let key = custom.as_ref().map_or(Some(String::new()), |key_of| key_of(event))?;
+            Some(format!("{:?}{key}", event.headers.get(TENANT_HEADER)))
+        }));
+    }
+
+    /// Returns the configured or default batch size, or 1 if another option disables batching.
     pub(crate) fn max_batch_size(&self) -> usize {
+        if self.batches_by_default() {
+            return MAX_BATCH_SIZE;
+        }
         if (self.is_ordered() || self.is_index) && self.rate_limit.is_none() { self.batch_size.unwrap_or(1) } else { 1 }
     }
 
@@ -238,6 +272,7 @@ impl Default for Config {
             orders_by_aggregate: false,
             tables: Vec::new(),
             has_unmanaged_tables: false,
+            has_middleware: false,
             version: 1,
             is_in_service: false,
             alias: None,

@@ -2,6 +2,7 @@
 
 pub(crate) mod arrival;
 pub(crate) mod config;
+pub(crate) mod default_batches;
 pub(crate) mod delivery;
 pub(crate) mod error;
 pub(crate) mod key;

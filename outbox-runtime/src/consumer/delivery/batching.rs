@@ -3,8 +3,9 @@
 //! A batch locks rows in an order that no single handler would, so it can deadlock. It gives way by being terminated,
 //! which the application's SQL cannot mistake for an error of its own.
 //!
-//! Batching is opt-in, because it changes a handler's environment. A batch that fails is rolled back, and its events
-//! run separately without counting an attempt.
+//! A batch that fails is rolled back, and its events run separately without counting an attempt.
+//!
+//! These limits apply to an explicit `batch_size`. See `base/default_batches.rs` for a projection without one.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},

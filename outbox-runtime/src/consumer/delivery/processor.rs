@@ -17,13 +17,14 @@
 use std::{collections::HashSet, pin::pin, sync::Arc};
 
 use futures_util::FutureExt as _;
-use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
-use tokio::time::{Instant, timeout};
+use sea_orm::{ConnectionTrait as _, DbBackend, DbErr, TransactionSession as _};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
     batching::{BatchLimits, BatchSize, time_limit},
+    eligibility,
     erasure::{Rejection, rejection},
     first_sequence,
     gate::GATE,
@@ -152,6 +153,9 @@ impl Processor {
 
     /// Returns the current limits of a batch.
     pub(crate) fn batch_limits(&self) -> BatchLimits {
+        if self.instance.config.batches_by_default() {
+            return BatchLimits { min: 1, max: self.instance.default_batches().size(Instant::now()) };
+        }
         self.batch_size.get(Instant::now())
     }
 
@@ -436,7 +440,12 @@ impl Processor {
                 }
             }
         }
-        Ok(self.handle(tx, &delivery, effects, more_due, ready.continuity(&self.instance)).await?)
+        let started_at = Instant::now();
+        let outcome = self.handle(tx, &delivery, effects, more_due, ready.continuity(&self.instance)).await?;
+        if self.instance.config.batches_by_default() && matches!(outcome, Outcome::Applied { .. }) {
+            self.instance.default_batches().record_speed(1, started_at.elapsed());
+        }
+        Ok(outcome)
     }
 
     /// Returns the outcomes for the handlers, or requests a rollback if the effects have yet to run.
@@ -657,24 +666,51 @@ impl Processor {
         for events in &groups {
             let Ok(()) = self.store_unlogged_types(events).await else { return Ok(Vec::new()) };
         }
-        let (_connection, tx) = match self.begin_bulk().await {
+        // Events without a handler can share a transaction in any consumer.
+        let is_default = self.instance.config.batches_by_default()
+            && groups.iter().flatten().any(|event| self.interest(event) != Interest::Unhandled);
+        if is_default {
+            match eligibility::check(&self.instance).boxed().await {
+                Ok(true) => {}
+                Ok(false) => return Ok(Vec::new()),
+                Err(error) => return failed(error.is_connection_lost()),
+            }
+            let paused_until = self.instance.default_batches().paused_until(Instant::now());
+            if let Some(until) = paused_until {
+                sleep_until(until).await;
+            }
+        }
+        let (connection, tx) = match self.begin_bulk().await {
             Ok(Some(begun)) => begun,
             Ok(None) => return Ok(Vec::new()),
             Err(error) => return failed(error.is_connection_lost()),
         };
-        let error = match self.apply_batch(&tx, &groups).await {
+        let began_at = Instant::now();
+        let error = match self.apply_batch(&tx, &groups, is_default).await {
             #[cfg(feature = "testing")]
             Ok(outcomes) if outcomes.iter().any(|group| self.instance.probe.veto(group).is_some()) => {
                 BatchError::Failed
             }
             Ok(outcomes) => {
-                return match tx.finish().await {
+                let committed = tx.finish().await;
+                if is_default {
+                    self.instance.default_batches().record_commit(began_at, Instant::now());
+                }
+                return match committed {
                     Ok(()) => Ok(outcomes),
                     Err(error) => failed(StoreError::from(error).is_connection_lost()),
                 };
             }
             Err(error) => error,
         };
+        if tx.saw_unshareable_statement() {
+            // The refusal may have kept a handler from releasing a session lock.
+            tx.discard_connection();
+            tx.abort().await;
+            drop(connection);
+            let reported = eligibility::disable(&self.instance).boxed().await;
+            return failed(reported.is_err_and(|error| error.is_connection_lost()));
+        }
         let is_timeout = matches!(error, BatchError::TimedOut(_));
         let is_connection_lost = !is_timeout
             && self.instance.config.keeps_feed_order()
@@ -684,8 +720,17 @@ impl Processor {
             tx.discard_connection();
             let consumer = &*self.instance.name;
             let size = groups.iter().map(Vec::len).sum::<usize>();
-            tracing::warn!(consumer, size, is_timeout, "batch timed out or a statement in it failed; limiting batches");
-            self.batch_size.limit(if is_timeout { size / 4 } else { 1 }, Instant::now());
+            if is_default {
+                tracing::debug!(consumer, size, "statement in a batch failed; processing its events separately");
+            } else {
+                tracing::warn!(
+                    consumer,
+                    size,
+                    is_timeout,
+                    "batch timed out or a statement in it failed; limiting batches"
+                );
+                self.batch_size.limit(if is_timeout { size / 4 } else { 1 }, Instant::now());
+            }
         }
         match error {
             BatchError::TimedOut(Some(session)) => Box::pin(terminate(&self.instance, tx, session)).await,
@@ -694,7 +739,13 @@ impl Processor {
         failed(is_connection_lost)
     }
 
-    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
+    async fn apply_batch(
+        &self,
+        tx: &Tx,
+        groups: &[Vec<Arc<Envelope>>],
+        is_default: bool,
+    ) -> Result<Vec<Vec<Outcome>>, BatchError> {
+        let began_at = Instant::now();
         let mut prefixes = Vec::with_capacity(groups.len());
         let mut unhandled = HashSet::new();
         let mut record = None;
@@ -707,6 +758,12 @@ impl Processor {
             .map_err(|_| BatchError::Failed)?;
         if prefixes.iter().all(Vec::is_empty) {
             return Err(BatchError::Failed);
+        }
+        if is_default {
+            // SQLite's write lock is already held. On a server, a slow network must not make batches smaller.
+            let started_at = if tx.get_database_backend() == DbBackend::Sqlite { began_at } else { Instant::now() };
+            let events = prefixes.pop().unwrap_or_default();
+            return Ok(vec![self.handle_default_batch(tx, events, started_at).boxed().await?]);
         }
         let session = Session::of(tx).await?;
         let size: usize = prefixes.iter().map(Vec::len).sum();
@@ -747,15 +804,7 @@ impl Processor {
                     group.push(Outcome::Applied { info, more_due: false, continuity: Continuity::Next });
                     continue;
                 }
-                let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
-                let outcome = self
-                    .handle(tx, &delivery, EffectOutcomes::default(), false, Continuity::Next)
-                    .instrument(span.clone())
-                    .await;
-                if let Err(AttemptError::Failed(failed)) = &outcome {
-                    span::fail(&span, failed.failure.error_type());
-                }
-                group.push(outcome.ok().filter(|_| !has_hidden_failure(tx)).ok_or(BatchError::Failed)?);
+                group.push(self.handle_in_batch(tx, &delivery).await.ok_or(BatchError::Failed)?);
             }
             outcomes.push(group);
         }
@@ -763,6 +812,52 @@ impl Processor {
             Box::pin(self.call_batch_handler(tx, call)).await?;
         }
         Ok(outcomes)
+    }
+
+    /// Handles the only group of a serial projection. The time limit never interrupts a handler, so the connection
+    /// stays usable.
+    async fn handle_default_batch(
+        &self,
+        tx: &Tx,
+        events: Vec<Arc<Envelope>>,
+        started_at: Instant,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let limit = self.instance.default_batches().time_limit();
+        // The result of a `TestService` must not depend on real time.
+        #[cfg(feature = "testing")]
+        let limit = if self.instance.probe.is_active() { std::time::Duration::MAX } else { limit };
+        let size = events.len();
+        let mut outcomes = Vec::with_capacity(size);
+        tx.share();
+        for event in events {
+            if started_at.elapsed() > limit {
+                let consumer = &*self.instance.name;
+                tracing::debug!(consumer, size, "batch is too slow; processing its events separately");
+                break;
+            }
+            let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
+            let Some(outcome) = self.handle_in_batch(tx, &delivery).await else {
+                self.instance.default_batches().record_failure();
+                return Err(BatchError::Failed);
+            };
+            outcomes.push(outcome);
+        }
+        self.instance.default_batches().record_speed(outcomes.len(), started_at.elapsed());
+        if outcomes.len() == size { Ok(outcomes) } else { Err(BatchError::Failed) }
+    }
+
+    /// Returns `None` if the batch must roll back.
+    async fn handle_in_batch(&self, tx: &Tx, delivery: &Delivery) -> Option<Outcome> {
+        let event = delivery.event();
+        let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
+        let outcome = self
+            .handle(tx, delivery, EffectOutcomes::default(), false, Continuity::Next)
+            .instrument(span.clone())
+            .await;
+        if let Err(AttemptError::Failed(failed)) = &outcome {
+            span::fail(&span, failed.failure.error_type());
+        }
+        outcome.ok().filter(|_| !has_hidden_failure(tx))
     }
 
     /// Passes the collected events to the batch handler, unless there are none.
@@ -849,9 +944,9 @@ fn after_log_read<'a>(result: Result<(), AttemptError>) -> Setback<'a> {
 }
 
 /// Returns whether a batch must fail although its handler has succeeded: a root is unsaved, or the handler may have
-/// ignored a conflict that only the batch has caused.
+/// ignored a conflict or refusal that only the batch has caused.
 fn has_hidden_failure(tx: &Tx) -> bool {
-    tx.saw_transient_failure() || tx.unsaved().check().is_err()
+    tx.saw_transient_failure() || tx.saw_unshareable_statement() || tx.unsaved().check().is_err()
 }
 
 /// Rolls back a batch without waiting for its running statement, unless its session cannot be terminated.

@@ -17,6 +17,7 @@ use crate::{
         base::{
             arrival::{Joining, Route},
             config::Config,
+            default_batches::DefaultBatches,
             memory::MemoryBudget,
             status::StatusReporter,
             suspects::Suspects,
@@ -92,6 +93,7 @@ pub(crate) struct Instance {
     pub(crate) last_failed: Mutex<Option<(Uuid, bool)>>,
     /// The latest event at which a lost connection has ended a turn.
     pub(crate) last_disconnected: Mutex<Option<Uuid>>,
+    pub(crate) default_batches: Mutex<DefaultBatches>,
     pub(crate) suspects: Mutex<Suspects>,
     /// The stored version of the running events. Locked during a write, so that an older list cannot arrive last.
     pub(crate) tracked_version: tokio::sync::Mutex<u64>,
@@ -107,6 +109,16 @@ pub(crate) struct Instance {
 impl Instance {
     pub(crate) fn suspects(&self) -> MutexGuard<'_, Suspects> {
         self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn default_batches(&self) -> MutexGuard<'_, DefaultBatches> {
+        self.default_batches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns this instance's value for [`Record::unbatched_reason`].
+    pub(crate) fn unbatched_reason(&self) -> Option<String> {
+        let batches = self.default_batches();
+        self.config.batching_obstacle().or_else(|| batches.obstacle()).map(str::to_owned)
     }
 
     pub(crate) fn last_failed(&self) -> MutexGuard<'_, Option<(Uuid, bool)>> {
@@ -198,6 +210,10 @@ impl Instance {
     pub(crate) fn begin_turn(&self, record: &Record, reads_database: bool) {
         // A failover may have lost these occurrences.
         self.newest_occurrences().clear();
+        if record.stage == Stage::Reading {
+            // A rebuild often follows a migration.
+            self.default_batches().expire_check();
+        }
         // A save that began before an index's start can commit after the fill has read its row.
         let start = record.start.filter(|start| *start > BEGINNING && !record.is_index());
         let joining = match start {

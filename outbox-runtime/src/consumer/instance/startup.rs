@@ -207,6 +207,7 @@ pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry,
         if entry.record.is_supported() && entry.record.is_projection() && instance.config.has_version_of(&entry.record)
         {
             declare(&instance.config, &mut entry.record);
+            entry.record.unbatched_reason = instance.unbatched_reason();
         } else if entry.record.is_index() {
             entry.record.fill_for_changed_types(&instance.config.event_types);
         }

@@ -33,7 +33,7 @@ use crate::{
         delivery::batching::{BatchLimits, MAX_DURATION, MAX_HOLD},
         instance::retry::SOURCE_TIMEOUT,
     },
-    event::{Envelope, RECIPIENT_HEADER},
+    event::{Envelope, RECIPIENT_HEADER, SKIPPED_EVENT, is_erasure},
     telemetry::chain,
     transport::{Acknowledger, Incoming, SourceError},
 };
@@ -113,6 +113,10 @@ async fn acknowledge(acknowledger: Acknowledger, status: &StatusReporter) {
         let error = chain(&error);
         tracing::warn!(consumer = status.consumer(), error, "failed to acknowledge a processed delivery");
     }
+}
+
+fn needs_own_transaction(event: &Envelope) -> bool {
+    event.is_erased() || is_erasure(event) || event.event_type == SKIPPED_EVENT
 }
 
 /// Deliveries of one aggregate, in arrival order.
@@ -247,6 +251,8 @@ impl Scheduler {
         delivery.batch_key = match &self.batch_key {
             // A batch detects duplicates by their sequence.
             _ if context.is_foreign() => None,
+            // A batch would end at this event, and all of its later events would then run separately.
+            _ if self.is_serial && needs_own_transaction(&delivery.event) => None,
             Some(key_of) => catch_unwind(AssertUnwindSafe(|| key_of(context))).unwrap_or(None),
             None => Some(String::new()),
         };
@@ -384,7 +390,14 @@ impl Scheduler {
             }
             task => return Some(Job::Single(key, task)),
         };
-        let fits = |task: &Task| task.has_batch_key(&batch_key) && (!only_unhandled || task.is_unhandled());
+        let is_serial = self.is_serial;
+        let fits = |task: &Task| {
+            if is_serial && task.is_unhandled() {
+                // No handler runs, so another tenant's event need not end the batch.
+                return task.is_batchable();
+            }
+            task.has_batch_key(&batch_key) && (!only_unhandled || task.is_unhandled())
+        };
         let max_aggregates = self.queues.len().div_ceil(parallelism.max(1));
         let mut batches = Vec::new();
         let mut taken = 0;

@@ -8,6 +8,7 @@ pub(super) mod guard;
 pub(super) mod liveness;
 mod mysql;
 pub(super) mod session;
+mod sharing;
 pub(super) mod spawn_on_drop;
 mod sqlite;
 pub(super) mod tx;

@@ -26,6 +26,7 @@ use super::{
     enclosing::{Checkpoint, Enclosing, check_not_nested},
     guard::{TransactionGuard, begin},
     liveness::{CancelGuard, Liveness, PROBE},
+    sharing::changes_transaction,
     unsaved::Unsaved,
     writes::Writes,
 };
@@ -145,6 +146,10 @@ struct State {
     refuses_appends: AtomicBool,
     /// Inherited by savepoints.
     refuses_calls: bool,
+    /// See [`Tx::share`].
+    is_shared: AtomicBool,
+    /// A statement was refused because the transaction is shared.
+    saw_unshareable: AtomicBool,
 }
 
 impl State {
@@ -256,6 +261,7 @@ impl Tx {
         if self.inner.get_database_backend() != DbBackend::MySql {
             return self.query_all_raw(statement).await;
         }
+        self.check_not_shared()?;
         if self.state.refuses_calls {
             self.mark_failed();
             return Err(self.reject("cannot call a procedure in a batch or a reset, because it could commit"));
@@ -343,6 +349,34 @@ impl Tx {
 
     pub(crate) fn refuses_appends(&self) -> bool {
         self.state.refuses_appends.load(Ordering::Acquire)
+    }
+
+    /// Refuses settings and savepoints from now on, because the handlers that follow may expect their own transactions.
+    pub(crate) fn share(&self) {
+        self.state.is_shared.store(true, Ordering::Release);
+    }
+
+    /// Returns whether [`share`](Self::share) has caused a refusal, which also prevents the commit.
+    pub(crate) fn saw_unshareable_statement(&self) -> bool {
+        self.state.saw_unshareable.load(Ordering::Acquire)
+    }
+
+    fn check_not_shared(&self) -> Result<(), DbErr> {
+        if !self.state.is_shared.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.state.saw_unshareable.store(true, Ordering::Release);
+        Err(self.reject("cannot run this statement in a batch; the event will run again in its own transaction"))
+    }
+
+    /// Checks a statement before it is sent, because a session's settings can survive a rollback.
+    fn inspect(&self, sql: &str) -> Result<(), DbErr> {
+        #[cfg(feature = "testing")]
+        reads::record(sql);
+        if self.state.is_shared.load(Ordering::Acquire) && changes_transaction(sql) {
+            return self.check_not_shared();
+        }
+        Ok(())
     }
 
     pub(crate) fn has_commit_callback(&self) -> bool {
@@ -471,8 +505,7 @@ impl Tx {
             // SeaORM panics if the savepoint is dropped while the stream occupies the connection.
             return Err(self.reject("cannot stream while a savepoint is open; use the savepoint, or end it first"));
         }
-        #[cfg(feature = "testing")]
-        reads::record(&statement.sql);
+        self.inspect(&statement.sql)?;
         self.state.streaming.store(true, Ordering::Release);
         let mut guard = Some(StreamGuard(&self.state));
         let (sender, mut receiver) = mpsc::channel(1);
@@ -517,6 +550,7 @@ impl Tx {
     }
 
     async fn begin_savepoint(&self, options: TransactionOptions) -> Result<Self, DbErr> {
+        self.check_not_shared()?;
         let inner = self.raw().await?;
         if self.has_open_savepoint() {
             // Savepoints form a stack, so ending the first would also end the second.
@@ -578,23 +612,19 @@ impl ConnectionTrait for Tx {
         self.inner.get_database_backend()
     }
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-        #[cfg(feature = "testing")]
-        reads::record(&statement.sql);
+        self.inspect(&statement.sql)?;
         self.track(self.raw().await?.execute_raw(statement)).await
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
-        #[cfg(feature = "testing")]
-        reads::record(sql);
+        self.inspect(sql)?;
         self.track(self.raw().await?.execute_unprepared(sql)).await
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-        #[cfg(feature = "testing")]
-        reads::record(&statement.sql);
+        self.inspect(&statement.sql)?;
         self.track(self.raw().await?.query_one_raw(statement)).await
     }
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-        #[cfg(feature = "testing")]
-        reads::record(&statement.sql);
+        self.inspect(&statement.sql)?;
         self.track(self.raw().await?.query_all_raw(statement)).await
     }
 }

@@ -302,6 +302,8 @@ pub(crate) struct Record {
     pub(crate) policy: Policy,
     /// Whether cleanup must keep the events of its logs for a rebuild.
     pub(crate) keeps_log: bool,
+    /// Why the active instance of a projection does not use default batches. Only the tools read this.
+    pub(crate) unbatched_reason: Option<String>,
     // The reasons of the corresponding variants of `ConsumerProgress`.
     pub(crate) waiting: Option<WaitReason>,
     pub(crate) table_conflict: Option<TableConflict>,

@@ -45,6 +45,41 @@ impl Table {
         Ok(if row.is_some() { Contents::Rows } else { Contents::Empty })
     }
 
+    /// Describes a property of the table that could make its rows depend on where transactions end.
+    pub(crate) async fn batching_obstacle(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+        let dialect = Dialect::of(db)?;
+        let statement = match dialect {
+            // Every deferrable constraint has an internal trigger, also on the table that a foreign key refers to.
+            Dialect::Postgres => dialect.statement(
+                "WITH RECURSIVE parts (id) AS (
+                   SELECT to_regclass($1)::oid UNION SELECT inhrelid FROM pg_inherits JOIN parts ON inhparent = id)
+                 SELECT CASE WHEN relrowsecurity THEN 'has row-level security' WHEN relkind = 'v' THEN 'is a view'
+                             WHEN tgisinternal THEN 'has a deferrable constraint' ELSE 'has a trigger' END
+                 FROM pg_class c LEFT JOIN pg_trigger ON tgrelid = c.oid AND (tgdeferrable OR NOT tgisinternal)
+                 WHERE c.oid = ANY (ARRAY(SELECT id FROM parts))
+                   AND (relrowsecurity OR relkind = 'v' OR tgrelid IS NOT NULL)",
+                [self.quoted(dialect).into()],
+            ),
+            Dialect::MySql => dialect.statement(
+                "SELECT CAST('has a trigger' AS CHAR) FROM information_schema.triggers
+                 WHERE event_object_table = $1 AND event_object_schema = COALESCE($2, DATABASE())
+                 UNION ALL SELECT CAST('is a view' AS CHAR) FROM information_schema.tables
+                 WHERE table_name = $1 AND table_schema = COALESCE($2, DATABASE()) AND table_type = 'VIEW'",
+                [self.name.as_str().into(), self.schema.clone().into()],
+            ),
+            // A writable view has triggers.
+            Dialect::Sqlite => dialect.statement(
+                "SELECT 'has a trigger' FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = $1 COLLATE NOCASE
+                 UNION ALL SELECT 'has a deferrable constraint' FROM sqlite_schema t, pragma_foreign_key_list(t.name) k
+                 WHERE t.type = 'table' AND t.sql LIKE '%INITIALLY%DEFERRED%'
+                   AND (t.name = $1 COLLATE NOCASE OR k.\"table\" = $1 COLLATE NOCASE)",
+                [self.name.as_str().into()],
+            ),
+        };
+        let found = autocommit::fetch_all::<String>(db, &statement).await?;
+        Ok(found.into_iter().min().map(|property| format!("table `{self}` {property}")))
+    }
+
     /// Returns the foreign keys that refer to this table.
     async fn references(&self, tx: &impl ConnectionTrait, dialect: Dialect) -> Result<Vec<Reference>, DbErr> {
         let statement = match dialect {

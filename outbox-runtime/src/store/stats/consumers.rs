@@ -43,6 +43,9 @@ pub struct ConsumerHealth {
     pub uses_broker: bool,
     /// How far it has processed its events.
     pub progress: ConsumerProgress,
+    /// Why a projection in the feed's order does not [batch](crate::consumer::ConsumerBuilder::batch_size) by default.
+    /// A reason in its tables or handlers is found at a backlog, and is as old as the latest one.
+    pub unbatched_reason: Option<String>,
     /// Whether it has an unfinished catch-up whose lease is free.
     pub(crate) lacks_reader: bool,
     pub(crate) mismatch: Option<Mismatch>,
@@ -167,6 +170,7 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             uses_broker: entry.is_some_and(|entry| entry.record.input.is_broker()),
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
+            unbatched_reason: entry.and_then(|entry| entry.record.unbatched_reason.clone()),
             lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased()),
             mismatch: None,
             state: ConsumerState::Stopped,

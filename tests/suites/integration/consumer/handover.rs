@@ -102,7 +102,8 @@ async fn joining_replica_leaves_the_lease_to_a_rebuild(db: TestDb) {
         blocker.pass(&delivery).await;
         record(event, delivery, tx).await
     };
-    let rebuilder = totals(db.connect().await).outbox(db.conn.clone()).on(blocked);
+    // A batch would be repeated after its long wait at the gate.
+    let rebuilder = totals(db.connect().await).outbox(db.conn.clone()).batch_size(1).on(blocked);
     let (report, _replica) = tokio::join!(rebuild(&db, rebuilder), async {
         gate.wait_for_arrivals(1).await;
         let reader = db.texts(READER).await;

@@ -47,19 +47,19 @@ pub struct Pipeline {
     /// The ID of each event in the reference's feed.
     event_ids: Vec<Uuid>,
     committed_at: Instant,
-    batch_size: usize,
+    batch_size: Option<usize>,
     journal: Journal,
     reference: Reference,
     db: TestDb,
 }
 
 impl Pipeline {
-    pub async fn new(kind: Kind, reference: Reference, batch_size: usize) -> Self {
+    pub async fn new(kind: Kind, reference: Reference, batch_size: Option<usize>) -> Self {
         let db = TestDb::new(kind).await;
         let journal = Journal::create(&db).await;
         let feed_writer = Consumer::builder(db.connect().await, "feed_writer").start_from(StartFrom::Beginning);
         let feed_writer = start(&db, feed_writer.on(async |_: Sold, _: Delivery, _: &Tx| Ok(()))).await;
-        let instance = start(&db, journal.projection(&db, Release::Old).batch_size(batch_size)).await;
+        let instance = start(&db, with_batch_size(journal.projection(&db, Release::Old), batch_size)).await;
         caught_up(&instance).await;
         Self {
             instances: BTreeMap::from([(Release::Old, instance)]),
@@ -142,7 +142,7 @@ impl Pipeline {
     }
 
     fn projection(&self, release: Release) -> ProjectionBuilder {
-        self.journal.projection(&self.db, release).batch_size(self.batch_size)
+        with_batch_size(self.journal.projection(&self.db, release), self.batch_size)
     }
 
     async fn append(&self, tx: &NotCancelSafe<'_>, Event { event_type, key, cents, fault, .. }: Event) -> Uuid {
@@ -256,5 +256,12 @@ impl Pipeline {
             assert!(Instant::now() < deadline, "expected {expected:?} and a halt at {halt:?}, got {rows:?}");
             sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+fn with_batch_size(projection: ProjectionBuilder, size: Option<usize>) -> ProjectionBuilder {
+    match size {
+        Some(size) => projection.batch_size(size),
+        None => projection,
     }
 }

@@ -87,7 +87,11 @@ fn run_journal_seed(kind: Kind, seed: u64) -> Result<(), String> {
             reference
         },
     );
-    let batch_size = if seed % 2 == 1 { 16 } else { 1 };
+    let batch_size = match seed % 3 {
+        0 => None,
+        1 => Some(16),
+        _ => Some(1),
+    };
     run_sequence(&sequences, seed, true, |reference, steps, on_step| {
         block_on(Box::pin(async {
             let mut pipeline = Box::pin(Pipeline::new(kind, reference, batch_size)).await;
@@ -191,7 +195,7 @@ fn bill_waits_for_the_row_of_a_lost_order(kind: Kind) {
 async fn failing_event_of_a_new_type_is_retried_while_the_old_release_runs(kind: Kind) {
     use journal_reference::{EventType, Reference, Step};
 
-    let mut pipeline = Box::pin(journal_pipeline::Pipeline::new(kind, Reference::new(false), 1)).await;
+    let mut pipeline = Box::pin(journal_pipeline::Pipeline::new(kind, Reference::new(false), Some(1))).await;
     for step in [
         Step::Start(Release::New),
         Step::Stop(Release::Old),

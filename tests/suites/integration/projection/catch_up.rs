@@ -221,7 +221,8 @@ async fn deadlock_is_retried_before_later_events(db: TestDb) {
         }
         Ok(())
     });
-    let status = catch_up(&db, projection).await;
+    // A batch would absorb the first deadlock.
+    let status = catch_up(&db, projection.batch_size(1)).await;
     assert_eq!((status.parked, calls.load(Ordering::SeqCst)), (0, 4));
     assert_eq!(model(&db).await, (1, 1));
 }

@@ -29,9 +29,18 @@ fn disconnecting(db: &TestDb, gate: &Gate) -> ProjectionBuilder {
 
 #[databases(postgres, mariadb)]
 async fn events_are_read_again_after_a_lost_connection(db: TestDb) {
+    assert_reads_again(db, |projection| projection.batch_size(1)).await;
+}
+
+#[databases(postgres, mariadb)]
+async fn default_batch_is_read_again_after_a_lost_connection(db: TestDb) {
+    assert_reads_again(db, |projection| projection).await;
+}
+
+async fn assert_reads_again(db: TestDb, configure: fn(ProjectionBuilder) -> ProjectionBuilder) {
     make_ledger(&db.conn).await;
     let gate = Gate::new(|delivery| delivery.aggregate_id() == "2");
-    let instance = start(&db, disconnecting(&db, &gate)).await;
+    let instance = start(&db, configure(disconnecting(&db, &gate))).await;
     caught_up(&instance).await;
     join(&db, 1..=3).await;
     gate.wait_for_arrivals(1).await;

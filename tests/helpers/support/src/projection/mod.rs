@@ -129,12 +129,14 @@ pub fn totals_then<E: EventSet + Send + 'static>(db: &TestDb, after: impl Handle
     })
 }
 
+/// Does not batch, so that the events before the gate are committed.
 pub fn gated(db: &TestDb, gate: &Gate) -> ProjectionBuilder {
     let gate = gate.clone();
     totals_then(db, async move |_: Activity, delivery: Delivery, _: &Tx| {
         gate.pass(&delivery).await;
         Ok(())
     })
+    .batch_size(1)
 }
 
 /// Starts an instance on the database transport.
