@@ -134,7 +134,7 @@ pub(super) async fn catch_up(worker: &mut Worker) -> Result<(), TestError> {
 }
 
 async fn deliver_history(worker: &mut Worker, recorder: &mut Recorder) -> Result<(), TestError> {
-    let mut schedule = Schedule::new(0);
+    let mut schedule = Schedule::for_rebuild();
     while let Some((worker, work)) = next_work(slice::from_mut(worker), |_| true, &mut schedule, recorder) {
         worker.run(work, &mut schedule, recorder).await?;
     }

@@ -27,13 +27,23 @@ pub(super) struct Schedule {
     /// The number of calls of `elapse`.
     gaps: u64,
     strategy: Strategy,
+    is_rebuild: bool,
     /// By worker and ordering key. Independent choices would rarely delay one aggregate for long.
     priorities: HashMap<(usize, String), u64>,
 }
 
 impl Schedule {
     pub(super) fn new(seed: u64) -> Self {
-        Self { seed, draws: 0, gaps: 0, strategy: Strategy::of(seed), priorities: HashMap::new() }
+        Self { seed, draws: 0, gaps: 0, strategy: Strategy::of(seed), is_rebuild: false, priorities: HashMap::new() }
+    }
+
+    /// Returns the schedule of a checked rebuild, which has full batches and no faults.
+    pub(super) fn for_rebuild() -> Self {
+        Self { is_rebuild: true, ..Self::new(0) }
+    }
+
+    pub(super) fn is_rebuild(&self) -> bool {
+        self.is_rebuild
     }
 
     pub(super) fn reorders(&self) -> bool {

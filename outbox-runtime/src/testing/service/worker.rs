@@ -259,14 +259,10 @@ impl Worker {
     async fn deliver_batch(&mut self, index: usize, schedule: &mut Schedule, recorder: &mut Recorder) -> usize {
         let (queue, stepper) = self.queue();
         let config = &stepper.instance().config;
-        queue.remove_unread(
-            index,
-            config.max_batch_size(),
-            |event| stepper.reads(event),
-            |event| stepper.handles(event),
-        );
-        let events =
-            queue.batch(index, schedule.batch_size(config.max_batch_size()), config, |event| stepper.reads(event));
+        // Only the rebuild uses default batches, so that its comparison finds a handler that depends on them.
+        let limit = if config.batches_by_default() && !schedule.is_rebuild() { 1 } else { config.max_batch_size() };
+        queue.remove_unread(index, limit, |event| stepper.reads(event), |event| stepper.handles(event));
+        let events = queue.batch(index, schedule.batch_size(limit), config, |event| stepper.reads(event));
         if events.len() < 2 {
             return 0;
         }

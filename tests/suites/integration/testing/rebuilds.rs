@@ -233,3 +233,20 @@ async fn erasure_at_the_start_of_a_test_is_confirmed(kind: Kind) {
     let at_start = "SELECT count(*) FROM consumer_processed p JOIN consumer_erasures e ON processed_at = received_at";
     assert_eq!(db.count(at_start).await, 2);
 }
+
+#[databases(postgres)]
+async fn handler_that_depends_on_its_transaction_fails_the_comparison(kind: Kind) {
+    async fn count_in_transaction(_: Opened, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+        tx.execute_unprepared(
+            "CREATE TEMPORARY TABLE IF NOT EXISTS scratch (id int) ON COMMIT DROP;
+             INSERT INTO scratch VALUES (1);
+             INSERT INTO notes SELECT count(*), 'opened' FROM scratch",
+        )
+        .await?;
+        Ok(())
+    }
+    let db = database(kind).await;
+    let app = prepare(&db, report(&db).on(count_in_transaction)).await;
+    let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, "notes");
+    assert_eq!((live.len(), rebuilt.len()), (1, 1));
+}
