@@ -81,7 +81,7 @@ pub(crate) async fn run(arguments: &ProjectionArguments) -> Result<()> {
         memory.print(options);
     }
 
-    let mut rate = against_live(format!("catching up on {unbatched} events, default settings"));
+    let mut rate = against_live(format!("catching up on {unbatched} events, without batches"));
     rate.measure(options, async |side| {
         let backlog = if side == Side::Ours { Backlog::Feed { events_per_row: FULL_ROW } } else { Backlog::Pending };
         anyhow::Ok(Box::pin(measure(backlog, unbatched, 1)).await?.rate)
@@ -143,8 +143,11 @@ pub(crate) async fn run_child(url: &str, events: u32, batch_size: usize) -> Resu
 async fn project(db: &DatabaseConnection, events: u32, batch_size: usize) -> Result<()> {
     // The generated log does not use the aggregate name of `Order`.
     let builder = Projection::builder(db.clone(), "bench").table("bench_applied").aggregates(["order"]);
-    let builder =
-        if batch_size > 1 { builder.batch_size(batch_size).on_batch(record_all) } else { builder.on(record::<Raised>) };
+    let builder = if batch_size > 1 {
+        builder.batch_size(batch_size).on_batch(record_all)
+    } else {
+        builder.batch_size(1).on(record::<Raised>)
+    };
     let projection = builder.start(DatabaseBus::new(db.clone()).source()).await?;
     let mut status = projection.status();
     let is_done = |status: &ConsumerStatus| status.caught_up && status.applied >= u64::from(events);

@@ -36,13 +36,13 @@ enum PeerCase {
     Order,
     /// Locks, reads and updates a row with the same event, on 8 connections.
     Modify,
-    /// Drains a backlog with one transaction per event.
+    /// Drains a backlog with default settings, with which only our projection batches.
     Drain,
     /// Drains a backlog in batches.
     DrainBatched,
     /// Drains a backlog with one multi-row insert per batch.
     DrainMultiRow,
-    /// Saves with 16 writers while a consumer applies each event in its own transaction.
+    /// Saves with 16 writers while a consumer or projection applies the events with default settings.
     PipelineDefault,
     /// Saves with 16 writers while a consumer applies the events in batches.
     Pipeline,

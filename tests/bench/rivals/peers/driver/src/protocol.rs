@@ -14,7 +14,7 @@ pub struct Settings {
     pub writers: u32,
     /// Number of consumers. Each applies every event.
     pub consumers: u32,
-    /// Maximum number of events in a consumer's transaction.
+    /// Maximum number of events in a consumer's transaction. 1 selects the defaults, with which our projections batch.
     pub batch_size: u32,
     /// Whether the handler inserts the rows of a batch in one statement.
     pub multi_row: bool,

@@ -41,9 +41,14 @@ impl Contender for Ours {
         let mut builder = Service::builder(ours.db.clone());
         for handler in Handler::all(settings) {
             builder = if settings.projections {
-                // All handlers write the same table.
                 builder.projection(&handler.name(), |projection| {
-                    configure(projection.unmanaged_tables(), handler, settings)
+                    // All handlers write the same table, which only one projection can declare.
+                    let projection = if settings.consumers == 1 {
+                        projection.table("bench_applied")
+                    } else {
+                        projection.unmanaged_tables()
+                    };
+                    configure(projection, handler, settings)
                 })
             } else {
                 builder.consumer(&handler.name(), |consumer| configure(consumer, handler, settings))
@@ -97,7 +102,7 @@ fn configure<K: HasHandlers>(
     handler: Handler,
     settings: &Settings,
 ) -> ConsumerBuilder<K> {
-    let consumer = consumer.batch_size(settings.batch_size as usize);
+    let consumer = if settings.batch_size == 1 { consumer } else { consumer.batch_size(settings.batch_size as usize) };
     if settings.multi_row {
         consumer.on_batch(async move |events: Vec<(Changed, Delivery)>, tx: &Tx| insert_rows(handler, events, tx).await)
     } else {
