@@ -1,4 +1,4 @@
-//! Runs real purchases through an outbox and three consumers, then verifies that each consumer applied its
+//! Runs real purchases through an outbox, a projection and two consumers, then verifies that each applied its
 //! events exactly once and in order.
 //!
 //! ```text
@@ -8,7 +8,7 @@
 //!                                                        one transaction
 //! ```
 //!
-//! **Start with `domain/`, which contains the application.** Read `customer` (an aggregate), `revenue` (a consumer),
+//! **Start with `domain/`, which contains the application.** Read `customer` (an aggregate), `revenue` (a projection),
 //! `loyalty` (a consumer that emits events), `tiers` and `mod.rs` (the service). This file and `harness/` only run and
 //! check it; `save_batch` in `harness/shop.rs` runs the commands.
 //!
@@ -57,7 +57,7 @@ struct Args {
     /// Kill the process with SIGKILL after committing this many purchases.
     #[arg(long, value_name = "PURCHASES", value_parser = clap::value_parser!(u32).range(1..))]
     crash_after: Option<u32>,
-    /// Let up to this many events share a consumer's transaction.
+    /// Let up to this many events share a consumer's transaction. The projection always batches.
     #[arg(long, value_name = "EVENTS", default_value_t = 1)]
     batch_size: usize,
     /// Afterwards, serve the dashboard with a quarantined event to repair.
@@ -76,7 +76,7 @@ async fn main() -> Result<ExitCode> {
     let records = check::expected_events(&purchases);
     let db = database::open(&database_url, fresh).await?;
     println!("Sending {} real purchases through a transactional outbox.", thousands(purchases.len()));
-    println!("\n1. Save each purchase and its event in one transaction, and deliver the events to three consumers");
+    println!("\n1. Save each purchase and its event in one transaction, and run a projection and two consumers");
     println!("database: {}", database::display_url(&database_url));
 
     let remaining = shop::remaining_purchases(&db, &purchases).await?;

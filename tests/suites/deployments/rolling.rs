@@ -1,7 +1,7 @@
 //! Usage: `deployment rolling POSTGRES_URL`
 //!
 //! Runs the quickstart's purchases through two replicas that share the database transport. Meanwhile, it deploys a
-//! release that adds a consumer, rolls it back, deploys it again, and kills a random replica at each step. The totals
+//! release that adds a projection, rolls it back, deploys it again, and kills a random replica at each step. The totals
 //! and journals of all consumers must then match the input file.
 
 use std::{env, io, process::Stdio, thread, time::Duration};
@@ -20,14 +20,14 @@ use crate::{
     purchases::{compare, configure, count, expected_effects, save},
     quickstart::{
         domain::{loyalty, revenue, tiers},
-        harness::database,
+        harness::{database, journal},
         input,
     },
 };
 
 /// Runs the consumers `loyalty` and `tiers`.
 const OLD: &str = "old";
-/// Also runs the consumer `revenue`.
+/// Also runs the projection `revenue`.
 const NEW: &str = "new";
 /// The release of each replica at each step.
 const STEPS: [[&str; 2]; 7] = [[OLD, OLD], [NEW, OLD], [NEW, NEW], [OLD, NEW], [OLD, OLD], [OLD, NEW], [NEW, NEW]];
@@ -67,7 +67,7 @@ async fn deploy(url: &str) -> Result<()> {
 
         wait_for(&db, &mut replicas, "SELECT coalesce(sum(purchases), 0) FROM customers", demand).await?;
         if releases.contains(&NEW) {
-            // The rollback must find a consumer that has started.
+            // The rollback must find a projection that has started.
             wait_for(&db, &mut replicas, "SELECT count(*) FROM monthly_revenue", 1).await?;
         }
     }
@@ -160,7 +160,9 @@ async fn serve(url: &str, index: i32, release: &str) -> Result<()> {
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)).lease(LEASE))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)).lease(LEASE));
     if release == NEW {
-        builder = builder.consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)).lease(LEASE));
+        builder = builder.projection(revenue::NAME, |projection| {
+            journal::attach_to_revenue(revenue::projection(projection)).lease(LEASE)
+        });
     }
     let service = builder.start().await?;
     let work = async {

@@ -1,4 +1,4 @@
-//! The application: an aggregate, three consumers and the service that connects them.
+//! The application: an aggregate, a projection, two consumers and the service that connects them.
 
 pub mod customer;
 pub mod loyalty;
@@ -8,15 +8,16 @@ pub mod tiers;
 use outbox_runtime::{ServiceBuilder, prelude::*};
 use sea_orm::DatabaseConnection;
 
-/// Returns a service with the three consumers. `configure` sets the options that all consumers share.
+/// Returns the service. The two functions add the options of the harness to the projection and to each consumer.
 pub fn service(
     db: &DatabaseConnection,
     bus: DatabaseBus,
+    configure_projection: impl Fn(ProjectionBuilder) -> ProjectionBuilder,
     configure: impl Fn(ConsumerBuilder) -> ConsumerBuilder,
 ) -> ServiceBuilder {
     Service::builder(db.clone())
         .transport(bus)
-        .consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)))
+        .projection(revenue::NAME, |projection| configure_projection(revenue::projection(projection)))
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)))
 }

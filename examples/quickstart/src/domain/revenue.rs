@@ -1,4 +1,4 @@
-//! The `revenue` consumer: maintains monthly revenue totals.
+//! The `revenue` projection: maintains monthly revenue totals.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{
@@ -24,13 +24,17 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
+/// Declares the projection's table, which a rebuild clears, and its handler.
+pub fn projection(projection: ProjectionBuilder) -> ProjectionBuilder {
+    projection.entity(Entity).on(handle)
+}
+
 /// Adds a purchase to its month's total.
 ///
 /// Runs in the inbox transaction: duplicates never reach the handler, and an error rolls back its writes.
 pub async fn handle(event: CustomerEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let CustomerEvent::PurchaseMade(PurchaseMade { date, cents, .. }) = event;
     let row = ActiveModel { month: Set(date.format("%Y-%m").to_string()), purchases: Set(1), cents: Set(cents) };
-    // Use an atomic upsert, because events of different customers are handled concurrently and may update the same row.
     let increment = OnConflict::column(Column::Month)
         .value(Column::Purchases, Expr::col((Entity, Column::Purchases)).add(1))
         .value(Column::Cents, Expr::col((Entity, Column::Cents)).add(cents))

@@ -5,12 +5,12 @@
 use anyhow::Result;
 use outbox_runtime::{
     Delivery, Payload as _, Tx,
-    consumer::{ConsumerBuilder, Handled, Next},
+    consumer::{ConsumerBuilder, Handled, Next, ProjectionBuilder},
 };
 use sea_orm::{ActiveValue::NotSet, DatabaseConnection, QueryOrder as _, Set, entity::prelude::*};
 
 use super::check::{EventKind, EventRecord, Journal};
-use crate::domain::{customer::PurchaseMade, loyalty::TierRaised, tiers};
+use crate::domain::{customer::PurchaseMade, loyalty::TierRaised, revenue, tiers};
 
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -29,6 +29,19 @@ impl ActiveModelBehavior for ActiveModel {}
 /// Adds middleware that writes the journal.
 pub fn attach(consumer: ConsumerBuilder) -> ConsumerBuilder {
     consumer.middleware(record_event)
+}
+
+/// Like [`attach`], for the `revenue` projection.
+pub fn attach_to_revenue(projection: ProjectionBuilder) -> ProjectionBuilder {
+    // Middleware turns the default batches off. The journal can share a transaction, so turn them on again.
+    projection.middleware(record_event).batch_size(64).reset(reset_revenue)
+}
+
+/// Also clears the projection's part of the journal, which a rebuild writes again.
+async fn reset_revenue(tx: &Tx) -> Result<()> {
+    revenue::Entity::delete_many().exec(tx).await?;
+    Entity::delete_many().filter(Column::Consumer.eq(revenue::NAME)).exec(tx).await?;
+    Ok(())
 }
 
 async fn record_event(next: Next, delivery: Delivery, tx: &Tx) -> Result<Handled> {

@@ -1,4 +1,4 @@
-//! Runs the producer and three consumers in one process, connected by the database transport.
+//! Runs the producer, the projection and the consumers in one process, connected by the database transport.
 
 use std::time::Duration;
 
@@ -50,7 +50,8 @@ pub async fn run(
     let bus = DatabaseBus::new(db.clone()).lease(LEASE);
     let configure =
         |consumer| journal::attach(consumer).start_from(StartFrom::Beginning).lease(LEASE).batch_size(batch_size);
-    let service = domain::service(db, bus, configure).start().await?;
+    let configure_projection = |projection| journal::attach_to_revenue(projection).lease(LEASE);
+    let service = domain::service(db, bus, configure_projection, configure).start().await?;
     let status = service.status();
     let consumer = |name: &str| status.consumer(name).context("unknown consumer");
     let waits = [
