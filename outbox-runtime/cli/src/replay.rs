@@ -10,7 +10,10 @@ use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{
         repair::Target,
-        unstable::{redacted_error, tenant_prefix},
+        unstable::{
+            events::{self, EventFilter},
+            redacted_error, tenant_prefix,
+        },
     },
     replay::{RejectedEvent, Replay, ReplayError, ReplayReport, Selection},
     transport::BoxPublisher,
@@ -33,6 +36,13 @@ const STALL_WARNING_DELAY: Duration = Duration::from_secs(10);
 const RESUME_POINT_INTERVAL: Duration = Duration::from_mins(1);
 const STALL_WARNING: &str = "warning: no events sent yet; the broker is unavailable, or a relay has not published the \
     first events. Still retrying; press Ctrl-C to stop.";
+
+/// Returns whether the log has an event of this type. The search ends at the newest one.
+async fn has_event_type(db: &DatabaseConnection, name: &str) -> Result<bool, CliError> {
+    let mut filter = EventFilter::default();
+    filter.event_type = Some(name);
+    Ok(!Box::pin(events::list(db, &filter, 1)).await?.is_empty())
+}
 
 pub(super) async fn run(
     db: &DatabaseConnection,
@@ -57,7 +67,7 @@ pub(super) async fn run(
     // An event type that matches nothing even without the other filters is probably misspelled.
     if let Some(name) = &args.event_type
         && total == 0
-        && Selection::all().event_type(name).count(db).await? == 0
+        && !has_event_type(db, name).await?
     {
         return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
     }

@@ -149,7 +149,7 @@ pub async fn check_events(
         // Timers are read first, so that one that fires in the meantime is found in the log.
         payload_scan::timers(db, |id, event| report.add(Place::Timer, id, event.as_ref())).await?;
         let mut range = Range::since(db, DateTime::UNIX_EPOCH).await?;
-        let total = range.count(db).await?;
+        let total = range.count(db, &Filter::default()).await?;
         let mut done = 0;
         loop {
             progress(done, total.max(done));

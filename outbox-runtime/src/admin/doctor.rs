@@ -1001,11 +1001,19 @@ fn check_documents(ConsumerHealth { name, failing_documents, .. }: &ConsumerHeal
 
 /// Counts the erasures that each halted projection has yet to apply. Scans the log if there is such a projection.
 async fn check_delayed_erasures(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
-    let mut findings = Vec::new();
+    let mut halted = Vec::new();
     for entry in registry::list(db).await? {
-        let Some(halt) = halts::find(db, &entry).await? else { continue };
-        let mut markers = history::markers(db).await?;
-        markers.retain(|marker| entry.record.reads_erasures(&marker.sequence_name));
+        if let Some(halt) = halts::find(db, &entry).await? {
+            halted.push((entry, halt));
+        }
+    }
+    if halted.is_empty() {
+        return Ok(Vec::new());
+    }
+    let all = history::markers(db, chrono::DateTime::UNIX_EPOCH).await?;
+    let mut findings = Vec::new();
+    for (entry, halt) in halted {
+        let markers: Vec<_> = all.iter().filter(|marker| entry.record.reads_erasures(&marker.sequence_name)).collect();
         let mut delayed = 0;
         for page in markers.chunks(500) {
             let keys: Vec<_> =

@@ -74,8 +74,8 @@ impl Verify {
     ///
     /// By default, all types are verified. But a topic that the consumer does not read looks like one that was lost
     /// completely, so add the types if the outbox has several destinations or [`Report::unread_types`] lists some.
-    /// Aggregates that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) are never verified or
-    /// listed.
+    /// Aggregates that the consumer [filters out](crate::consumer::ConsumerBuilder::aggregates) are not listed. Only
+    /// their erasures are verified, if it handles [`Erased`](crate::event::Erased), which scans the log from its start.
     pub fn aggregate_type(mut self, name: impl Into<String>) -> Self {
         self.aggregate_types.insert(name.into());
         self
@@ -185,7 +185,7 @@ impl Verify {
         let mut markers = Vec::new();
         if selected.iter().any(|(_, name)| !subject.record.reads(name)) {
             for origin in &origins {
-                markers.extend(Box::pin(history::markers(&origin.db)).await?);
+                markers.extend(Box::pin(history::markers(&origin.db, subject.erasures_from())).await?);
             }
         }
         let mut scans = Vec::new();

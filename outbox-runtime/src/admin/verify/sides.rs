@@ -9,14 +9,15 @@ use super::report::Report;
 use crate::{
     admin::error::AdminError,
     db::StoreError,
+    event::{Erased, Payload as _},
     store::{
         inbox::{
             halts,
-            record::{ConsumerProgress, Record, Stage},
+            record::{BEGINNING, ConsumerProgress, Record, Stage},
             registry::{self, Entry, Registry},
         },
         migrations::Schema,
-        outbox::{names, producer, subscriptions::feed_state},
+        outbox::{history::MAX_CLOCK_SKEW, names, producer, subscriptions::feed_state},
         stats::verify as store,
     },
 };
@@ -49,6 +50,14 @@ impl Subject {
     /// Returns whether an unhandled or skipped event from this time is selected.
     pub(super) fn selects(&self, time: DateTime<Utc>) -> bool {
         self.since.is_none_or(|since| time >= since)
+    }
+
+    /// Returns the time from which the erasures of filtered aggregates are verified.
+    pub(super) fn erasures_from(&self) -> DateTime<Utc> {
+        let start = self.record.start.unwrap_or(BEGINNING) - MAX_CLOCK_SKEW;
+        // `since` excludes only unhandled events. An erasure that follows the handler's release may have been lost.
+        let selected = self.since.min(self.record.handles_since(Erased::TYPE));
+        start.max(selected.unwrap_or(BEGINNING))
     }
 
     pub(super) fn empty_report(&self) -> Report {

@@ -29,8 +29,10 @@ use crate::{
     store::cleanup::scan::Cursor,
 };
 
-/// Limits the queries that scan past all pending events, or past all sequences of an aggregate type.
+/// Limits the queries that scan past all pending events.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_mins(10);
+/// About how many rows one statement of a paged scan examines.
+const SCAN_ROWS: usize = 5_000;
 /// A pending event of this age is history to a new consumer. Younger ones are usually from its own deployment.
 const MAX_PENDING_AGE: TimeDelta = TimeDelta::days(1);
 /// How far a producer's clock, by which a start selects events, may be ahead of its log's.
@@ -65,11 +67,37 @@ impl Range {
         (format!("{after} AND e.recorded_at <= $3"), values.collect())
     }
 
-    pub(crate) async fn count(self, db: &DatabaseConnection) -> Result<u64, StoreError> {
+    /// Counts the events that pass `filter`.
+    pub(crate) async fn count(self, db: &DatabaseConnection, filter: &Filter) -> Result<u64, StoreError> {
+        Ok(Box::pin(self.scan::<u64>(db, "count(*)", filter)).await?.into_iter().sum())
+    }
+
+    /// Selects `columns` from the events that pass `filter`, with one statement for each page of the range.
+    async fn scan<T: FromRow + Send>(
+        mut self,
+        db: &DatabaseConnection,
+        columns: &str,
+        filter: &Filter,
+    ) -> Result<Vec<T>, StoreError> {
         let dialect = Dialect::of(db)?;
-        let (condition, values) = self.condition(dialect);
-        let statement = dialect.statement(format!("SELECT count(*) FROM outbox_events e WHERE {condition}"), values);
-        autocommit::fetch_one(Plan::Custom(db), &statement).await
+        let index = dialect.force_index("outbox_events_recorded");
+        let mut rows = Vec::new();
+        loop {
+            let page = self.prefix(db, SCAN_ROWS).await?;
+            let (condition, mut values) = page.condition(dialect);
+            values.extend_from_slice(&filter.values);
+            // `IS TRUE` keeps the planner from using another index for the filter.
+            let sql = format!(
+                "SELECT {columns} FROM outbox_events e {index} WHERE {condition} AND (1 = 1 {}) IS TRUE",
+                filter.sql
+            );
+            let found: Vec<T> = autocommit::fetch_all(Plan::Custom(db), &dialect.statement(sql, values)).await?;
+            rows.extend(found);
+            if page.until >= self.until {
+                return Ok(rows);
+            }
+            self = Self::between(page.until + TimeDelta::microseconds(1), self.until);
+        }
     }
 
     /// Returns the part of the range with about the first `events` events.
@@ -249,7 +277,7 @@ pub(crate) async fn read_selected(
 }
 
 /// The place of an erasure marker in its sequence.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, FromRow)]
+#[derive(Debug, FromRow)]
 pub(crate) struct Marker {
     producer_id: String,
     pub(crate) sequence_name: String,
@@ -263,10 +291,12 @@ impl Marker {
     }
 }
 
-/// Returns all erasure markers. Scans the whole log.
-pub(crate) async fn markers(db: &DatabaseConnection) -> Result<Vec<Marker>, StoreError> {
+/// Returns the erasure markers that were recorded since `from`. Scans that part of the log.
+pub(crate) async fn markers(db: &DatabaseConnection, from: DateTime<Utc>) -> Result<Vec<Marker>, StoreError> {
     let columns = "producer_id, sequence_name, sequence_id, aggregate_sequence";
-    Ok(search::distinct::<Marker>(db, columns, "e.event_type = 'outbox.erased'").await?.into_iter().collect())
+    let filter = Filter { sql: "AND e.event_type = 'outbox.erased'".to_owned(), values: Vec::new() };
+    let range = Range::since(db, from).await?;
+    Box::pin(range.scan(db, columns, &filter)).await
 }
 
 /// Returns the erasure markers that follow the number `after` in a sequence, in order.
@@ -388,23 +418,33 @@ pub(crate) async fn has_older(
     let expired = expired(db, DateTime::UNIX_EPOCH).await?;
     let has_expired = expired.keys().any(|name| event_types.is_none_or(|types| types.contains(name)));
     if has_expired && let Scope::Only(names) = scope {
-        let search = without_deadlines(Box::pin(lacks_first_event(db, names)));
-        return Ok(StoreError::unless_denied(with_timeout(SCAN_TIMEOUT, search).await)?.unwrap_or(true));
+        return Ok(StoreError::unless_denied(Box::pin(lacks_first_event(db, names)).await)?.unwrap_or(true));
     }
     Ok(has_expired)
 }
 
 /// Returns whether a sequence with one of these names has lost its first event.
 async fn lacks_first_event(db: &DatabaseConnection, names: &BTreeSet<String>) -> Result<bool, StoreError> {
-    if names.is_empty() {
-        return Ok(false);
-    }
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "SELECT 1 FROM outbox_sequences s WHERE {} AND s.last_sequence > 0 AND NOT EXISTS (SELECT 1 FROM outbox_events e
-           WHERE e.sequence_name = s.sequence_name AND e.sequence_id = s.sequence_id AND e.aggregate_sequence = 1)
-         LIMIT 1", dialect.in_list("s.sequence_name", "$1"));
-    Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.list(names.iter().cloned())])).await?.is_some())
+        "SELECT s.sequence_id, s.last_sequence > 0 AND (SELECT 1 FROM outbox_events e
+           WHERE e.sequence_name = s.sequence_name AND e.sequence_id = s.sequence_id AND e.aggregate_sequence = 1
+           LIMIT 1) IS NULL AS lacks_first
+         FROM outbox_sequences s WHERE s.sequence_name = $1 AND s.sequence_id >= $2
+         ORDER BY s.sequence_id LIMIT {SCAN_ROWS}"
+    );
+    for name in names {
+        let mut next = Some(String::new());
+        while let Some(from) = next {
+            let statement = dialect.statement(&sql, [name.as_str().into(), from.into()]);
+            let page: Vec<(String, bool)> = autocommit::fetch_all(Plan::Custom(db), &statement).await?;
+            if page.iter().any(|(_, lacks_first)| *lacks_first) {
+                return Ok(true);
+            }
+            next = page.into_iter().nth(SCAN_ROWS - 1).map(|(id, _)| id);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the lowest number below `before` whose event belongs to a consumer with this start.

@@ -2,14 +2,19 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{
     ColIdx, DatabaseConnection, ExprTrait as _, JoinType, QueryResult, TryGetError,
     sea_query::{Condition, Expr, Order, Query, SelectStatement},
 };
 use uuid::Uuid;
 
-use super::{feed::MAX_EVENTS, names, route::Route};
+use super::{
+    feed::MAX_EVENTS,
+    history::{Filter, Range},
+    names,
+    route::Route,
+};
 use crate::{
     db::{
         Column, Dialect, FromRow, StoreError,
@@ -152,13 +157,20 @@ pub(crate) async fn list(
     };
     // The log is indexed by sequence. Within a shared sequence, an aggregate's events can only be found by scanning.
     let sequence_names = sequence_names.filter(|names| !names.iter().any(|name| is_shared_sequence(name)));
-    if max_scanned.is_some() || sequence_names.is_some() {
+    let is_one_query = max_scanned.is_some()
+        || match &sequence_names {
+            Some(_) if filter.aggregate_id.is_some() => true,
+            Some(names) => fits_one_statement(db, names.first().map(String::as_str)).await?,
+            None => false,
+        };
+    if is_one_query {
         return Box::pin(list_page(db, filter, sequence_names, limit, max_scanned)).await;
     }
     let mut filter = *filter;
     let mut events = Vec::new();
     loop {
-        let (page, last_scanned) = Box::pin(list_page(db, &filter, None, limit, Some(MAX_SCANNED))).await?;
+        let (page, last_scanned) =
+            Box::pin(list_page(db, &filter, sequence_names.clone(), limit, Some(MAX_SCANNED))).await?;
         events.extend(page);
         if last_scanned.is_none() || events.len() >= limit as usize {
             events.truncate(limit as usize);
@@ -166,6 +178,21 @@ pub(crate) async fn list(
         }
         filter.after = last_scanned;
     }
+}
+
+/// Returns whether one statement may read all events with this sequence name. `None` stands for the whole log.
+pub(super) async fn fits_one_statement(db: &DatabaseConnection, name: Option<&str>) -> Result<bool, StoreError> {
+    let Some(name) = name else { return Ok(false) };
+    let dialect = Dialect::of(db)?;
+    // SQLite has no statement timeout, and might read all of these events again for each page.
+    if dialect == Dialect::Sqlite {
+        return Ok(true);
+    }
+    let sql = format!(
+        "SELECT aggregate_sequence FROM outbox_events WHERE sequence_name = $1
+         ORDER BY sequence_id, aggregate_sequence LIMIT 1 OFFSET {MAX_SCANNED}"
+    );
+    Ok(autocommit::fetch_optional::<i64>(Plan::Custom(db), &dialect.statement(sql, [name.into()])).await?.is_none())
 }
 
 /// Runs one query of a [listing](list). `sequence_names` are those of the filter's aggregate, if they are known.
@@ -351,11 +378,9 @@ pub(crate) fn oldest_unread(dialect: Dialect) -> String {
 /// Counts the published events that were recorded before `cutoff` and before every unread event.
 pub(crate) async fn count_published_before(db: &DatabaseConnection, cutoff: DateTime<Utc>) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!(
-        "SELECT count(e.event_id) AS event_count
-         FROM outbox_events e LEFT JOIN outbox_pending p ON p.event_id = e.event_id
-         WHERE p.event_id IS NULL AND e.recorded_at < $1 AND e.recorded_at < {}",
-        oldest_unread(dialect)
-    );
-    autocommit::fetch_one(db, &dialect.statement(sql, [dialect.timestamp(cutoff)])).await
+    let statement = dialect.statement(format!("SELECT {} AS oldest_at", oldest_unread(dialect)), []);
+    let unread: DateTime<Utc> = autocommit::fetch_one(db, &statement).await?;
+    let range = Range::between(DateTime::UNIX_EPOCH, cutoff.min(unread) - TimeDelta::microseconds(1));
+    let sql = "AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL".to_owned();
+    range.count(db, &Filter { sql, values: Vec::new() }).await
 }

@@ -7,7 +7,14 @@ use sea_orm::{DatabaseConnection, Value};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{completion::LATE_AFTER_MS, history::Filter, names, pending::SAME_SEQUENCE, route::Route};
+use super::{
+    completion::LATE_AFTER_MS,
+    history::{Filter, Range},
+    log::fits_one_statement,
+    names,
+    pending::SAME_SEQUENCE,
+    route::Route,
+};
 use crate::db::{
     Dialect, FromRow, Params, StoreError,
     autocommit::{self, Plan},
@@ -100,6 +107,11 @@ pub(crate) async fn resolve(db: &DatabaseConnection, mut spec: ReplaySpec) -> Re
 /// Counts the events in the log that match `spec`.
 pub(crate) async fn count_events(db: &DatabaseConnection, spec: &ReplaySpec) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
+    if spec.sequence_id.is_none() && !fits_one_statement(db, spec.sequence_name.as_deref()).await? {
+        let mut range = Range::since(db, spec.recorded_from.unwrap_or(DateTime::UNIX_EPOCH)).await?;
+        range.until = range.until.min(spec.recorded_until.unwrap_or(range.until));
+        return range.count(db, &spec.filter(dialect)).await;
+    }
     let mut params = Params::default();
     let sequences = spec.sequence_filter(&mut params, "e");
     let events = spec.event_filter(&mut params, dialect);

@@ -60,9 +60,7 @@ pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Resul
     let (mut next, published_at, end): (i64, DateTime<Utc>, i64) =
         autocommit::fetch_one(db, &dialect.statement(sql, [])).await?;
     if published_at < from {
-        let sql = "SELECT next_position FROM outbox_feed WHERE published_at < $1 ORDER BY first_position DESC LIMIT 1";
-        next =
-            autocommit::fetch_optional(db, &dialect.statement(sql, [dialect.timestamp(from)])).await?.unwrap_or(next);
+        next = position_at(db, from, next, end).await?;
     }
     // Position 0 has no event.
     next = next.max(1);
@@ -78,6 +76,28 @@ pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Resul
     }
     segments.extend((next < end).then_some(Segment::Feed { next, end }));
     Ok(segments)
+}
+
+/// Returns the end of the last batch that was published before `time`, or else `start`. Searches backwards from `end`.
+async fn position_at(
+    db: &DatabaseConnection,
+    time: DateTime<Utc>,
+    start: i64,
+    mut end: i64,
+) -> Result<i64, StoreError> {
+    const PAGE: i64 = 4 * TAIL;
+    let dialect = Dialect::of(db)?;
+    let sql = "SELECT next_position FROM outbox_feed
+               WHERE first_position > $1 AND first_position <= $2 AND published_at < $3
+               ORDER BY first_position DESC LIMIT 1";
+    while end >= start {
+        let statement = dialect.statement(sql, [(end - PAGE).into(), end.into(), dialect.timestamp(time)]);
+        if let Some(position) = autocommit::fetch_optional::<i64>(Plan::Custom(db), &statement).await? {
+            return Ok(position);
+        }
+        end -= PAGE;
+    }
+    Ok(start)
 }
 
 /// An event that a catch-up may need.
