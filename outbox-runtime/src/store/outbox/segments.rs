@@ -24,8 +24,10 @@ use crate::db::{
 /// How many of the feed's last positions are searched for the newest event. Only late commits can follow it.
 const TAIL: i64 = 4_096;
 
-/// How many events of one sequence name [`trim`] examines. Shorter segments are not worth trimming.
-const MAX_EXAMINED: usize = 2_000;
+/// How many events one statement of [`trim`] examines. Shorter segments are not worth trimming.
+const PAGE_ROWS: usize = 2_000;
+/// How many events [`trim`] examines before it gives up. It keeps them in memory.
+const MAX_EXAMINED: usize = 100_000;
 /// How many of the feed's last positions [`trim`] searches. Unlike a catch-up, it saves no checkpoints.
 const MAX_SEARCHED: i64 = 256 * TAIL;
 
@@ -103,6 +105,8 @@ async fn position_at(
 /// An event that a catch-up may need.
 #[derive(FromRow)]
 struct Candidate {
+    sequence_id: String,
+    aggregate_sequence: i64,
     event_id: Uuid,
     event_type: String,
     recorded_at: DateTime<Utc>,
@@ -124,9 +128,9 @@ pub(crate) async fn trim(
     let mut positions: Option<(i64, i64)> = None;
     for segment in segments {
         match *segment {
-            Segment::Time(range) => is_long |= range.prefix(db, MAX_EXAMINED).await? != range,
+            Segment::Time(range) => is_long |= range.prefix(db, PAGE_ROWS).await? != range,
             Segment::Feed { next, end } => {
-                is_long |= end.abs_diff(next) > MAX_EXAMINED as u64;
+                is_long |= end.abs_diff(next) > PAGE_ROWS as u64;
                 positions = Some((positions.map_or(next, |(start, _)| start), end));
             }
         }
@@ -154,16 +158,27 @@ async fn find_selected(
 ) -> Result<Option<Vec<Candidate>>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "SELECT e.event_id, e.event_type, e.recorded_at, {IS_PUBLISHED} AS is_published FROM outbox_events e {}
-         WHERE e.sequence_name = $1 ORDER BY e.sequence_id, e.aggregate_sequence LIMIT {MAX_EXAMINED}",
-        dialect.force_index("outbox_events_sequence")
+        "SELECT e.sequence_id, e.aggregate_sequence, e.event_id, e.event_type, e.recorded_at,
+                {IS_PUBLISHED} AS is_published
+         FROM outbox_events e {} WHERE e.sequence_name = $1 AND {}
+         ORDER BY e.sequence_id, e.aggregate_sequence LIMIT {PAGE_ROWS}",
+        dialect.force_index("outbox_events_sequence"),
+        dialect.follows(["e.sequence_id", "e.aggregate_sequence"], ["$2", "$3"])
     );
     let mut selected = Vec::new();
+    let mut examined = 0;
     for name in &names::in_log(db).await? - unrelated {
-        let statement = dialect.statement(&sql, [name.as_str().into()]);
-        let events: Vec<Candidate> = autocommit::fetch_all(Plan::Custom(db), &statement).await?;
-        if events.len() == MAX_EXAMINED {
-            return Ok(None);
+        let mut events: Vec<Candidate> = Vec::new();
+        let mut after = Some((String::new(), 0_i64));
+        while let Some((id, number)) = after {
+            let statement = dialect.statement(&sql, [name.as_str().into(), id.into(), number.into()]);
+            let page: Vec<Candidate> = autocommit::fetch_all(Plan::Custom(db), &statement).await?;
+            examined += page.len();
+            if examined > MAX_EXAMINED {
+                return Ok(None);
+            }
+            after = page.get(PAGE_ROWS - 1).map(|last| (last.sequence_id.clone(), last.aggregate_sequence));
+            events.extend(page);
         }
         if selection.sequence_names.contains(&name)
             || events.iter().any(|event| selection.event_types.contains(&event.event_type))
