@@ -12,10 +12,11 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Failed, TestDb,
-    bus::{bus, run_relay},
+    bus::{bus, run_relay, until_read},
     cli::{outbox, outbox_ok},
     consumer::{AUDIT, Broker, fast_retries, until},
     fixtures::tally::{self, Tally},
+    load::{FillSpec, fill},
     projection::{
         Activity, Buy, Joined, LEASE, Ordered, User, Visited, expire, join, journal::record, order, start,
         until_progress, visit,
@@ -845,4 +846,15 @@ async fn removed_index_starts_over(db: TestDb) {
         within(instance.stop()).await.unwrap();
         outbox_ok(&db, &["consumers", "remove", "journal", "--actor=ada", "--reason=replaced", "--yes"]).await;
     }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn index_stores_no_positions_for_other_aggregates(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let instance = Search::new(Mode::Up).fill(&db).await;
+    fill(&db, FillSpec::new(1, 20, 2)).await;
+    join(&db, 1..=2).await;
+    until_read(&db).await;
+    instance.stop().await.unwrap();
+    assert_eq!((db.rows("consumer_positions").await, db.rows("consumer_processed").await), (2, 2));
 }

@@ -7,15 +7,18 @@ use outbox_runtime::{
     Consumer,
     admin::{
         ConsumerProgress,
+        erasure::{self, EraseOptions},
         unstable::{
             self,
             events::{self, EventFilter},
         },
     },
+    event::Erased,
+    replay::Selection,
     transport::StartFrom,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, RETRY, TestDb,
     bus::{publish_to_feed, until_read},
     consumer::make_ledger,
     load::{FillSpec, fill},
@@ -102,6 +105,77 @@ async fn listing_continues_past_pages_without_a_match(db: TestDb) {
         let found = events::list(&db.conn, &filter, limit).await.unwrap();
         assert_eq!(found.into_iter().map(|event| event.aggregate_id).collect::<Vec<_>>().join(" "), expected);
     }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn count_and_listing_by_aggregate_type_cover_every_page(db: TestDb) {
+    for first_id in [0, 4_000, 8_000] {
+        fill(&db, FillSpec::new(first_id, 4_000, 1)).await;
+    }
+    db.run("UPDATE outbox_events SET event_type = 'rare' WHERE aggregate_id IN ('0', '5000', '11999')").await;
+    assert_eq!(Selection::all().count(&db.conn).await.unwrap(), 12_000);
+    assert_eq!(Selection::all().event_type("rare").count(&db.conn).await.unwrap(), 3);
+    let mut filter = EventFilter::default();
+    (filter.aggregate_type, filter.event_type) = (Some("tally"), Some("rare"));
+    assert_eq!(events::list(&db.conn, &filter, 5).await.unwrap().len(), 3);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn first_catch_up_finds_its_first_event_on_a_later_page(db: TestDb) {
+    make_ledger(&db.conn).await;
+    order(&db, 1..=3).await;
+    // The aggregates with the older events come last in the index.
+    add_unrelated(&db, 900, 100).await;
+    add_unrelated(&db, 100, 2_500).await;
+
+    catch_up(&db, without_handlers(&db).on(record::<Joined>).aggregates(["tally"])).await;
+    assert_eq!(passed(&db).await, 2_600);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn new_reader_of_erasures_receives_those_before_its_first_event(db: TestDb) {
+    make_ledger(&db.conn).await;
+    order(&db, 7..=7).await;
+    let options = EraseOptions { partial: false, force: true, dry_run: false };
+    Box::pin(erasure::erase(&db.conn, "buy", "7", RETRY, options)).await.unwrap();
+    add_unrelated(&db, 1, 3_000).await;
+    join(&db, 1..=1).await;
+    publish_to_feed(&db).await;
+
+    catch_up(&db, without_handlers(&db).on(record::<Joined>).on(record::<Erased>)).await;
+    assert_eq!(applied(&db).await, "7 1");
+}
+
+#[databases(extended(postgres))]
+async fn search_for_an_added_type_finishes_under_a_statement_timeout(db: TestDb) {
+    make_ledger(&db.conn).await;
+    fill(&db, FillSpec::new(1, 4_000, 10)).await;
+    published_long_ago(&db).await;
+    catch_up(&db, without_handlers(&db).on(record::<Joined>)).await;
+    db.run("ANALYZE").await;
+    // Reading the type of every event now takes at least four seconds, however fast the server is.
+    db.run(
+        "DO $$ DECLARE others text; BEGIN
+           SELECT string_agg(quote_ident(attname), ', ') INTO others FROM pg_attribute
+           WHERE attrelid = 'outbox_events'::regclass AND attnum > 0 AND NOT attisdropped AND attname <> 'event_type';
+           CREATE FUNCTION slow(value text) RETURNS text STABLE LANGUAGE plpgsql
+             AS 'BEGIN PERFORM pg_sleep(0.001); RETURN value; END';
+           ALTER TABLE outbox_events RENAME TO stored_events;
+           EXECUTE format('CREATE VIEW outbox_events AS SELECT %s,
+             CASE WHEN aggregate_sequence = 1 THEN slow(event_type) ELSE event_type END AS event_type
+             FROM stored_events', others);
+           EXECUTE format('ALTER DATABASE %I SET statement_timeout = 2000', current_database());
+         END $$",
+    )
+    .await;
+    let mut limited = db.share();
+    limited.conn = db.connect_with(4).await;
+
+    let running = start(&limited, journal(&limited).aggregates(["tally"])).await;
+    let searched = r#"SELECT count(*) FROM consumer_registry
+                      WHERE record LIKE '%buy.ordered%' AND record LIKE '%"added_types":[]%'"#;
+    db.until(searched, 1).await;
+    running.stop().await.unwrap();
 }
 
 /// Returns how many buffers of the log and the feed `work` uses. `db` must have a single connection.
