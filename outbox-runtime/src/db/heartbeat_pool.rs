@@ -48,7 +48,7 @@ impl HeartbeatPool {
         {
             return Some(pool);
         }
-        let RelayPool { single, in_use, .. } = RelayPool::new(db);
+        let RelayPool { single, in_use, .. } = RelayPool::named(db, "outbox heartbeat");
         let dedicated = single?;
         let (sender, waiting_since) = watch::channel(None);
         let pool = Arc::new(Self {
@@ -63,10 +63,10 @@ impl HeartbeatPool {
         Some(pool)
     }
 
-    /// Returns the application's pool until the dedicated one has connected, because the server may be at its limit.
-    pub(crate) fn db(&self) -> &DatabaseConnection {
+    /// Returns `None` until the dedicated pool has connected, because the server may be at its limit.
+    pub(crate) fn connected(&self) -> Option<&DatabaseConnection> {
         let is_connected = self.connecting.lock().unwrap_or_else(PoisonError::into_inner).is_finished();
-        if is_connected { &self.dedicated } else { &self.application }
+        is_connected.then_some(&self.dedicated)
     }
 
     /// Stops using the dedicated pool until it has answered a ping.

@@ -150,11 +150,17 @@ impl RelayPool {
     /// Uses `db` itself if it is no larger, since the server may have no connections to spare. Also uses it on SQLite,
     /// where another pool could open a different in-memory database.
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
+        Self::named(db, "outbox relay")
+    }
+
+    /// Like [`new`](Self::new), but sets the `application_name` of its PostgreSQL sessions.
+    #[cfg_attr(not(feature = "postgres"), allow(unused_variables, reason = "only PostgreSQL names its sessions"))]
+    pub(super) fn named(db: &DatabaseConnection, name: &'static str) -> Self {
         let dedicated = match &db.inner {
             #[cfg(feature = "postgres")]
             DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::dedicated(
                 db.get_postgres_connection_pool(),
-                |options| options.application_name("outbox relay"),
+                move |options: sqlx::postgres::PgConnectOptions| options.application_name(name),
                 |connection| Box::pin(connection.ping()),
                 sea_orm::SqlxPostgresConnector::from_sqlx_postgres_pool,
             ),
@@ -174,7 +180,7 @@ impl RelayPool {
 
     fn dedicated<DB: Database>(
         parent: &Pool<DB>,
-        customize: fn(Options<DB>) -> Options<DB>,
+        customize: impl Fn(Options<DB>) -> Options<DB> + Send + Sync + 'static,
         ping: Ping<DB>,
         wrap: fn(Pool<DB>) -> DatabaseConnection,
     ) -> Option<Self> {

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{retry::with_retry, shared::Instance};
 use crate::{
     consumer::base::{status::OutageGuard, types::Abort},
-    db::{HeartbeatPool, is_blocked_by_handler, tick},
+    db::{HeartbeatPool, StoreError, is_blocked_by_handler, tick},
     store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
     telemetry::{chain, quiet},
 };
@@ -26,6 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay before another attempt to write a row that was locked.
 const LOCKED_DELAY: Duration = Duration::from_millis(200);
+/// How long a write waits for the dedicated connection alone. Exceeds that connection's lock timeout on MySQL.
+const FALLBACK_DELAY: Duration = Duration::from_secs(4);
 const STALLED_AFTER: Duration = Duration::from_mins(5);
 /// How long a heartbeat may delay the shutdown. If the last one is lost, the previous one expires.
 pub(crate) const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
@@ -135,22 +137,14 @@ impl<'a> Heartbeat<'a> {
     ///
     /// Ignores the pool's quota, so that slow handlers cannot make the instance appear dead.
     async fn write(&mut self, report: &Report, is_shared: bool) -> bool {
-        let Instance { name, db, store, status, presence, .. } = self.instance;
-        let target = self.pool.as_deref().map_or(db, HeartbeatPool::db);
-        let shared = if is_shared { store.heartbeat.write_shared(target, report).await } else { None };
-        let result = match shared {
-            Some(is_written) => Ok(is_written),
-            None => quiet(store.heartbeat.try_write(target, report)).await,
-        };
+        let Instance { name, db, status, presence, .. } = self.instance;
+        let result = Box::pin(quiet(store_report(self.instance, self.pool.as_deref(), report, is_shared))).await;
         match &result {
             Ok(true) => presence.record_heartbeat(Instant::now()),
             Err(error) if !is_blocked_by_handler(db) => {
                 tracing::warn!(consumer = &**name, error = chain(error), "failed to write a heartbeat");
             }
             _ => {}
-        }
-        if let (Err(_), Some(pool)) = (&result, &self.pool) {
-            pool.record_failure();
         }
         self.outage = presence.has_lapsed(Instant::now()).then(|| status.outage_guard());
         result.unwrap_or(true)
@@ -185,12 +179,43 @@ impl<'a> Heartbeat<'a> {
     }
 }
 
+/// Returns `false` if the row is locked.
+///
+/// The dedicated connection can be dropped silently, or expire while the server is at its connection limit. The error
+/// would arrive after the lease has ended, so a slow write is repeated on the application's pool.
+async fn store_report(
+    instance: &Instance,
+    pool: Option<&HeartbeatPool>,
+    report: &Report,
+    is_shared: bool,
+) -> Result<bool, StoreError> {
+    let Instance { db, store, .. } = instance;
+    let dedicated = pool.and_then(HeartbeatPool::connected);
+    let write = async {
+        let target = dedicated.unwrap_or(db);
+        if is_shared && let Some(is_written) = store.heartbeat.write_shared(target, report).await {
+            return Ok(is_written);
+        }
+        store.heartbeat.try_write(target, report).await
+    };
+    let (Some(pool), Some(_)) = (pool, dedicated) else { return write.await };
+    let fallback = async {
+        sleep(FALLBACK_DELAY).await;
+        pool.record_failure();
+        store.heartbeat.try_write(db, report).await
+    };
+    tokio::select! {
+        result = write => result.inspect_err(|_| pool.record_failure()),
+        result = fallback => result,
+    }
+}
+
 /// Reads the database clock regularly. This waits for the application's pool, so it must not delay a heartbeat.
 async fn follow_clock(instance: &Instance, stop: &CancellationToken) {
     let Instance { db, store, status, .. } = instance;
     while timeout(CLOCK_INTERVAL, stop.cancelled()).await.is_err() {
         if status.drained_at().is_some()
-            && let Ok(entry) = Box::pin(quiet(store.registry.load(db))).await
+            && let Some(Ok(entry)) = stop.run_until_cancelled(Box::pin(quiet(store.registry.load(db)))).await
         {
             status.set_clock(entry.now);
         }

@@ -181,3 +181,32 @@ async fn idle_projections_share_their_commits(db: TestDb) {
     let count = commits.try_iter().count();
     assert!((9..40).contains(&count), "{count}");
 }
+
+#[databases(extended(postgres))]
+async fn heartbeats_share_one_connection_that_closes_with_the_service(db: TestDb) {
+    const SESSIONS: &str = "SELECT count(*) FROM pg_stat_activity
+        WHERE datname = current_database() AND application_name = 'outbox heartbeat'";
+
+    let pool = db.connect_with(10).await;
+    let service = start_projections(&db, &pool, 3).await;
+    db.until(SESSIONS, 1).await;
+    within(service.stop()).await.unwrap();
+    db.until(SESSIONS, 0).await;
+}
+
+#[databases(extended(postgres))]
+async fn lease_survives_an_unresponsive_heartbeat_connection(db: TestDb) {
+    const HEARTBEAT: &str = "INTO consumer_instances";
+
+    let tap = Wiretap::start(db.address().to_owned()).await;
+    let _service = start_projections(&db, &tap.pool(&db, 6).await, 1).await;
+    tap.block(Some(HEARTBEAT));
+    tap.take();
+    tap.wait_until(|statements| statements.iter().any(|sql| sql.contains(HEARTBEAT))).await;
+    tap.block(None);
+    sleep(Duration::from_secs(11)).await;
+    assert_eq!(
+        db.count("SELECT count(*) FROM consumer_instances WHERE expires_at > now() AND NOT is_withdrawn").await,
+        1
+    );
+}
