@@ -67,9 +67,6 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest delay between two reads of the record.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a standby waits for a shared read. That involves more tables, whose locks must not delay a takeover.
-const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Why a turn has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TurnError {
@@ -293,7 +290,7 @@ impl<'a> Lifecycle<'a> {
     async fn load(&self) -> Result<Entry, StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         let is_standby = status.current().is_standby();
-        if is_standby && let Ok(Some(summary)) = timeout(SUMMARY_TIMEOUT, self.instance.summary()).await {
+        if is_standby && let Some(summary) = self.instance.summary().await {
             return Ok(summary.entry);
         }
         store.registry.load(db).await

@@ -210,3 +210,38 @@ async fn lease_survives_an_unresponsive_heartbeat_connection(db: TestDb) {
         1
     );
 }
+
+#[databases(extended(postgres))]
+async fn locked_table_does_not_fill_the_pool_of_a_standby(db: TestDb) {
+    let _active = start_projections(&db, &db.connect_with(4).await, 1).await;
+    let pool = db.connect_with(4).await;
+    let _standby = start_projections(&db, &pool, 1).await;
+    let lock = db.begin().await;
+    lock.execute_unprepared("LOCK TABLE consumer_parked").await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+    tokio::time::timeout(Duration::from_secs(5), pool.ping()).await.unwrap().unwrap();
+    lock.rollback().await.unwrap();
+}
+
+#[databases(extended(postgres))]
+async fn event_that_is_parked_after_the_shared_read_holds_back_the_progress(db: TestDb) {
+    const PROGRESS: &str = "SELECT applied_until::text FROM consumer_registry";
+
+    let tap = Wiretap::start(db.address().to_owned()).await;
+    let _service = start_projections(&db, &tap.pool(&db, 6).await, 1).await;
+    // The feed is read between the summary and the write.
+    tap.withhold_replies(Some("AS end_position, s.next_position, s.protected_at"));
+    tap.wait_for_withheld(1).await;
+    let before = db.texts(PROGRESS).await;
+    db.run(
+        "INSERT INTO consumer_parked
+           (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
+         VALUES ('view_0', gen_random_uuid(), '/tally/a', 'tally', 'a', 2, '{}', 'gap')",
+    )
+    .await;
+    tap.withhold_replies(None);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(db.texts(PROGRESS).await, before);
+    db.run("DELETE FROM consumer_parked").await;
+    wait_for_writes(&db, "consumer_registry", "applied_until", 1).await;
+}
