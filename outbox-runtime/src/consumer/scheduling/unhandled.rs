@@ -5,7 +5,7 @@
 //! record has been read again. A handled erasure of such an aggregate waits with them, so that it cannot overtake an
 //! event that turns out to be needed, and is then applied.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{collections::HashSet, hash::BuildHasher as _, mem, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -33,6 +33,8 @@ pub(crate) struct Unhandled {
     /// Whether deliveries may wait. A broker could withhold later ones meanwhile.
     may_wait: bool,
     batched: Vec<UnackedDelivery>,
+    /// The hashes of the ordering keys in `batched`, and of some earlier ones. Other keys need no search.
+    batched_keys: HashSet<u64>,
     batch_at: Instant,
     filtered: Vec<UnackedDelivery>,
     /// Whether one of `filtered` has a handler, so that later events must not overtake it.
@@ -55,6 +57,7 @@ impl Unhandled {
             record,
             may_wait,
             batched: Vec::new(),
+            batched_keys: HashSet::new(),
             batch_at: now,
             filtered: Vec::new(),
             has_handled: false,
@@ -96,16 +99,22 @@ impl Unhandled {
             return self.filtered.push(delivery);
         }
         let is_unhandled = delivery.interest == Interest::Unhandled;
+        let key = event.context.ordering_key();
         if is_unhandled && self.may_wait && self.batched.len() < MAX_BATCHED {
             if self.batched.is_empty() {
                 self.batch_at = now + BATCH_DELAY;
+                self.batched_keys.clear();
             }
+            let hash = self.batched_keys.hasher().hash_one(key);
+            self.batched_keys.insert(hash);
             return self.batched.push(delivery);
         }
-        let key = event.context.ordering_key();
-        for earlier in self.batched.extract_if(.., |other| is_unhandled || other.event().context.ordering_key() == key)
-        {
-            scheduler.push_delivery(earlier);
+        if is_unhandled {
+            self.release_batch(scheduler, true, now);
+        } else if !self.batched.is_empty() && self.batched_keys.contains(&self.batched_keys.hasher().hash_one(key)) {
+            for earlier in self.batched.extract_if(.., |other| other.event().context.ordering_key() == key) {
+                scheduler.push_delivery(earlier);
+            }
         }
         scheduler.push_delivery(delivery);
     }
