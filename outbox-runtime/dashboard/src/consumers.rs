@@ -104,6 +104,9 @@ pub(super) async fn show(
     };
     let body = html! {
         @if let Some(notice) = consumer.version_notice() { p.muted { (notice) } }
+        @if let Some(reason) = &consumer.unbatched_reason {
+            p.muted { "This projection does not batch, because " (message(reason)) "." }
+        }
         @if let Some(halt) = Finding::for_halted_projection(&consumer.name, &consumer.progress) {
             div.notice.problem {
                 p { strong { "Problem: " } (message(&halt.found)) }

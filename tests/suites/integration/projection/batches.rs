@@ -9,13 +9,15 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    TestDb,
+    Kind, TestDb,
     bus::publish_to_feed,
+    cli::outbox,
     consumer::{fast_retries, until},
     projection::{Joined, catch_up, caught_up, join, rebuild_running, start},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionSession as _, TransactionTrait as _};
 use tokio::time::sleep;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::journal::until_halted;
 
@@ -60,6 +62,8 @@ async fn assert_runs_singly(db: &TestDb, projection: ProjectionBuilder, expected
     assert_eq!((db.rows("seen").await, db.count(LARGEST_BATCH).await), (EVENTS, 1));
     let reason = reason(db).await.unwrap();
     assert!(reason.contains(expected), "{reason}");
+    let text = outbox(db, &["consumers", "list"]).await.stdout;
+    assert!(text.contains(&format!("`seen` does not batch, because {reason}.")), "{text}");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -213,4 +217,18 @@ async fn slow_handler_gets_single_events_and_keeps_its_connection(db: TestDb) {
     assert_eq!(catch_up(&db, slow(&pool, 80)).await.failures, 0);
     assert_eq!(db.count("SELECT count(DISTINCT batch) FROM seen WHERE id > 20").await, 20);
     pool.execute_unprepared("SHOW app.session").await.unwrap();
+}
+
+/// Uses one thread, so that the subscriber sees every task.
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn slow_handler_causes_no_warnings() {
+    let db = TestDb::new(Kind::Postgres).await;
+    backlog(&db).await;
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false);
+    let _guard = subscriber.with_env_filter("outbox_runtime=warn").finish().set_default();
+    catch_up(&db, slow(&db.connect_with(10).await, 80)).await;
+    assert_eq!(db.rows("seen").await, EVENTS);
+    assert_eq!(std::fs::read_to_string(log.path()).unwrap(), "");
 }
