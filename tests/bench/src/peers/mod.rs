@@ -87,17 +87,19 @@ pub(crate) async fn run(arguments: &PeersArguments) -> Result<()> {
         None => contender::build().await?,
     };
     Box::pin(commits::check_latency(&arguments.options)).await?;
-    for comparison in cases.iter().flat_map(|case| case.comparisons(arguments)) {
+    for case in cases {
         for commits in Commits::ALL {
-            Box::pin(comparison.measure(&programs, commits, &arguments.options)).await?;
+            for comparison in case.comparisons(arguments, commits) {
+                Box::pin(comparison.measure(&programs, commits, &arguments.options)).await?;
+            }
         }
     }
     Ok(())
 }
 
 impl PeerCase {
-    /// Returns the workloads and their bounds, which apply to both kinds of commit.
-    fn comparisons(self, arguments: &PeersArguments) -> Vec<Comparison> {
+    /// Returns the workloads and their bounds for one kind of commit.
+    fn comparisons(self, arguments: &PeersArguments, commits: Commits) -> Vec<Comparison> {
         let &PeersArguments { backlog, events, millis, batch_size, .. } = arguments;
         let base = Settings {
             url: String::new(),
@@ -127,6 +129,7 @@ impl PeerCase {
             Comparison::new(format!("16 writers end to end, {name}"), Settings { workload, writers: 16, ..settings })
         };
         let batches = format!("batches of {batch_size}");
+        let floor = |instant, slow| Goal::AtLeast(if commits == Commits::Instant { instant } else { slow });
         match self {
             Self::Save => Vec::from([8, 32].map(|writers| save("default save", writers).against_peers(0.6, 0.55))),
             Self::Order => order("default save", Workload::Save { millis, lines: ORDER_LINES }),
@@ -134,7 +137,7 @@ impl PeerCase {
             Self::Drain => {
                 let settings = Settings { batch_size: 1, ..base.clone() };
                 let comparison = drain("default settings", settings).against(Contender::Obix, Goal::AtLeast(0.7));
-                vec![comparison.projections_against(Contender::Obix, Goal::ReportOnly)]
+                vec![comparison.projections_against(Contender::Obix, floor(1.6, 10.0))]
             }
             Self::DrainBatched => {
                 let comparison = drain(&batches, base.clone())
@@ -151,7 +154,7 @@ impl PeerCase {
                 let settings = Settings { batch_size: 1, ..base.clone() };
                 let comparison = pipeline("default settings", events, settings)
                     .against(Contender::Obix, Goal::AtLeast(0.7))
-                    .projections_against(Contender::Obix, Goal::ReportOnly);
+                    .projections_against(Contender::Obix, floor(0.9, 4.0));
                 vec![comparison]
             }
             Self::Pipeline => {
