@@ -86,3 +86,26 @@ async fn fake_fails_a_request_but_not_its_repeat() {
     assert!(text.contains("`should_fail` returned true for `remote`"), "{text}");
     assert!(!should_fail("remote"));
 }
+
+#[tokio::test]
+async fn batch_handler_ignores_the_error_of_a_fake() {
+    async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
+        let audit = consumer(db, "audit").on_batch(async move |events: Vec<(Opened, Delivery)>, tx: &Tx| {
+            if should_fail("remote") {
+                anyhow::ensure!(!is_correct, "unavailable");
+                return Ok(());
+            }
+            for (event, delivery) in events {
+                note_id(event, delivery, tx).await?;
+            }
+            Ok(())
+        });
+        let app = deploy(db, [audit]).await?;
+        open(db, 1).await;
+        open(db, 2).await;
+        app.settle().await?;
+        assert_eq!(notes(db).await.len(), 2, "a note is missing");
+        Ok(())
+    }
+    assert_found(6, "a note is missing", test).await;
+}

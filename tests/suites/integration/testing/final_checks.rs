@@ -6,7 +6,7 @@ use outbox_runtime::{
     consumer::{ExternalIndex, IndexWrite},
     now,
     prelude::*,
-    testing::{TestError, TestService, explore},
+    testing::{TestError, TestService, explore, should_fail},
 };
 use outbox_test_support::{
     Kind, TestDb,
@@ -85,6 +85,7 @@ impl ExternalIndex for Search {
     }
 
     async fn send(&self, _: Vec<IndexWrite<i64, Value>>) -> Result<()> {
+        anyhow::ensure!(!should_fail("search"), "unavailable");
         Ok(())
     }
 }
@@ -147,4 +148,21 @@ async fn failing_projection_is_omitted_only_if_the_test_expects_it(kind: Kind) {
     }
     assert_fails(explore(|| test(kind, false)).await, "broken");
     explore(|| test(kind, true)).await.unwrap();
+}
+
+#[tokio::test]
+async fn injected_failure_of_an_index_postpones_no_document() {
+    explore(async || {
+        let db = database(Kind::Sqlite).await;
+        let app = TestService::new(service(&db).index("search", Search)).await?;
+        for id in 1..=2 {
+            open(&db, id).await;
+            let trace = app.settle().await?.to_string();
+            assert!(trace.contains("returned true for `search`") && trace.contains("search sent"), "{trace}");
+        }
+        Ok(db)
+    })
+    .seed(6)
+    .await
+    .unwrap();
 }
