@@ -130,6 +130,8 @@ fn erase_on(
             if let Some(erased) = &cleared.marker {
                 marker.payload = json!(erased);
                 append_events(aggregate, tx, std::slice::from_ref(&marker)).await?;
+                #[cfg(feature = "testing")]
+                super::races::forget_events();
                 result.markers.push(std::mem::replace(&mut marker.event_id, Uuid::now_v7()));
             }
         }

@@ -1,6 +1,8 @@
 //! Lets a timer fire just before a save cancels or replaces it. This does nothing outside an exploration.
 //!
 //! The timer fires inside the save's transaction, because SQLite allows no second writer. The clock does not move.
+//! In production, it would have fired before that transaction locked the sequence. The transaction's earlier events are
+//! therefore removed, and appended again after the timer's.
 
 use std::mem;
 
@@ -15,6 +17,7 @@ use crate::{
     notify::signal,
     seed::{self, Hazard, with_plan},
     store::outbox::{
+        append::{NewEvent, append, retract},
         firing,
         timers::{self, Owner, Timer, TimerChange},
     },
@@ -31,6 +34,8 @@ struct Scheduled {
 struct Races {
     /// The timers of the open transaction, which no other process could have fired.
     uncommitted: Vec<Scheduled>,
+    /// The events of the open transaction, and of any that have rolled back since the last commit.
+    appended: Vec<NewEvent>,
     /// Each timer that has won a race, with the number of that race.
     winners: Vec<(Scheduled, u64)>,
     /// The winners that a rollback may have restored.
@@ -76,7 +81,10 @@ pub(super) fn run<'a>(
         if winners.is_empty() {
             return Ok(());
         }
-        firing::fire_in(&tx, &winners).await.map_err(failure)
+        let appended = with_races(|races| races.appended.clone());
+        let retracted = retract(&tx, appended).await.map_err(failure)?;
+        firing::fire_in(&tx, &winners).await.map_err(failure)?;
+        append(&tx, &retracted).await.map(drop).map_err(failure)
     })
 }
 
@@ -124,7 +132,19 @@ pub(super) fn watch(tx: &Tx) {
     }
 }
 
+pub(super) fn record_events(events: &[NewEvent]) {
+    if with_plan(|_| ()).is_some() {
+        with_races(|races| races.appended.extend_from_slice(events));
+    }
+}
+
+/// Keeps the recorded events in their places. Appending them again would undo an erasure.
+pub(super) fn forget_events() {
+    with_races(|races| races.appended.clear());
+}
+
 pub(crate) fn end_transaction() {
+    forget_events();
     with_races(|races| races.uncommitted.clear());
 }
 

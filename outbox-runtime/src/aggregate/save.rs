@@ -480,6 +480,8 @@ pub(super) async fn append_events(
         let duplicate = new_events.first().filter(|_| is_duplicate_event(tx.get_database_backend(), &source));
         SaveFailure::from_append(aggregate, source, duplicate.map(|event| event.event_id))
     })?;
+    #[cfg(feature = "testing")]
+    super::races::record_events(new_events);
     let stored = new_events.iter().zip(sequences);
     Ok(stored.map(|(event, aggregate_sequence)| StoredEvent { event_id: event.event_id, aggregate_sequence }).collect())
 }

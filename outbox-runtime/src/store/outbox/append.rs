@@ -118,6 +118,29 @@ pub(crate) async fn append(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Re
     }
 }
 
+/// Undoes the append of unpublished `events`, and returns them. Omits any that is missing or would leave a gap.
+#[cfg(feature = "testing")]
+pub(crate) async fn retract(tx: &impl ConnectionTrait, mut events: Vec<NewEvent>) -> Result<Vec<NewEvent>, DbErr> {
+    const REWIND: &str = "UPDATE outbox_sequences SET last_sequence = last_sequence - 1
+        WHERE sequence_name = $1 AND sequence_id = $2
+          AND last_sequence = (SELECT aggregate_sequence FROM outbox_events WHERE event_id = $3)";
+    let dialect = dialect_of(tx)?;
+    let mut retracted = Vec::new();
+    while let Some(event) = events.pop() {
+        let (name, id) = event.sequence_key();
+        let rewind = dialect.statement(REWIND, [name.into(), id.into(), dialect.uuid(event.event_id)]);
+        if tx.execute_raw(rewind).await?.rows_affected() > 0 {
+            for table in ["outbox_pending", "outbox_events"] {
+                let sql = format!("DELETE FROM {table} WHERE event_id = $1");
+                tx.execute_raw(dialect.statement(sql, [dialect.uuid(event.event_id)])).await?;
+            }
+            retracted.push(event);
+        }
+    }
+    retracted.reverse();
+    Ok(retracted)
+}
+
 /// Locks a shared sequence until the transaction ends. Does nothing for any other sequence name.
 ///
 /// Call this before locking a row of the shared sequence's aggregates. Otherwise a transaction that has appended could

@@ -97,6 +97,9 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 /// [`fire_next_timer`](crate::testing::TestService::fire_next_timer). If the same timer is later scheduled for a time
 /// that would already have passed, a failed run is repeated without that race.
 ///
+/// The timer's event also precedes the earlier events of the save's transaction, which renumbers them. If your code
+/// relies on a sequence number that it received before the cancellation, cancel the timer first.
+///
 /// A step of any kind can fail before its call, with the same error as for a lost response.
 ///
 /// A lost response fails its step with [`EffectError::Unknown`](crate::consumer::effects::EffectError::Unknown) after

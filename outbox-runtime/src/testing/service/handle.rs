@@ -158,7 +158,8 @@ impl TestService {
     /// Otherwise all of them run. Timers always fire on time. The steps become part of the next call's trace.
     ///
     /// Failed events use no attempts while a reader is late. The next `settle` or `advance` runs the retries that they
-    /// have missed. A late participant can make a saga's step time out.
+    /// have missed. A late participant can make a saga's step time out, and a late start event can make a buffered
+    /// event expire.
     ///
     /// # Errors
     ///

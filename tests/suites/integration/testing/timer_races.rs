@@ -103,3 +103,25 @@ async fn timer_handler_requires_a_deleted_root() {
     let text = assert_found(LOSES_RACES, "the tally is gone", test).await;
     assert!(text.contains("harmless_timer"), "{text}");
 }
+
+#[databases(sqlite, postgres, mariadb)]
+async fn event_of_a_lost_race_precedes_the_whole_transaction(kind: Kind) {
+    explore(async || {
+        let (db, app, _) = Box::pin(start(kind)).await?;
+        transact(&db.conn, async |tx: &Tx| {
+            Tally::append(tx, 1_i64, Closed { total: 6 }).await?;
+            Tally::append(tx, 1_i64, Closed { total: 7 }).await?;
+            assert!(!Tally::cancel_timer_for(tx, 1_i64, "expiry").await?);
+            anyhow::Ok(())
+        })
+        .await?;
+        let trace = app.settle().await?;
+        assert_eq!(trace.events::<Closed>().iter().map(|event| event.total).collect::<Vec<_>>(), [5, 6, 7]);
+        assert_eq!(db.count("SELECT max(aggregate_sequence) FROM outbox_events").await, 4);
+        assert_eq!(notes(&db).await.len(), 3);
+        Ok(db)
+    })
+    .seed(LOSES_RACES)
+    .await
+    .unwrap();
+}
