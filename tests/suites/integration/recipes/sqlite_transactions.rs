@@ -1,4 +1,4 @@
-//! An application's own SQLite transactions beside a second writer, such as a consumer.
+//! An application's own SQLite transactions that compete with a second writer, such as a consumer.
 
 use std::time::Duration;
 
