@@ -74,7 +74,7 @@ pub(super) fn run<'a>(
             if let TimerChange::Schedule(timer) = change {
                 let due_at = timer.due_at.trunc_subsecs(6);
                 with_races(|races| {
-                    races.schedule(Scheduled { owner: owner.clone(), name: timer.name.clone(), due_at })
+                    races.schedule(Scheduled { owner: owner.clone(), name: timer.name.clone(), due_at });
                 });
             }
         }

@@ -380,7 +380,7 @@ pub(crate) async fn count_published_before(db: &DatabaseConnection, cutoff: Date
     let dialect = Dialect::of(db)?;
     let statement = dialect.statement(format!("SELECT {} AS oldest_at", oldest_unread(dialect)), []);
     let unread: DateTime<Utc> = autocommit::fetch_one(db, &statement).await?;
-    let range = Range::between(DateTime::UNIX_EPOCH, cutoff.min(unread) - TimeDelta::microseconds(1));
+    let range = Range::between(DateTime::UNIX_EPOCH, Ord::min(cutoff, unread) - TimeDelta::microseconds(1));
     let sql = "AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL".to_owned();
     range.count(db, &Filter { sql, values: Vec::new() }).await
 }

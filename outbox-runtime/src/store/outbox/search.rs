@@ -88,7 +88,7 @@ async fn exists_under(
         match autocommit::fetch_optional::<PageResult>(Plan::Custom(db), &statement).await? {
             // A short page ends the search, because a busy aggregate might never yield an empty one.
             Some(row) if !row.is_match && row.examined == PAGE_ROWS => {
-                after = (row.sequence_id, row.aggregate_sequence)
+                after = (row.sequence_id, row.aggregate_sequence);
             }
             last => return Ok(last.is_some_and(|row| row.is_match)),
         }

@@ -132,7 +132,7 @@ async fn wait_runs_only_its_reader_and_only_up_to_its_event(kind: Kind) {
     let app = deploy(&db, [accounts(&db), report(&db).on(note_id::<Opened>).into()]).await.unwrap();
     let event = Tally::open(1, 5).save(&db.conn).await.unwrap().events[0].event_id;
     open(&db, 2).await;
-    Box::pin(admin::wait_for_consumer(&db.conn, "accounts", event, HOUR)).await.unwrap();
+    let _ = Box::pin(admin::wait_for_consumer(&db.conn, "accounts", event, HOUR)).await.unwrap();
     assert_eq!((db.rows("accounts").await, db.rows("notes").await), (1, 0));
     for name in ["accounts", "report"] {
         admin::wait_until_caught_up(&db.conn, name, HOUR).await.unwrap();
