@@ -23,16 +23,17 @@ struct FailedRequests(HashSet<String>);
 ///
 /// fn charge(charges: &mut HashMap<String, i64>, key: &str, cents: i64) -> anyhow::Result<()> {
 ///     if !charges.contains_key(key) {
-///         anyhow::ensure!(!should_fail("gateway"), "the gateway is unavailable");
+///         anyhow::ensure!(!should_fail("charge"), "the gateway is unavailable");
 ///         charges.insert(key.to_owned(), cents);
 ///     }
 ///     Ok(())
 /// }
 /// ```
 ///
-/// In a consumer or an index, each name fails at most once per delivery. If the application returns the error and it is
-/// not permanent, the attempt is repeated at once and does not count. In a request, a name never fails twice in a row,
-/// and the test must accept the error or repeat the request.
+/// In a consumer or an index, a name fails at most once per attempt and step. If one step or handler calls several
+/// operations of a fake, give each its own name. If the application returns the error and it is not permanent, the
+/// attempt is repeated at once and does not count. In a request, a name never fails twice in a row, and the test must
+/// accept the error or repeat the request.
 ///
 /// Returns `false` outside an exploration or its Tokio runtime, before the first service has started, during the final
 /// checks, and for a [best-effort](crate::testing::Exploration::best_effort) step or name.

@@ -20,17 +20,19 @@ use crate::{
 
 /// Limits the faults of one work item. A closure that names its steps at random would otherwise be repeated forever.
 const MAX_FAULTS: usize = 128;
+/// Limits the calls that fail in one attempt. Each attempt lets only one more pass, so the cost is quadratic.
+const MAX_FAILING_CALLS: usize = 4;
 
 tokio::task_local! {
-    static IS_BEST_EFFORT: bool;
+    static STEP: String;
 }
 
-pub(crate) fn in_step<F: Future>(step: &str, call: F) -> TaskLocalFuture<bool, F> {
-    IS_BEST_EFFORT.scope(seed::is_best_effort(step), call)
+pub(crate) fn in_step<F: Future>(step: &str, call: F) -> TaskLocalFuture<String, F> {
+    STEP.scope(step.to_owned(), call)
 }
 
 pub(crate) fn is_in_best_effort_step() -> bool {
-    IS_BEST_EFFORT.try_with(|is_best_effort| *is_best_effort).unwrap_or(false)
+    STEP.try_with(|step| seed::is_best_effort(step)).unwrap_or(false)
 }
 
 /// The interference with one work item.
@@ -63,10 +65,16 @@ pub(crate) fn has_failed_call(observations: &Observations) -> bool {
 pub(crate) enum Intervention {
     /// A rollback or a lost response.
     Fault,
-    /// A step or a fake has failed before taking effect. No other fault follows in that attempt, because the repeat
-    /// would make the call even if the application has ignored its error.
+    /// A step or a fake has failed before taking effect. No rollback or lost response follows in that attempt.
     PreventedCall,
     DiscardedFailure,
+}
+
+/// A step, a fake within a step, or a fake that other code calls.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Call {
+    step: Option<String>,
+    fake: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -74,17 +82,24 @@ struct State {
     faults: Faults,
     intervention: Option<Intervention>,
     observations: Observations,
-    /// The steps and fakes that have failed once.
-    prevented: HashSet<(Hazard, String)>,
+    /// The calls that have been prevented in this attempt.
+    failing: Vec<Call>,
+    /// The calls whose error has ended an attempt. They are not prevented again.
+    passing: HashSet<Call>,
 }
 
 impl State {
-    fn prevent(&mut self, hazard: Hazard, name: &str) -> bool {
-        let is_prevented = self.intervention.is_none()
-            && self.prevented.len() < MAX_FAULTS
-            && seed::inject(hazard)
-            && self.prevented.insert((hazard, name.to_owned()));
+    fn prevent(&mut self, hazard: Hazard, call: Call) -> bool {
+        // Only a step's error identifies its call, so no other call fails second.
+        let may_follow = call.step.is_some() && self.intervention == Some(Intervention::PreventedCall);
+        let is_prevented = (self.intervention.is_none() || may_follow)
+            && self.failing.len() < MAX_FAILING_CALLS
+            && self.passing.len() < MAX_FAULTS
+            && !self.failing.contains(&call)
+            && !self.passing.contains(&call)
+            && seed::inject(hazard);
         if is_prevented {
+            self.failing.push(call);
             self.intervention = Some(Intervention::PreventedCall);
         }
         is_prevented
@@ -113,8 +128,16 @@ impl Probe {
         self.state().is_some()
     }
 
-    pub(crate) fn take_intervention(&self) -> Option<Intervention> {
-        self.state().as_mut()?.intervention.take()
+    /// Returns the intervention in an attempt that has ended with `error`.
+    ///
+    /// From now on, the call that `error` names passes, or else the last one. The others fail again, because a repeat
+    /// that made them would hide that the application ignores their errors.
+    pub(crate) fn end_attempt(&self, error: &str) -> Option<Intervention> {
+        let mut state = self.state();
+        let State { intervention, failing, passing, .. } = state.as_mut()?;
+        let is_named = |call: &Call| call.step.as_ref().is_some_and(|step| error.contains(&format!("step `{step}`")));
+        passing.extend(failing.drain(..).max_by_key(is_named));
+        intervention.take()
     }
 
     /// Returns the error with which the transaction must roll back, if any. It causes no delay and uses no attempt.
@@ -144,7 +167,8 @@ impl Probe {
     pub(crate) fn fail_step(&self, event: &Arc<Envelope>, step: &str) -> bool {
         let mut state = self.state();
         let Some(state) = state.as_mut() else { return false };
-        let fails = !seed::is_best_effort(step) && state.prevent(Hazard::Step, step);
+        let call = Call { step: Some(step.to_owned()), fake: None };
+        let fails = !seed::is_best_effort(step) && state.prevent(Hazard::Step, call);
         if fails {
             state.observations.push((Arc::clone(event), Observation::PreventedCall { step: step.to_owned() }));
         }
@@ -153,7 +177,8 @@ impl Probe {
 
     /// Returns whether a fake fails.
     pub(crate) fn fail_fake(&self, name: &str) -> bool {
-        self.state().as_mut().is_some_and(|state| state.prevent(Hazard::Fake, name))
+        let call = Call { step: STEP.try_with(String::clone).ok(), fake: Some(name.to_owned()) };
+        self.state().as_mut().is_some_and(|state| state.prevent(Hazard::Fake, call))
     }
 
     pub(crate) fn has_prevented_call(&self) -> bool {

@@ -229,8 +229,9 @@ impl Stepper {
                 continue;
             }
             let is_permanent = prior.failed().is_some_and(|failed| failed.failure.is_permanent());
+            let error = prior.failed().map(|failed| failed.failure.describe()).unwrap_or_default();
             // After a fault, the effects closure runs again, as it does after a crash.
-            prior = match (next, probe.take_intervention()) {
+            prior = match (next, probe.end_attempt(&error)) {
                 (_, Some(Intervention::DiscardedFailure)) => break Outcome::Unchanged,
                 (Ok(Next::Suspend { rejection: Some(error), .. }), _) => return Err(error.into()),
                 (Ok(Next::RecordFailure), fault) if fault.is_none() || is_permanent => prior,
@@ -260,7 +261,7 @@ impl Stepper {
                 .pop()
                 .unwrap_or_default();
             // A handler that ignores the error of a fake commits despite the intervention.
-            if probe.take_intervention().is_none() || !outcomes.is_empty() {
+            if probe.end_attempt("").is_none() || !outcomes.is_empty() {
                 for outcome in &outcomes {
                     status.record(outcome);
                 }

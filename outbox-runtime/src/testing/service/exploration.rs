@@ -79,9 +79,9 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 /// | 1 | Newest event first, consumers in reverse, projections last | All | None |
 /// | 2 | Projections first | None | Every handler is rolled back, every response lost and every event repeated, once |
 /// | 3 | The aggregate with the newest event first | None | Every response is lost once |
-/// | 4 | Oldest event first | None | Every step fails once before its call |
+/// | 4 | Oldest event first | None | Every step fails before its call, until its error is returned |
 /// | 5 | Oldest event first | None | Every timer fires just before it is cancelled or postponed |
-/// | 6 | Oldest event first | None | `should_fail` returns `true` whenever it may |
+/// | 6 | Oldest event first | None | `should_fail` returns `true` for the first call of each name in a step or handler |
 /// | 7, 8 | Oldest event first | All, in odd or even calls | None |
 /// | 9 to 99 | The late reader last | One reader per seed | None |
 /// | From 100 | Random | Random | Random |

@@ -13,7 +13,7 @@ use super::{fixture::*, mistakes::assert_found};
 enum Ignored {
     Nothing,
     Step(&'static str),
-    FakeError,
+    FakeError(&'static str),
 }
 
 fn call(remote: &Requests, request: &str) -> Result<(), CallError> {
@@ -29,7 +29,7 @@ async fn notify(effects: Effects, remote: Requests, ignored: Ignored) -> anyhow:
         let remote = remote.clone();
         let sent = effects.at_least_once(step, async move || {
             let result = call(&remote, step);
-            if ignored == Ignored::FakeError { Ok(()) } else { result }
+            if ignored == Ignored::FakeError(step) { Ok(()) } else { result }
         });
         let result = sent.await;
         if ignored != Ignored::Step(step) {
@@ -53,11 +53,47 @@ async fn assert_notified(db: &TestDb, ignored: Ignored) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn ignored_error_of_any_step_or_fake_is_found() {
-    for (seed, ignored) in [(4, Ignored::Step("mail")), (4, Ignored::Step("sms")), (6, Ignored::FakeError)] {
+    for (seed, ignored) in [
+        (4, Ignored::Step("mail")),
+        (4, Ignored::Step("sms")),
+        (6, Ignored::FakeError("mail")),
+        (6, Ignored::FakeError("sms")),
+    ] {
         assert_found(seed, "a message is missing", async |db: &TestDb, is_correct: bool| {
             assert_notified(db, if is_correct { Ignored::Nothing } else { ignored }).await
         })
         .await;
+    }
+}
+
+#[tokio::test]
+async fn ignored_error_of_either_concurrent_step_is_found() {
+    async fn send(effects: Effects, remote: Requests, step: &'static str, ignored: Ignored) -> anyhow::Result<()> {
+        let result = effects.at_least_once(step, async move || call(&remote, step)).await;
+        if ignored == Ignored::Step(step) { Ok(()) } else { Ok(result?) }
+    }
+    async fn send_both(effects: Effects, remote: Requests, ignored: Ignored) -> anyhow::Result<()> {
+        let mail = send(effects.clone(), remote.clone(), "mail", ignored);
+        let (mail, sms) = tokio::join!(mail, send(effects, remote, "sms", ignored));
+        mail.and(sms)
+    }
+    let run = |ignored| {
+        explore(move || async move {
+            let db = database(Kind::Sqlite).await;
+            let requests = Requests::default();
+            let remote = requests.clone();
+            let shop = consumer(&db, "shop").effects(move |_: Opened, _, effects| send_both(effects, remote, ignored));
+            let app = deploy(&db, [shop]).await?;
+            open(&db, 1).await;
+            app.settle().await?;
+            assert_eq!(requests.all().len(), 2, "a message is missing");
+            anyhow::Ok(db)
+        })
+    };
+    run(Ignored::Nothing).await.unwrap();
+    for step in ["mail", "sms"] {
+        let error = run(Ignored::Step(step)).seed(4).await.unwrap_err();
+        assert!(error.to_string().contains("a message is missing"), "{error}");
     }
 }
 
