@@ -26,7 +26,8 @@ pub enum TestError {
     #[error(
         "a rebuild has changed the columns {columns:?} of `{table}`; derive them only from the events, without random \
          values such as new UUIDs, the clock or other tables. If they held erased data, clear it in a handler for \
-         `Erased`. If a handler needs its own transaction, set `batch_size(1)`. If nothing refers to a generated \
+         `Erased`. If the projection has a custom reset, check that it restores them. \
+         If a handler needs its own transaction, set `batch_size(1)`. If nothing refers to a generated \
          value, exclude it as \"{table}.COLUMN\"\nbefore:\n{}\nafter:\n{}",
         list(.only_live),
         list(.only_rebuilt)
