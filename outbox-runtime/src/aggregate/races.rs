@@ -8,9 +8,9 @@ use std::mem;
 
 use chrono::{DateTime, SubsecRound as _, Utc};
 use futures_util::future::BoxFuture;
+use sea_orm::DbErr;
 use uuid::Uuid;
 
-use super::save_transaction::SaveFailure;
 use crate::{
     clock::test_run,
     db::{ConnectionRef, Tx},
@@ -58,16 +58,11 @@ fn with_races<R: Default>(access: impl FnOnce(&mut Races) -> R) -> R {
 }
 
 /// Fires the timers that one aggregate's `changes` would cancel or postpone, if the seed decides so.
-pub(super) fn run<'a>(
-    aggregate: &'static str,
-    tx: ConnectionRef<'a>,
-    changes: &'a [(Owner, TimerChange)],
-) -> BoxFuture<'a, Result<(), SaveFailure>> {
+pub(super) fn run<'a>(tx: ConnectionRef<'a>, changes: &'a [(Owner, TimerChange)]) -> BoxFuture<'a, Result<(), DbErr>> {
     Box::pin(async move {
         let Some((owner, _)) = changes.first() else { return Ok(()) };
         let Some(harmless) = with_plan(|plan| plan.harmless_timers.clone()) else { return Ok(()) };
-        let failure = |source| SaveFailure::from_append(aggregate, source, None);
-        let mut stored = timers::of_owner(&tx, owner, "").await.map_err(failure)?;
+        let mut stored = timers::of_owner(&tx, owner, "").await?;
         stored.retain(|timer| !harmless.contains(&timer.name) && is_withdrawn(timer, changes));
         let winners = choose_winners(owner, stored);
         for (owner, change) in changes {
@@ -82,9 +77,9 @@ pub(super) fn run<'a>(
             return Ok(());
         }
         let appended = with_races(|races| races.appended.clone());
-        let retracted = retract(&tx, appended).await.map_err(failure)?;
-        firing::fire_in(&tx, &winners).await.map_err(failure)?;
-        append(&tx, &retracted).await.map(drop).map_err(failure)
+        let retracted = retract(&tx, appended).await?;
+        firing::fire_in(&tx, &winners).await?;
+        append(&tx, &retracted).await.map(drop)
     })
 }
 

@@ -206,7 +206,7 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
             lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
             change.delete(tx).await?;
             #[cfg(feature = "testing")]
-            super::races::run(aggregate, tx, &timers).await?;
+            super::races::run(tx, &timers).await.map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
             let events = append_events(aggregate, tx, new_events).await?;
             let cancelled_timers = change_timers(aggregate, tx, timers).await?;
             Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers, returned: () })
@@ -356,7 +356,7 @@ async fn write_all(
         new_events.extend(build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?);
         let timers = build_timers(aggregate, sequence_name, &queue.timers, &aggregate_id)?;
         #[cfg(feature = "testing")]
-        super::races::run(aggregate, tx, &timers).await?;
+        super::races::run(tx, &timers).await.map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
         rows.push((stored, aggregate_id, queue.events.len(), timers));
     }
     let mut appended = append_events(aggregate, tx, &new_events).await?.into_iter();

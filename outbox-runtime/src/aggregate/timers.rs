@@ -33,7 +33,9 @@ pub(super) fn change<'t>(
             // The caller may already have written the row, so invalid input must fail the transaction.
             let changes = changes?;
             #[cfg(feature = "testing")]
-            super::races::run(aggregate, tx, &changes).await?;
+            super::races::run(tx, &changes)
+                .await
+                .map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
             change_timers(aggregate, tx, changes).await
         };
         let (cancelled, _) = save_transaction::run(aggregate, tx, EventIds::appended(&[]), work).await?;

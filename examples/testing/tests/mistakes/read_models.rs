@@ -4,7 +4,7 @@ use anyhow::Result;
 use outbox_runtime::{
     consumer::{ExternalIndex, IndexWrite},
     prelude::*,
-    testing::{self, TestService, explore},
+    testing::{TestService, database, explore},
 };
 use sea_orm::{
     ColumnTrait as _, ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, QueryFilter as _,
@@ -70,7 +70,7 @@ impl ExternalIndex for Search {
 }
 
 async fn order_is_withdrawn(mistake: Mistake) -> Result<()> {
-    let db = testing::database("sqlite::memory:").await?;
+    let db = database("sqlite::memory:").await?;
     db.execute(&Schema::new(DbBackend::Sqlite).create_table_from_entity(Entity)).await?;
     db.execute_unprepared("CREATE TABLE sales (cents INTEGER); CREATE TABLE buyers (id INTEGER PRIMARY KEY)").await?;
     let service = Service::builder(db.clone()).projection("sales", |projection| sales(projection, mistake));

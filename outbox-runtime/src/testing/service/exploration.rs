@@ -220,7 +220,7 @@ where
             let start = default_start();
             let databases = Arc::new(Databases::default());
             let runs = async {
-                while let Some((seed, _run)) = seeds.begin()? {
+                while let Some((seed, _run)) = seeds.start_next()? {
                     test_clock.set(start);
                     let scenario = Box::pin(test()).inspect(|_| seed::set_active(false));
                     let checked =

@@ -32,8 +32,8 @@ impl Seeds {
         }
     }
 
-    /// Begins the next run, if any, and returns it with its seed.
-    pub(super) fn begin(&self) -> Result<Option<(u64, TestRun)>, TestError> {
+    /// Starts the next run, if any, and returns it with its seed.
+    pub(super) fn start_next(&self) -> Result<Option<(u64, TestRun)>, TestError> {
         let seed = self.plan.seed;
         if self.remaining.map_or(seed >= FIRST_RANDOM_SEED + DEFAULT_RANDOM_SEEDS, |count| count == 0) {
             return Ok(None);
