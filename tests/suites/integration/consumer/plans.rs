@@ -43,6 +43,8 @@ async fn cached_plans_use_indexes_after_a_burst() {
          SELECT 'billing', '/ledger/b' || n, 1 FROM generate_series(1, {PARKED}) n"
     ))
     .await;
+    // Exclude any poll during the inserts, which has had to step over their uncommitted rows.
+    pool.execute_unprepared("SELECT pg_stat_force_next_flush()").await.unwrap();
     let before = db.buffers("consumer_%|consumer_processed").await;
     for sequence in 41..=140 {
         broker.settle(&event("a", sequence)).await;
