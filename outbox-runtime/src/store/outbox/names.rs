@@ -72,16 +72,12 @@ pub(crate) async fn require_tenant(db: &DatabaseConnection, aggregate_type: &str
 /// Returns the names of all sequences.
 pub(crate) async fn sequence_names(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
     // Sequences outlive the events that cleanup deletes, but the role may be unable to read them.
-    let mut names = StoreError::unless_denied(distinct_names(db, "outbox_sequences").await)?.unwrap_or_default();
+    let mut names =
+        StoreError::unless_denied(search::sequence_names(db, "outbox_sequences").await)?.unwrap_or_default();
     for table in ["outbox_events", "outbox_holds"] {
-        names.extend(distinct_names(db, table).await?);
+        names.extend(search::sequence_names(db, table).await?);
     }
-    Ok(names.into_iter().collect())
-}
-
-/// Returns the names of the sequences that have an event in the log.
-pub(super) async fn in_log(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    Ok(distinct_names(db, "outbox_events").await?.into_iter().collect())
+    Ok(names)
 }
 
 /// Returns the name of the sequences of `aggregate_type`. It differs only for the new name of a renamed aggregate.
@@ -121,16 +117,6 @@ pub(crate) async fn resolve_declared(
         Some(name) => Ok(Some(name)),
         None => Ok(sequence_names(db).await?.take(aggregate_type)),
     }
-}
-
-/// Finds each name in `table` with one index lookup, whereas `SELECT DISTINCT` can read the whole index.
-async fn distinct_names(db: &DatabaseConnection, table: &str) -> Result<Vec<String>, StoreError> {
-    let sql = format!("SELECT sequence_name FROM {table} WHERE sequence_name > $1 ORDER BY sequence_name");
-    let mut names: Vec<String> = Vec::new();
-    while let Some(name) = first(db, &sql, vec![names.last().cloned().unwrap_or_default().into()]).await? {
-        names.push(name);
-    }
-    Ok(names)
 }
 
 async fn first(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<Option<String>, StoreError> {

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
 
-use super::names;
 use crate::db::{
     Dialect, FromRow, Params, StoreError,
     autocommit::{self, Plan},
@@ -37,7 +36,7 @@ pub(crate) async fn exists(
     let names = match scope {
         Scope::Only(names) => Some(names.clone()),
         Scope::Except(excluded) if !excluded.is_empty() => {
-            let logged = names::in_log(db).await?;
+            let logged = sequence_names(db, "outbox_events").await?;
             (!logged.is_disjoint(excluded)).then(|| &logged - excluded)
         }
         Scope::All | Scope::Except(_) => None,
@@ -52,6 +51,19 @@ pub(crate) async fn exists(
         }
     }
     Ok(false)
+}
+
+/// Finds each sequence name in `table` with one index lookup, whereas `SELECT DISTINCT` can read the whole index.
+pub(super) async fn sequence_names(db: &DatabaseConnection, table: &str) -> Result<BTreeSet<String>, StoreError> {
+    let sql = format!("SELECT sequence_name FROM {table} WHERE sequence_name > $1 ORDER BY sequence_name LIMIT 1");
+    let mut names = BTreeSet::new();
+    let mut last = String::new();
+    loop {
+        let statement = Dialect::of(db)?.statement(sql.clone(), [last.into()]);
+        let Some(name) = autocommit::fetch_optional::<String>(db, &statement).await? else { return Ok(names) };
+        names.insert(name.clone());
+        last = name;
+    }
 }
 
 /// A matching event of a page, or else its last event.

@@ -13,8 +13,8 @@ use uuid::Uuid;
 use super::{
     feed::{self, END, HAS_FANOUT},
     history::{self, IS_PUBLISHED, Range, Selection},
-    names,
     route::Route,
+    search,
 };
 use crate::db::{
     Decode as _, Dialect, FromRow, StoreError, TransactionGuard,
@@ -167,7 +167,7 @@ async fn find_selected(
     );
     let mut selected = Vec::new();
     let mut examined = 0;
-    for name in &names::in_log(db).await? - unrelated {
+    for name in &search::sequence_names(db, "outbox_events").await? - unrelated {
         let mut events: Vec<Candidate> = Vec::new();
         let mut after = Some((String::new(), 0_i64));
         while let Some((id, number)) = after {
