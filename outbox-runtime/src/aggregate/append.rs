@@ -29,8 +29,8 @@ use crate::{
 
 /// Stores an aggregate's events without loading or saving a root. Implemented by [`aggregate`](macro@crate::aggregate).
 ///
-/// Use it next to `update_many` or existing `ActiveModel` code. For events that have no entity, declare an aggregate
-/// with `key` in place of `entity`:
+/// Use it next to `update_many` or existing `ActiveModel` code, in the transaction of [`transact`](crate::transact()) or
+/// of a handler. For events that have no entity, declare a unit struct with a `key`:
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
