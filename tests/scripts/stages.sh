@@ -119,8 +119,8 @@ stage_crash() {
 
 stage_doctests() {
   cargo_test --quiet "${EVERYTHING[@]}" --doc
-  # Selecting any test gives the libraries the same features as in `build`.
-  cargo build --quiet --profile test "${EVERYTHING[@]}" --exclude outbox-macros --test loans --message-format=json-render-diagnostics |
+  # Selecting any test of `outbox-tests` gives the libraries the same features as in `build`, and adds `lettre`.
+  cargo build --quiet --profile test "${EVERYTHING[@]}" --exclude outbox-macros --test local_events --message-format=json-render-diagnostics |
     TMPDIR=$SCRATCH tests/scripts/tutorial
 }
 
