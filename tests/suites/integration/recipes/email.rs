@@ -25,10 +25,10 @@ pub struct Registered {
 pub struct PasswordChanged {
     pub email: String,
 }
-// ANCHOR_END: events
 
 #[aggregate(name = "member", key = i64, events(Registered, PasswordChanged))]
 pub struct Member;
+// ANCHOR_END: events
 
 // ANCHOR: consumer
 type Smtp = AsyncSmtpTransport<Tokio1Executor>;
