@@ -1,6 +1,7 @@
 //! The feed beside a relay.
 
 mod adding;
+mod earlier_events;
 mod fixture;
 mod isolation;
 mod repairs;
