@@ -85,11 +85,11 @@ async fn run_pipeline(db: DatabaseConnection) -> Result<()> {
     Ok(consumer.start_from(StartFrom::Beginning).run(source).await?)
 }
 
-/// Records the event's end-to-end latency and sequence number.
+/// Records the event's end-to-end latency, aggregate and sequence number.
 async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let lag = (chrono::Utc::now() - delivery.occurred_at()).num_microseconds().unwrap_or(i64::MAX);
-    let sql = "INSERT INTO soak_effects (lag_us, sequence) VALUES ($1, $2)";
-    let values = [lag.into(), delivery.aggregate_sequence().into()];
+    let sql = "INSERT INTO soak_effects (lag_us, aggregate_id, sequence) VALUES ($1, $2, $3)";
+    let values = [lag.into(), delivery.aggregate_id().into(), delivery.aggregate_sequence().into()];
     tx.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await?;
     Ok(())
 }

@@ -1,8 +1,9 @@
-//! Soak test. Runs a steady load while killing processes, checks that every event is applied exactly once, and reports
-//! resource use over time. PostgreSQL only.
+//! Soak test. Runs a steady load while killing processes, checks that every event is applied exactly once and in order,
+//! and reports resource use over time. PostgreSQL only.
 
 mod chart;
 mod child;
+mod ordering;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -15,6 +16,7 @@ use tokio::{
 };
 
 pub(crate) use self::child::{ChildArguments, run_child};
+use self::ordering::Positions;
 use crate::{
     database::{BenchDatabase, DatabaseKind},
     order::{self, Order},
@@ -66,6 +68,10 @@ pub(crate) struct Sample {
     memory_mb: f64,
 }
 
+/// `id` records the order in which the handlers ran, across all processes.
+const CREATE_EFFECTS: &str = "CREATE UNLOGGED TABLE soak_effects \
+    (id bigserial, lag_us bigint NOT NULL, aggregate_id text NOT NULL, sequence bigint NOT NULL)";
+
 const SAMPLE_SQL: &str = "SELECT count(*) AS effects, CAST(COALESCE(sum(sequence), 0) AS bigint) AS sequences, \
     COALESCE(percentile_cont(0.5) WITHIN GROUP (ORDER BY lag_us), 0) / 1000 AS p50_ms, \
     COALESCE(percentile_cont(0.99) WITHIN GROUP (ORDER BY lag_us), 0) / 1000 AS p99_ms, \
@@ -81,14 +87,19 @@ fn spawn_child(role: &str, url: &str, rate: u32) -> Result<Child> {
     Ok(command.kill_on_drop(true).spawn()?)
 }
 
-/// Summarizes and removes the effects recorded since the previous sample.
-async fn take_sample(db: &DatabaseConnection) -> Result<Sample> {
+/// Summarizes and removes the effects recorded since the previous sample. Fails if they are out of order.
+async fn take_sample(db: &DatabaseConnection, positions: &mut Positions) -> Result<Sample> {
     let tx = sea_orm::TransactionTrait::begin(db).await?;
     tx.execute_unprepared("LOCK TABLE soak_effects").await?;
     let statement = Statement::from_string(DbBackend::Postgres, SAMPLE_SQL);
     let sample = Sample::find_by_statement(statement).one(&tx).await?.context("query returned no rows")?;
+    let in_order = "SELECT aggregate_id, sequence FROM soak_effects ORDER BY id";
+    let effects = tx.query_all_raw(Statement::from_string(DbBackend::Postgres, in_order)).await?;
     tx.execute_unprepared("TRUNCATE soak_effects").await?;
     tx.commit().await?;
+    for effect in effects {
+        positions.advance(&effect.try_get::<String>("", "aggregate_id")?, effect.try_get("", "sequence")?)?;
+    }
     Ok(sample)
 }
 
@@ -117,8 +128,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
         "cannot measure table growth: autovacuum is disabled on this server"
     );
     db.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
-    db.execute_unprepared("CREATE UNLOGGED TABLE soak_effects (lag_us bigint NOT NULL, sequence bigint NOT NULL)")
-        .await?;
+    db.execute_unprepared(CREATE_EFFECTS).await?;
     let (orders, sample_count) = if arguments.quick { (QUICK_ORDERS, QUICK_SAMPLES) } else { (ORDERS, SAMPLES) };
     let mut orders: Vec<Order> = (0..orders).map(|_| Order::place(0)).collect();
     outbox_runtime::aggregate::save_all(&mut orders, db).await?;
@@ -131,6 +141,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
     let mut faults = 0_u32;
     let mut effects = 0;
     let mut sequences = 0;
+    let mut positions = Positions::default();
     let mut sample_ticks = tokio::time::interval(duration / sample_count);
     let mut fault_ticks = tokio::time::interval(Duration::from_secs(arguments.fault_every.max(1).into()));
     sample_ticks.tick().await;
@@ -141,7 +152,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
     while started.elapsed() < duration {
         tokio::select! {
             _ = sample_ticks.tick() => {
-                let mut sample = take_sample(db).await?;
+                let mut sample = take_sample(db, &mut positions).await?;
                 effects += sample.effects;
                 sequences += sample.sequences;
                 sample.minute = started.elapsed().as_secs_f64() / 60.0;
@@ -178,7 +189,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let sample = take_sample(db).await?;
+    let sample = take_sample(db, &mut positions).await?;
     effects += sample.effects;
     sequences += sample.sequences;
     let committed = count(db, "SELECT CAST(sum(last_sequence) AS bigint) FROM outbox_sequences").await?;
