@@ -137,7 +137,7 @@ impl PeerCase {
             Self::Drain => {
                 let settings = Settings { batch_size: 1, ..base.clone() };
                 let comparison = drain("default settings", settings).against(Contender::Obix, Goal::AtLeast(0.7));
-                vec![comparison.projections_against(Contender::Obix, floor(1.6, 10.0))]
+                vec![comparison.projections_against(Contender::Obix, floor(1.85, 14.0))]
             }
             Self::DrainBatched => {
                 let comparison = drain(&batches, base.clone())
@@ -154,7 +154,7 @@ impl PeerCase {
                 let settings = Settings { batch_size: 1, ..base.clone() };
                 let comparison = pipeline("default settings", events, settings)
                     .against(Contender::Obix, Goal::AtLeast(0.7))
-                    .projections_against(Contender::Obix, floor(0.9, 4.0));
+                    .projections_against(Contender::Obix, floor(1.15, 4.6));
                 vec![comparison]
             }
             Self::Pipeline => {
