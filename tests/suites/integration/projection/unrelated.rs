@@ -162,7 +162,7 @@ async fn search_for_an_added_type_finishes_under_a_statement_timeout(db: TestDb)
              AS 'BEGIN PERFORM pg_sleep(0.001); RETURN value; END';
            ALTER TABLE outbox_events RENAME TO stored_events;
            EXECUTE format('CREATE VIEW outbox_events AS SELECT %s,
-             CASE WHEN aggregate_sequence = 1 THEN slow(event_type) ELSE event_type END AS event_type
+             CASE WHEN mod(aggregate_id::int, 10) = 0 THEN slow(event_type) ELSE event_type END AS event_type
              FROM stored_events', others);
            EXECUTE format('ALTER DATABASE %I SET statement_timeout = 2000', current_database());
          END $$",
