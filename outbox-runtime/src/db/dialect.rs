@@ -148,6 +148,13 @@ impl Dialect {
         if self == Self::Postgres { r#" COLLATE "C""# } else { "" }
     }
 
+    /// Returns a condition that is always true, but lets PostgreSQL use the partial index of a `NOT NULL` time column.
+    ///
+    /// The index's own predicate does not suffice, because recent versions remove a redundant `IS NOT NULL` first.
+    pub(crate) fn any_time(self, column: &str) -> String {
+        if self == Self::Postgres { format!("{column} >= '-infinity'") } else { format!("{column} IS NOT NULL") }
+    }
+
     /// Returns the clause with which an `INSERT` keeps an existing row. The row count is then meaningless.
     ///
     /// MySQL assigns `column` to itself, which requires the privilege to update the table. `INSERT IGNORE` would also

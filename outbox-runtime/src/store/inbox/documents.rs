@@ -129,10 +129,11 @@ impl Documents {
         is_retry: bool,
         limit: usize,
     ) -> Result<Vec<Marked>, StoreError> {
+        let any_time = self.scope.dialect().any_time("due_at");
         let [repeat_in, due_in] = ["repeat_at", "due_at"].map(|column| self.scope.dialect().millis_until(column));
         let sql = format!(
             "SELECT document_id, mark, attempt_count, is_erased, {repeat_in} AS repeat_in, {due_in} AS due_in
-             FROM {TABLE} WHERE consumer_name = $1 AND is_retry = $2 AND due_at IS NOT NULL ORDER BY due_at LIMIT $3"
+             FROM {TABLE} WHERE consumer_name = $1 AND is_retry = $2 AND {any_time} ORDER BY due_at LIMIT $3"
         );
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         autocommit::fetch_all(db, &self.scope.statement(sql, [is_retry.into(), limit.into()])).await

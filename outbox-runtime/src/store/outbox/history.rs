@@ -473,9 +473,10 @@ pub(crate) async fn first_since(
 
 /// Selects the ID of the newest event that has left the queue, and when it was recorded. Scans past all pending events.
 pub(super) fn newest_published(dialect: Dialect) -> Statement {
+    let any_time = dialect.any_time("e.recorded_at");
     let sql = format!(
         "SELECT e.event_id, e.recorded_at FROM outbox_events e
-         WHERE e.recorded_at IS NOT NULL AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL
+         WHERE {any_time} AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL
          ORDER BY e.recorded_at DESC, {} DESC LIMIT 1",
         tiebreaker(dialect)
     );
@@ -496,6 +497,7 @@ pub(crate) async fn exists(
 
 async fn first_time(db: &DatabaseConnection, filter: &str) -> Result<Option<DateTime<Utc>>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!("SELECT e.recorded_at FROM outbox_events e WHERE e.recorded_at IS NOT NULL {filter} LIMIT 1");
+    let any_time = dialect.any_time("e.recorded_at");
+    let sql = format!("SELECT e.recorded_at FROM outbox_events e WHERE {any_time} {filter} LIMIT 1");
     autocommit::fetch_optional(db, &dialect.statement(sql, [])).await
 }

@@ -130,10 +130,11 @@ pub(crate) async fn sequences_behind(
     events: u32,
 ) -> Result<Vec<(String, String)>, StoreError> {
     let join = Dialect::of(db)?.ordered_join();
+    let any_time = Dialect::of(db)?.any_time("recorded_at");
     // The subquery reads only an index. With more columns, MySQL could sort the whole log instead.
     let sql = format!(
         "SELECT DISTINCT e.sequence_name, e.sequence_id
-         FROM (SELECT event_id FROM outbox_events WHERE recorded_at IS NOT NULL
+         FROM (SELECT event_id FROM outbox_events WHERE {any_time}
                ORDER BY recorded_at DESC LIMIT {events}) newest
          {join} outbox_events e ON e.event_id = newest.event_id
          LEFT JOIN outbox_sequences s ON s.sequence_name = e.sequence_name AND s.sequence_id = e.sequence_id
