@@ -73,6 +73,9 @@ pub enum RebuildError {
     /// The logs lack events that the projection needs or has received. Nothing was changed.
     #[error("cannot rebuild: {0}")]
     IncompleteHistory(String),
+    /// A log has an event that only a newer release can read, as after a rollback. Nothing was changed.
+    #[error("cannot rebuild: {0}")]
+    NewerVersion(String),
     /// Its unmanaged tables need a [reset](crate::consumer::ConsumerBuilder::reset). Nothing was changed.
     #[error("{}", Refusal::NoReset)]
     NoReset,
@@ -109,6 +112,7 @@ fn refused(refusal: Refusal) -> RebuildError {
         Refusal::NoReset => RebuildError::NoReset,
         Refusal::MissingHandler(name) => RebuildError::MissingHandler(name),
         Refusal::IncompleteHistory(problem) => RebuildError::IncompleteHistory(problem),
+        Refusal::NewerVersion(problem) => RebuildError::NewerVersion(problem),
         Refusal::Reset(error) => RebuildError::Reset(error),
         Refusal::SeveralVersions(versions) => RebuildError::SeveralVersions(versions),
         Refusal::Expired | Refusal::Unknown(_) => RebuildError::Interrupted(refusal.to_string()),

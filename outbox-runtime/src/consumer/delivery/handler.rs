@@ -553,6 +553,13 @@ impl Handlers {
         catch_unwind(AssertUnwindSafe(check)).unwrap_or(false)
     }
 
+    /// Returns whether the event's version is too new for a handler.
+    pub(crate) fn is_too_new(&self, event: &Envelope) -> bool {
+        let check =
+            || self.on_event.iter().any(|prepare| matches!(prepare(event), Err(DecodeError::NewerVersion { .. })));
+        catch_unwind(AssertUnwindSafe(check)).unwrap_or(false)
+    }
+
     /// Returns whether effects must precede [`dispatch`](Self::dispatch). Converts a panic of an upcast to a failure.
     ///
     /// Also fails for the placeholder of an unreadable message, which must not reach a handler.

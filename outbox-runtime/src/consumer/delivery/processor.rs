@@ -163,6 +163,10 @@ impl Processor {
         &self.instance
     }
 
+    pub(crate) fn is_too_new(&self, event: &Envelope) -> bool {
+        self.handlers.is_too_new(event)
+    }
+
     pub(crate) fn custom_reset(&self) -> Option<&ResetFn> {
         self.handlers.reset.as_ref()
     }

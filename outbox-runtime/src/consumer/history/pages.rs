@@ -24,7 +24,7 @@ use crate::{
 };
 
 const PAGE_ROWS: usize = 512;
-const PAGE_BYTES: usize = 4 << 20;
+pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
 /// The next events to deliver. A page can be empty without being the last.
 pub(crate) struct Page {

@@ -5,17 +5,21 @@ use std::{collections::BTreeSet, panic::AssertUnwindSafe};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, DbErr};
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use super::{beginning::restart, step::may_replace};
 use crate::{
     consumer::{
         base::types::Failure,
         delivery::{handler::ResetFn, processor::Processor},
-        history::logs::Logs,
+        history::{logs::Logs, pages::PAGE_BYTES},
         instance::shared::Instance,
     },
-    db::{ConnectionRef, PROBE, StoreError, Tx, begin, is_outage, is_transient, read_committed, without_deadlines},
-    event::{ANY_EVENT_TYPE, UNREADABLE_EVENT},
+    db::{
+        ConnectionRef, FromRow, PROBE, StoreError, Tx, begin, is_outage, is_transient, read_committed,
+        without_deadlines,
+    },
+    event::{ANY_EVENT_TYPE, COMPATIBLE_VERSION_HEADER, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
@@ -26,7 +30,7 @@ use crate::{
             tables::{self, Conflict, Contents},
             versions::{Fleet, LowerVersions},
         },
-        outbox::subscriptions,
+        outbox::{history, route::Route, search::Pages, subscriptions},
         stats::coverage,
     },
     telemetry::{chain, shell_word},
@@ -134,7 +138,11 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     if logs.is_empty() {
         return Err(Refusal::NoLog.into());
     }
-    let unneeded = check_history(instance, &logs, request, entry.clone()).boxed().await?;
+    let restarted = check_history(instance, &logs, request, entry.clone()).boxed().await?;
+    for log in logs.by_id().values() {
+        check_event_versions(processor, log, logs.route(), &restarted).boxed().await?;
+    }
+    let unneeded = restarted.unneeded;
     let is_steady = presence.covers_reset_window(Instant::now());
     let reset = Reset { instance, custom, loaded: &entry.record, request, logs, unneeded, is_steady };
     let tx = Tx::open_without_calls(db, read_committed(db)).await.map_err(StoreError::from)?;
@@ -284,13 +292,13 @@ async fn call(reset: &ResetFn, tx: &Tx) -> Result<(), String> {
     tx.check_committable().await.map_err(|error| chain(&error))
 }
 
-/// Fails unless the logs have the events that the projection needs. Returns the new [`Record::unneeded`].
+/// Fails unless the logs have the events that the projection needs. Returns the record as a reset would leave it.
 async fn check_history(
     instance: &Instance,
     logs: &Logs,
     request: Option<&RebuildRequest>,
     mut entry: Entry,
-) -> Result<BTreeSet<String>, ResetError> {
+) -> Result<Box<Record>, ResetError> {
     if let Some(log) = logs.feed() {
         subscriptions::protect_log(log, &instance.name, true).await?;
     }
@@ -313,7 +321,61 @@ async fn check_history(
     if !accepts_partial_history {
         check_positions(instance, logs, &entry.record).await?;
     }
-    Ok(entry.record.unneeded)
+    Ok(Box::new(entry.record))
+}
+
+/// Fails if the rebuild would halt at an event that only a newer release can read, as after a rollback.
+async fn check_event_versions(
+    processor: &Processor,
+    log: &DatabaseConnection,
+    route: Route,
+    record: &Record,
+) -> Result<(), ResetError> {
+    let Instance { db, store, .. } = processor.instance();
+    let repairs = store.repeats.list(db, record.repairs_since()).await?;
+    let sequence_names = record.sequence_names();
+    let mut known_versions = BTreeSet::new();
+    let mut pages = Pages::new(log, "e.schema_version > 1", &[]);
+    let columns = "e.event_id, e.sequence_name, e.event_type, e.schema_version";
+    while let Some(mut rows) = pages.next::<VersionedEvent>(columns, "").await? {
+        rows.retain(|row| {
+            !repairs.contains_key(&row.event_id)
+                && sequence_names.as_ref().is_none_or(|names| names.contains(&row.sequence_name))
+                && !known_versions.contains(&(row.event_type.clone(), row.schema_version))
+        });
+        let mut unread: BTreeSet<_> = rows.iter().map(|row| row.event_id).collect();
+        while !unread.is_empty() {
+            let ids: Vec<_> = unread.iter().copied().collect();
+            let page = history::read_ids(log, route, &ids, PAGE_BYTES).await?;
+            for row in page.rows {
+                unread.remove(&row.event_id);
+                let mut event = row.into_envelope();
+                if processor.is_too_new(&event) {
+                    return Err(ResetError::Refused(Refusal::NewerVersion(format!(
+                        "this release cannot read event {}, which has version {} of `{}`; deploy a release that can",
+                        event.context.event_id, event.schema_version, event.event_type
+                    ))));
+                }
+                // Each event of a version that is only compatible is checked, because any can have a new variant.
+                event.context.headers.remove(COMPATIBLE_VERSION_HEADER);
+                if !processor.is_too_new(&event) {
+                    known_versions.insert((event.event_type, i32::from(event.schema_version)));
+                }
+            }
+            if !page.is_truncated {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[derive(FromRow)]
+struct VersionedEvent {
+    event_id: Uuid,
+    sequence_name: String,
+    event_type: String,
+    schema_version: i32,
 }
 
 /// Returns the aggregates that have no log, and have delivered no type that this release handles.

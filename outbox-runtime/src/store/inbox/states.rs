@@ -315,6 +315,7 @@ pub(crate) enum Refusal {
     Expired,
     MissingHandler(String),
     IncompleteHistory(String),
+    NewerVersion(String),
     Reset(String),
     SeveralVersions(Vec<u32>),
     #[serde(untagged)]
@@ -331,7 +332,7 @@ impl fmt::Display for Refusal {
             Self::MissingHandler(name) => {
                 write!(f, "cannot rebuild without a handler for `{name}`; add one, or call `drop_event_type`")
             }
-            Self::IncompleteHistory(problem) => f.write_str(problem),
+            Self::IncompleteHistory(problem) | Self::NewerVersion(problem) => f.write_str(problem),
             Self::Reset(error) => write!(f, "failed to reset the projection; nothing was changed: {error}"),
             Self::SeveralVersions(versions) => {
                 write!(f, "several versions are running: {versions:?}; finish the rollout first")

@@ -134,7 +134,7 @@ impl Mismatch {
         if version < stored {
             let remedy = format!(
                 "deploy version {stored}, or run `outbox consumers rebuild {quoted} --reason TEXT` once only version \
-                 {version} is running; do not rebuild if the log has event versions that this release cannot read"
+                 {version} is running"
             );
             (format!("version {version} stands by, because the tables belong to version {stored}"), remedy)
         } else if let Some(refusal) = &self.refusal {

@@ -139,7 +139,7 @@ pub(crate) async fn distinct<T: FromRow + Ord + Send>(
 }
 
 /// A pass through the whole log, from the highest ID to the lowest.
-struct Pages<'a> {
+pub(crate) struct Pages<'a> {
     db: &'a DatabaseConnection,
     condition: &'a str,
     values: &'a [Value],
@@ -148,12 +148,16 @@ struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    fn new(db: &'a DatabaseConnection, condition: &'a str, values: &'a [Value]) -> Self {
+    pub(crate) fn new(db: &'a DatabaseConnection, condition: &'a str, values: &'a [Value]) -> Self {
         Self { db, condition, values, highest: Some(Uuid::from_u128(u128::MAX)) }
     }
 
     /// Selects `columns` from the matching events of the next page. `suffix` ends the statement.
-    async fn next<T: FromRow + Send>(&mut self, columns: &str, suffix: &str) -> Result<Option<Vec<T>>, StoreError> {
+    pub(crate) async fn next<T: FromRow + Send>(
+        &mut self,
+        columns: &str,
+        suffix: &str,
+    ) -> Result<Option<Vec<T>>, StoreError> {
         let Some(highest) = self.highest else { return Ok(None) };
         let dialect = Dialect::of(self.db)?;
         let table = format!("outbox_events e {}", dialect.force_index("PRIMARY"));

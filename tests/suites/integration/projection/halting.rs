@@ -93,6 +93,10 @@ async fn undecodable_events_halt_a_projection_until_they_are_replaced(db: TestDb
     }
     caught_up(&instance).await;
     assert_eq!(applied(&db).await, "1 2 3 4");
+
+    // A rebuild repeats the replacements, so the newer version in the log does not prevent it.
+    rebuild_running(&db, "journal").await.unwrap();
+    assert_eq!(applied(&db).await, "1 2 3 4");
 }
 
 #[databases(sqlite, postgres, mariadb)]

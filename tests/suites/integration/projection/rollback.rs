@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     admin::{
-        ConsumerProgress, erasure,
+        ConsumerProgress, RebuildError, erasure,
         repair::{Audit, Reason},
     },
     prelude::*,
@@ -13,7 +13,7 @@ use outbox_test_support::{
     projection::{
         catch_up,
         journal::{applied, record, without_handlers},
-        start, until_progress,
+        rebuild, start, until_progress,
     },
     wait::within,
 };
@@ -70,6 +70,29 @@ async fn projection_waits_only_at_a_new_variant(db: TestDb) {
     until_progress(&db, |now| matches!(now, ConsumerProgress::Halted { reason: Reason::NewerVersion, .. })).await;
     within(instance.stop()).await.unwrap();
     assert_eq!(db.rows("ledger").await, 11);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rebuild_is_refused_if_it_would_halt_at_a_newer_version(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let projection = || without_handlers(&db).on(record::<PalletSent>);
+    for id in 1..=3 {
+        send_version_2(&db, id, &json!({ "carrier": "Courier", "recipient": "Ada" })).await;
+    }
+    catch_up(&db, projection()).await;
+    rebuild(&db, projection()).await.unwrap();
+
+    // The newer release has applied an event with a new variant, or of an incompatible version.
+    for (carrier, headers) in [("Drone", json!({ "compatibleversion": "1" })), ("Post", json!({}))] {
+        let payload = json!({ "carrier": carrier, "recipient": "Ada" });
+        db.run(&format!(
+            "UPDATE outbox_events SET headers = '{headers}', payload = '{payload}' WHERE aggregate_id = '2'"
+        ))
+        .await;
+        let error = rebuild(&db, projection()).await.unwrap_err();
+        assert!(matches!(&error, RebuildError::NewerVersion(text) if text.contains("2 of `pallet.sent`")), "{error:?}");
+        assert_eq!(applied(&db).await, "1 2 3");
+    }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
