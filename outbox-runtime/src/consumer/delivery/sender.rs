@@ -48,6 +48,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay while another task keeps the sender from working.
 const BLOCKED_DELAY: Duration = Duration::from_millis(20);
+/// How many pages of a fill one call of `ids` lists. A row that is created afterwards is marked by its event.
+const LISTED_PAGES: usize = 16;
 
 /// Where the documents of a call come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,6 +137,8 @@ pub(crate) struct Sender {
     record: Record,
     /// The row as the last transaction has written it, unless a call has used its version.
     unused: Option<Entry>,
+    /// The rest of the last result of `ids`, from the latest page of the fill onwards.
+    listed: Vec<String>,
 }
 
 impl Sender {
@@ -144,7 +148,7 @@ impl Sender {
         watchdog: Arc<Watchdog>,
         record: Record,
     ) -> Self {
-        Self { index, instance, watchdog, record, unused: None }
+        Self { index, instance, watchdog, record, unused: None, listed: Vec::new() }
     }
 
     fn max_size(&self) -> usize {
@@ -295,24 +299,11 @@ impl Sender {
         let Some(fill) = self.record.fill.clone() else { return Ok(Step::Idle(Duration::MAX)) };
         let Some(entry) = self.take_version().await? else { return Ok(Step::Superseded) };
         let version = entry.index_version;
-        let Instance { name, db, config, .. } = &*self.instance;
-        // A copy of the database must not change the index of the original.
-        let page = if copy::is_enabled() {
-            Ok(Vec::new())
-        } else {
-            self.call(self.index.page(fill.after.as_deref(), size, db, config.handler_timeout)).await
-        };
-        #[cfg(feature = "testing")]
-        let page = if page.is_err() && self.instance.probe.has_prevented_call() {
-            self.call(self.index.page(fill.after.as_deref(), size, db, config.handler_timeout)).await
-        } else {
-            page
-        };
-        let ids = match page {
+        let ids = match self.next_ids(&fill, size).await {
             Ok(ids) => ids,
             Err(failure) => {
                 let error = self.redact(&failure.describe());
-                tracing::warn!(consumer = &**name, error, "failed to list the IDs of the index; retrying");
+                tracing::warn!(consumer = &*self.instance.name, error, "failed to list the IDs of the index; retrying");
                 let change = Change::Fill(Some(Fill { error: Some(error), ..fill }), None);
                 let step = Step::Failed { documents: 0, pause: Some(failure.outage_delay().unwrap_or_default()) };
                 return Ok(self.commit(change, &[]).await?.map_or(Step::Superseded, |_| step));
@@ -337,6 +328,25 @@ impl Sender {
         }
         let change = Change::Fill(next, failure.as_ref().map(|(row, postponement)| (row, postponement)));
         Ok(self.commit(change, &ids).await?.map_or(Step::Superseded, |_| step))
+    }
+
+    /// Returns up to `size` IDs that follow the position of the fill.
+    async fn next_ids(&mut self, fill: &Fill, size: usize) -> Result<Vec<String>, Failure> {
+        let after = fill.after.as_deref();
+        if let Some(last_sent) = self.listed.iter().position(|id| Some(id.as_str()) == after) {
+            self.listed.drain(..=last_sent);
+        }
+        // A copy of the database must not change the index of the original.
+        if self.listed.is_empty() && !copy::is_enabled() {
+            let Instance { db, config, .. } = &*self.instance;
+            let list = || self.call(self.index.page(after, size * LISTED_PAGES, db, config.handler_timeout));
+            let listed = list().await;
+            #[cfg(feature = "testing")]
+            let listed =
+                if listed.is_err() && self.instance.probe.has_prevented_call() { list().await } else { listed };
+            self.listed = listed?;
+        }
+        Ok(self.listed.iter().take(size).cloned().collect())
     }
 
     /// Reports a document that has failed alone, and deletes it from the index if it may contain erased data.
