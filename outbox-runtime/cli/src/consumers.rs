@@ -279,7 +279,8 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
     for consumer in consumers {
         let ConsumerHealth { name, progress, instances, paused_for, last_error, has_lost_messages, .. } = consumer;
         let name = escape(name);
-        if consumer.is_projection || consumer.is_index || !matches!(progress, ConsumerProgress::Live { .. }) {
+        let is_active_read_model = (consumer.is_projection || consumer.is_index) && consumer.stopped_for.is_none();
+        if is_active_read_model || !matches!(progress, ConsumerProgress::Live { .. }) {
             let _ = write!(text, "\n\n`{name}`: {}", escape(&progress.to_string()));
         }
         if let Some(halt) = Finding::for_halted_projection(&consumer.name, progress) {

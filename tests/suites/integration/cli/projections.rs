@@ -137,7 +137,10 @@ async fn lag_of_a_projection_is_shown_and_causes_a_warning(db: TestDb) {
     create_model(&db).await;
     let projection = start(&db, totals(&db.conn)).await;
     until_live(&db).await;
+    let is_listed_as_live = async || outbox_ok(&db, &["consumers", "list"]).await.stdout.contains("`totals`: live");
+    assert!(is_listed_as_live().await);
     projection.stop().await.unwrap();
+    assert!(!is_listed_as_live().await);
     assert_eq!(finding(&db, "may lack the events").await, None);
 
     age(&db, "consumer_registry", "applied_until", 1, "1 = 1").await;
