@@ -244,6 +244,7 @@ fn commands_in_the_guide_parse() {
         ("changing-consumers.md", 2),
         ("fixing-a-read-model.md", 1),
         ("staging.md", 2),
+        ("erasing-personal-data.md", 2),
     ] {
         let text = fs::read_to_string(format!("{}/../book/src/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
         let mut count = 0;
