@@ -107,6 +107,8 @@ impl Stepper {
         let findings = lifecycle.into_findings();
         let Instance { name, db, store, status, .. } = processor.instance();
         stepping::remove_other_instances(db, name, store.heartbeat.id()).await.map_err(ConsumerError::Tables)?;
+        // A test service records no shutdown, so the startup takes one from an earlier process for a crash.
+        processor.instance().suspects().set_crashed(&[]);
         let reader = Mutex::new(Reader::new(Box::new(Subscribed::default()), status.clone(), db.clone()));
         Ok(Self {
             processor,

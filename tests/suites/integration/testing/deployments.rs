@@ -97,6 +97,17 @@ async fn next_deployment_receives_the_backlog_of_the_broker(kind: Kind) {
     Box::pin(assert_continues(&db, start)).await;
 }
 
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn deployment_of_an_earlier_process_is_not_a_crash(kind: Kind) {
+    let db = database(kind).await;
+    let _first = deploy(&db, [accounts(&db)]).await.unwrap();
+    open(&db, 1).await;
+    // The first half of an instance's ID identifies its process.
+    db.run("UPDATE consumer_instances SET instance_id = '00000000-0000-0000-0000-000000000001'").await;
+    settle(&db, [accounts(&db)]).await.unwrap();
+    assert_eq!(db.rows("accounts").await, 1);
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn added_consumer_needs_a_start_and_follows_it(kind: Kind) {
     let db = database(kind).await;
