@@ -161,6 +161,13 @@ async fn clock_reaches_spawned_tasks_but_no_parallel_test(kind: Kind) {
 }
 
 #[tokio::test]
+async fn clock_starts_at_a_fraction_of_a_second() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let _app = TestService::new(service(&db)).await.unwrap();
+    assert_eq!(now().timestamp_subsec_micros(), 678_901);
+}
+
+#[tokio::test]
 async fn times_out_of_range_are_refused() {
     let db = TestDb::new(Kind::Sqlite).await;
     let result = TestService::builder().service(service(&db)).start_at(DateTime::UNIX_EPOCH).start().await;
