@@ -41,6 +41,8 @@ pub(crate) struct PoolQuota {
     handlers: Counter,
     /// See [`is_blocked_by_handler`].
     blocked_until: Mutex<Option<Instant>>,
+    /// See [`PoolShare::pause_batches`].
+    batches_paused_until: Mutex<Option<Instant>>,
     /// The available [`WaiterPermit`]s.
     waiters: Semaphore,
 }
@@ -81,6 +83,7 @@ impl PoolQuota {
             division: Mutex::new(Division { permits, consumers: 0, shared: 0 }),
             handlers: Counter::default(),
             blocked_until: Mutex::default(),
+            batches_paused_until: Mutex::default(),
             waiters: Semaphore::new(pool.size.saturating_sub(RESERVED_CONNECTIONS).min(Semaphore::MAX_PERMITS)),
         });
         quotas.push(Arc::downgrade(&quota));
@@ -214,6 +217,18 @@ impl PoolShare {
     /// Makes [`is_blocked_by_handler`] true until `deadline`.
     pub(crate) fn set_blocked_until(&self, deadline: Instant) {
         *self.quota.blocked_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(deadline);
+    }
+
+    /// Delays the next batch of every consumer of the pool. With separate pauses, two projections would take turns
+    /// holding SQLite's write lock, and other writers would time out.
+    pub(crate) fn pause_batches(&self, until: Instant) {
+        *self.quota.batches_paused_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
+    }
+
+    /// Returns the end of the current [pause](Self::pause_batches), if there is one.
+    pub(crate) fn batches_paused_until(&self) -> Option<Instant> {
+        let until = *self.quota.batches_paused_until.lock().unwrap_or_else(PoisonError::into_inner);
+        until.filter(|until| Instant::now() < *until)
     }
 
     /// Returns whether handlers hold every connection, so that no other query can reach the database.

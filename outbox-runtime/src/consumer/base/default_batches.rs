@@ -22,19 +22,11 @@ pub(crate) struct DefaultBatches {
     table_obstacle: Option<String>,
     /// Whether a handler has needed its own transaction. This lasts as long as the instance.
     is_disabled: bool,
-    paused_until: Option<Instant>,
 }
 
 impl DefaultBatches {
     pub(crate) fn new(is_sqlite: bool) -> Self {
-        Self {
-            is_sqlite,
-            size: INITIAL_SIZE,
-            checked_at: None,
-            table_obstacle: None,
-            is_disabled: false,
-            paused_until: None,
-        }
+        Self { is_sqlite, size: INITIAL_SIZE, checked_at: None, table_obstacle: None, is_disabled: false }
     }
 
     /// Returns the size of the next batch. Only a batch checks the tables, so an outdated obstacle allows one.
@@ -87,18 +79,12 @@ impl DefaultBatches {
         self.size = self.size.div_ceil(2);
     }
 
-    /// Records the end of a batch whose transaction began at `began_at`.
+    /// Returns the pause that must follow a batch whose transaction took `elapsed`.
     ///
     /// SQLite's writers poll for the lock, at intervals of about half the time that they have waited. They would rarely
     /// find it free if the next batch began at once.
-    pub(crate) fn record_commit(&mut self, began_at: Instant, now: Instant) {
-        if self.is_sqlite {
-            self.paused_until = Some(now + now.duration_since(began_at).min(self.time_limit()) / 2);
-        }
-    }
-
-    pub(crate) fn paused_until(&self, now: Instant) -> Option<Instant> {
-        self.paused_until.filter(|until| now < *until)
+    pub(crate) fn pause_after(&self, elapsed: Duration) -> Option<Duration> {
+        self.is_sqlite.then(|| elapsed.min(self.time_limit()) / 2)
     }
 }
 

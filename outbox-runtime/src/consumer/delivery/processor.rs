@@ -609,6 +609,10 @@ impl Processor {
             permit = quota.acquire() => permit,
             () = shutdown.cancelled() => return Ok(None),
         };
+        // A pause begins at the end of the batch that held the permit, so it must be read after the wait.
+        if let Some(until) = quota.batches_paused_until() {
+            sleep_until(until).await;
+        }
         Ok(Some((connection, Tx::open_without_calls(db, default_options(db)).await?)))
     }
 
@@ -679,10 +683,6 @@ impl Processor {
                 Ok(false) => return Ok(Vec::new()),
                 Err(error) => return failed(error.is_connection_lost()),
             }
-            let paused_until = self.instance.default_batches().paused_until(Instant::now());
-            if let Some(until) = paused_until {
-                sleep_until(until).await;
-            }
         }
         let (connection, tx) = match self.begin_bulk().await {
             Ok(Some(begun)) => begun,
@@ -697,8 +697,8 @@ impl Processor {
             }
             Ok(outcomes) => {
                 let committed = tx.finish().await;
-                if is_default {
-                    self.instance.default_batches().record_commit(began_at, Instant::now());
+                if is_default && let Some(pause) = self.instance.default_batches().pause_after(began_at.elapsed()) {
+                    self.instance.quota.pause_batches(Instant::now() + pause);
                 }
                 return match committed {
                     Ok(()) => Ok(outcomes),

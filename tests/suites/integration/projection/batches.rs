@@ -208,6 +208,29 @@ async fn saves_continue_between_short_batches_on_sqlite(db: TestDb) {
     assert!((2..=10).contains(&largest), "{largest}");
 }
 
+#[databases(extended(sqlite))]
+async fn saves_continue_while_two_projections_batch_on_sqlite(db: TestDb) {
+    backlog(&db).await;
+    db.run("CREATE TABLE other (id bigint PRIMARY KEY)").await;
+    join(&db, 41..=600).await;
+    publish_to_feed(&db).await;
+    let pool = db.connect().await;
+    let other = Projection::builder(pool.clone(), "other").table("other").on(async |_: Joined, _: Delivery, _: &Tx| {
+        sleep(Duration::from_millis(5)).await;
+        Ok(())
+    });
+    let first = start(&db, slow(&pool, 5)).await;
+    let second = start(&db, other).await;
+    until(&mut first.status(), |status| status.applied >= 40).await;
+    until(&mut second.status(), |status| status.applied >= 40).await;
+    for user in 601..=605 {
+        join(&db, user..=user).await;
+        // Let the projections take the lock again.
+        sleep(Duration::from_millis(40)).await;
+    }
+    assert!(db.rows("seen").await < 600);
+}
+
 #[databases(extended(postgres))]
 async fn slow_handler_gets_single_events_and_keeps_its_connection(db: TestDb) {
     backlog(&db).await;
