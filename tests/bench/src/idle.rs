@@ -41,8 +41,9 @@ pub(crate) struct IdleArguments {
 pub(crate) async fn run(arguments: &IdleArguments) -> Result<()> {
     let IdleArguments { seconds, options } = arguments;
     // A projection stores its progress twice per heartbeat, so the lowest possible ratio of commits is 2.
+    // The target is 1.5 times the 61 commits of one consumer before commits were shared. One consumer now has 37.
     for (kind, name, limit) in
-        [(DatabaseKind::Postgres, "statements on PostgreSQL", 1.3), (DatabaseKind::Sqlite, "commits on SQLite", 2.6)]
+        [(DatabaseKind::Postgres, "statements on PostgreSQL", 1.3), (DatabaseKind::Sqlite, "commits on SQLite", 2.4)]
     {
         let mut case = Case::pair(
             "idle",
