@@ -34,9 +34,15 @@ pub(super) async fn check(worker: &mut Worker, excluded: &[String]) -> Result<bo
     let mut tables = find_tables(worker).await?;
     if tables.is_empty() {
         // Only an earlier deployment may have applied events. A rebuild shows which tables this one writes.
-        reset(worker).await?;
+        let cleared = reset(worker).await?.written;
         Box::pin(catch_up(worker)).await?;
         tables = find_tables(worker).await?;
+        // If its reset clears a table, the test's events may correctly have changed no row.
+        let clears_a_table = cleared.iter().any(|write| !is_library_table(&write.table));
+        if tables.is_empty() && !clears_a_table && worker.instance().status.current().applied > 0 {
+            let reason = "neither its handlers nor its reset write a table through their transaction".into();
+            return Err(TestError::Unchecked { name: worker.name().to_owned(), reason });
+        }
     }
     let names = tables.keys().map(|table| &table.name);
     let allowed: Vec<_> = names.chain(excluded).map(|table| table.to_lowercase()).collect();

@@ -58,6 +58,26 @@ async fn reset_must_clear_each_unmanaged_table(kind: Kind) {
     explore(|| test(kind, vec!["notes", "Latest"])).seeds(3).await.unwrap();
 }
 
+#[databases(sqlite)]
+async fn projection_that_writes_no_table_needs_an_exemption(kind: Kind) {
+    async fn test(kind: Kind, reset: &'static str) -> Result<TestDb> {
+        let db = database(kind).await;
+        let projection = Projection::builder(db.conn.clone(), "cache")
+            .unmanaged_tables()
+            .on(async |_: Opened, _: Delivery, _: &Tx| Ok(()))
+            .reset(async move |tx: &Tx| {
+                tx.execute_unprepared(reset).await?;
+                Ok(())
+            });
+        let _app = deploy(&db, [projection]).await?;
+        open(&db, 1).await;
+        Ok(db)
+    }
+    assert_fails(explore(|| test(kind, "SELECT 1")).await, "cannot check `cache`");
+    explore(|| test(kind, "SELECT 1")).unchecked("cache").seeds(1).await.unwrap();
+    explore(|| test(kind, "DELETE FROM notes")).seeds(1).await.unwrap();
+}
+
 struct Search;
 
 impl ExternalIndex for Search {
