@@ -119,7 +119,6 @@ where
             Err(SaveError::SavepointOpen { aggregate })
         }
         ConnectionKind::Tx(tx) => {
-            tx.enclosing().check()?;
             // Taken before the first await, because the caller of `append` may already have written the row.
             let guard = tx.begin_save();
             let inner = match tx.raw().await {

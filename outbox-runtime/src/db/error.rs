@@ -194,8 +194,8 @@ pub enum TxError {
          and write in the handler of `on_with_effects`; {POOL_FUNCTION_HINT}"
     )]
     InEffects,
-    /// [`outside_transaction`](crate::outside_transaction) was used inside a handler or `transact` closure. The
-    /// transaction cannot commit.
+    /// [`outside_transaction`](crate::outside_transaction) was used inside a handler or `transact` closure. Its
+    /// future was not polled.
     #[error(
         "cannot use `outside_transaction` inside a handler or `transact`, because waiting for a second connection can \
          deadlock; write after `transact` has returned; {POOL_FUNCTION_HINT}"

@@ -3,10 +3,7 @@
 //! A write on a second connection would commit even if such a transaction rolls back or is retried. It could also wait
 //! forever for that transaction's locks, or for a pool whose connections all belong to such transactions.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::Arc;
 
 use sea_orm::DatabaseConnection;
 use tokio::task::futures::TaskLocalFuture;
@@ -25,21 +22,12 @@ tokio::task_local! {
 #[derive(Debug)]
 pub(crate) struct Enclosing {
     pool: PoolInfo,
-    /// Set by [`outside_transaction`], which has no way to return an error itself.
-    is_refused: AtomicBool,
     unsaved: Arc<Unsaved>,
-}
-
-/// The state of an [`Enclosing`] when a savepoint was created.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Checkpoint {
-    is_refused: bool,
-    unsaved: usize,
 }
 
 impl Enclosing {
     pub(super) fn new(db: &DatabaseConnection) -> Self {
-        Self { pool: PoolInfo::of(db), is_refused: AtomicBool::new(false), unsaved: Arc::default() }
+        Self { pool: PoolInfo::of(db), unsaved: Arc::default() }
     }
 
     /// Returns the innermost transaction that is awaiting the current future.
@@ -51,25 +39,11 @@ impl Enclosing {
         &self.unsaved
     }
 
-    pub(super) fn checkpoint(&self) -> Checkpoint {
-        Checkpoint { is_refused: self.is_refused.load(Ordering::Acquire), unsaved: self.unsaved.len() }
-    }
-
-    pub(super) fn restore(&self, checkpoint: Checkpoint) {
-        self.is_refused.store(checkpoint.is_refused, Ordering::Release);
-        self.unsaved.truncate(checkpoint.unsaved);
-    }
-
     /// Records that this transaction cannot end before `future` does.
     pub(crate) fn scope<F: Future>(self: &Arc<Self>, future: F) -> TaskLocalFuture<Vec<Arc<Self>>, F> {
         let mut enclosing = ENCLOSING.try_with(Vec::clone).unwrap_or_default();
         enclosing.push(Arc::clone(self));
         ENCLOSING.scope(enclosing, future)
-    }
-
-    /// Fails if [`outside_transaction`] has been used inside this transaction.
-    pub(crate) fn check(&self) -> Result<(), TxError> {
-        if self.is_refused.load(Ordering::Acquire) { Err(TxError::OutsideTransaction) } else { Ok(()) }
     }
 }
 
@@ -79,8 +53,11 @@ impl Enclosing {
 /// Use it to call an existing function that owns a pool. **Its writes commit separately from the delivery, and are
 /// repeated if the step runs again**, so the function must be safe to repeat.
 ///
-/// Inside a handler or `transact` closure, `future` is still polled, but its saves and the transaction's commit fail
-/// with [`TxError::OutsideTransaction`]. To keep a write after a rollback, make it after `transact` has returned.
+/// # Errors
+///
+/// Returns the error of `future`, converted to [`anyhow::Error`]. Inside a handler or `transact` closure, returns
+/// [`TxError::OutsideTransaction`] without polling `future`. To keep a write after a rollback, make it after `transact`
+/// has returned.
 ///
 /// # Examples
 ///
@@ -97,14 +74,16 @@ impl Enclosing {
 /// }
 /// # fn main() {}
 /// ```
-pub fn outside_transaction<F: Future>(future: F) -> impl Future<Output = F::Output> {
+pub fn outside_transaction<T, E: Into<anyhow::Error>>(
+    future: impl Future<Output = Result<T, E>>,
+) -> impl Future<Output = anyhow::Result<T>> {
     // Without the box, the result would be twice as large as `future`.
     let future = Box::pin(future);
     async move {
-        if let Some(transaction) = Enclosing::current() {
-            transaction.is_refused.store(true, Ordering::Release);
+        if Enclosing::current().is_some() {
+            return Err(TxError::OutsideTransaction.into());
         }
-        EFFECTS_POOL.scope(None, future).await
+        EFFECTS_POOL.scope(None, future).await.map_err(Into::into)
     }
 }
 
@@ -123,12 +102,9 @@ pub(crate) fn check_not_nested(db: &DatabaseConnection) -> Result<(), TxError> {
     if EFFECTS_POOL.try_with(|pool| *pool == Some(PoolInfo::of(db))).unwrap_or(false) {
         return Err(TxError::InEffects);
     }
-    let check = |enclosing: &Vec<Arc<Enclosing>>| {
+    let is_nested = |enclosing: &Vec<Arc<Enclosing>>| {
         let pool = PoolInfo::of(db);
-        match enclosing.iter().find(|transaction| transaction.pool == pool) {
-            Some(transaction) => transaction.check().and(Err(TxError::Nested)),
-            None => Ok(()),
-        }
+        enclosing.iter().any(|transaction| transaction.pool == pool)
     };
-    ENCLOSING.try_with(check).unwrap_or(Ok(()))
+    if ENCLOSING.try_with(is_nested).unwrap_or(false) { Err(TxError::Nested) } else { Ok(()) }
 }

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 
 use super::{
     connection::ConnectionRef,
-    enclosing::{Checkpoint, Enclosing, check_not_nested},
+    enclosing::{Enclosing, check_not_nested},
     guard::{TransactionGuard, begin},
     liveness::{CancelGuard, Liveness, PROBE},
     sharing::changes_transaction,
@@ -164,15 +164,15 @@ struct ParentLink {
     parent: Arc<State>,
     child: Arc<State>,
     enclosing: Arc<Enclosing>,
-    /// The state to which a rollback returns `enclosing`. `None` once the savepoint is being released.
-    checkpoint: Option<Checkpoint>,
+    /// The number of unsaved entries that a rollback keeps. `None` once the savepoint is being released.
+    checkpoint: Option<usize>,
 }
 
 impl Drop for ParentLink {
     fn drop(&mut self) {
         let Self { parent, child, enclosing, checkpoint } = self;
         if let Some(checkpoint) = *checkpoint {
-            enclosing.restore(checkpoint);
+            enclosing.unsaved().truncate(checkpoint);
         }
         parent.open_savepoints.fetch_sub(1, Ordering::AcqRel);
         parent.transient.fetch_or(child.transient.load(Ordering::Acquire), Ordering::AcqRel);
@@ -309,7 +309,6 @@ impl Tx {
 
     /// Returns an error if committing could store only part of the work, or none of it.
     pub(crate) async fn check_committable(&self) -> Result<(), TxError> {
-        self.enclosing.check()?;
         self.check_statements().await?;
         self.unsaved().check()
     }
@@ -591,7 +590,7 @@ impl Tx {
             parent: Arc::clone(&self.state),
             child: Arc::clone(&state),
             enclosing: Arc::clone(&self.enclosing),
-            checkpoint: Some(self.enclosing.checkpoint()),
+            checkpoint: Some(self.enclosing.unsaved().len()),
         };
         Ok(Self {
             inner: savepoint,

@@ -60,12 +60,9 @@ async fn outside_transaction_is_refused_inside_a_transaction(db: TestDb) {
         let error = in_tx(&db, work).await.unwrap_err();
         assert!(matches!(find_cause::<TxError>(&*error), Some(TxError::OutsideTransaction)), "{write}: {error:?}");
     }
-    let ignore_the_error = in_tx(&db, async |tx: &Tx| {
-        Tally::open(4, 0).save(tx).await?;
-        outside_transaction(Tally::open(5, 0).save(&db.conn)).await.unwrap_err();
-        Ok(())
-    });
-    let error = ignore_the_error.await.unwrap_err();
+    // A plain SeaORM write would commit again with each retry of the transaction.
+    let delete = async |_: &Tx| outside_transaction(db.conn.execute_unprepared("DELETE FROM tallies")).await.map(drop);
+    let error = in_tx(&db, delete).await.unwrap_err();
     assert!(matches!(find_cause::<TxError>(&*error), Some(TxError::OutsideTransaction)), "{error:?}");
     assert_eq!(db.stored("tallies").await, [1; 4]);
 }
@@ -141,7 +138,7 @@ async fn effect_calls_a_function_that_saves_on_a_pool_of_one(db: TestDb) {
 async fn enclosing_transaction_cannot_be_used_outside(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
-    let work = async |tx: &Tx| Ok(outside_transaction(Tally::modify(tx, 1, Tally::pay)).await?);
+    let work = async |tx: &Tx| outside_transaction(Tally::modify(tx, 1, Tally::pay)).await;
     let error = in_tx(&db, work).await.unwrap_err();
     assert!(matches!(find_cause(&*error), Some(TxError::OutsideTransaction)), "{error:?}");
     assert_eq!(db.stored("tallies").await, [1; 4]);
