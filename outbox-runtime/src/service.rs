@@ -688,9 +688,9 @@ pub(crate) async fn start_runner(declaration: Declaration) -> Result<Runner, Ser
     })
 }
 
-async fn start_recurring(declaration: Declaration) -> Result<Stop, ServiceError> {
+async fn start_recurring(declaration: Declaration, started: CancellationToken) -> Result<Stop, ServiceError> {
     let schemas = pin_schemas(declaration.db()).await?;
-    let stop_task = start_runner(declaration).await?.spawn();
+    let stop_task = start_runner(declaration).await?.spawn(started);
     Ok(Box::pin(async move {
         stop_task.await;
         drop(schemas);
@@ -933,8 +933,9 @@ impl Components {
             let stop = start.await?;
             supervisor.helpers.push(stop);
         }
+        let consumers_started = CancellationToken::new();
         for declaration in self.recurring {
-            let stop = Box::pin(start_recurring(declaration)).await?;
+            let stop = Box::pin(start_recurring(declaration, consumers_started.clone())).await?;
             supervisor.helpers.push(stop);
         }
         let mut relays = Vec::new();
@@ -969,6 +970,7 @@ impl Components {
                 return Err(service.failure().await);
             }
         }
+        consumers_started.cancel();
         Ok(service)
     }
 }

@@ -132,16 +132,20 @@ impl Runner {
     }
 
     /// Spawns the task. The returned future stops it, waiting briefly for its transaction. Dropping that aborts it.
-    pub(crate) fn spawn(self) -> impl Future<Output = ()> {
+    ///
+    /// The task appends nothing until `started` is cancelled. A new consumer that registered after its job's first
+    /// occurrence would find an older event, and wait for an operator to give it a start.
+    pub(crate) fn spawn(self, started: CancellationToken) -> impl Future<Output = ()> {
         let shutdown = CancellationToken::new();
-        let task = AbortOnDropHandle::new(tokio::spawn(self.run(shutdown.clone())));
+        let task = AbortOnDropHandle::new(tokio::spawn(self.run(started, shutdown.clone())));
         async move {
             shutdown.cancel();
             let _ = timeout(STOP_TIMEOUT, task).await;
         }
     }
 
-    async fn run(self, shutdown: CancellationToken) {
+    async fn run(self, started: CancellationToken, shutdown: CancellationToken) {
+        shutdown.run_until_cancelled(started.cancelled()).await;
         let mut signals = signal::subscribe();
         let mut is_failing = false;
         while !shutdown.is_cancelled() {

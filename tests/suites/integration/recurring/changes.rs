@@ -1,5 +1,7 @@
 //! Releases that change a schedule or add a job.
 
+use std::time::Duration;
+
 use chrono::Datelike as _;
 use outbox_runtime::{
     prelude::*,
@@ -11,6 +13,7 @@ use outbox_test_support::{
     retention::age,
     test_service::{HOUR, assert_problem, service},
 };
+use sea_orm::ConnectionTrait as _;
 
 use super::{Errand, MopDue, appended, at, cron::cron, multiples_of, run};
 
@@ -152,6 +155,21 @@ async fn second_job_needs_no_start_after_events_of_the_first_have_expired(db: Te
         .await;
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 1").await;
     assert_second_job_runs(release).await;
+}
+
+#[databases(postgres)]
+async fn first_occurrence_waits_until_the_consumers_have_registered(db: TestDb) {
+    let lock = db.begin().await;
+    lock.execute_unprepared("LOCK TABLE consumer_registry IN SHARE MODE").await.unwrap();
+    let frequent = release(&db, |after| Some(after + Duration::from_millis(20)));
+    let starting = tokio::spawn(frequent.consumer("sweeper", |consumer| consumer.on(ignore::<ChoreDue>)).start());
+    db.until("SELECT count(*) FROM outbox_timers", 1).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!(db.rows("outbox_events").await, 0);
+
+    lock.rollback().await.unwrap();
+    let _service = starting.await.unwrap().unwrap();
+    db.until("SELECT least(count(*), 1) FROM consumer_processed", 1).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
