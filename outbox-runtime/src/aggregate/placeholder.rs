@@ -49,6 +49,13 @@ pub trait Generated {
     fn generated() -> Self;
 }
 
+/// For a nullable column. `None` also leaves the column to the database, but a save cannot detect its copies.
+impl<T: Generated> Generated for Option<T> {
+    fn generated() -> Self {
+        Some(T::generated())
+    }
+}
+
 /// The placeholders of one type, which are issued in a cycle.
 struct Series {
     first: i128,

@@ -192,6 +192,18 @@ async fn copied_placeholder_fails_the_save(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
+async fn placeholder_of_a_nullable_column_is_replaced_and_its_copy_is_refused(db: TestDb) {
+    board::create_tables(&db).await;
+    let mut board = Board::open("A:x");
+    board.lists[0].cards[0].title_length = Generated::generated();
+    let mut copying = board.clone();
+    copying.emit(number(board.lists[0].cards[0].title_length.unwrap().into()));
+    assert!(matches!(copying.save(&db.conn).await, Err(SaveError::Placeholder { .. })));
+    board.save(&db.conn).await.unwrap();
+    assert_eq!(board.lists[0].cards[0].title_length, Some(1));
+}
+
+#[databases(sqlite, postgres, mariadb)]
 async fn event_cannot_contain_a_missing_time_or_the_key_of_a_child_that_is_never_stored(db: TestDb) {
     board::create_tables(&db).await;
     let mut timed = Board::open("");
