@@ -26,7 +26,7 @@ use crate::db::{Tx, TxError, drop_uncalled};
     message = "the method of `modify` cannot return `{Self}`; end it with a semicolon, or return a `Result`",
     label = "expected `()` or `Result<T, E>`",
     note = "to ignore the value, end the closure with a semicolon: `|root| {{ root.emit(event); }}`",
-    note = "to receive it as `Saved::returned`, return `anyhow::Ok(value)`",
+    note = "to receive it as `Saved::returned`, return `anyhow::Ok(value)`; read a new child's ID from the saved root instead",
     note = "to await something, use `load` and `save` in a transaction"
 )]
 pub trait MethodResult {
