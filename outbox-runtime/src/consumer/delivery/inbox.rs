@@ -2,7 +2,7 @@
 //!
 //! [`InboxTx::plan`] takes the locks and completes any work item that needs no handler. Otherwise it returns the event
 //! to apply, for [`InboxTx::record`]. The only shortcuts are PostgreSQL's fast path and batches, for events that are
-//! next in sequence.
+//! next in sequence or are plain duplicates.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -357,6 +357,24 @@ impl<'a> InboxTx<'a> {
             }
             Ok(())
         })
+    }
+
+    /// Returns the number of leading duplicates in each group.
+    ///
+    /// An event that an operator has discarded does not count, because it must still advance the position.
+    pub(crate) async fn count_duplicates(self, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<usize>, AttemptError> {
+        self.check_generation(false).await?;
+        self.check_server().await?;
+        let (keys, ids): (Vec<_>, Vec<_>) =
+            groups.iter().flatten().map(|event| (key_of(event), event.context.event_id)).unzip();
+        let known = self.store.parked.find_known(self.tx, &ids).await?;
+        let positions = self.store.batches.positions(self.tx, &keys).await?;
+        let positions: BTreeMap<_, _> = keys.into_iter().zip(positions).collect();
+        let is_duplicate = |event: &&Arc<Envelope>| {
+            let (key, event_id, sequence) = identify(event);
+            known.contains(&event_id) && positions.get(&key).is_some_and(|position| sequence <= *position)
+        };
+        Ok(groups.iter().map(|events| events.iter().take_while(is_duplicate).count()).collect())
     }
 
     async fn plan_delivery(

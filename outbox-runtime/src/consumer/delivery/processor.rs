@@ -124,6 +124,8 @@ struct Aborted {
 /// Why a batch did not commit. Processing its events individually reveals the details.
 enum BatchError {
     Failed,
+    /// These events could share a transaction, but no group continues its sequences.
+    NotNext(Vec<Vec<Arc<Envelope>>>),
     /// A statement of the batch may still be running in this session.
     TimedOut(Option<Session>),
 }
@@ -738,9 +740,27 @@ impl Processor {
         }
         match error {
             BatchError::TimedOut(Some(session)) => Box::pin(terminate(&self.instance, tx, session)).await,
+            BatchError::NotNext(candidates) if !is_connection_lost => {
+                tx.abort().await;
+                drop(connection);
+                return Box::pin(self.drop_duplicates(&candidates)).await.or_else(|error| {
+                    failed(matches!(error, AttemptError::Store(error) if error.is_connection_lost()))
+                });
+            }
             _ => tx.abort().await,
         }
         failed(is_connection_lost)
+    }
+
+    /// Returns an outcome for the leading duplicates of each group, or no groups on shutdown.
+    ///
+    /// A catch-up does not move the subscription, so the feed then delivers its whole backlog again.
+    async fn drop_duplicates(&self, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, AttemptError> {
+        let Some((_connection, tx)) = self.begin_bulk().await? else { return Ok(Vec::new()) };
+        let counts = InboxTx::new(&self.instance, &tx).count_duplicates(groups).await;
+        tx.abort().await;
+        let outcomes = |count| std::iter::repeat_with(|| Outcome::DUPLICATE).take(count).collect();
+        Ok(counts?.into_iter().map(outcomes).collect())
     }
 
     async fn apply_batch(
@@ -756,12 +776,16 @@ impl Processor {
         for events in groups {
             prefixes.push(self.batchable_prefix(tx, events, &mut record, &mut unhandled).await?);
         }
+        let candidates = prefixes.clone();
         InboxTx::new(&self.instance, tx)
             .record_batch(&mut prefixes, &unhandled)
             .await
             .map_err(|_| BatchError::Failed)?;
-        if prefixes.iter().all(Vec::is_empty) {
+        if candidates.iter().all(Vec::is_empty) {
             return Err(BatchError::Failed);
+        }
+        if prefixes.iter().all(Vec::is_empty) {
+            return Err(BatchError::NotNext(candidates));
         }
         if is_default {
             // SQLite's write lock is already held. On a server, a slow network must not make batches smaller.

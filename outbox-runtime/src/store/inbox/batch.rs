@@ -90,6 +90,24 @@ impl Batches {
         Ok(ranges.into_iter().map(|range| range.key.clone()).collect())
     }
 
+    /// Returns the position of each key, in the same order, without locking it.
+    pub(crate) async fn positions(&self, tx: &impl ConnectionTrait, keys: &[String]) -> Result<Vec<i64>, DbErr> {
+        let dialect = self.scope.dialect();
+        let PositionList { table, index, key, .. } = PositionList::new(dialect);
+        let (table, index, key, keys) = if dialect == Dialect::Postgres {
+            ("unnest($2::text[]) WITH ORDINALITY j (key, ord)", "j.ord", "j.key", dialect.list(keys.iter().cloned()))
+        } else {
+            (table.as_str(), index, key, json_list(keys.iter().map(|key| json!([key, 0, 0]))))
+        };
+        let sql = format!(
+            "SELECT (SELECT p.last_sequence FROM consumer_positions p
+                     WHERE p.consumer_name = $1 AND p.ordering_key = {key} LIMIT 1) AS last_sequence
+             FROM {table} ORDER BY {index}"
+        );
+        let rows = tx.query_all_raw(self.scope.statement(sql, [keys])).await?;
+        Ok(rows.decode::<Option<i64>>()?.into_iter().map(|position| position.unwrap_or(0)).collect())
+    }
+
     /// Uses one statement. See [`try_fast_path`](super::positions::Positions::try_fast_path) for why that is safe.
     async fn record_postgres(
         &self,

@@ -75,6 +75,23 @@ async fn backlog_is_batched_with_one_connection_and_an_ordinary_foreign_key(db: 
     assert_batched(&db).await;
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn backlog_that_a_rebuild_has_applied_is_dropped_in_batches(db: TestDb) {
+    backlog(&db).await;
+    catch_up(&db, seen(&db.conn).on(note)).await;
+    join(&db, 41..=640).await;
+    publish_to_feed(&db).await;
+
+    let (pool, statements) = db.connect_recording().await;
+    let rebuilt = start(&db, seen(&pool).on(note).version(2)).await;
+    until(&mut rebuilt.status(), |status| status.duplicates >= 600).await;
+    let lookups = statements.try_iter().filter(|statement| statement.sql.contains("consumer_positions")).count();
+    assert!((1..600).contains(&lookups), "{lookups}");
+
+    join(&db, 641..=641).await;
+    db.until("SELECT count(*) FROM seen", 641).await;
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn batch_never_spans_tenants(db: TestDb) {
     backlog(&db).await;
