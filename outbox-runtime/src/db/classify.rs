@@ -50,6 +50,12 @@ pub(crate) fn is_transient(backend: DbBackend, error: &DbErr) -> bool {
     }
 }
 
+/// Returns whether the server has ended the statement at its time limit, which includes waiting for locks.
+pub(crate) fn is_statement_timeout(error: &DbErr) -> bool {
+    // MySQL's `ER_QUERY_TIMEOUT`, MariaDB's `ER_STATEMENT_TIMEOUT` and PostgreSQL's `query_canceled`.
+    matches!(mysql_number(error), Some(3024 | 1969)) || code(error).as_deref() == Some("57014")
+}
+
 /// Returns whether the error is transient, excluding SQLite's busy timeout and MySQL's lock wait timeout. Retrying
 /// those would multiply the configured wait.
 pub(super) fn is_immediately_retryable(backend: DbBackend, error: &DbErr) -> bool {

@@ -350,12 +350,25 @@ where
     .await
 }
 
-/// Runs `operation`, retrying conflicts and outages. A rejection is fatal.
+/// Runs an `operation` of the startup, retrying conflicts, outages and statement timeouts. Other rejections are fatal.
+///
+/// A release that adds a handler to a projection waits for a delivery of the previous release, which can be slow.
 pub(crate) async fn with_retry<T, F>(instance: &Instance, operation: impl Fn() -> F) -> Result<T, Abort>
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    try_with_retry(instance, operation).await?.map_err(|error| Abort::Fatal(ConsumerError::Tables(error)))
+    let mut delays = outage_backoff();
+    loop {
+        match try_with_retry(instance, &operation).await? {
+            Err(error) if error.database_error().is_some_and(db::is_statement_timeout) => {
+                let error = chain(&error);
+                tracing::error!(consumer = &*instance.name, error, "database operation failed; retrying");
+                instance.status.record_error(&error);
+            }
+            result => return result.map_err(|error| Abort::Fatal(ConsumerError::Tables(error))),
+        }
+        instance.sleep(delays.next()).await?;
+    }
 }
 
 /// The circumstances of a failed attempt.

@@ -29,6 +29,7 @@ use outbox_test_support::{
     },
     retention::{age, published_long_ago},
 };
+use sea_orm::ConnectionTrait as _;
 
 /// Publishes `events` events of `tally` to the feed. That aggregate is linked, and no reader here handles its events.
 async fn add_unrelated(db: &TestDb, first_id: i64, events: i64) {
@@ -175,6 +176,25 @@ async fn search_for_an_added_type_finishes_under_a_statement_timeout(db: TestDb)
     let searched = r#"SELECT count(*) FROM consumer_registry
                       WHERE record LIKE '%buy.ordered%' AND record LIKE '%"added_types":[]%'"#;
     db.until(searched, 1).await;
+    running.stop().await.unwrap();
+}
+
+#[databases(postgres)]
+async fn added_handler_waits_for_a_lock_that_outlasts_the_statement_timeout(db: TestDb) {
+    make_ledger(&db.conn).await;
+    catch_up(&db, without_handlers(&db).on(record::<Joined>)).await;
+    let delivery = db.begin().await;
+    delivery.execute_unprepared("LOCK TABLE consumer_generations IN SHARE MODE").await.unwrap();
+    db.run("DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET statement_timeout = 300', current_database()); END $$")
+        .await;
+    let mut limited = db.share();
+    limited.conn = db.connect_with(4).await;
+
+    let release = async {
+        tokio::time::sleep(Duration::from_millis(1_500)).await;
+        delivery.rollback().await.unwrap();
+    };
+    let (running, ()) = tokio::join!(start(&limited, journal(&limited)), release);
     running.stop().await.unwrap();
 }
 
