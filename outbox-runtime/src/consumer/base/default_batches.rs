@@ -36,7 +36,7 @@ impl DefaultBatches {
 
     pub(crate) fn obstacle(&self) -> Option<&str> {
         if self.is_disabled {
-            return Some("a handler changes a setting, creates a savepoint or calls a procedure");
+            return Some("a handler changes a setting, creates a savepoint, or runs a procedure or `DO` block");
         }
         self.table_obstacle.as_deref()
     }

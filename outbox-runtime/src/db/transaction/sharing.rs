@@ -2,11 +2,14 @@
 //!
 //! This is not a parser. A match inside a literal only costs speed, and a function can hide any statement.
 
+/// The first words of such statements. A `DO` block can contain any of them.
+const KEYWORDS: [&str; 5] = ["SET", "RESET", "PRAGMA", "SAVEPOINT", "DO"];
+
 /// Returns whether `sql` appears to change a setting or to create a savepoint.
 pub(super) fn changes_transaction(sql: &str) -> bool {
     let after_semicolons = sql.match_indices(';').filter_map(|(at, _)| sql.get(at + 1..));
     let mut keywords = [sql].into_iter().chain(after_semicolons).map(first_word);
-    keywords.any(|word| ["SET", "RESET", "PRAGMA", "SAVEPOINT"].iter().any(|known| word.eq_ignore_ascii_case(known)))
+    keywords.any(|word| KEYWORDS.iter().any(|known| word.eq_ignore_ascii_case(known)))
         || sql.match_indices('_').any(|(at, _)| is_set_config(sql, at))
 }
 
@@ -46,6 +49,7 @@ mod tests {
             "SELECT 1; SAVEPOINT a",
             "SELECT pg_catalog.SET_CONFIG('a.b', $1, true)",
             "PRAGMA defer_foreign_keys = ON",
+            "DO $$ BEGIN SET LOCAL a.b = 1; END $$",
         ] {
             assert!(changes_transaction(sql), "{sql}");
         }
