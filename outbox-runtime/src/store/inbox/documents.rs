@@ -151,7 +151,12 @@ impl Documents {
         let sent: BTreeMap<_, _> = sent.iter().map(|row| (key_of(&row.document_id), row)).collect();
         let keys: Vec<_> = sent.keys().copied().collect();
         // Waiting for a delivery could deadlock, because it marks documents in several statements.
-        let lock = if dialect == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
+        let lock = match dialect {
+            Dialect::Postgres => "FOR UPDATE SKIP LOCKED",
+            // MySQL refuses to lock the list of keys, and MariaDB has no `OF`.
+            Dialect::MySql => "/*M! FOR UPDATE SKIP LOCKED */ /*!80001 FOR UPDATE OF d SKIP LOCKED */",
+            Dialect::Sqlite => "",
+        };
         let (table, filter) = self.listed();
         let sql = format!("SELECT document_key, mark FROM {table} WHERE {filter} {lock}");
         let locked = tx.query_all_raw(self.scope.statement(sql, [dialect.uuids(&keys)])).await?;
