@@ -114,6 +114,26 @@ async fn middleware_prevents_batches(db: TestDb) {
     assert_runs_singly(&db, projection, "middleware").await;
 }
 
+#[databases(sqlite)]
+async fn unmanaged_tables_prevent_batches(db: TestDb) {
+    backlog(&db).await;
+    assert_runs_singly(&db, seen(&db.conn).unmanaged_tables().on(note), "unmanaged tables").await;
+}
+
+#[databases(sqlite)]
+async fn rate_limit_prevents_batches(db: TestDb) {
+    backlog(&db).await;
+    assert_runs_singly(&db, seen(&db.conn).rate_limit(10_000).on(note), "rate limit").await;
+}
+
+#[databases(extended(postgres, mariadb))]
+async fn view_prevents_batches(db: TestDb) {
+    backlog(&db).await;
+    db.run("CREATE TABLE stored (id bigint PRIMARY KEY)").await;
+    db.run("CREATE VIEW shown AS SELECT id FROM stored").await;
+    assert_runs_singly(&db, seen(&db.conn).table("shown").on(note), "is a view").await;
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn setting_ends_batches_even_if_its_refusal_is_ignored(db: TestDb) {
     backlog(&db).await;
