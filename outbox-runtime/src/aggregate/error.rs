@@ -6,7 +6,7 @@ use sea_orm::DbErr;
 use uuid::Uuid;
 
 use crate::{
-    db::{TxError, is_read_only, may_be_missing_table, setup_hint, wrap_in_db_err},
+    db::{TxError, is_read_only, is_write_to_generated_column, may_be_missing_table, setup_hint, wrap_in_db_err},
     event::{BoxError, HeaderError, PayloadError},
 };
 
@@ -362,6 +362,8 @@ fn hint(error: &DbErr) -> &'static str {
     if matches!(error, DbErr::ConnectionAcquire(_)) {
         ": no connection available; inside an open transaction, `save(&db)` needs a second connection, so pass the \
          transaction instead"
+    } else if is_write_to_generated_column(error) {
+        "; the database computes this column, so list it in `generated(…)` and do not assign to it"
     } else if may_be_missing_table(error) {
         "; if the outbox tables are missing, call `outbox_runtime::migrate` at startup, or on PostgreSQL \
          add their schema to the connection's `search_path`"

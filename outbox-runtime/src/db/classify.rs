@@ -132,6 +132,14 @@ pub(crate) fn may_be_missing_table(error: &DbErr) -> bool {
     matches!(code(error).as_deref(), Some("42P01" | "42S02" | "1"))
 }
 
+/// Returns whether the statement has supplied a value for a `GENERATED ALWAYS` column.
+pub(crate) fn is_write_to_generated_column(error: &DbErr) -> bool {
+    // MySQL and MariaDB have different numbers. SQLite's code is generic, but it does not localize messages.
+    matches!(mysql_number(error), Some(3105 | 1906))
+        || code(error).as_deref() == Some("428C9")
+        || database_error(error).is_some_and(|details| details.message().contains(" generated column \""))
+}
+
 /// Returns whether `outbox_meta` may be empty. Use this only for hints, because MySQL does not name the table.
 pub(super) fn may_lack_producer_id(error: &DbErr) -> bool {
     // A `NOT NULL` violation. The message contains the column's name in every locale.

@@ -26,7 +26,7 @@ mod transaction;
 pub(crate) use audited::execute_audited;
 pub(crate) use classify::{
     database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_raised_by_trigger,
-    is_read_only, is_statement_timeout, is_transient, may_be_missing_table, mysql_number,
+    is_read_only, is_statement_timeout, is_transient, is_write_to_generated_column, may_be_missing_table, mysql_number,
 };
 pub(crate) use deadline::{with_deadlines, without_deadlines};
 pub(crate) use dialect::Dialect;

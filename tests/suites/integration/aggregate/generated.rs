@@ -106,6 +106,8 @@ async fn assignment_to_a_computed_column_is_refused(db: TestDb) {
     }
     let results = [stored.save(&db.conn).await, new.save(&db.conn).await];
     assert!(matches!(results, [Err(SaveError::Db { .. }), Err(SaveError::Generated { .. })]), "{results:?}");
+    let message = results[0].as_ref().unwrap_err().to_string();
+    assert!(message.contains("list it in `generated(…)`") && !message.contains("migrate"), "{message}");
     assert_eq!(db.stored("board_cards").await, [1, 0, 0, 0]);
 }
 
