@@ -33,8 +33,8 @@ tokio::task_local! {
 /// needs the privilege to create databases. **The database that `url` names is never changed.** Any SQLite URL results
 /// in a new database in memory. Each call in a run returns another database.
 ///
-/// The exploration closes the pool after each seed, even if a spawned server still has a clone of it. It drops the
-/// database when it passes, fails or is cancelled. Only a killed process leaves the database behind.
+/// Except on SQLite, the exploration closes the pool after each seed, even if a spawned server still has a clone of it.
+/// It drops the database when it passes, fails or is cancelled. Only a killed process leaves the database behind.
 ///
 /// ```
 /// use outbox_runtime::{prelude::*, testing::{self, TestError, TestService, explore}};
