@@ -129,8 +129,8 @@ async fn rate_limit_prevents_batches(db: TestDb) {
 #[databases(extended(postgres, mariadb))]
 async fn view_prevents_batches(db: TestDb) {
     backlog(&db).await;
-    db.run("CREATE TABLE stored (id bigint PRIMARY KEY)").await;
-    db.run("CREATE VIEW shown AS SELECT id FROM stored").await;
+    db.run("CREATE TABLE base (id bigint PRIMARY KEY)").await;
+    db.run("CREATE VIEW shown AS SELECT id FROM base").await;
     assert_runs_singly(&db, seen(&db.conn).table("shown").on(note), "is a view").await;
 }
 
