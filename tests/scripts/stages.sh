@@ -172,6 +172,7 @@ stage_versions() {
   # Each of these keeps the cores busy, so they run two at a time, as in `drills`.
   local busy="test(::stage_drills) | test(/^end_to_end::invariants::|^relay::mariadb::contending_writers/)"
   busy+=' | test(/^consumer::(bursts|scheduling)::slow_burst|^projection::catch_up::(aborted_catch_up|each_order)/)'
+  busy+=' | test(/^projection::(pricing::projection_that_returns|unrelated::buffers)/)'
   # This test sends a value of MySQL's `max_allowed_packet`, which is four times that of MariaDB.
   busy+=' | test(/^consumer::write_errors::event_too_large/)'
   # This test changes a column's collation, after which MySQL scans the table for each lookup.
