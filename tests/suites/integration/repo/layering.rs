@@ -189,12 +189,13 @@ fn inherent_methods_are_in_the_file_of_their_type() {
 #[test]
 fn errors_are_not_classified_by_message() {
     let patterns = [".message()", "to_string().contains(", "to_string().starts_with(", "to_string().find("];
-    // Constraint and column names and the messages of serde and PgBouncer are the same in every locale.
+    // Constraint and column names and the messages of serde, SQLite and PgBouncer are the same in every locale.
     let exceptions = [
         "\"producer_id\"",
         "\"outbox_events_sequence'\"",
         "\"outbox_sequences_moved\"",
         "\"unsupported startup parameter\"",
+        "contains(\" generated column ",
         "starts_with(\"missing field `\")",
     ];
     for (module, code) in modules() {
