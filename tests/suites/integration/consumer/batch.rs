@@ -187,6 +187,31 @@ async fn batch_handles_duplicates_and_gaps_individually(db: TestDb) {
     assert_eq!(effects(&db.conn, "gap").await, [1, 2, 3, 4, 5]);
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn batch_without_a_next_event_drops_only_its_duplicates(db: TestDb) {
+    let db = with_patient_batches(db).await;
+    make_ledger(&db.conn).await;
+    let run = async |events: &[Envelope]| {
+        let log = Log::default();
+        let source = prefilled_source(events, &log).await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(add::<1>);
+        let status = consumer.status();
+        within(consumer.run(source)).await.unwrap();
+        assert_eq!(counts(&log), events.iter().map(|event| (format!("ack {}", name(event)), 1)).collect());
+        *status.borrow()
+    };
+    let mut events = vec![event("old", 1), event("old", 2), event("gap", 1)];
+    run(&events).await;
+
+    // Each aggregate starts with a duplicate or a gap.
+    events.extend([event("old", 3), event("gap", 3), event("early", 2)]);
+    let status = run(&events).await;
+    assert_eq!((status.applied, status.duplicates, status.parked), (1, 3, 2));
+    assert_eq!((effects(&db.conn, "old").await, effects(&db.conn, "gap").await), (vec![1, 2, 3], vec![1]));
+    assert_eq!(parked(&db.conn, "gap").await, ["3 gap 0"]);
+    assert_eq!(parked(&db.conn, "early").await, ["2 gap 0"]);
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn competing_batches_apply_each_event_once_in_order(db: TestDb) {
     make_ledger(&db.conn).await;
