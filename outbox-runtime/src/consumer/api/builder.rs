@@ -842,8 +842,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// [batch handler](Self::on_batch). Most projections [batch by default](#default-batches-of-a-projection).
     ///
     /// **Batched handlers share a transaction**, including its row locks, deferred constraints, PostgreSQL's `now()`
-    /// and `SET LOCAL` settings. See [`batch_key`](Self::batch_key) if a setting depends on the event. On MySQL, a
-    /// batch can make another transaction the victim of a deadlock that single events would not cause.
+    /// and `SET LOCAL` settings. A batch has the events of one [tenant](crate::aggregate::with_tenant); see
+    /// [`batch_key`](Self::batch_key) if a setting depends on something else. On MySQL, a batch can make another
+    /// transaction the victim of a deadlock that single events would not cause.
     ///
     /// An idle consumer starts a delivery immediately, so test the handlers with a backlog. While a transaction is
     /// running, deliveries wait up to 50 milliseconds to share the next one. Batches start at 16 deliveries and grow
@@ -877,19 +878,23 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     /// Lets events share a [batch](Self::batch_size) only if `key` returns the same value for them. `None` gives an
-    /// event its own transaction, as does a panic. This does not enable batching. Without a key, a batch can contain
-    /// any events, except that a projection's default batches always separate tenants.
+    /// event its own transaction, as does a panic. This does not enable batching.
     ///
-    /// This example batches the events of each tenant. Events that were saved outside
-    /// [`with_tenant`](crate::aggregate::with_tenant) have no such header, so they are not batched.
+    /// The default key is the event's [tenant](crate::aggregate::with_tenant), and events without one share a key.
+    /// Alternating tenants therefore keep batches small. With a `batch_size`, `key` replaces that default, so a
+    /// constant lets all tenants share a batch. A projection's default batches separate tenants in addition to `key`.
+    /// An index has no default key.
+    ///
+    /// This example batches the events of each tenant and region. Events without a region are not batched.
     ///
     /// ```
     /// # fn build(db: sea_orm::DatabaseConnection) {
     /// use outbox_runtime::{Consumer, event::TENANT_HEADER};
     ///
-    /// let consumer = Consumer::builder(db, "billing")
-    ///     .batch_size(64)
-    ///     .batch_key(|event| event.headers.get(TENANT_HEADER).cloned());
+    /// let consumer = Consumer::builder(db, "billing").batch_size(64).batch_key(|event| {
+    ///     let region = event.headers.get("region")?;
+    ///     Some(format!("{:?}", (event.headers.get(TENANT_HEADER), region)))
+    /// });
     /// # drop(consumer);
     /// # }
     /// ```

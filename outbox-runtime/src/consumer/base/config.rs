@@ -227,9 +227,12 @@ impl Config {
         }
     }
 
-    /// Adds the tenant to the key of default batches. Events without a tenant share a key. Called at startup.
+    /// Adds the tenant to the batch key, because a handler may select it for the whole transaction. Events without a
+    /// tenant share a key. Called at startup.
+    ///
+    /// An application that sets both a size and a key has chosen its batches, and an index runs no handlers in them.
     pub(crate) fn separate_tenants(&mut self) {
-        if !self.batches_by_default() {
+        if self.max_batch_size() == 1 || self.is_index || (self.batch_size.is_some() && self.batch_key.is_some()) {
             return;
         }
         let custom = self.batch_key.take();

@@ -13,7 +13,7 @@ use outbox_runtime::{
         effects::{EffectOutcome, Effects},
         permanent,
     },
-    event::CAUSATION_HEADER,
+    event::{CAUSATION_HEADER, TENANT_HEADER},
     transport::Incoming,
 };
 use outbox_test_support::{
@@ -306,6 +306,39 @@ async fn batching_consumer_runs_external_effects(db: TestDb) {
     .await
     .unwrap();
     assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1, 2, 3]));
+}
+
+/// Applies a backlog of 90 events, of which a third each has the tenant `a`, the tenant `b` or none. Returns the number
+/// of transactions, and the number of events that ran as another tenant than their own.
+async fn run_as_tenants(configure: fn(ConsumerBuilder) -> ConsumerBuilder) -> (i64, i64) {
+    let db = with_patient_batches(TestDb::new(Kind::Postgres).await).await;
+    db.run("CREATE TABLE notes (own text, used text DEFAULT current_setting('app.tenant', true))").await;
+    let mut events: Vec<_> = (0..90).map(|id| event(&id.to_string(), 1)).collect();
+    for (event, tenant) in events.iter_mut().zip([Some("a"), None, Some("b")].into_iter().cycle()) {
+        event.context.headers.extend(tenant.map(|tenant| (TENANT_HEADER.to_owned(), tenant.to_owned())));
+    }
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(64);
+    let consumer = configure(consumer).on(async |_: Added, delivery: Delivery, tx: &Tx| {
+        let tenant = delivery.headers().get(TENANT_HEADER).cloned().unwrap_or_default();
+        if !tenant.is_empty() {
+            tx.execute_unprepared(&format!("SET LOCAL app.tenant = '{tenant}'")).await?;
+        }
+        tx.execute_unprepared(&format!("INSERT INTO notes (own) VALUES ('{tenant}')")).await?;
+        Ok(())
+    });
+    within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
+    assert_eq!(db.rows("notes").await, 90);
+    let transactions = db.count("SELECT count(DISTINCT xmin::text) FROM notes").await;
+    (transactions, db.count("SELECT count(*) FROM notes WHERE own <> COALESCE(used, '')").await)
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn tenant_is_the_default_batch_key() {
+    let (transactions, mistaken) = run_as_tenants(|consumer| consumer).await;
+    assert!(transactions < 30 && mistaken == 0, "{transactions} transactions, {mistaken} events of another tenant");
+    let (_, mistaken) = run_as_tenants(|consumer| consumer.batch_key(|_| Some(String::new()))).await;
+    assert!(mistaken > 0, "a constant key must let tenants share a batch");
 }
 
 /// Returns the number of transactions, and the number of those that applied events of both tenants.
