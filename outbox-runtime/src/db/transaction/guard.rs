@@ -1,7 +1,7 @@
 //! Begins and ends transactions without returning a connection to the pool while one is open.
 
 use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
+    Arc, Mutex, MutexGuard, Once, PoisonError,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use sea_orm::{
     AccessMode, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
-    QueryResult, SqliteTransactionMode, Statement, TransactionOptions, TransactionTrait as _,
+    QueryResult, SqliteTransactionMode, Statement, TransactionOptions, TransactionTrait as _, Value,
 };
 use tokio::{
     runtime::Handle,
@@ -18,6 +18,7 @@ use tokio::{
 
 use super::{
     mysql::{Effect, effect_of},
+    postgres::changes_session,
     spawn_on_drop::SpawnOnDrop,
     sqlite,
 };
@@ -142,9 +143,11 @@ impl TransactionGuard {
         Self { schemas: None, ..self }
     }
 
-    /// Refuses SQL that could end a MySQL transaction, and notes whether it may select another schema.
-    fn inspect(&self, sql: &str) -> Result<(), DbErr> {
-        let TopLevel { connection, allows_ddl, restores_search_path, .. } = &*self.top_level;
+    /// Refuses SQL that could end a MySQL transaction, and notes the settings that a PostgreSQL session would keep.
+    fn inspect(&self, sql: &str, values: &[Value]) -> Result<(), DbErr> {
+        static WARNING: Once = Once::new();
+
+        let TopLevel { connection, allows_ddl, restores_search_path, discard, .. } = &*self.top_level;
         if connection.is_none() || sql.ends_with(MARKER) || allows_ddl.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -152,6 +155,15 @@ impl TransactionGuard {
             let sets_path = |sql: &str| sql.contains("search_path") || sql.contains("set schema");
             if self.schemas.is_some() && sets_path(&sql.to_ascii_lowercase()) {
                 restores_search_path.store(true, Ordering::Release);
+            }
+            if changes_session(sql, values) {
+                discard.store(true, Ordering::Release);
+                WARNING.call_once(|| {
+                    tracing::warn!(
+                        "a setting would outlast its transaction, so each such transaction closes its connection; \
+                         use `SET LOCAL`, or pass `true` as the last argument of `set_config`"
+                    );
+                });
             }
             return Ok(());
         }
@@ -175,7 +187,7 @@ impl TransactionGuard {
     }
 
     fn prepare(&self, mut statement: Statement) -> Result<Statement, DbErr> {
-        self.inspect(&statement.sql)?;
+        self.inspect(&statement.sql, statement.values.as_ref().map_or(&[], |values| &values.0))?;
         if let Some(schemas) = &self.schemas {
             schemas.qualify(&mut statement);
         }
@@ -374,7 +386,7 @@ impl ConnectionTrait for TransactionGuard {
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
         let sql = sql.to_owned();
-        self.inspect(&sql)?;
+        self.inspect(&sql, &[])?;
         self.run(|tx| async move { tx.execute_unprepared(&sql).await }).await
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
@@ -395,7 +407,7 @@ struct TopLevel {
     connection: Option<Arc<Connection>>,
     /// Keeps dropped savepoints until `connection` is free, because SeaORM panics if one is dropped during a statement.
     savepoints: Mutex<Vec<Arc<DatabaseTransaction>>>,
-    /// The session may have state that a rollback does not undo, so the connection must not be reused.
+    /// The session may have state that outlasts the transaction, so the connection must not be reused.
     discard: AtomicBool,
     restores_search_path: AtomicBool,
     allows_ddl: AtomicBool,

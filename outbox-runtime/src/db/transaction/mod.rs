@@ -7,6 +7,7 @@ pub(super) mod enclosing;
 pub(super) mod guard;
 pub(super) mod liveness;
 mod mysql;
+mod postgres;
 pub(super) mod session;
 mod sharing;
 pub(super) mod spawn_on_drop;

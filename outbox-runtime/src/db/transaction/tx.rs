@@ -63,6 +63,15 @@ use crate::db::{
 /// statement or the rollback waits for it. Cancelling a `save`, or the creation or release of a savepoint, prevents the
 /// commit.
 ///
+/// # Session settings
+///
+/// On PostgreSQL, a plain `SET` would reach the next user of the pool. After `SET`, `RESET` or a `set_config` that is
+/// not limited to the transaction, the connection is therefore closed, and the process logs one warning. Use
+/// `SET LOCAL` to avoid that cost. This does not apply to `search_path`, or to statements inside a database function.
+///
+/// MySQL and MariaDB have no such limit. Their variables stay in the session, so set them in every transaction that
+/// reads them.
+///
 /// # Streams
 ///
 /// A stream occupies the connection until it ends or is dropped. Any other statement during that time fails and

@@ -6,6 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, HandlerError, RetryPolicy, Tx,
     admin::sagas,
     consumer::{ConsumerBuilder, ConsumerStatus},
+    transact,
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
@@ -13,8 +14,9 @@ use outbox_test_support::{
     saga::{envelope, placed, saga, sent},
     wait::within,
 };
-use sea_orm::ConnectionTrait as _;
+use sea_orm::{ConnectionTrait as _, DbBackend, DbErr, Statement};
 use tokio::{sync::watch, time::sleep};
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::procedures::call;
 
@@ -212,6 +214,60 @@ async fn local_setting_does_not_reach_other_events() {
     deliver_backlog(&broker, &mut status).await;
     let with_tenant = "SELECT count(*) FROM notes WHERE tenant = 'acme' AND id % 2 =";
     assert_eq!((db.count(&format!("{with_tenant} 0")).await, db.count(&format!("{with_tenant} 1")).await), (50, 0));
+}
+
+/// Runs `statement` in a handler and in `transact`, on a pool with one connection. Checks that the pool's next query
+/// sees no setting of theirs, and returns how many of the two have replaced the connection.
+async fn replaced_connections(db: &TestDb, statement: Statement) -> usize {
+    let pool = db.connect_with(1).await;
+    let session = async || {
+        let sql = "SELECT pg_backend_pid(),
+                     concat(current_setting('app.tenant', true), current_user, current_setting('TimeZone'))";
+        let row = pool.query_one_raw(Statement::from_string(DbBackend::Postgres, sql)).await.unwrap().unwrap();
+        (row.try_get_by_index::<i32>(0).unwrap(), row.try_get_by_index::<String>(1).unwrap())
+    };
+    let initial = session().await;
+    let own = statement.clone();
+    let consumer = Consumer::builder(pool.clone(), "billing").on(async move |_: Added, _: Delivery, tx: &Tx| {
+        tx.execute_raw(own).await?;
+        Ok(())
+    });
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    let consumer = consumer.start(source).await.unwrap();
+    broker.settle(&event(&initial.0.to_string(), 1)).await;
+    until(&mut status, |status| status.applied == 1).await;
+    consumer.stop().await.unwrap();
+    let after_handler = session().await;
+    let set = async |tx: &Tx| -> Result<(), DbErr> { tx.execute_raw(statement.clone()).await.map(drop) };
+    transact(&pool, set).await.unwrap();
+    let after_transact = session().await;
+    assert_eq!([&after_handler.1, &after_transact.1], [&initial.1; 2], "{statement}");
+    usize::from(after_handler.0 != initial.0) + usize::from(after_transact.0 != after_handler.0)
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn session_setting_does_not_reach_the_next_user_of_the_pool() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false).finish().set_default();
+    let warnings = || std::fs::read_to_string(log.path()).unwrap().matches("use `SET LOCAL`").count();
+    let plain = |sql: &str| Statement::from_string(DbBackend::Postgres, sql);
+    let bound = |is_local: bool| {
+        let values = ["app.tenant".into(), "a".into(), is_local.into()];
+        Statement::from_sql_and_values(DbBackend::Postgres, "SELECT set_config($1, $2, $3)", values)
+    };
+    let local = ["SET LOCAL app.tenant = 'a'", "SET CONSTRAINTS ALL DEFERRED", "SET search_path = public"];
+    for statement in local.map(plain).into_iter().chain([bound(true)]) {
+        assert_eq!(replaced_connections(&db, statement.clone()).await, 0, "{statement}");
+    }
+    assert_eq!(warnings(), 0);
+    let lasting = ["SET app.tenant = 'a'", "SET TIME ZONE 'Asia/Tokyo'", "DO $$ BEGIN SET app.tenant = 'a'; END $$"];
+    for statement in lasting.map(plain).into_iter().chain([bound(false)]) {
+        assert_eq!(replaced_connections(&db, statement.clone()).await, 2, "{statement}");
+    }
+    assert_eq!(warnings(), 1);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
