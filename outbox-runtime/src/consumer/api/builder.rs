@@ -803,9 +803,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// day.
     ///
     /// A handler that exceeds the limit is cancelled at its current `await`, which counts as a failed attempt. The
-    /// limit applies separately to the time that [`effects`](Self::effects) closures spend outside their steps. Except
-    /// on SQLite, the connection of a handler that was cancelled or panicked is closed, because it may still hold a
-    /// session lock.
+    /// limit applies separately to the time that [`effects`](Self::effects) closures spend outside their steps. Above
+    /// 30 seconds, it is also the default [timeout of each step](Effects::timeout). Except on SQLite, the connection of
+    /// a handler that was cancelled or panicked is closed, because it may still hold a session lock.
     ///
     /// The transaction cannot roll back until its running statement ends. On PostgreSQL, the consumer therefore sets
     /// `statement_timeout` to twice this limit and at least 3 seconds, unless the connection already has one. Other

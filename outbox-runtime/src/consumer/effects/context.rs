@@ -117,12 +117,16 @@ impl EffectContext {
         }
     }
 
+    pub(super) fn handler_timeout(&self) -> Duration {
+        self.instance.config.handler_timeout
+    }
+
     /// Completes when the time spent outside steps reaches the handler timeout.
     ///
     /// A step has its own timeout. Cancelling it while it records a success would repeat the call.
     pub(crate) async fn expired(&self) {
         let mut steps = self.running_steps.subscribe();
-        let mut remaining = self.instance.config.handler_timeout;
+        let mut remaining = self.handler_timeout();
         loop {
             // Waiting cannot fail, because `self` owns the sender.
             drop(steps.wait_for(|steps| *steps == 0).await);

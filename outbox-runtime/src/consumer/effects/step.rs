@@ -12,6 +12,7 @@ use super::{
     error::{CallError, EffectError},
 };
 use crate::{
+    consumer::base::error::safe,
     event::ERASED_TEXT,
     store::inbox::effects::StoredResponse,
     telemetry::{chain, span},
@@ -21,7 +22,7 @@ use crate::{
 /// counts as successful.
 pub const MAX_EFFECT_RESPONSE: usize = 64 * 1024;
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const MIN_DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Makes the external calls of one event. Passed to the closure of
@@ -66,10 +67,12 @@ pub struct Effects {
 
 impl Effects {
     pub(crate) fn new(context: Arc<EffectContext>) -> Self {
-        Self { context, timeout: DEFAULT_TIMEOUT }
+        let timeout = context.handler_timeout().max(MIN_DEFAULT_TIMEOUT);
+        Self { context, timeout }
     }
 
-    /// Returns a copy with a different timeout per step. Defaults to 30 seconds and is capped at one day.
+    /// Returns a copy with a different timeout per step. Defaults to the larger of 30 seconds and the consumer's
+    /// [`handler_timeout`](crate::consumer::ConsumerBuilder::handler_timeout), and is capped at one day.
     ///
     /// A call that times out is cancelled and fails with [`EffectError::Unknown`].
     pub fn timeout(&self, timeout: Duration) -> Self {
@@ -187,7 +190,7 @@ impl Effects {
         #[cfg(feature = "testing")]
         let call = self.context.intercept(step, call);
         let finished = Box::pin(timeout_at(claim.deadline, call).instrument(span.clone())).await;
-        let result = finished.unwrap_or_else(|_| Err(format!("call timed out after {:?}", self.timeout).into()));
+        let result = finished.unwrap_or_else(|_| Err(timed_out(self.timeout)));
         #[cfg(feature = "testing")]
         let result = self.context.observe(step, claim, result);
         let error = match result {
@@ -207,6 +210,14 @@ impl Effects {
         let source = error.into_source();
         Err(if is_rejection { EffectError::Rejected { step, source } } else { EffectError::Unknown { step, source } })
     }
+}
+
+fn timed_out(limit: Duration) -> CallError {
+    safe(format_args!(
+        "call timed out after {limit:?}; the limit is `Effects::timeout`, which defaults to the larger of \
+         {MIN_DEFAULT_TIMEOUT:?} and `handler_timeout`"
+    ))
+    .into()
 }
 
 fn encode_response(response: &impl Serialize) -> StoredResponse {

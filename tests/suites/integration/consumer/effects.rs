@@ -20,6 +20,8 @@ use sea_orm::DatabaseConnection;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
+const TIMED_OUT: &str = "call timed out after 2s; the limit is `Effects::timeout`, which defaults to the larger of 30s and `handler_timeout`";
+
 /// A point at which a test can interrupt the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
@@ -316,6 +318,6 @@ async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
     gateway.inject(Fault::Hangs);
     broker.settle(&event("a", 1)).await;
     until(&mut status, |status| status.applied == 1).await;
-    assert_eq!(*seen.lock().unwrap(), ["call timed out after 2s", "1"]);
+    assert_eq!(*seen.lock().unwrap(), [TIMED_OUT, "1"]);
     assert_eq!(gateway.total(), 2, "both calls should have charged");
 }
