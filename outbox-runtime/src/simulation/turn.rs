@@ -47,6 +47,7 @@ pub(super) fn resources(config: &Config) -> Resources {
         permits: Arc::new(Permits::new(config.max_concurrency())),
         throttle: Arc::new(Throttle::new(config, config.max_concurrency())),
         memory: MemoryBudget::new(config.max_buffer_bytes),
+        calls: Arc::default(),
     }
 }
 

@@ -1248,6 +1248,7 @@ impl ConsumerBuilder {
             db,
             quota,
             memory,
+            calls: Arc::default(),
             schemas,
             store,
             feed: std::sync::OnceLock::new(),

@@ -1,6 +1,7 @@
 //! The configuration, errors, status and other types that all layers share. Start with `types`.
 
 pub(crate) mod arrival;
+pub(crate) mod calls;
 pub(crate) mod config;
 pub(crate) mod default_batches;
 pub(crate) mod delivery;

@@ -20,6 +20,7 @@ use super::error::{CallError, EffectError};
 use crate::{
     consumer::{
         base::{
+            calls::CallGuard,
             error::HandlerError,
             types::{Abort, AttemptError, key_of},
         },
@@ -64,6 +65,7 @@ pub(super) struct Claim {
     pub(super) is_in_doubt: bool,
     #[cfg(feature = "testing")]
     takeover: Takeover,
+    _running: CallGuard,
 }
 
 /// Counts a step until it is dropped. A running step pauses the handler timeout.
@@ -194,6 +196,7 @@ impl EffectContext {
                 is_in_doubt,
                 #[cfg(feature = "testing")]
                 takeover,
+                _running: self.instance.calls.start(deadline),
             })
         };
         let mut waiting = None;

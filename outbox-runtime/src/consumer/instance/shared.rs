@@ -16,6 +16,7 @@ use crate::{
     consumer::{
         base::{
             arrival::{Joining, Route},
+            calls::Calls,
             config::Config,
             default_batches::DefaultBatches,
             memory::MemoryBudget,
@@ -81,6 +82,7 @@ pub(crate) struct Instance {
     /// This instance's share of the connections of `db`.
     pub(crate) quota: PoolShare,
     pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) calls: Arc<Calls>,
     /// Keeps the schemas of `db` pinned after startup.
     pub(crate) schemas: OnceLock<Option<Arc<Schemas>>>,
     pub(crate) store: Inbox,

@@ -46,13 +46,14 @@ pub(crate) struct JobContext {
 
 impl JobContext {
     pub(crate) fn new(processor: &Arc<Processor>) -> Arc<Self> {
-        let instance @ Instance { config, memory, .. } = processor.instance();
+        let instance @ Instance { config, memory, calls, .. } = processor.instance();
         // External calls use no connection.
         let slots = if processor.has_effects() { config.max_concurrency() } else { instance.parallelism() };
         let resources = Resources {
             permits: Arc::new(Permits::new(config.max_concurrency())),
             throttle: Arc::new(Throttle::new(config, slots)),
             memory: Arc::clone(memory),
+            calls: Arc::clone(calls),
         };
         Arc::new(Self { processor: Arc::clone(processor), resources })
     }

@@ -16,6 +16,7 @@ use super::{
 use crate::{
     consumer::{
         base::{
+            calls::Calls,
             config::Config,
             memory::MemoryBudget,
             types::{Abort, AggregateKey},
@@ -49,7 +50,7 @@ pub(crate) enum Phase {
     Working,
     /// An operator has paused all instances.
     Paused,
-    /// The slots or the buffer are full, and no job has ended for longer than a handler's timeout can explain.
+    /// The slots or the buffer are full, and no job has ended for longer than the timeouts of handlers and steps explain.
     Stalled,
     /// The source has closed. The turn ends after the remaining events.
     Draining,
@@ -113,12 +114,13 @@ pub(crate) struct Polled {
     pub(crate) next_in: Duration,
 }
 
-/// The limits that the loop shares with its jobs.
+/// The limits and facts that the loop shares with its jobs.
 #[derive(Clone)]
 pub(crate) struct Resources {
     pub(crate) permits: Arc<Permits>,
     pub(crate) throttle: Arc<Throttle>,
     pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) calls: Arc<Calls>,
 }
 
 /// The limits that change while the loop runs.
@@ -399,7 +401,10 @@ impl<'a> LoopState<'a> {
         if self.stall_at.take_if(|at| *at <= now).is_none() {
             self.stall_at = self.stall_at.or(now.checked_add(delay));
         } else if is_saturated {
-            self.stop_working(Phase::Stalled, now);
+            self.stall_at = self.resources.calls.last_active_at(now).map(|at| at + delay).filter(|at| *at > now);
+            if self.stall_at.is_none() {
+                self.stop_working(Phase::Stalled, now);
+            }
         } else {
             self.resume();
         }

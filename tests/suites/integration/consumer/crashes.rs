@@ -16,7 +16,7 @@ use outbox_test_support::{
 };
 use sea_orm::Database;
 use tokio::{
-    sync::watch,
+    sync::{oneshot, watch},
     time::{Instant, sleep},
 };
 
@@ -119,11 +119,21 @@ async fn saturated_instance_gives_up_its_assignment_until_a_job_ends(db: TestDb)
     create_tables(&db).await;
     register(&db, "billing").await;
     let (release, is_released) = watch::channel(false);
+    // The closure stops polling its step, so no timeout can end the job.
     let stuck = consumer(&db.conn, "billing").concurrency(1).handler_timeout(Duration::from_secs(2)).effects(
         async move |_: TallyEvent, _: Delivery, effects: Effects| {
-            let mut receiver = is_released.clone();
-            let call = async move |_| Ok(receiver.wait_for(|released| *released).await.is_ok());
-            effects.timeout(Duration::from_mins(5)).idempotent("mail", call).await?;
+            let (mut in_step, mut in_closure) = (is_released.clone(), is_released.clone());
+            let (start, started) = oneshot::channel();
+            let call =
+                async move |_| Ok(start.send(()).is_ok() && in_step.wait_for(|released| *released).await.is_ok());
+            let effects = effects.timeout(Duration::from_secs(1));
+            let mut step = Box::pin(effects.idempotent("mail", call));
+            tokio::select! {
+                result = &mut step => return Ok(result.map(drop)?),
+                _ = started => {}
+            }
+            in_closure.wait_for(|released| *released).await.map(drop)?;
+            step.await?;
             Ok(())
         },
     );

@@ -1,5 +1,6 @@
 //! Consumer tests: events are applied once and in order, and acknowledged only after they are stored.
 
+mod long_calls;
 pub mod mailer;
 
 pub mod added_handler;
