@@ -1,6 +1,6 @@
-//! Exponential backoff with jitter.
+//! Retry delays with jitter.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use serde::Deserialize;
@@ -8,8 +8,11 @@ use tokio::time::Instant;
 
 use crate::{
     clock,
-    settings::{Bounds, apply_settings},
+    settings::{Bounds, apply_settings, optional_durations},
 };
+
+/// Limits every delay, so that it can be added to any clock.
+const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// An endless sequence of delays that double from a minimum to a maximum.
 #[derive(Debug)]
@@ -19,10 +22,9 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Both bounds saturate at ten years, so that a delay can be added to any clock. Zero would never double, so the
-    /// first delay is at least a millisecond unless `max` is lower.
+    /// Both bounds saturate at ten years. Zero would never double, so the first delay is at least a millisecond unless
+    /// `max` is lower.
     pub(crate) fn new(min: Duration, max: Duration) -> Self {
-        const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
         let (min, max) = (min.clamp(Duration::from_millis(1), TEN_YEARS), max.min(TEN_YEARS));
         let delays = ExponentialBuilder::new().with_min_delay(min).without_max_times();
         let delays = if clock::simulated().is_some() {
@@ -94,17 +96,18 @@ impl FailureBackoff {
 ///
 /// let policy = RetryPolicy::default().max_attempts(5).backoff(Duration::from_secs(2), Duration::from_secs(120));
 /// ```
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 #[doc(alias("backoff", "redelivery policy"))]
 pub struct RetryPolicy {
     max_attempts: Option<u32>,
     min_delay: Duration,
     max_delay: Option<Duration>,
+    listed: Option<Arc<[Duration]>>,
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        Self { max_attempts: None, min_delay: Duration::from_secs(1), max_delay: None }
+        Self { max_attempts: None, min_delay: Duration::from_secs(1), max_delay: None, listed: None }
     }
 }
 
@@ -126,11 +129,51 @@ impl RetryPolicy {
         self
     }
 
+    /// Lists the delay before each retry, instead of doubling it. Jitter makes each one up to a fifth longer.
+    ///
+    /// The event is quarantined when the retry after the last delay fails. [`max_attempts`](Self::max_attempts) can end
+    /// the list early, or repeat its last delay. An empty list means a single attempt.
+    ///
+    /// An [unordered](crate::consumer::ConsumerBuilder::unordered) consumer keeps to this schedule, and makes no extra
+    /// attempt when it starts. The list does not apply to [erased](crate::Delivery::is_erased) events or to
+    /// [outages](crate::consumer::unavailable), which keep the [`backoff`](Self::backoff).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use outbox_runtime::RetryPolicy;
+    ///
+    /// // Five attempts: the first, and then one after 5 seconds, 5 minutes, 30 minutes and 2 hours.
+    /// let policy = RetryPolicy::default().delays([5, 300, 1_800, 7_200].map(Duration::from_secs));
+    /// ```
+    #[doc(alias = "schedule")]
+    pub fn delays(mut self, delays: impl IntoIterator<Item = Duration>) -> Self {
+        self.listed = Some(delays.into_iter().collect());
+        self
+    }
+
+    pub(crate) fn lists_delays(&self) -> bool {
+        self.listed.is_some()
+    }
+
     /// Fills in a consumer's defaults. Whatever the jitter, their attempts end within the 24 hours for which payment
     /// services commonly keep an idempotency key.
-    pub(crate) fn for_consumer(self) -> Self {
+    pub(crate) fn for_consumer(&self) -> Self {
         let max_delay = self.max_delay.unwrap_or(Duration::from_hours(1));
-        self.max_attempts(self.max_attempts.unwrap_or(27)).backoff(self.min_delay, max_delay)
+        self.clone().max_attempts(self.attempts_or(27)).backoff(self.min_delay, max_delay)
+    }
+
+    /// Returns the policy for an erased event. Hours of retries would delay the erasure's marker.
+    pub(crate) fn for_erased(&self) -> Self {
+        Self { listed: None, ..*self }
+    }
+
+    fn attempts_or(&self, default: u32) -> u32 {
+        let listed = self.listed.as_ref().map(|delays| u32::try_from(delays.len() + 1).unwrap_or(u32::MAX));
+        self.max_attempts.or(listed).unwrap_or(default)
+    }
+
+    fn listed(&self) -> &[Duration] {
+        self.listed.as_deref().unwrap_or_default()
     }
 
     fn max_delay(&self) -> Duration {
@@ -139,16 +182,21 @@ impl RetryPolicy {
 
     /// Returns the delay after failed attempt number `attempt`, or `None` if that was the last.
     pub(crate) fn delay_after(&self, attempt: u32) -> Option<Duration> {
-        (attempt < self.max_attempts.unwrap_or(Self::SHORT_ATTEMPTS)).then(|| self.delay_forever(attempt))
+        (attempt < self.attempts_or(Self::SHORT_ATTEMPTS)).then(|| self.delay_forever(attempt))
     }
 
-    /// Limits `delay` to the bounds of the backoff.
+    /// Limits `delay` to the bounds of the backoff. A shorter delay in the list lowers the minimum.
     pub(crate) fn bounded(&self, delay: Duration) -> Duration {
-        delay.min(self.max_delay()).max(self.min_delay)
+        delay.min(self.max_delay()).max(self.listed().iter().copied().fold(self.min_delay, Duration::min))
     }
 
     /// Like [`delay_after`](Self::delay_after), but ignores the attempt limit.
     pub(crate) fn delay_forever(&self, attempt: u32) -> Duration {
+        if let Some(delay) = self.listed().iter().take(attempt as usize).next_back() {
+            let delay = TEN_YEARS.min(*delay);
+            let jitter = Backoff::new(delay, delay * 2).next().saturating_sub(delay);
+            return delay + jitter / 5;
+        }
         let mut backoff = Backoff::new(self.min_delay, self.max_delay());
         // Every delay reaches its maximum within 64 doublings.
         for _ in 1..attempt.min(64) {
@@ -159,18 +207,21 @@ impl RetryPolicy {
 }
 
 /// The keys of a [`RetryPolicy`] that are present in a configuration file.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a retry policy")]
 pub(crate) struct RetrySettings {
     max_attempts: Option<u32>,
     backoff: Bounds,
+    #[serde(deserialize_with = "optional_durations")]
+    delays: Option<Vec<Duration>>,
 }
 
 impl RetrySettings {
     pub(crate) fn apply_to(self, mut policy: RetryPolicy) -> RetryPolicy {
-        apply_settings!(policy, self, [max_attempts]);
+        apply_settings!(policy, self, [max_attempts, delays]);
         policy.min_delay = self.backoff.min.unwrap_or(policy.min_delay);
-        self.backoff.max.or(policy.max_delay).map_or(policy, |max| policy.backoff(policy.min_delay, max))
+        policy.max_delay = self.backoff.max.or(policy.max_delay).map(|max| max.max(policy.min_delay));
+        policy
     }
 }
 
@@ -184,7 +235,7 @@ mod tests {
         assert!((0..5).all(|_| backoff.next() > Duration::from_hours(1)));
     }
 
-    fn delays(policy: RetryPolicy) -> Vec<Duration> {
+    fn delays(policy: &RetryPolicy) -> Vec<Duration> {
         (1..).map_while(|attempt| policy.delay_after(attempt)).collect()
     }
 
@@ -192,7 +243,7 @@ mod tests {
     fn consumer_retries_last_twelve_hours_on_average_and_never_a_day() {
         let mut sum = Duration::ZERO;
         for _ in 0..1_000 {
-            let delays = delays(RetryPolicy::default().for_consumer());
+            let delays = delays(&RetryPolicy::default().for_consumer());
             assert!(delays.iter().all(|delay| *delay <= Duration::from_hours(1)), "{delays:?}");
             let total: Duration = delays.iter().sum();
             assert!((Duration::from_hours(8)..Duration::from_hours(17)).contains(&total), "{total:?}");
@@ -203,7 +254,7 @@ mod tests {
 
     #[test]
     fn relay_retries_last_less_than_five_minutes() {
-        let delays = delays(RetryPolicy::default());
+        let delays = delays(&RetryPolicy::default());
         assert!(delays.len() == 7 && delays.iter().sum::<Duration>() < Duration::from_mins(5), "{delays:?}");
     }
 
@@ -211,12 +262,36 @@ mod tests {
     fn setting_one_value_keeps_the_other_defaults_of_a_consumer() -> serde_json::Result<()> {
         let configured = |json| {
             serde_json::from_str::<RetrySettings>(json)
-                .map(|settings| delays(settings.apply_to(RetryPolicy::default()).for_consumer()))
+                .map(|settings| delays(&settings.apply_to(RetryPolicy::default()).for_consumer()))
         };
         for (json, count) in [("{}", 26), (r#"{"backoff":{"min":"2s"}}"#, 26), (r#"{"max_attempts":40}"#, 39)] {
             let delays = configured(json)?;
             assert!(delays.len() == count && delays.last() >= Some(&Duration::from_mins(30)), "{json}: {delays:?}");
         }
+        Ok(())
+    }
+
+    #[test]
+    fn listed_delays_are_followed_with_jitter() -> serde_json::Result<()> {
+        let settings: RetrySettings = serde_json::from_str(r#"{"delays":["5s","5m","30m","2h"]}"#)?;
+        let policy = settings.apply_to(RetryPolicy::default());
+        for (policy, seconds) in [
+            (policy.clone(), &[5, 300, 1_800, 7_200][..]),
+            (policy.for_consumer(), &[5, 300, 1_800, 7_200]),
+            (policy.clone().max_attempts(2).for_consumer(), &[5]),
+            (policy.clone().max_attempts(6).for_consumer(), &[5, 300, 1_800, 7_200, 7_200]),
+            (policy.clone().delays([]).for_consumer(), &[]),
+        ] {
+            let delays = delays(&policy);
+            assert_eq!(delays.len(), seconds.len());
+            for (delay, listed) in delays.iter().zip(seconds.iter().copied().map(Duration::from_secs)) {
+                assert!((listed..=listed * 6 / 5).contains(delay), "{delays:?}");
+            }
+        }
+        assert_ne!(delays(&policy), delays(&policy));
+        let erased = delays(&policy.for_erased());
+        assert!(erased.len() == 7 && erased.iter().sum::<Duration>() < Duration::from_mins(5), "{erased:?}");
+        assert_eq!(delays(&policy.delays([Duration::ZERO, Duration::MAX])), [Duration::ZERO, TEN_YEARS]);
         Ok(())
     }
 

@@ -41,6 +41,14 @@ pub(crate) fn optional_duration<'de, D: Deserializer<'de>>(deserializer: D) -> R
     Ok(Option::<HumanDuration>::deserialize(deserializer)?.map(|duration| duration.0))
 }
 
+/// Deserializes a list of durations, each like [`optional_duration`].
+pub(crate) fn optional_durations<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<Duration>>, D::Error> {
+    let list = Option::<Vec<HumanDuration>>::deserialize(deserializer)?;
+    Ok(list.map(|list| list.into_iter().map(|duration| duration.0).collect()))
+}
+
 struct HumanDuration(Duration);
 
 impl<'de> Deserialize<'de> for HumanDuration {

@@ -730,7 +730,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// with delays from 1 second to 1 hour. An [erased](Delivery::is_erased) event gets 8 attempts by default.
     ///
     /// A starting instance also tries each failing event at once, so that a deployed fix needs no repair. If that
-    /// fails, it counts as no attempt, and the event keeps its retry time.
+    /// fails, it counts as no attempt, and the event keeps its retry time. An [unordered](Self::unordered) consumer
+    /// whose policy [lists its delays](RetryPolicy::delays) makes no such attempt.
     ///
     /// A [`Projection`] that halts at a failure has no limit on attempts. It waits at most 30 seconds between them, or
     /// the minimum delay if that is longer.

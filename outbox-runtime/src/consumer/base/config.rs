@@ -125,6 +125,15 @@ impl Config {
         self.keeps_feed_order() || self.is_index
     }
 
+    /// Returns whether a starting instance makes an extra attempt for each failing event.
+    ///
+    /// A halted projection has its own attempt for each instance. An unordered consumer that lists its delays has
+    /// usually published them, for example to the receivers of its webhooks, and its failing events delay no others.
+    pub(crate) fn retries_at_startup(&self) -> bool {
+        let keeps_schedule = self.is_unordered && !self.is_index && self.retries.lists_delays();
+        !self.keeps_feed_order() && !keeps_schedule
+    }
+
     /// Returns whether its logs must keep their events for a rebuild.
     pub(crate) fn keeps_log(&self) -> bool {
         self.is_projection && !self.allows_log_expiry

@@ -49,8 +49,7 @@ pub(crate) async fn rejection(
         _ if config.keeps_feed_order() && !matches!(failed.failure, Failure::Decode(_)) => None,
         // Other projections repeat the attempt in place, because parking would delay a rebuild and reorder its events.
         Some(Rejection::IfRepeated) if !config.is_projection => {
-            // This omits `for_consumer`, because hours of retries would delay the marker.
-            config.retries.delay_after(failed.info.attempt).is_none().then_some(Rejection::Final)
+            config.retries.for_erased().delay_after(failed.info.attempt).is_none().then_some(Rejection::Final)
         }
         other => other,
     };

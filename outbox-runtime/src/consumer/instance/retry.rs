@@ -399,8 +399,7 @@ pub(crate) fn park_state_after(
         // A quarantine would free no other event, and would need an operator even after the cause has ended.
         Some(config.retries.bounded(config.retries.delay_forever(attempt).min(MAX_OUTAGE_DELAY)))
     } else if is_erased {
-        // Hours of retries would delay the erasure's marker.
-        config.retries.delay_after(attempt)
+        config.retries.for_erased().delay_after(attempt)
     } else {
         config.retries.for_consumer().delay_after(attempt)
     };

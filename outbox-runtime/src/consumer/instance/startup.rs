@@ -189,8 +189,7 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         if !config.has_version_of(&entry.record) {
             return Ok(entry);
         }
-        // A halted projection has its own attempt for each instance.
-        if !config.keeps_feed_order() {
+        if config.retries_at_startup() {
             store.parked.retry_failures_before(entry.now);
         }
         let joins = config.joins_mid_stream(&entry.record);

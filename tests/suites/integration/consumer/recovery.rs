@@ -80,6 +80,39 @@ async fn restarts_neither_shorten_nor_extend_the_retries(db: TestDb) {
     assert_problem(app.settle().await, "mail", ProblemKind::Quarantined, "down");
 }
 
+fn listed() -> RetryPolicy {
+    RetryPolicy::default().delays([5, 300, 1_800, 7_200].map(Duration::from_secs))
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unordered_consumer_keeps_its_listed_delays_across_restarts(db: TestDb) {
+    const SECOND: Duration = Duration::from_secs(1);
+    let restart = async || deploy(&db, [mail(&db).unordered().retries(listed()).on(fail::<Opened>)]).await.unwrap();
+    let mut app = restart().await;
+    drop(open(&db).await);
+    assert_problem(app.settle().await, "mail", ProblemKind::Failing, "down");
+    for (seconds, next) in
+        [(5, "1 failing 2"), (300, "1 failing 3"), (1_800, "1 failing 4"), (7_200, "1 quarantined 5")]
+    {
+        let waiting = assert_problem(app.advance(SECOND * (seconds - 1)).await, "mail", ProblemKind::Failing, "down");
+        app = restart().await;
+        let started = assert_problem(app.settle().await, "mail", ProblemKind::Failing, "down");
+        assert_eq!((waiting.deliveries().len(), started.deliveries().len()), (0, 0));
+        assert!(app.advance(SECOND).await.is_err());
+        assert_eq!(parked(&db.conn, "1").await, [next]);
+    }
+}
+
+#[databases(sqlite)]
+async fn ordered_consumer_with_listed_delays_retries_at_startup(db: TestDb) {
+    let app = deploy(&db, [mail(&db).retries(listed()).on(fail::<Opened>)]).await.unwrap();
+    drop(open(&db).await);
+    assert_problem(app.advance(Duration::from_mins(1)).await, "mail", ProblemKind::Failing, "down");
+    let fixed = deploy(&db, [mail(&db).retries(listed()).on(succeed::<Opened>)]).await.unwrap();
+    fixed.settle().await.unwrap();
+    assert_eq!(db.rows("consumer_processed").await, 1);
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn fix_applies_failing_events_at_once_although_the_old_release_is_running(db: TestDb) {
     make_ledger(&db.conn).await;

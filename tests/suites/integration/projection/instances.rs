@@ -65,8 +65,13 @@ async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
 async fn concurrent_projection_runs_on_every_instance(db: TestDb) {
     seed(&db, 20).await;
     let retries = fast_retries().max_attempts(1_000);
-    let projection =
-        || totals_then(&db, require_user).outbox(db.conn.clone()).order_by_aggregate().concurrency(4).retries(retries);
+    let projection = || {
+        totals_then(&db, require_user)
+            .outbox(db.conn.clone())
+            .order_by_aggregate()
+            .concurrency(4)
+            .retries(retries.clone())
+    };
     let mut instances = [start_on_broker(projection()).await, start_on_broker(projection()).await];
     for (instance, broker) in &mut instances {
         until(&mut instance.status(), |status| status.caught_up && status.state() == ConsumerState::Running).await;

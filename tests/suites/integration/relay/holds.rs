@@ -108,7 +108,7 @@ async fn attempt_count_survives_relay_restarts(db: TestDb) {
     let policy = RetryPolicy::default().max_attempts(6).backoff(pause, pause);
     let mut relays = Vec::new();
     for nth in 1..=3 {
-        let relay = long_lease_relay(&db.conn, publisher.clone()).retries(policy).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).retries(policy.clone()).start().await.unwrap();
         attempts.subscribe().wait_for(|attempts| *attempts >= nth * 2 - 1).await.unwrap();
         if nth == 3 {
             relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();

@@ -127,9 +127,9 @@ fn omitted_nested_keys_keep_the_values_set_in_code() {
     let hour = Duration::from_hours(1);
     let retries = RetryPolicy::default().backoff(hour, hour);
     let cleanup = CleanupConfig::default().interval(hour);
-    let coded = || builder().retention(Retention::Forever).retries(retries).cleanup_config(cleanup);
+    let coded = || builder().retention(Retention::Forever).retries(retries.clone()).cleanup_config(cleanup);
     let settings = json!({ "retries": { "max_attempts": 3 }, "cleanup_config": { "pause_factor": 0 } });
-    let expected = coded().retries(retries.max_attempts(3)).cleanup_config(cleanup.pause_factor(0));
+    let expected = coded().retries(retries.clone().max_attempts(3)).cleanup_config(cleanup.pause_factor(0));
     assert_eq!(format!("{:?}", coded().settings(from_value(settings).unwrap())), format!("{expected:?}"));
 }
 
