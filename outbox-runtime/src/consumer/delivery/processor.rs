@@ -6,6 +6,10 @@
 //! 3. `handle` calls the handlers and sagas.
 //! 4. `run_transaction` commits. After a failure it rolls back, and the next transaction parks the event.
 //!
+//! A handler's error gains one fact at each level. A [`Failure`] has its cause, and a [`FailedAttempt`] adds the event
+//! and the attempt. An [`AttemptError`] tells whether the handler or the database is at fault, and a [`Setback`] adds
+//! whether a conflict occurred.
+//!
 //! `process_batch` takes the same steps for the events whose [`SpecialCase`]s allow it.
 //!
 //! A batch handler is an ordinary handler whose calls a batch can merge. Every other path calls it with one event, so
@@ -64,32 +68,23 @@ use crate::{
     telemetry::{chain, propagation::without_cause, span},
 };
 
-/// Why a transaction is rolled back.
-enum Rollback {
-    /// The event can be applied, but its external effects must run first, outside any transaction.
-    EffectsPending {
-        info: AttemptInfo,
-        delivery: Delivery,
-    },
-    /// The first owed number of the event's sequence must be read from the log, outside any transaction.
+/// How a transaction ends, unless it fails.
+enum Ending {
+    Commit(Outcome),
+    /// It rolls back, and the next attempt follows this work.
+    Prepare(Preparation),
+}
+
+/// Work that an event needs first, outside any transaction.
+enum Preparation {
+    /// Running its external effects.
+    Effects { info: AttemptInfo, delivery: Delivery },
+    /// Reading the first owed number of its sequence from the log.
     ReadLog(Arc<Envelope>),
-    /// The newest occurrence of the event's schedule must be read from the log, outside any transaction.
+    /// Reading the newest occurrence of its schedule from the log.
     FindNewer(Arc<Envelope>),
-    /// The event's type must be added to [`Record::unlogged_types`] first, outside any transaction.
+    /// Adding its type to [`Record::unlogged_types`].
     UnloggedType(Arc<Envelope>),
-    Error(AttemptError),
-}
-
-impl From<AttemptError> for Rollback {
-    fn from(error: AttemptError) -> Self {
-        Self::Error(error)
-    }
-}
-
-impl From<DbErr> for Rollback {
-    fn from(error: DbErr) -> Self {
-        Self::Error(error.into())
-    }
 }
 
 /// A reason why an event needs more than a call of its handlers. A delivery deals with them in this order.
@@ -112,13 +107,6 @@ enum SpecialCase {
     Effects,
     /// It clears the inbox's copies. If it was parked, earlier events may have stored errors and responses since.
     Erasure,
-}
-
-/// A transaction that did not commit.
-struct Aborted {
-    reason: Rollback,
-    /// Whether a conflict occurred, possibly in a handler's statement, so that an immediate retry may succeed.
-    is_transient: bool,
 }
 
 /// Why a batch did not commit. Processing its events individually reveals the details.
@@ -203,42 +191,32 @@ impl Processor {
             permit = retry.acquire_connection() => permit,
             () = self.instance.shutdown.cancelled(), if is_new => return Err(Abort::Shutdown.into()),
         };
-        let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
-            Ok(outcome) => return Ok(outcome),
-            Err(aborted) => aborted,
+        let preparation = match self.run_transaction(item, prior, connection).await? {
+            Ending::Commit(outcome) => return Ok(outcome),
+            Ending::Prepare(preparation) => preparation,
         };
-        Err(match reason {
-            Rollback::Error(AttemptError::Failed(failed)) if !is_transient => {
-                Box::pin(self.classify_failure(failed, prior, connection)).await
-            }
-            Rollback::Error(error) => Setback::Error { error, is_transient, connection: Some(connection) },
-            Rollback::ReadLog(event) => {
-                drop(connection);
+        Err(match preparation {
+            Preparation::ReadLog(event) => {
                 after_log_read(Box::pin(first_sequence::store(&self.instance, &event)).await)
             }
-            Rollback::FindNewer(event) => {
-                drop(connection);
+            Preparation::FindNewer(event) => {
                 after_log_read(Box::pin(supersession::read_log(&self.instance, &event)).await)
             }
-            Rollback::UnloggedType(event) => {
-                drop(connection);
+            Preparation::UnloggedType(event) => {
                 self.instance.store_unlogged_type(&event).boxed().await.map_err(AttemptError::Store)?;
                 Setback::Prepared
             }
-            Rollback::EffectsPending { info, delivery } => {
-                drop(connection);
-                match self.run_effects(info, &delivery).await {
-                    Ok(completed) => {
-                        *prior = PriorAttempt::EffectsCompleted(completed);
-                        Setback::Prepared
-                    }
-                    Err(AttemptError::Failed(failed)) => {
-                        let connection = retry.acquire_connection().await;
-                        Box::pin(self.classify_failure(failed, prior, connection)).await
-                    }
-                    Err(error) => error.into(),
+            Preparation::Effects { info, delivery } => match self.run_effects(info, &delivery).await {
+                Ok(completed) => {
+                    *prior = PriorAttempt::EffectsCompleted(completed);
+                    Setback::Prepared
                 }
-            }
+                Err(AttemptError::Failed(failed)) => {
+                    let connection = retry.acquire_connection().await;
+                    Box::pin(self.classify_failure(failed, prior, connection)).await
+                }
+                Err(error) => error.into(),
+            },
         })
     }
 
@@ -291,121 +269,139 @@ impl Processor {
         Ok(CompletedEffects { event: Arc::clone(delivery.event()), outcomes, observed_steps: context.observed_steps() })
     }
 
-    async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
+    async fn run_transaction<'a>(
+        &self,
+        item: &WorkItem,
+        prior: &PriorAttempt,
+        connection: ConnectionPermit<'a>,
+    ) -> Result<Ending, Setback<'a>> {
         if let WorkItem::Delivery(event) | WorkItem::Postponed(event) = item
             && self.instance.lacks_unlogged_type(event)
         {
-            return Err(Aborted { reason: Rollback::UnloggedType(Arc::clone(event)), is_transient: false });
+            return Ok(Ending::Prepare(Preparation::UnloggedType(Arc::clone(event))));
         }
         let db = &self.instance.db;
         let tx = match Tx::open(db, default_options(db)).await {
             Ok(tx) => tx,
             Err(error) => {
                 let is_transient = error.is_transient(db);
-                return Err(Aborted { reason: Rollback::Error(error.into()), is_transient });
+                return Err(Setback::Error { error: error.into(), is_transient, connection: Some(connection) });
             }
         };
         let is_unhandled = matches!(item, WorkItem::Delivery(event)
             if matches!(prior, PriorAttempt::None) && self.records_as_unhandled(self.interest(event)));
         let plan = InboxTx::new(&self.instance, &tx).plan(item, prior, is_unhandled).await;
         let result = match plan {
-            Ok(Plan::Commit(outcome)) => Ok(outcome),
-            Ok(Plan::ReadLog(event)) => Err(Rollback::ReadLog(event)),
+            Ok(Plan::Commit(outcome)) => Ok(Ending::Commit(outcome)),
+            Ok(Plan::ReadLog(event)) => Ok(Ending::Prepare(Preparation::ReadLog(event))),
             Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         };
         #[cfg(feature = "testing")]
-        let result =
-            match result.as_ref().ok().and_then(|outcome| self.instance.probe.veto(std::slice::from_ref(outcome))) {
-                Some(error) => Err(Rollback::Error(error)),
-                None => result,
-            };
+        let result = match &result {
+            Ok(Ending::Commit(outcome)) => self.instance.probe.veto(std::slice::from_ref(outcome)),
+            _ => None,
+        }
+        .map_or(result, Err);
         let mut is_transient = tx.saw_transient_failure();
-        let reason = match result {
-            Ok(outcome) => {
-                let Err(error) = tx.finish().await else { return Ok(outcome) };
+        let error = match result {
+            Ok(Ending::Commit(outcome)) => {
+                let Err(error) = tx.finish().await else { return Ok(Ending::Commit(outcome)) };
                 is_transient |= error.is_transient(db);
-                Rollback::Error(classify_commit_error(outcome, error, is_transient))
+                classify_commit_error(outcome, error, is_transient)
             }
-            Err(reason) => {
-                let reason = match reason {
-                    Rollback::Error(error) => Rollback::Error(detect_disconnect(&tx, error).await),
-                    pending => pending,
-                };
+            Ok(preparation) => {
                 tx.abort().await;
-                reason
+                return Ok(preparation);
+            }
+            Err(error) => {
+                let error = detect_disconnect(&tx, error).await;
+                tx.abort().await;
+                error
             }
         };
-        Err(Aborted { reason, is_transient })
+        Err(match error {
+            AttemptError::Failed(failed) if !is_transient => {
+                Box::pin(self.classify_failure(failed, prior, connection)).await
+            }
+            error => Setback::Error { error, is_transient, connection: Some(connection) },
+        })
     }
 
     /// Applies a parked event in a savepoint, so that a failure can be recorded before the position lock is released.
     ///
     /// Otherwise another instance would find the event still due and repeat the attempt, or the failure could overwrite
     /// a concurrent repair.
-    async fn retry_parked(&self, tx: &Tx, retry: ParkedRetry, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+    async fn retry_parked(&self, tx: &Tx, retry: ParkedRetry, prior: &PriorAttempt) -> Result<Ending, AttemptError> {
         let savepoint = tx.savepoint().await?;
         let result = self.apply(&savepoint, &retry.ready, prior).await;
-        let reason = match result {
-            Ok(outcome) => {
+        let error = match result {
+            Ok(Ending::Commit(outcome)) => {
                 let Err(error) = savepoint.check_committable().await else {
-                    let Err(error) = savepoint.commit().await else { return Ok(outcome) };
+                    let Err(error) = savepoint.commit().await else { return Ok(Ending::Commit(outcome)) };
                     let is_transient = tx.saw_transient_failure();
-                    return Err(classify_commit_error(outcome, TxError::from_commit(error), is_transient).into());
+                    return Err(classify_commit_error(outcome, TxError::from_commit(error), is_transient));
                 };
-                Rollback::Error(classify_commit_error(outcome, error, false))
+                classify_commit_error(outcome, error, false)
             }
-            Err(reason) => reason,
+            Ok(preparation) => return Ok(preparation),
+            Err(error) => error,
         };
-        let failed = match reason {
-            Rollback::Error(AttemptError::Failed(failed)) if !savepoint.saw_transient_failure() => failed,
-            reason => return Err(reason),
+        let failed = match error {
+            AttemptError::Failed(failed) if !savepoint.saw_transient_failure() => failed,
+            error => return Err(error),
         };
         let is_usable = savepoint.rollback().await.is_ok() && tx.raw().await.is_ok();
         if !is_usable || rejection(&self.instance, tx, &failed).await?.is_some() {
             // Roll back everything and leave the failure to the next transaction.
-            return Err(AttemptError::Failed(failed).into());
+            return Err(AttemptError::Failed(failed));
         }
-        Ok(InboxTx::new(&self.instance, tx).record_failure(retry, &failed.failure).await?)
+        InboxTx::new(&self.instance, tx).record_failure(retry, &failed.failure).await.map(Ending::Commit)
     }
 
-    async fn apply(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+    async fn apply(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Ending, AttemptError> {
         // An operator may have parked or replaced the event.
         if self.instance.lacks_unlogged_type(&ready.event) {
-            return Err(Rollback::UnloggedType(Arc::clone(&ready.event)));
+            return Ok(Ending::Prepare(Preparation::UnloggedType(Arc::clone(&ready.event))));
         }
         let span = span::deliver(&ready.event.context, &ready.event.event_type, ready.attempt, &self.instance.name);
         let result = self.record_and_handle(tx, ready, prior).instrument(span.clone()).await;
-        if let Err(Rollback::Error(AttemptError::Failed(failed))) = &result {
+        if let Err(AttemptError::Failed(failed)) = &result {
             span::fail(&span, failed.failure.error_type());
         }
         result
     }
 
-    async fn record_and_handle(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+    async fn record_and_handle(
+        &self,
+        tx: &Tx,
+        ready: &ReadyEvent,
+        prior: &PriorAttempt,
+    ) -> Result<Ending, AttemptError> {
         let inbox = InboxTx::new(&self.instance, tx);
         let Recorded { is_duplicate, more_due } = inbox.record(ready).await?;
         if is_duplicate {
-            return Ok(Outcome::Duplicate { more_due });
+            return Ok(Ending::Commit(Outcome::Duplicate { more_due }));
         }
         let event = &ready.event;
         let attempt = ready.attempt;
-        let failed = |failure| Rollback::from(AttemptError::failed(AttemptInfo::new(event, attempt), failure));
+        let failed = |failure| AttemptError::failed(AttemptInfo::new(event, attempt), failure);
         if let Some(failure) = prior.rejection(event, attempt) {
             inbox.omit(ready, Some(failure)).await?;
             let info = AttemptInfo::new(event, attempt);
             let continuity = ready.continuity(&self.instance);
-            return Ok(Outcome::Applied { info, more_due, continuity });
+            return Ok(Ending::Commit(Outcome::Applied { info, more_due, continuity }));
         }
         // An attempt whose effects have run is completed.
         if self.instance.is_supersedable(event) && prior.completed_effects(event).is_none() {
             match Box::pin(supersession::decide(&self.instance, tx, event)).await? {
                 Decision::Attempt => {}
-                Decision::ReadLog => return Err(Rollback::FindNewer(Arc::clone(event))),
+                Decision::ReadLog => return Ok(Ending::Prepare(Preparation::FindNewer(Arc::clone(event)))),
                 Decision::Superseded => {
                     let info = AttemptInfo::new(event, attempt);
-                    return Ok(Outcome::Superseded { info, more_due, continuity: ready.continuity(&self.instance) });
+                    let continuity = ready.continuity(&self.instance);
+                    return Ok(Ending::Commit(Outcome::Superseded { info, more_due, continuity }));
                 }
             }
         }
@@ -424,7 +420,7 @@ impl Processor {
                     return Err(failed(Failure::Unreadable(problem.into())));
                 }
                 SpecialCase::Suspect(precaution) => {
-                    return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt), precaution).into());
+                    return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt), precaution));
                 }
                 SpecialCase::UnknownType => {
                     let entry = Box::pin(store.registry.get(tx)).await.map_err(AttemptError::Store)?;
@@ -440,7 +436,13 @@ impl Processor {
                     }
                 }
                 SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
-                SpecialCase::Effects => effects = Box::pin(self.effect_outcomes(tx, &delivery, prior)).await?,
+                SpecialCase::Effects => {
+                    let Some(outcomes) = Box::pin(self.effect_outcomes(tx, &delivery, prior)).await? else {
+                        let info = AttemptInfo::new(event, attempt);
+                        return Ok(Ending::Prepare(Preparation::Effects { info, delivery }));
+                    };
+                    effects = outcomes;
+                }
                 SpecialCase::Erasure => {
                     Box::pin(store.erasures.apply(tx, event)).await?;
                 }
@@ -451,34 +453,31 @@ impl Processor {
         if self.instance.config.batches_by_default() && matches!(outcome, Outcome::Applied { .. }) {
             self.instance.default_batches().record_speed(1, started_at.elapsed());
         }
-        Ok(outcome)
+        Ok(Ending::Commit(outcome))
     }
 
-    /// Returns the outcomes for the handlers, or requests a rollback if the effects have yet to run.
+    /// Returns the outcomes for the handlers, or `None` if the effects have yet to run.
     async fn effect_outcomes(
         &self,
         tx: &Tx,
         delivery: &Delivery,
         prior: &PriorAttempt,
-    ) -> Result<EffectOutcomes, Rollback> {
+    ) -> Result<Option<EffectOutcomes>, AttemptError> {
         let event = delivery.event();
         if self.instance.config.omits_effects(event) {
-            return Ok(self.handlers.same_outcomes(&EffectOutcome::Erased));
+            return Ok(Some(self.handlers.same_outcomes(&EffectOutcome::Erased)));
         }
         if copy::is_enabled() {
-            return Ok(self.handlers.same_outcomes(&EffectOutcome::DatabaseCopy));
+            return Ok(Some(self.handlers.same_outcomes(&EffectOutcome::DatabaseCopy)));
         }
-        let Some(completed) = prior.completed_effects(event) else {
-            let info = AttemptInfo::new(event, delivery.attempt());
-            return Err(Rollback::EffectsPending { info, delivery: delivery.clone() });
-        };
+        let Some(completed) = prior.completed_effects(event) else { return Ok(None) };
         // No lock was held while the closures ran, so another instance may have applied an erasure that has left the
         // event unchanged but has cleared a response. The position lock now excludes further erasures.
         let erased = self.instance.store.effects(delivery.event_id()).erased_steps(tx).await?;
         if erased.iter().any(|step| completed.observed_steps.contains(step)) {
-            return Ok(self.handlers.same_outcomes(&EffectOutcome::Erased));
+            return Ok(Some(self.handlers.same_outcomes(&EffectOutcome::Erased)));
         }
-        Ok(completed.outcomes.clone())
+        Ok(Some(completed.outcomes.clone()))
     }
 
     /// Lists the special cases of an event, for both single deliveries and batches.
