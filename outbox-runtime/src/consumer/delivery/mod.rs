@@ -1,6 +1,7 @@
 //! The transactions that apply or park an event. Start with `processor`.
 
 pub(crate) mod batching;
+pub(crate) mod bulk;
 mod eligibility;
 pub(crate) mod erasure;
 pub(crate) mod first_sequence;

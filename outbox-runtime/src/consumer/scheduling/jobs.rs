@@ -22,6 +22,7 @@ use crate::{
             types::{Abort, AggregateKey, Outcome, PriorAttempt, WorkItem},
         },
         delivery::{
+            bulk::Bulk,
             isolation::{self, Admission},
             processor::Processor,
             watchdog::supervise,
@@ -93,7 +94,7 @@ pub(crate) fn run(context: Arc<JobContext>, permit: Permit, job: Job) -> BoxFutu
             let _permit = permit;
             context.resources.throttle.refund();
             let events: Vec<_> = batch.deliveries.iter().map(UnackedDelivery::event).collect();
-            let outcomes = with_deadlines(Box::pin(context.processor.park_blocked(&events))).await;
+            let outcomes = with_deadlines(Box::pin(Bulk::new(&context.processor).park_blocked(&events))).await;
             let is_blocked = !outcomes.is_empty();
             let unprocessed = acknowledge(context.processor.instance(), vec![batch], vec![outcomes]).await;
             JobEnd { unprocessed, is_blocked, ..JobEnd::default() }
@@ -256,7 +257,7 @@ async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> (V
         batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
     let Ok(tracked) = isolation::track(processor, &groups.concat()).await else { return (batches, None) };
     let processor = Arc::clone(processor);
-    let attempt = Box::pin(async move { processor.process_batch(groups).await });
+    let attempt = Box::pin(async move { Bulk::new(&processor).process_batch(groups).await });
     let result = supervise(attempt).await.transpose();
     drop((tracked, guard));
     match result {

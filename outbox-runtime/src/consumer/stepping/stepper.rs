@@ -15,7 +15,7 @@ use crate::{
             probe::{Faults, Intervention, Observations},
             types::{Abort, Interest, Outcome, PriorAttempt, WorkItem},
         },
-        delivery::{erasure::run_erasure_pass, index::AnyIndex, processor::Processor},
+        delivery::{bulk::Bulk, erasure::run_erasure_pass, index::AnyIndex, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
             retry::{Next, Retry},
@@ -257,7 +257,7 @@ impl Stepper {
         let Instance { probe, status, .. } = self.instance();
         probe.begin(faults);
         loop {
-            let outcomes = Box::pin(self.processor.process_batch(vec![events.to_vec()]))
+            let outcomes = Box::pin(Bulk::new(&self.processor).process_batch(vec![events.to_vec()]))
                 .await
                 .unwrap_or_default()
                 .pop()
