@@ -21,9 +21,11 @@ use crate::{
     event::{BoxError, DecodeError, Envelope, Payload, UpcastFrom},
 };
 
-/// Lets tests enable deliberate bugs, and observe and stop a consumer that has no handle yet.
+/// Lets tests enable deliberate bugs, change constants, and observe and stop a consumer that has no handle yet.
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub mod test_hooks {
+    use std::time::Duration;
+
     use tokio::sync::watch;
     use tokio_util::sync::CancellationToken;
 
@@ -38,6 +40,14 @@ pub mod test_hooks {
 
     pub fn consumer_status(consumer: &ConsumerBuilder) -> watch::Receiver<ConsumerStatus> {
         consumer.subscribe()
+    }
+
+    pub fn quarantine_gaps(consumer: ConsumerBuilder, enabled: bool) -> ConsumerBuilder {
+        consumer.with_quarantined_gaps(enabled)
+    }
+
+    pub fn upgrade_retry_interval(consumer: ConsumerBuilder, interval: Duration) -> ConsumerBuilder {
+        consumer.with_upgrade_retry_interval(interval)
     }
 
     pub async fn run_consumer_until<S: Source>(

@@ -154,8 +154,7 @@ pub struct ConsumerInfo {
     /// Whether the source may deliver an event ahead of its predecessor after a crash or a rebalance, if that makes it
     /// faster.
     ///
-    /// A consumer allows this if it parks every early event, which it does unless it is unordered, quarantines gaps or
-    /// joins mid-stream.
+    /// A consumer allows this if it parks every early event, which it does unless it is unordered or joins mid-stream.
     pub allows_reordering: bool,
     /// The number of deliveries that the consumer queues, which is larger if it batches them. A source that limits its
     /// unacknowledged deliveries should allow at least this many, or the batches stay small.

@@ -49,7 +49,7 @@ use crate::{
 /// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. If an
 /// instance crashes, its messages are redelivered after [`ack_wait`](Self::ack_wait).
 ///
-/// For an ordered consumer that neither quarantines gaps nor joins mid-stream, each partition has up to 16
+/// For an ordered consumer that does not join mid-stream, each partition has up to 16
 /// unacknowledged messages, or 32 with batching. The instances divide the partitions among themselves, which requires
 /// permission to publish and subscribe to `_OUTBOX.members.STREAM.GROUP`. After a crash or a rebalance, an event can
 /// overtake a predecessor that awaits redelivery, and is parked until then. For all other consumers, each partition has

@@ -108,7 +108,7 @@ async fn check_skippable(tx: &ParkedRepair) -> Result<(), AdminError> {
     let missing = tx.position().saturating_add(1);
     let is_out_of_order = match row.reason {
         Reason::Gap => true,
-        // `quarantine_gaps` quarantines such an event without calling the handler.
+        // A consumer in a test can quarantine such an event without calling the handler.
         Reason::Quarantined => row.attempts == 0 && row.envelope.is_ok(),
         _ => false,
     };

@@ -487,12 +487,10 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets whether to quarantine an event whose predecessor is missing. Defaults to `false`, which parks it until the
-    /// predecessor arrives. This has no effect on an [unordered](Self::unordered) consumer.
-    ///
-    /// The missing events are still applied if they arrive, but the quarantined event then needs a
-    /// [repair](crate::admin::repair). It blocks the later events of its aggregate until then.
-    pub fn quarantine_gaps(mut self, enabled: bool) -> Self {
+    /// Quarantines an event whose predecessor is missing, instead of parking it. The library's tests use this to detect
+    /// a delivery that is out of order.
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_quarantined_gaps(mut self, enabled: bool) -> Self {
         self.config.quarantines_gaps = enabled;
         self
     }
@@ -698,7 +696,6 @@ impl<K: 'static> ConsumerBuilder<K> {
             [
                 park_unknown_types,
                 skip_older_versions,
-                upgrade_retry_interval,
                 rate_limit,
                 handler_timeout,
                 shutdown_timeout,
@@ -713,7 +710,6 @@ impl<K: 'static> ConsumerBuilder<K> {
         let config = &mut self.config;
         config.concurrency = settings.concurrency.map(|deliveries| deliveries.max(1)).or(config.concurrency);
         config.is_unordered = settings.unordered.unwrap_or(config.is_unordered);
-        config.quarantines_gaps = settings.quarantine_gaps.unwrap_or(config.quarantines_gaps);
         config.start_from = settings.start_from.or(config.start_from);
         config.join_mid_stream = settings.join_mid_stream.or(config.join_mid_stream);
         config.accept_partial_history = settings.accept_partial_history.unwrap_or(config.accept_partial_history);
@@ -763,11 +759,9 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Sets how often to retry an event that was parked because it needs a newer consumer. Defaults to 1 minute.
-    ///
-    /// Every instance also retries such events at startup, and a running instance of another release does so within
-    /// seconds. These retries do not count as attempts.
-    pub fn upgrade_retry_interval(mut self, interval: Duration) -> Self {
+    /// Lets the library's tests change how often an event that needs a newer release is retried.
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_upgrade_retry_interval(mut self, interval: Duration) -> Self {
         self.config.upgrade_retry_interval = interval;
         self
     }
@@ -1172,10 +1166,9 @@ impl ConsumerBuilder {
         handlers.skips_older_versions = config.skips_older_versions;
         config.separate_tenants();
         let acts = handlers.has_effects() || !config.sagas.is_empty();
-        let may_skip = config.is_unordered || config.quarantines_gaps || config.join_mid_stream.is_some();
+        let may_skip = config.is_unordered || config.join_mid_stream.is_some();
         if config.is_projection && (acts || may_skip || config.start_from != Some(StartFrom::Beginning)) {
-            let problem = "a projection cannot have `effects`, `saga`, `unordered`, `quarantine_gaps`, `start_from` or \
-                           `join_mid_stream`";
+            let problem = "a projection cannot have `effects`, `saga`, `unordered`, `start_from` or `join_mid_stream`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
         }
         let has_tables = !config.tables.is_empty() || config.has_unmanaged_tables;

@@ -27,11 +27,8 @@ use crate::{backoff::RetrySettings, retention::CleanupSettings, settings::option
 pub struct ConsumerSettings {
     pub(crate) retries: Option<RetrySettings>,
     pub(crate) unordered: Option<bool>,
-    pub(crate) quarantine_gaps: Option<bool>,
     pub(crate) park_unknown_types: Option<bool>,
     pub(crate) skip_older_versions: Option<bool>,
-    #[serde(deserialize_with = "optional_duration")]
-    pub(crate) upgrade_retry_interval: Option<Duration>,
     pub(crate) concurrency: Option<usize>,
     pub(crate) rate_limit: Option<u32>,
     #[serde(deserialize_with = "optional_duration")]

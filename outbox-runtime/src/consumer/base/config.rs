@@ -55,10 +55,12 @@ pub(crate) struct Config {
     /// Cancelled once all sources of the consumer's service have connected.
     pub(crate) peers_connected: Option<CancellationToken>,
     pub(crate) retries: RetryPolicy,
+    /// Only tests change this.
     pub(crate) upgrade_retry_interval: Duration,
     pub(crate) parks_unknown_types: bool,
     pub(crate) skips_older_versions: bool,
     pub(crate) is_unordered: bool,
+    /// Only tests set this.
     pub(crate) quarantines_gaps: bool,
     pub(crate) start_from: Option<StartFrom>,
     pub(crate) join_mid_stream: Option<bool>,

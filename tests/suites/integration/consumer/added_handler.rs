@@ -14,7 +14,7 @@ use outbox_runtime::{
     retention::CleanupConfig,
 };
 use outbox_test_support::{
-    TestDb,
+    ConsumerBuilderExt as _, TestDb,
     consumer::{AUDIT, Added, Broker, add, effects, event, event_of, make_ledger, parked, until},
     wait::within,
 };

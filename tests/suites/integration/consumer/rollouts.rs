@@ -2,7 +2,7 @@
 
 use outbox_runtime::{Envelope, prelude::*};
 use outbox_test_support::{
-    TestDb,
+    ConsumerBuilderExt as _, TestDb,
     consumer::{Added, Broker, add, effects, event, event_of, make_ledger, until},
     wait::within,
 };

@@ -25,10 +25,8 @@ fn every_key_has_the_effect_of_its_method() {
     let expected = billing()
         .retries(RetryPolicy::default().max_attempts(2))
         .unordered()
-        .quarantine_gaps(true)
         .park_unknown_types(true)
         .skip_older_versions(true)
-        .upgrade_retry_interval(seconds(4))
         .concurrency(5)
         .handler_timeout(seconds(6))
         .shutdown_timeout(seconds(7))
@@ -44,10 +42,8 @@ fn every_key_has_the_effect_of_its_method() {
     let settings = json!({
         "retries": { "max_attempts": 2 },
         "unordered": true,
-        "quarantine_gaps": true,
         "park_unknown_types": true,
         "skip_older_versions": true,
-        "upgrade_retry_interval": "4s",
         "concurrency": 5,
         "handler_timeout": "6s",
         "shutdown_timeout": "7s",

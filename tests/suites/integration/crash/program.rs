@@ -16,6 +16,7 @@ use outbox_runtime::{
     transport::{BoxPublisher, DatabaseBus, Destination, PublishError, Publisher, Source, StartFrom},
 };
 use outbox_test_support::{
+    ConsumerBuilderExt as _,
     child::notify_parent,
     fixtures::{
         ledger::Booked,

@@ -181,9 +181,15 @@ pub async fn inbox_rows(db: &DatabaseConnection) -> usize {
     column::<String>(db, "SELECT CAST(event_id AS text) FROM consumer_processed").await.len()
 }
 
-/// Observes and stops a consumer that has no handle, which the public API does not offer.
+/// Configures, observes and stops a consumer in ways that the public API does not offer.
 #[allow(async_fn_in_trait, reason = "callers use the only implementation, whose futures are `Send`")]
 pub trait ConsumerBuilderExt {
+    /// Quarantines an event whose predecessor is missing, so that a test notices a wrong order.
+    fn quarantine_gaps(self, enabled: bool) -> Self;
+
+    /// Sets how often an event that needs a newer release is retried.
+    fn upgrade_retry_interval(self, interval: Duration) -> Self;
+
     /// Subscribes to the status before the consumer runs.
     fn status(&self) -> watch::Receiver<ConsumerStatus>;
 
@@ -192,6 +198,14 @@ pub trait ConsumerBuilderExt {
 }
 
 impl ConsumerBuilderExt for ConsumerBuilder {
+    fn quarantine_gaps(self, enabled: bool) -> Self {
+        test_hooks::quarantine_gaps(self, enabled)
+    }
+
+    fn upgrade_retry_interval(self, interval: Duration) -> Self {
+        test_hooks::upgrade_retry_interval(self, interval)
+    }
+
     fn status(&self) -> watch::Receiver<ConsumerStatus> {
         test_hooks::consumer_status(self)
     }
