@@ -257,9 +257,9 @@ impl Database {
     /// Resets the projection if a request or the instance's version still calls for it.
     pub(super) fn reset(&mut self, id: i64, config: &Config, is_steady: bool) {
         if self.record.stage == Stage::New {
-            return self.record.raise_unused_version(config.version);
+            return self.record.raise_unused_version(config.version());
         }
-        let request = self.record.pending_request(config.version).cloned();
+        let request = self.record.pending_request(config.version()).cloned();
         let running = self.fleet().versions();
         match &request {
             Some(request) if self.is_paused => return self.record.refuse_request(request.id, &Refusal::Paused),
@@ -268,12 +268,12 @@ impl Database {
             }
             Some(_) => {}
             None if self.is_paused
-                || config.version <= self.record.version()
+                || config.version() <= self.record.version()
                 || !may_replace(self.lower_versions(id), is_steady) =>
             {
                 return;
             }
-            None => assert!(running.iter().all(|other| *other >= config.version), "version: a lower one is running"),
+            None => assert!(running.iter().all(|other| *other >= config.version()), "version: a lower one is running"),
         }
         for aggregate in self.aggregates.values_mut() {
             aggregate.position = 0;

@@ -36,6 +36,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use crate::{
     consumer::base::config::Config,
     fault::{Mutation, THREAD_MUTATION},
+    store::inbox::states::Order,
 };
 
 const FAULTY_PERIOD: Duration = Duration::from_mins(1);
@@ -89,11 +90,16 @@ fn env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
+/// Returns the defaults of a consumer, or those of a projection with this order.
+fn reader(is_projection: bool, order: Order) -> Config {
+    if is_projection { Config::for_projection(order) } else { Config::default() }
+}
+
 impl Scenario {
     fn random() -> Self {
         let is_projection = chance(0.25);
         let config = Config {
-            is_projection,
+            kind: reader(is_projection, Order::Feed).kind,
             concurrency: (!is_projection).then(|| pick([1, 2, 16])),
             batch_size: pick([Some(1), Some(16)]),
             rate_limit: pick([None, None, None, Some(5)]),
@@ -129,19 +135,19 @@ impl Scenario {
         scenario.add_history(pick([0, 40]));
         if chance(0.4) {
             let concurrency = pick([1, 4]);
-            let orders_by_aggregate = concurrency > 1 || chance(0.5);
+            let order = if concurrency > 1 || chance(0.5) { Order::Aggregate } else { Order::Feed };
             scenario.config =
-                Config { is_projection: true, concurrency: Some(concurrency), orders_by_aggregate, ..scenario.config };
+                Config { kind: Config::for_projection(order).kind, concurrency: Some(concurrency), ..scenario.config };
         }
         for reads_feed in [false, true, false].into_iter().take(pick([1, 2, 3])) {
-            if scenario.config.is_projection && chance(0.5) {
+            if scenario.config.is_projection() && chance(0.5) {
                 scenario.script.push((up_to(FAULTY_PERIOD), Action::Rebuild));
             }
             if !scenario.config.keeps_feed_order() {
                 scenario.roll_out(up_to(FAULTY_PERIOD), reads_feed, up_to(SECOND * 10));
             }
         }
-        if scenario.config.is_projection {
+        if scenario.config.is_projection() {
             for version in [2, 1, 3].into_iter().take(pick([0, 1, 2, 3])) {
                 scenario.release(up_to(FAULTY_PERIOD * 2), version, up_to(SECOND * 10));
             }
@@ -312,7 +318,7 @@ fn invariants_hold_through_catch_ups_rebuilds_and_switches() {
 #[test]
 fn peer_continues_the_catch_up_of_a_killed_instance() {
     check(6, || {
-        let config = Config { is_projection: chance(0.5), concurrency: Some(1), ..Config::default() };
+        let config = Config { concurrency: Some(1), ..reader(chance(0.5), Order::Feed) };
         let mut scenario = Scenario::steady(config, 2, Fault::Kill(SECOND * 90));
         scenario.add_history(80);
         assert_fast_events_within(SECOND * 20, &scenario.run());
@@ -323,12 +329,8 @@ fn peer_continues_the_catch_up_of_a_killed_instance() {
 fn idle_instances_finish_an_abandoned_rebuild_after_one_lease() {
     check(4, || {
         let concurrency = pick([1, 4]);
-        let config = Config {
-            is_projection: true,
-            concurrency: Some(concurrency),
-            orders_by_aggregate: concurrency > 1,
-            ..Config::default()
-        };
+        let order = if concurrency > 1 { Order::Aggregate } else { Order::Feed };
+        let config = Config { concurrency: Some(concurrency), ..Config::for_projection(order) };
         let mut scenario = Scenario { config, replicas: 2, loss: 0.0, script: vec![(SECOND * 10, Action::Rebuild)] };
         scenario.append(SECOND * 3, 0, Kind::Handled(SECOND * 2), 1);
         (0..10).for_each(|aggregate| scenario.append(SECOND * 3, aggregate, FAST, 2));
@@ -342,7 +344,7 @@ fn idle_instances_finish_an_abandoned_rebuild_after_one_lease() {
 #[test]
 fn aborted_rollout_clears_nothing() {
     check(2, || {
-        let mut scenario = Scenario::steady(Config { is_projection: true, ..Config::default() }, 2, Fault::Stop);
+        let mut scenario = Scenario::steady(Config::for_projection(Order::Feed), 2, Fault::Stop);
         scenario.script.extend([(SECOND * 3, Action::Release(2)), (SECOND * 80, Action::Release(1))]);
         scenario.inject(SECOND * 81, 0, Fault::Stop);
         assert!(!scenario.run_to_end().record.was_reset);
@@ -352,8 +354,7 @@ fn aborted_rollout_clears_nothing() {
 #[test]
 fn rollout_and_rollback_rebuild_the_tables() {
     check(4, || {
-        let mut scenario =
-            Scenario::steady(Config { is_projection: true, ..Config::default() }, 2, Fault::Kill(SECOND));
+        let mut scenario = Scenario::steady(Config::for_projection(Order::Feed), 2, Fault::Kill(SECOND));
         scenario.release(SECOND * 10, 2, SECOND * 3);
         scenario.release(SECOND * 60, pick([1, 3]), SECOND * 3);
         assert!(scenario.run_to_end().record.was_reset);
@@ -364,7 +365,7 @@ fn rollout_and_rollback_rebuild_the_tables() {
 #[test]
 fn claim_that_arrives_after_a_change_of_version_fails() {
     block_on(async {
-        let mut database = Database::new(&Config { is_projection: true, ..Config::default() });
+        let mut database = Database::new(&Config::for_projection(Order::Feed));
         database.write_heartbeat(1, 1, SECOND, false);
         database.record.version = Some(2);
         database.claim(1);
@@ -375,7 +376,7 @@ fn claim_that_arrives_after_a_change_of_version_fails() {
 #[test]
 fn switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds() {
     check(6, || {
-        let config = Config { is_projection: chance(0.5), orders_by_aggregate: true, ..Config::default() };
+        let config = reader(chance(0.5), Order::Aggregate);
         // Without a second replica, the events of the downtime precede the broker's queue.
         let mut scenario = Scenario::steady(config, pick([1, 2]), Fault::Kill(SECOND));
         scenario.script.push((SECOND * 3, Action::Deploy { reads_feed: false }));
@@ -401,7 +402,7 @@ fn canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed() {
 #[test]
 fn restart_after_a_kill_delays_events_by_less_than_four_seconds() {
     check(12, || {
-        let config = Config { is_projection: chance(0.5), ..Config::default() };
+        let config = reader(chance(0.5), Order::Feed);
         assert_fast_events_within(SECOND * 4, &Scenario::steady(config, 1, Fault::Kill(Duration::ZERO)).run());
     });
 }
@@ -420,7 +421,7 @@ fn graceful_stop_during_a_long_call_neither_repeats_it_nor_delays_other_aggregat
 #[test]
 fn peer_takes_over_from_a_stalled_or_frozen_instance() {
     check(8, || {
-        let config = Config { is_projection: chance(0.5), concurrency: Some(1), ..Config::default() };
+        let config = Config { concurrency: Some(1), ..reader(chance(0.5), Order::Feed) };
         let (fault, seconds) = pick([(Fault::Starve(SECOND * 90), 45), (Fault::Freeze(SECOND * 90), 12)]);
         assert_fast_events_within(SECOND * seconds, &Scenario::steady(config, 2, fault).run());
     });

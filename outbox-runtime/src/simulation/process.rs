@@ -67,15 +67,12 @@ impl<'a> Process<'a> {
         let wakeup = Arc::new(Notify::new());
         let presence = Presence::new(LEASE);
         presence.assignment.watch(Arc::clone(&wakeup));
+        let mut config =
+            Config { kind: world.config.kind.clone(), concurrency: world.config.concurrency, ..Config::default() };
+        config.edit_projection(|options| options.version = world.version.get());
         Self {
             id: fastrand::i64(1..),
-            config: Config {
-                version: world.version.get(),
-                is_projection: world.config.is_projection,
-                orders_by_aggregate: world.config.orders_by_aggregate,
-                concurrency: world.config.concurrency,
-                ..Config::default()
-            },
+            config,
             reads_feed: world.reads_feed.get(),
             world,
             presence,
@@ -133,7 +130,7 @@ impl<'a> Process<'a> {
 
     pub(super) async fn write_heartbeat(&self, ttl: Duration) -> Option<()> {
         let is_withdrawn = self.presence.is_withdrawn();
-        self.query(|db| db.write_heartbeat(self.id, self.config.version, ttl, is_withdrawn)).await?;
+        self.query(|db| db.write_heartbeat(self.id, self.config.version(), ttl, is_withdrawn)).await?;
         self.presence.record_heartbeat(now());
         Some(())
     }

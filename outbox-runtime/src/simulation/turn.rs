@@ -235,7 +235,7 @@ impl Turn<'_> {
             return Err(Abort::Superseded);
         }
         let Process { id, world, config, .. } = self.process;
-        assert!(config.version == db.record.version(), "version: a delivery wrote to the tables of another");
+        assert!(config.version() == db.record.version(), "version: a delivery wrote to the tables of another");
         assert!(!world.config.is_serial() || db.lease(*id) == Lease::Own, "lease: a delivery ran without it");
         Ok(())
     }

@@ -47,11 +47,11 @@ impl Contracts {
         for consumer in service.consumers() {
             let (config, readers) = consumer.outline();
             let mut readers = readers.to_vec();
-            for saga in &config.sagas {
+            for saga in config.sagas() {
                 readers.extend_from_slice(saga.readers());
                 self.0.saga_events.extend_from_slice(saga.emitted_structs());
             }
-            let needs_all_versions = config.start_from == Some(StartFrom::Beginning) && !config.skips_older_versions;
+            let needs_all_versions = config.start_from() == Some(StartFrom::Beginning) && !config.skips_older_versions;
             self.0.subscribers.push(Subscriber { name: consumer.name().to_owned(), readers, needs_all_versions });
         }
         self

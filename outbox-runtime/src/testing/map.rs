@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, fmt};
 
 use crate::{
+    consumer::base::config::KindConfig,
     event::{ANY_EVENT_TYPE, AggregateDescriptor, EventDescriptor, Reader, emitted_structs},
     service::ServiceBuilder,
 };
@@ -41,13 +42,13 @@ impl EventMap {
     pub fn service(mut self, service: &ServiceBuilder) -> Self {
         for consumer in service.consumers() {
             let (config, readers) = consumer.outline();
-            let kind = match (config.is_projection, config.is_index) {
-                (true, _) => Kind::Projection,
-                (false, true) => Kind::Index,
-                (false, false) => Kind::Consumer,
+            let kind = match config.kind {
+                KindConfig::Consumer(_) => Kind::Consumer,
+                KindConfig::Projection(_) => Kind::Projection,
+                KindConfig::Index => Kind::Index,
             };
             self.add_readers(&Node::new(kind, consumer.name()), readers);
-            for saga in &config.sagas {
+            for saga in config.sagas() {
                 let node = Node::new(Kind::Saga, saga.name());
                 self.add_readers(&node, saga.readers());
                 let events = saga.emitted_structs().iter().copied().filter_map(Node::of_struct);

@@ -15,12 +15,13 @@ use super::{
     control::{ConsumerControl, ConsumerTask},
     kind::{ByAggregate, HasConcurrency, HasHandlers, HasTables},
     settings::ConsumerSettings,
+    validation::validate,
 };
 use crate::{
     backoff::RetryPolicy,
     consumer::{
         base::{
-            config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY},
+            config::{Config, ConsumerOptions, KindConfig, MAX_BATCH_SIZE},
             default_batches::DefaultBatches,
             delivery::Delivery,
             error::{ConsumerError, HandlerError},
@@ -42,7 +43,7 @@ use crate::{
     retention::CleanupConfig,
     saga::Saga,
     settings::apply_settings,
-    store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry, tables::Table},
+    store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry, states::Order, tables::Table},
     telemetry::chain,
     transport::{BoxSource, Source, StartFrom},
 };
@@ -197,8 +198,7 @@ pub struct Projection;
 impl Projection {
     /// Returns a builder for a projection without handlers. See [`Consumer::builder`] for the requirements on `name`.
     pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> ProjectionBuilder {
-        let config = Config { is_projection: true, start_from: Some(StartFrom::Beginning), ..Config::default() };
-        ConsumerBuilder::new(db, name.into().into(), config)
+        ConsumerBuilder::new(db, name.into().into(), Config::for_projection(Order::Feed))
     }
 
     /// Returns whether the projection has applied every event that was committed more than `max_lag` ago, by the clock
@@ -253,13 +253,7 @@ impl Index {
         name: impl Into<String>,
         index: impl ExternalIndex,
     ) -> ConsumerBuilder<Self> {
-        let config = Config {
-            is_index: true,
-            is_unordered: true,
-            start_from: Some(StartFrom::Now),
-            batch_size: Some(MAX_BATCH_SIZE),
-            ..Config::default()
-        };
+        let config = Config { kind: KindConfig::Index, batch_size: Some(MAX_BATCH_SIZE), ..Config::default() };
         let mut builder = ConsumerBuilder::new(db, name.into().into(), config);
         builder.handlers.add_index(index);
         builder
@@ -298,6 +292,9 @@ pub struct ConsumerBuilder<K = Consumer> {
     /// The first name, under which everything is stored.
     name: Arc<str>,
     config: Config,
+    /// The options of a consumer that a projection or an index was given, after a conversion or through its settings.
+    /// Startup refuses those that differ from the behaviour of its kind.
+    misplaced: ConsumerOptions,
     status: StatusReporter,
     handlers: Handlers,
     kind: PhantomData<fn() -> K>,
@@ -331,7 +328,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// By default, a service refuses to start with both a retention and a projection of that log, and no cleanup
     /// deletes from a log whose database has such a projection.
     pub fn allow_log_expiry(mut self) -> Self {
-        self.config.allows_log_expiry = true;
+        self.config.edit_projection(|options| options.allows_log_expiry = true);
         self
     }
 
@@ -346,14 +343,15 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// If a later release adds a table without a higher [version](Self::version), the projection reports that it needs
     /// a rebuild. On PostgreSQL, it also does so if a table is dropped and created again.
     pub fn table(mut self, name: &str) -> Self {
-        self.config.tables.push(Table::parse(name));
+        self.config.edit_projection(|options| options.tables.push(Table::parse(name)));
         self
     }
 
     /// Declares the table of a SeaORM entity, like [`table`](Self::table).
     pub fn entity(mut self, entity: impl EntityName) -> Self {
         let schema = entity.schema_name().map(str::to_owned);
-        self.config.tables.push(Table { schema, name: entity.table_name().to_owned() });
+        let table = Table { schema, name: entity.table_name().to_owned() };
+        self.config.edit_projection(|options| options.tables.push(table));
         self
     }
 
@@ -363,7 +361,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// [`stored_as`](Self::stored_as). A rebuild needs a [`reset`](Self::reset). Any
     /// [declared tables](Self::table) are still checked.
     pub fn unmanaged_tables(mut self) -> Self {
-        self.config.has_unmanaged_tables = true;
+        self.config.edit_projection(|options| options.has_unmanaged_tables = true);
         self
     }
 
@@ -383,7 +381,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// }
     /// ```
     pub fn order_by_aggregate(mut self) -> ConsumerBuilder<ByAggregate> {
-        self.config.orders_by_aggregate = true;
+        self.config.edit_projection(|options| options.order = Order::Aggregate);
         self.into_kind()
     }
 
@@ -415,7 +413,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// ```
     #[doc(alias = "rebuild")]
     pub fn version(mut self, version: u32) -> Self {
-        self.config.version = version;
+        self.config.edit_projection(|options| options.version = version);
         self
     }
 
@@ -458,7 +456,7 @@ impl ConsumerBuilder {
     /// Earlier events come from the consumer's [logs](Self::outbox), or else from what its broker retains. Any start other
     /// than the beginning enables [`join_mid_stream`](Self::join_mid_stream), and needs synchronized clocks.
     pub fn start_from(mut self, start: StartFrom) -> Self {
-        self.config.start_from = Some(start);
+        self.consumer_options().start_from = Some(start);
         self
     }
 
@@ -483,7 +481,7 @@ impl ConsumerBuilder {
     /// ```
     #[doc(alias("out of order", "job queue"))]
     pub fn unordered(mut self) -> Self {
-        self.config.is_unordered = true;
+        self.consumer_options().is_unordered = true;
         self
     }
 
@@ -491,7 +489,7 @@ impl ConsumerBuilder {
     /// a delivery that is out of order.
     #[cfg(feature = "testing")]
     pub(crate) fn with_quarantined_gaps(mut self, enabled: bool) -> Self {
-        self.config.quarantines_gaps = enabled;
+        self.consumer_options().quarantines_gaps = enabled;
         self
     }
 
@@ -506,7 +504,7 @@ impl ConsumerBuilder {
     /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
     /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
     pub fn join_mid_stream(mut self, enabled: bool) -> Self {
-        self.config.join_mid_stream = Some(enabled);
+        self.consumer_options().join_mid_stream = Some(enabled);
         self
     }
 
@@ -588,7 +586,7 @@ impl ConsumerBuilder {
     ///
     /// By default they are omitted and reported, because they would pass blank values to other systems.
     pub fn effects_for_erased_events(mut self) -> Self {
-        self.config.effects_for_erased_events = true;
+        self.consumer_options().effects_for_erased_events = true;
         self
     }
 
@@ -600,7 +598,7 @@ impl ConsumerBuilder {
     /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
     /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
     pub fn saga(mut self, saga: Saga) -> Self {
-        self.config.sagas.push(saga);
+        self.consumer_options().sagas.push(saga);
         self
     }
 }
@@ -608,7 +606,19 @@ impl ConsumerBuilder {
 impl<K: 'static> ConsumerBuilder<K> {
     fn new(db: DatabaseConnection, name: Arc<str>, config: Config) -> Self {
         let status = StatusReporter::new(Arc::clone(&name));
-        Self { db, name, config, status, handlers: Handlers::default(), kind: PhantomData }
+        let misplaced = ConsumerOptions {
+            is_unordered: !config.is_ordered(),
+            start_from: config.start_from(),
+            ..ConsumerOptions::default()
+        };
+        Self { db, name, config, misplaced, status, handlers: Handlers::default(), kind: PhantomData }
+    }
+
+    fn consumer_options(&mut self) -> &mut ConsumerOptions {
+        match &mut self.config.kind {
+            KindConfig::Consumer(options) => options,
+            KindConfig::Projection(_) | KindConfig::Index => &mut self.misplaced,
+        }
     }
 
     /// Returns the name with which the builder was created.
@@ -709,10 +719,11 @@ impl<K: 'static> ConsumerBuilder<K> {
         );
         let config = &mut self.config;
         config.concurrency = settings.concurrency.map(|deliveries| deliveries.max(1)).or(config.concurrency);
-        config.is_unordered = settings.unordered.unwrap_or(config.is_unordered);
-        config.start_from = settings.start_from.or(config.start_from);
-        config.join_mid_stream = settings.join_mid_stream.or(config.join_mid_stream);
         config.accept_partial_history = settings.accept_partial_history.unwrap_or(config.accept_partial_history);
+        let options = self.consumer_options();
+        options.is_unordered = settings.unordered.unwrap_or(options.is_unordered);
+        options.start_from = settings.start_from.or(options.start_from);
+        options.join_mid_stream = settings.join_mid_stream.or(options.join_mid_stream);
         if let Some(retries) = settings.retries {
             self.config.retries = retries.apply_to(self.config.retries);
         }
@@ -1109,8 +1120,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     fn into_kind<T>(self) -> ConsumerBuilder<T> {
-        let Self { db, name, config, status, handlers, .. } = self;
-        ConsumerBuilder { db, name, config, status, handlers, kind: PhantomData }
+        let Self { db, name, config, misplaced, status, handlers, .. } = self;
+        ConsumerBuilder { db, name, config, misplaced, status, handlers, kind: PhantomData }
     }
 }
 
@@ -1162,53 +1173,14 @@ impl ConsumerBuilder {
     }
 
     pub(crate) fn into_processor(self) -> Result<Processor, ConsumerError> {
-        let Self { db, name, mut config, status, mut handlers, .. } = self;
+        let Self { db, name, mut config, misplaced, status, mut handlers, .. } = self;
         handlers.skips_older_versions = config.skips_older_versions;
         config.separate_tenants();
-        let acts = handlers.has_effects() || !config.sagas.is_empty();
-        let may_skip = config.is_unordered || config.join_mid_stream.is_some();
-        if config.is_projection && (acts || may_skip || config.start_from != Some(StartFrom::Beginning)) {
-            let problem = "a projection cannot have `effects`, `saga`, `unordered`, `start_from` or `join_mid_stream`";
-            return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
-        }
-        let has_tables = !config.tables.is_empty() || config.has_unmanaged_tables;
-        let is_plain =
-            !config.is_ordered() && config.start_from == Some(StartFrom::Now) && config.max_concurrency() == 1;
-        if config.is_index && (acts || !is_plain || config.join_mid_stream.is_some() || config.rate_limit.is_some()) {
-            let options = "`effects`, `saga`, an order, `start_from`, `join_mid_stream`, `rate_limit` or `concurrency`";
-            return Err(ConsumerError::InvalidConfig(format!("`index` cannot be combined with {options}")));
-        }
-        if config.is_projection && !has_tables {
-            let problem = "the projection declares no tables; call `entity` or `table` for each table that it writes";
-            return Err(ConsumerError::InvalidConfig(format!(
-                "{problem}, or `unmanaged_tables` if they are seeded or shared"
-            )));
-        }
-        if config.keeps_feed_order() && !config.is_serial() {
-            return Err(ConsumerError::lacks_feed_order("a `concurrency` above 1"));
-        }
-        if config.version == 0 {
-            return Err(ConsumerError::InvalidConfig("`version` must be at least 1".into()));
-        }
-        if config.handler_timeout.is_zero() {
-            return Err(ConsumerError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
-        }
-        if let Some(concurrency) = config.concurrency.filter(|concurrency| *concurrency > MAX_CONCURRENCY) {
-            let problem = format!("`concurrency` is {concurrency}, but must not exceed {MAX_CONCURRENCY}");
-            return Err(ConsumerError::InvalidConfig(problem));
-        }
-        if handlers.is_empty() && config.sagas.is_empty() {
-            // It would acknowledge every event.
-            return Err(ConsumerError::InvalidConfig("the consumer has no handlers; add one with `on`".into()));
-        }
-        handlers.validate(!config.sagas.is_empty())?;
+        validate(&config, &misplaced, &handlers)?;
         let mut steps = handlers.external_steps().to_vec();
         let mut types = handlers.event_types();
         let mut sagas = Vec::new();
-        for saga in &config.sagas {
-            if config.sagas.iter().filter(|other| other.name() == saga.name()).count() > 1 {
-                return Err(ConsumerError::InvalidConfig(format!("saga `{}` was added twice", saga.name())));
-            }
+        for saga in config.sagas() {
             steps.extend(saga.external_steps());
             types.extend(saga.event_types());
             sagas.push(SagaRunner::new(&db, &name, saga.clone(), &config).map_err(ConsumerError::Tables)?);
@@ -1229,7 +1201,7 @@ impl ConsumerBuilder {
             (false, _) => RetryOrder::DueTime,
         };
         let release = config.release(&handlers.set_names);
-        let store = Inbox::new(&db, &name, retry_order, config.handler_timeout, release, config.version)
+        let store = Inbox::new(&db, &name, retry_order, config.handler_timeout, release, config.version())
             .map_err(ConsumerError::Tables)?;
         let (schemas, turn, suspects, tracked_version, shutdown) = Default::default();
         let instance = Instance {

@@ -4,3 +4,4 @@ pub(crate) mod builder;
 pub(crate) mod control;
 pub mod kind;
 pub(crate) mod settings;
+mod validation;

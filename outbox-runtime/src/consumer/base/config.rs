@@ -28,17 +28,46 @@ pub(crate) const MAX_BATCH_SIZE: usize = 256;
 
 pub(crate) type BatchKeyFn = Arc<dyn Fn(&EventContext) -> Option<String> + Send + Sync>;
 
-/// The settings of a consumer, documented on its builder methods.
+/// The kind of a reader, with the options that no other kind has.
+#[derive(Clone, Debug)]
+pub(crate) enum KindConfig {
+    Consumer(ConsumerOptions),
+    Projection(ProjectionOptions),
+    Index,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConsumerOptions {
+    pub(crate) is_unordered: bool,
+    pub(crate) start_from: Option<StartFrom>,
+    pub(crate) join_mid_stream: Option<bool>,
+    /// Only tests set this.
+    pub(crate) quarantines_gaps: bool,
+    pub(crate) effects_for_erased_events: bool,
+    pub(crate) sagas: Vec<Saga>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct ProjectionOptions {
+    pub(crate) order: Order,
+    pub(crate) version: u32,
+    pub(crate) tables: Vec<Table>,
+    pub(crate) has_unmanaged_tables: bool,
+    pub(crate) allows_log_expiry: bool,
+}
+
+impl ProjectionOptions {
+    pub(crate) fn new(order: Order) -> Self {
+        Self { order, version: 1, tables: Vec::new(), has_unmanaged_tables: false, allows_log_expiry: false }
+    }
+}
+
+/// The settings of a reader, documented on its builder methods.
 #[derive(derive_more::Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub(crate) struct Config {
-    pub(crate) is_projection: bool,
-    pub(crate) is_index: bool,
-    pub(crate) orders_by_aggregate: bool,
-    pub(crate) tables: Vec<Table>,
-    pub(crate) has_unmanaged_tables: bool,
+    pub(crate) kind: KindConfig,
     pub(crate) has_middleware: bool,
-    pub(crate) version: u32,
     /// Whether the consumer uses the database and transport of a service.
     pub(crate) is_in_service: bool,
     /// The current name of a renamed consumer.
@@ -59,17 +88,10 @@ pub(crate) struct Config {
     pub(crate) upgrade_retry_interval: Duration,
     pub(crate) parks_unknown_types: bool,
     pub(crate) skips_older_versions: bool,
-    pub(crate) is_unordered: bool,
-    /// Only tests set this.
-    pub(crate) quarantines_gaps: bool,
-    pub(crate) start_from: Option<StartFrom>,
-    pub(crate) join_mid_stream: Option<bool>,
     pub(crate) accept_foreign_events: bool,
-    pub(crate) effects_for_erased_events: bool,
     /// `None` accepts every producer.
     pub(crate) accepted_producers: Option<Vec<String>>,
     pub(crate) accept_partial_history: bool,
-    pub(crate) allows_log_expiry: bool,
     pub(crate) concurrency: Option<usize>,
     pub(crate) rate_limit: Option<u32>,
     pub(crate) handler_timeout: Duration,
@@ -80,27 +102,87 @@ pub(crate) struct Config {
     #[debug(skip)]
     pub(crate) batch_key: Option<BatchKeyFn>,
     pub(crate) retention: InboxRetention,
-    pub(crate) sagas: Vec<Saga>,
 }
 
 impl Config {
+    /// Returns the defaults of a projection.
+    pub(crate) fn for_projection(order: Order) -> Self {
+        Self { kind: KindConfig::Projection(ProjectionOptions::new(order)), ..Self::default() }
+    }
+
+    /// Returns the kind as the reader's record stores it.
     pub(crate) fn kind(&self) -> Kind {
-        let order = if self.orders_by_aggregate { Order::Aggregate } else { Order::Feed };
-        match (self.is_projection, self.is_index) {
-            (true, _) => Kind::Projection { order },
-            (false, true) => Kind::Index,
-            (false, false) => Kind::Consumer,
+        match &self.kind {
+            KindConfig::Consumer(_) => Kind::Consumer,
+            KindConfig::Projection(options) => Kind::Projection { order: options.order },
+            KindConfig::Index => Kind::Index,
         }
+    }
+
+    fn consumer(&self) -> Option<&ConsumerOptions> {
+        if let KindConfig::Consumer(options) = &self.kind { Some(options) } else { None }
+    }
+
+    fn projection(&self) -> Option<&ProjectionOptions> {
+        if let KindConfig::Projection(options) = &self.kind { Some(options) } else { None }
+    }
+
+    /// Changes the options of a projection. Does nothing for another kind.
+    pub(crate) fn edit_projection(&mut self, edit: impl FnOnce(&mut ProjectionOptions)) {
+        if let KindConfig::Projection(options) = &mut self.kind {
+            edit(options);
+        }
+    }
+
+    pub(crate) fn is_projection(&self) -> bool {
+        self.projection().is_some()
+    }
+
+    pub(crate) fn is_index(&self) -> bool {
+        matches!(self.kind, KindConfig::Index)
     }
 
     /// See [`Record::is_read_model`].
     pub(crate) fn is_read_model(&self) -> bool {
-        self.is_projection || self.is_index
+        self.consumer().is_none()
+    }
+
+    /// Returns the version of a projection, or 1 for another kind.
+    pub(crate) fn version(&self) -> u32 {
+        self.projection().map_or(1, |options| options.version)
+    }
+
+    pub(crate) fn tables(&self) -> &[Table] {
+        self.projection().map_or(&[], |options| &options.tables)
+    }
+
+    pub(crate) fn has_unmanaged_tables(&self) -> bool {
+        self.projection().is_some_and(|options| options.has_unmanaged_tables)
+    }
+
+    pub(crate) fn sagas(&self) -> &[Saga] {
+        self.consumer().map_or(&[], |options| &options.sagas)
+    }
+
+    pub(crate) fn start_from(&self) -> Option<StartFrom> {
+        match &self.kind {
+            KindConfig::Consumer(options) => options.start_from,
+            KindConfig::Projection(_) => Some(StartFrom::Beginning),
+            KindConfig::Index => Some(StartFrom::Now),
+        }
+    }
+
+    pub(crate) fn join_mid_stream(&self) -> Option<bool> {
+        self.consumer()?.join_mid_stream
+    }
+
+    pub(crate) fn quarantines_gaps(&self) -> bool {
+        self.consumer().is_some_and(|options| options.quarantines_gaps)
     }
 
     /// Returns `false` if another version owns the projection's tables. An instance then writes only its heartbeat.
     pub(crate) fn has_version_of(&self, record: &Record) -> bool {
-        !self.is_projection || !record.is_projection() || self.version == record.version()
+        !self.is_projection() || !record.is_projection() || self.version() == record.version()
     }
 
     pub(crate) fn max_concurrency(&self) -> usize {
@@ -109,22 +191,22 @@ impl Config {
 
     /// Returns whether one instance applies all events, in the order in which it receives them.
     pub(crate) fn is_serial(&self) -> bool {
-        self.is_projection && self.max_concurrency() == 1
+        self.is_projection() && self.max_concurrency() == 1
     }
 
     /// Returns whether only the holder of the lease takes live events.
     pub(crate) fn is_exclusive(&self) -> bool {
-        self.is_serial() || self.is_index
+        self.is_serial() || self.is_index()
     }
 
     /// Returns whether a failure halts all later events, so that the tables reflect a prefix of the feed.
     pub(crate) fn keeps_feed_order(&self) -> bool {
-        self.is_projection && !self.orders_by_aggregate
+        self.projection().is_some_and(|options| options.order == Order::Feed)
     }
 
     /// Returns whether only a permanent error quarantines an event.
     pub(crate) fn retries_forever(&self) -> bool {
-        self.keeps_feed_order() || self.is_index
+        self.keeps_feed_order() || self.is_index()
     }
 
     /// Returns whether a starting instance makes an extra attempt for each failing event.
@@ -132,17 +214,17 @@ impl Config {
     /// A halted projection has its own attempt for each instance. An unordered consumer that lists its delays has
     /// usually published them, for example to the receivers of its webhooks, and its failing events delay no others.
     pub(crate) fn retries_at_startup(&self) -> bool {
-        let keeps_schedule = self.is_unordered && !self.is_index && self.retries.lists_delays();
+        let keeps_schedule = self.consumer().is_some_and(|options| options.is_unordered) && self.retries.lists_delays();
         !self.keeps_feed_order() && !keeps_schedule
     }
 
     /// Returns whether its logs must keep their events for a rebuild.
     pub(crate) fn keeps_log(&self) -> bool {
-        self.is_projection && !self.allows_log_expiry
+        self.projection().is_some_and(|options| !options.allows_log_expiry)
     }
 
     pub(crate) fn joins_mid_stream(&self, record: &Record) -> bool {
-        self.join_mid_stream.unwrap_or(record.joins_mid_stream)
+        self.join_mid_stream().unwrap_or(record.joins_mid_stream)
     }
 
     /// Returns whether this release handles the type, or has dropped it explicitly.
@@ -196,7 +278,7 @@ impl Config {
         let versions: BTreeSet<_> =
             inventory::iter::<EventDescriptor>().map(|event| (event.event_type, event.latest_version)).collect();
         let abilities =
-            (set_names, versions, &self.event_types, &self.dropped_types, &self.sagas, self.parks_unknown_types);
+            (set_names, versions, &self.event_types, &self.dropped_types, self.sagas(), self.parks_unknown_types);
         (xxh3_64(format!("{abilities:?}").as_bytes()) >> 1).cast_signed()
     }
 
@@ -208,16 +290,20 @@ impl Config {
             && self.event_types.contains(event_type)
             && !self.event_types.contains(ANY_EVENT_TYPE)
             && !self.has_unlisted_types
-            && !self.sagas.iter().any(|saga| saga.event_types().contains(&event_type))
+            && !self.sagas().iter().any(|saga| saga.event_types().contains(&event_type))
     }
 
     /// Returns whether the event must neither run effects nor start a saga.
     pub(crate) fn omits_effects(&self, event: &Envelope) -> bool {
-        event.is_erased() && !self.effects_for_erased_events
+        event.is_erased() && !self.consumer().is_some_and(|options| options.effects_for_erased_events)
     }
 
     pub(crate) fn is_ordered(&self) -> bool {
-        !self.is_unordered
+        match &self.kind {
+            KindConfig::Consumer(options) => !options.is_unordered,
+            KindConfig::Projection(_) => true,
+            KindConfig::Index => false,
+        }
     }
 
     /// Returns whether it is a projection that batches without a `batch_size`, if its tables and handlers allow that.
@@ -231,7 +317,7 @@ impl Config {
             None
         } else if self.has_middleware {
             Some("it has middleware")
-        } else if self.has_unmanaged_tables {
+        } else if self.has_unmanaged_tables() {
             Some("it has unmanaged tables")
         } else {
             self.rate_limit.map(|_| "it has a rate limit")
@@ -243,7 +329,7 @@ impl Config {
     ///
     /// An application that sets both a size and a key has chosen its batches, and an index runs no handlers in them.
     pub(crate) fn separate_tenants(&mut self) {
-        if self.max_batch_size() == 1 || self.is_index || (self.batch_size.is_some() && self.batch_key.is_some()) {
+        if self.max_batch_size() == 1 || self.is_index() || (self.batch_size.is_some() && self.batch_key.is_some()) {
             return;
         }
         let custom = self.batch_key.take();
@@ -258,7 +344,11 @@ impl Config {
         if self.batches_by_default() {
             return MAX_BATCH_SIZE;
         }
-        if (self.is_ordered() || self.is_index) && self.rate_limit.is_none() { self.batch_size.unwrap_or(1) } else { 1 }
+        if (self.is_ordered() || self.is_index()) && self.rate_limit.is_none() {
+            self.batch_size.unwrap_or(1)
+        } else {
+            1
+        }
     }
 
     /// Returns the number of queued tasks and suspended jobs at which reading pauses. Reading ahead keeps a busy
@@ -281,13 +371,8 @@ impl Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            is_projection: false,
-            is_index: false,
-            orders_by_aggregate: false,
-            tables: Vec::new(),
-            has_unmanaged_tables: false,
+            kind: KindConfig::Consumer(ConsumerOptions::default()),
             has_middleware: false,
-            version: 1,
             is_in_service: false,
             alias: None,
             logs: Vec::new(),
@@ -301,15 +386,9 @@ impl Default for Config {
             upgrade_retry_interval: Duration::from_mins(1),
             parks_unknown_types: false,
             skips_older_versions: false,
-            is_unordered: false,
-            quarantines_gaps: false,
-            start_from: None,
-            join_mid_stream: None,
             accept_foreign_events: false,
-            effects_for_erased_events: false,
             accepted_producers: None,
             accept_partial_history: false,
-            allows_log_expiry: false,
             concurrency: None,
             rate_limit: None,
             handler_timeout: Duration::from_secs(30),
@@ -318,7 +397,6 @@ impl Default for Config {
             batch_size: None,
             batch_key: None,
             retention: InboxRetention::default(),
-            sagas: Vec::new(),
         }
     }
 }

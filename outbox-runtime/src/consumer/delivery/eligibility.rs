@@ -33,7 +33,7 @@ pub(super) async fn disable(instance: &Instance) -> Result<(), StoreError> {
 
 async fn inspect_tables(instance: &Instance) -> Result<Option<String>, StoreError> {
     let _connection = instance.quota.acquire().await;
-    for table in &instance.config.tables {
+    for table in instance.config.tables() {
         if let Some(obstacle) = table.batching_obstacle(&instance.db).await? {
             return Ok(Some(obstacle));
         }

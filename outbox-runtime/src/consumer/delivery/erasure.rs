@@ -48,7 +48,7 @@ pub(crate) async fn rejection(
     let rejection = match classify(&failed.failure) {
         _ if config.keeps_feed_order() && !matches!(failed.failure, Failure::Decode(_)) => None,
         // Other projections repeat the attempt in place, because parking would delay a rebuild and reorder its events.
-        Some(Rejection::IfRepeated) if !config.is_projection => {
+        Some(Rejection::IfRepeated) if !config.is_projection() => {
             config.retries.for_erased().delay_after(failed.info.attempt).is_none().then_some(Rejection::Final)
         }
         other => other,
@@ -146,7 +146,7 @@ pub(crate) async fn run_erasure_pass(instance: &Instance, marker: Uuid) -> Resul
 async fn lock_and_run_pass(instance: &Instance, tx: &Tx, marker_id: Uuid) -> Result<(), StoreError> {
     let store = &instance.store;
     store.set_timeouts(tx).await?;
-    if instance.config.is_projection && store.registry.share_generation(tx).await?.is_none() {
+    if instance.config.is_projection() && store.registry.share_generation(tx).await?.is_none() {
         return Ok(());
     }
     let Some(marker) = store.erasures.due_marker(tx, marker_id).await? else { return Ok(()) };
@@ -155,7 +155,7 @@ async fn lock_and_run_pass(instance: &Instance, tx: &Tx, marker_id: Uuid) -> Res
     if store.erasures.due_marker(tx, marker_id).await?.is_none() {
         return Ok(());
     }
-    if instance.config.is_index && store.documents.has_unsent_erasure(tx).await? {
+    if instance.config.is_index() && store.documents.has_unsent_erasure(tx).await? {
         // This schedules another pass, so that the erasure does not count as finished.
         store.erasures.apply(tx, &marker).await?;
     } else {

@@ -200,7 +200,7 @@ impl<'a> InboxTx<'a> {
                 }
                 store.parked.remove(tx, event_id).await?;
             }
-            if is_marker && is_new && instance.config.is_projection {
+            if is_marker && is_new && instance.config.is_projection() {
                 Box::pin(self.report_repeated_skip(&ready.event)).await?;
             }
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
@@ -298,7 +298,7 @@ impl<'a> InboxTx<'a> {
         if self.instance.config.is_read_model() {
             self.tx.refuse_appends();
         }
-        if !self.instance.config.is_projection {
+        if !self.instance.config.is_projection() {
             return Ok(());
         }
         let may_overtake = is_retry || !self.instance.config.keeps_feed_order();
@@ -443,7 +443,7 @@ impl<'a> InboxTx<'a> {
             DeliveryDecision::Gap if !self.instance.config.accepts_producer(&event.context.producer_id) => {
                 return self.first_attempt(ready, failed).await;
             }
-            DeliveryDecision::Gap if self.instance.config.quarantines_gaps => {
+            DeliveryDecision::Gap if self.instance.config.quarantines_gaps() => {
                 (ParkReason::Quarantined, Some(gap_error(position, sequence)))
             }
             DeliveryDecision::Gap => (ParkReason::Gap, None),
@@ -517,7 +517,7 @@ impl<'a> InboxTx<'a> {
                 arrival.route = Route::Repeated;
             }
             // A duplicate only makes an index send its documents again.
-            arrival.evidence.may_have_expired &= !self.instance.config.is_index;
+            arrival.evidence.may_have_expired &= !self.instance.config.is_index();
         }
         Ok(arrival)
     }
@@ -691,7 +691,7 @@ impl<'a> InboxTx<'a> {
                 }
                 if joins || !self.instance.config.accepts_producer(&info.producer_id) {
                     return self.next_attempt(head, position, failed).await;
-                } else if self.instance.config.quarantines_gaps {
+                } else if self.instance.config.quarantines_gaps() {
                     self.quarantine(info, gap_error(position, head.sequence)).await?
                 } else {
                     self.keep_parked(&head, ParkReason::Gap).await?

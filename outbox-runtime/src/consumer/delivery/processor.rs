@@ -517,7 +517,7 @@ impl Processor {
 
     /// An index needs no such record, because it is filled again when it gains a type.
     fn records_as_unhandled(&self, interest: Interest) -> bool {
-        interest == Interest::Unhandled && !self.instance.config.is_index
+        interest == Interest::Unhandled && !self.instance.config.is_index()
     }
 
     /// Returns the special case that keeps the event from all application code, if any.
@@ -537,7 +537,7 @@ impl Processor {
                  `ConsumerBuilder::accept_producers` and retry it"
             ))
         } else if !config.is_ordered()
-            && !config.is_index
+            && !config.is_index()
             && is_saga_command(event)
             && config.event_types.contains(&*event.event_type)
         {

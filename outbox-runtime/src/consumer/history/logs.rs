@@ -68,11 +68,11 @@ impl Logs {
             && is_log_of(&instance.db, id).await?
         {
             logs.insert(id.clone(), instance.db.clone());
-        } else if instance.config.is_index && logs.is_empty() {
+        } else if instance.config.is_index() && logs.is_empty() {
             logs.insert(producer::id(&instance.db).await?, instance.db.clone());
         }
         let config = &instance.config;
-        let starts_empty = config.is_projection && !config.has_unmanaged_tables;
+        let starts_empty = config.is_projection() && !config.has_unmanaged_tables();
         Ok(Self { all: logs, feed: transport.cloned(), starts_empty })
     }
 

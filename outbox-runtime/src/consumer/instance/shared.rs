@@ -142,7 +142,7 @@ impl Instance {
             return None;
         }
         let mismatch = Mismatch {
-            version: self.config.version,
+            version: self.config.version(),
             stored: record.version(),
             refusal: self.status.incidents().refusal,
             ..Mismatch::default()
@@ -156,18 +156,18 @@ impl Instance {
         if !tick::is_recent() {
             return None;
         }
-        let request = Summarize { consumer: self.name.to_string(), tables: self.config.tables.clone() };
+        let request = Summarize { consumer: self.name.to_string(), tables: self.config.tables().to_vec() };
         batch::submit(&self.db, request).await
     }
 
     /// Records the declared tables that a migration has recreated. Returns the row if it has changed.
     pub(crate) async fn find_recreated_tables(&self) -> Result<Option<Entry>, StoreError> {
-        Box::pin(self.store.tables.find_recreated(&self.db, &self.store.registry, &self.config.tables)).await
+        Box::pin(self.store.tables.find_recreated(&self.db, &self.store.registry, self.config.tables())).await
     }
 
     /// Makes the failed documents of an index due, because this release may be able to send them.
     pub(crate) async fn reschedule_documents(&self) -> Result<(), StoreError> {
-        if self.config.is_index {
+        if self.config.is_index() {
             Box::pin(autocommit::execute(&self.db, &self.store.documents.reschedule())).await?;
         }
         Ok(())
@@ -221,7 +221,7 @@ impl Instance {
         let joining = match start {
             _ if !self.config.joins_mid_stream(record) => Joining::Never,
             None => Joining::Anywhere,
-            Some(_) if reads_database || self.config.logs.is_empty() || self.config.join_mid_stream.is_some() => {
+            Some(_) if reads_database || self.config.logs.is_empty() || self.config.join_mid_stream().is_some() => {
                 Joining::AtStart
             }
             Some(_) => Joining::AtStartInLog,
@@ -245,7 +245,7 @@ impl Instance {
     }
 
     pub(crate) fn lacks_unlogged_type(&self, event: &Envelope) -> bool {
-        self.config.is_projection
+        self.config.is_projection()
             && self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.lacks_unlogged_type(event)
     }
 

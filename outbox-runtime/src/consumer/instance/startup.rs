@@ -40,12 +40,12 @@ pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Abort>>
         let journal = store.effects(Uuid::nil());
         with_retry(instance, || journal.get(db, "")).await?;
         // After a rollback, the tables of a version that only stands by may have been dropped.
-        let is_lower = |entry: Entry| instance.config.version < entry.record.version();
-        if !instance.config.tables.is_empty()
+        let is_lower = |entry: Entry| instance.config.version() < entry.record.version();
+        if !instance.config.tables().is_empty()
             && !with_retry(instance, || registry::find(db, &instance.name)).await?.is_some_and(is_lower)
         {
             let pool = ConnectionRef::pool(db);
-            try_with_retry(instance, || store.tables.check(&pool, &instance.config.tables)).await?.map_err(
+            try_with_retry(instance, || store.tables.check(&pool, instance.config.tables())).await?.map_err(
                 |error| {
                     let problem = format!("cannot read the projection's tables: {}; create them first", chain(&error));
                     Abort::Fatal(ConsumerError::InvalidConfig(problem))
@@ -69,7 +69,7 @@ pub(crate) async fn check_source(instance: &Instance, feed: Option<&DatabaseConn
         refuse_local_types(&instance.config, &recorded)
             .map_err(|error| Abort::Fatal(ConsumerError::InvalidConfig(error.to_string())))?;
     }
-    if instance.config.is_index && feed.is_none() && instance.config.logs.is_empty() {
+    if instance.config.is_index() && feed.is_none() && instance.config.logs.is_empty() {
         try_with_retry(instance, || producer::id(&instance.db)).await?.map_err(|error| {
             let problem = "an index on a broker must read the outbox of its rows to know its progress";
             let remedy = "run it in that database, or pass that to `outbox`";
@@ -113,11 +113,11 @@ pub(crate) fn refuse_local_types(config: &Config, recorded: &BTreeSet<String>) -
 /// Claims the declared tables. Returns why that is impossible.
 pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result<Option<TableConflict>, StoreError> {
     let Instance { name, db, config, store, .. } = instance;
-    if config.tables.is_empty() {
+    if config.tables().is_empty() {
         return Ok(None);
     }
     let is_first = record.stage == Stage::New;
-    let conflict = Box::pin(store.tables.claim(db, &store.registry, &config.tables, is_first)).await?;
+    let conflict = Box::pin(store.tables.claim(db, &store.registry, config.tables(), is_first)).await?;
     if conflict.is_none() && config.has_version_of(&store.registry.load(db).await?.record) {
         Box::pin(notify_former_owners(instance)).await?;
     }
@@ -134,7 +134,7 @@ pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result
 async fn notify_former_owners(instance: &Instance) -> Result<(), StoreError> {
     let Instance { name, db, config, .. } = instance;
     for other in registry::list(db).await? {
-        for table in config.tables.iter().map(ToString::to_string) {
+        for table in config.tables().iter().map(ToString::to_string) {
             if other.name != **name
                 && other.record.stage != Stage::New
                 && other.record.tables.get(&table) == Some(&false)
@@ -168,7 +168,7 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         // them.
         let entry = if !config.has_version_of(&before.record) {
             before
-        } else if config.is_projection && reads_more(config, before) {
+        } else if config.is_projection() && reads_more(config, before) {
             with_retry(instance, || store.registry.supersede(db, &change)).await?
         } else {
             with_retry(instance, || store.registry.update(db, &change)).await?
@@ -219,7 +219,7 @@ pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry,
 
 fn declare(config: &Config, record: &mut Record) {
     record.set_kind(config.kind());
-    record.set_tables(&config.tables.iter().map(ToString::to_string).collect());
+    record.set_tables(&config.tables().iter().map(ToString::to_string).collect());
     record.keeps_log = config.keeps_log();
 }
 
@@ -239,7 +239,7 @@ fn merge(config: &Config, entry: &mut Entry) {
     }
     if record.created_at == BEGINNING {
         record.created_at = now;
-        record.version = Some(config.version);
+        record.version = Some(config.version());
     } else if record.kind.noun() != config.kind().noun() {
         return;
     }
@@ -252,16 +252,16 @@ fn merge(config: &Config, entry: &mut Entry) {
     for event_type in &config.dropped_types {
         record.drop_event_type(event_type);
     }
-    if let Some(start) = config.start_from {
+    if let Some(start) = config.start_from() {
         record.set_start(start.resolve(now));
     }
     // The option must not cover a rebuild, during which any instance can restart.
     let accepts_partial_history = config.accept_partial_history
-        && !(config.is_projection && (record.stage == Stage::Live || record.is_rebuilding()));
+        && !(config.is_projection() && (record.stage == Stage::Live || record.is_rebuilding()));
     if accepts_partial_history {
         record.join_mid_stream();
     }
-    let is_joining = config.join_mid_stream == Some(true);
+    let is_joining = config.join_mid_stream() == Some(true);
     record.accepts_partial_history |= accepts_partial_history || is_joining;
     let policy = &mut record.policy;
     policy.is_unordered |= !config.is_ordered();

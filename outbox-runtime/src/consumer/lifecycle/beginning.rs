@@ -86,13 +86,13 @@ pub(crate) fn restart(
     let old = std::mem::take(record);
     let former = old.tables.keys().map(|name| (name.clone(), true));
     *record = Record {
-        version: Some(config.version),
+        version: Some(config.version()),
         was_reset: true,
         rebuild: request.map(|request| RebuildRequest { is_pending: false, ..request.clone() }),
         event_types: config.event_types.iter().map(|name| ((*name).to_owned(), now)).collect(),
         accepts_partial_history: request.is_some_and(|request| request.accepts_partial_history),
         joins_mid_stream: false,
-        tables: former.chain(config.tables.iter().map(|table| (table.to_string(), false))).collect(),
+        tables: former.chain(config.tables().iter().map(|table| (table.to_string(), false))).collect(),
         kind: config.kind(),
         repairs_forgotten_at: request
             .is_some_and(|request| request.forgets_repairs)

@@ -70,7 +70,7 @@ pub(crate) fn run<'a>(
     Box::pin(async move {
         let Instance { name, db, config, store, .. } = processor.instance();
         if entry.record.stage == Stage::New {
-            *entry = store.registry.update(db, &|stored| stored.record.raise_unused_version(config.version)).await?;
+            *entry = store.registry.update(db, &|stored| stored.record.raise_unused_version(config.version())).await?;
             return Ok(None);
         }
         let refusal = match attempt(processor, feed, entry).boxed().await {
@@ -79,7 +79,7 @@ pub(crate) fn run<'a>(
             Err(ResetError::Store(error)) if is_temporary(db, &error) => return Err(error),
             Err(ResetError::Store(error)) => Some(Refusal::Reset(chain(&error))),
         };
-        if let (Some(request), Some(refusal)) = (entry.record.pending_request(config.version), &refusal) {
+        if let (Some(request), Some(refusal)) = (entry.record.pending_request(config.version()), &refusal) {
             // This precedes the end of the protection, so that no other instance serves the request without it.
             store.registry.update(db, &|stored| stored.record.refuse_request(request.id, refusal)).await?;
             let error = format!("the requested rebuild was refused: {refusal}");
@@ -90,7 +90,7 @@ pub(crate) fn run<'a>(
         let record = &entry.record;
         if let Some(log) = feed
             && record.stage == Stage::Live
-            && record.pending_request(config.version).is_none()
+            && record.pending_request(config.version()).is_none()
             && (refusal.is_some() || config.has_version_of(record))
         {
             // If this fails, a live turn ends the protection later.
@@ -112,7 +112,7 @@ pub(super) async fn lower_versions(
     db: &impl ConnectionTrait,
 ) -> Result<LowerVersions, StoreError> {
     let Instance { name, config, store, presence, .. } = instance;
-    Ok(Fleet::load(db, name).await?.lower_versions(store.heartbeat.id(), config.version, presence.reset_window()))
+    Ok(Fleet::load(db, name).await?.lower_versions(store.heartbeat.id(), config.version(), presence.reset_window()))
 }
 
 async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry: &Entry) -> Result<(), ResetError> {
@@ -121,12 +121,12 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     if is_locked(instance).await? {
         return Ok(());
     }
-    let request = entry.record.pending_request(config.version);
+    let request = entry.record.pending_request(config.version());
     if let Some(request) = request {
         check_request(instance, entry, request).await?;
     }
     let custom = processor.custom_reset();
-    if config.has_unmanaged_tables && custom.is_none() {
+    if config.has_unmanaged_tables() && custom.is_none() {
         return Err(Refusal::NoReset.into());
     }
     // Another version has its own types. After a rollback, it could not even know those of the stored one.
@@ -154,7 +154,7 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     }
     tx.finish().await.map_err(StoreError::from)?;
     *instance.last_failed() = None;
-    tracing::info!(consumer = &**name, version = config.version, "projection was reset for a rebuild");
+    tracing::info!(consumer = &**name, version = config.version(), "projection was reset for a rebuild");
     Ok(())
 }
 
@@ -231,14 +231,14 @@ impl Reset<'_> {
             && !entry.is_paused
             && record.server == self.loaded.server
             && record.version() == self.loaded.version()
-            && record.pending_request(self.instance.config.version) == self.request;
+            && record.pending_request(self.instance.config.version()) == self.request;
         Ok(is_unchanged
             && (self.request.is_some() || may_replace(lower_versions(self.instance, tx).await?, self.is_steady)))
     }
 
     /// Fails if this version adds a table with rows. As at a first start, they may be the application's own data.
     async fn check_new_tables(&self, tx: &Tx) -> Result<(), ResetError> {
-        for table in &self.instance.config.tables {
+        for table in self.instance.config.tables() {
             if !self.loaded.tables.contains_key(&table.to_string()) && table.contents(tx).await? == Contents::Rows {
                 return Err(ResetError::Refused(Refusal::Reset(format!(
                     "the newly declared table `{table}` has rows; use a new table, or request a rebuild if the log can \
@@ -251,7 +251,7 @@ impl Reset<'_> {
 
     /// Fails unless the declared tables are empty and the projection's own afterwards.
     async fn clear_tables(&self, tx: &Tx) -> Result<(), ResetError> {
-        let declared = &self.instance.config.tables;
+        let declared = self.instance.config.tables();
         let refuse = |problem: String| Err(ResetError::Refused(Refusal::Reset(problem)));
         if let Some(custom) = self.custom {
             call(custom, tx).await.map_err(Refusal::Reset)?;

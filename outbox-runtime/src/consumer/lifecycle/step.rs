@@ -190,7 +190,7 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
         facts.require(Action::Disconnect)?;
         return facts.finish(ConsumerState::Standby, IDLE);
     }
-    if !config.has_version_of(record) || record.pending_request(config.version).is_some() {
+    if !config.has_version_of(record) || record.pending_request(config.version()).is_some() {
         return await_reset(config, record, facts);
     }
     facts.require_if(!facts.is_registered, Action::Register)?;
@@ -242,9 +242,9 @@ fn await_reset(config: &Config, record: &Record, facts: &Facts) -> Decision {
     // Without a source, only a standby is ready.
     facts.require(Action::Report(ConsumerState::Standby))?;
     facts.require(Action::Disconnect)?;
-    if record.pending_request(config.version).is_some() {
+    if record.pending_request(config.version()).is_some() {
         facts.require(Action::Reset)?;
-    } else if config.version > record.version() && !facts.is_paused && !facts.was_refused {
+    } else if config.version() > record.version() && !facts.is_paused && !facts.was_refused {
         facts.require(Action::FindVersions)?;
         facts.require_if(may_replace(facts.lower_versions, facts.is_steady), Action::Reset)?;
     }
@@ -344,7 +344,7 @@ mod tests {
     impl Case {
         /// Returns an instance of a live reader that has joined the feed.
         fn new(is_projection: bool) -> Self {
-            let config = Config { is_projection, ..Config::default() };
+            let config = if is_projection { Config::for_projection(Order::Feed) } else { Config::default() };
             let input = Input::Feed { producer_id: "shop".into(), subscription: 1 };
             let record =
                 Record { kind: config.kind(), input, start: Some(BEGINNING), stage: Stage::Live, ..Record::default() };
@@ -496,7 +496,7 @@ mod tests {
             (LowerVersions::Stopped, false, true),
         ] {
             let mut case = Case::new(true);
-            case.config.version = 2;
+            case.config.edit_projection(|options| options.version = 2);
             case.facts = Facts { lower_versions, is_steady, ..case.facts };
             let search = format!("{STAND_BY} FindVersions");
             case.check(&if resets { format!("{search} Reset {search}") } else { search });
@@ -507,7 +507,8 @@ mod tests {
     fn lower_paused_or_refused_version_only_stands_by() {
         for (stored, is_paused, was_refused) in [(3, false, false), (1, true, false), (1, false, true)] {
             let mut case = Case::new(true);
-            (case.config.version, case.record.version) = (2, Some(stored));
+            case.config.edit_projection(|options| options.version = 2);
+            case.record.version = Some(stored);
             case.facts = Facts { lower_versions: LowerVersions::Stopped, is_paused, was_refused, ..case.facts };
             case.check(STAND_BY);
             assert!(!case.facts.is_registered && !case.facts.owns_tables);

@@ -409,7 +409,7 @@ impl<'a> Lifecycle<'a> {
             Action::Reset => {
                 let began = Instant::now();
                 let refusal = rebuild::run(self.processor, self.findings.feed.as_ref(), entry).await?;
-                if let Some(refusal) = refusal.filter(|_| config.version > entry.record.version()) {
+                if let Some(refusal) = refusal.filter(|_| config.version() > entry.record.version()) {
                     status.set_refusal(Some(refusal.to_string()));
                     // The attempt may have deleted a large inbox before it was rolled back.
                     *refused_until = Some(Instant::now() + presence.reset_window().max(began.elapsed() * 20));
@@ -470,7 +470,7 @@ impl<'a> Lifecycle<'a> {
             Action::UnprotectLog => {
                 if let Some(log) = reader.log() {
                     // A later protection belongs to a rebuild that is about to reset the projection.
-                    let until = entry.record.catch_up.finished_at.filter(|_| config.is_projection);
+                    let until = entry.record.catch_up.finished_at.filter(|_| config.is_projection());
                     subscriptions::unprotect_log(&log, name, until).await?;
                 }
             }
@@ -520,11 +520,11 @@ impl<'a> Lifecycle<'a> {
         let config = &self.instance.config;
         // If the transport has lost the subscription, starting from now again would skip events.
         let is_now = !record.input.is_subscribed() && record.start == Some(record.created_at);
-        let overlap = (config.is_projection && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
+        let overlap = (config.is_projection() && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
         ConsumerInfo {
             inbox_id: self.findings.inbox_id.clone(),
             allows_reordering: config.is_ordered()
-                && !config.quarantines_gaps
+                && !config.quarantines_gaps()
                 && !config.joins_mid_stream(record)
                 && record.added_aggregates.is_empty(),
             is_exclusive: config.is_exclusive(),

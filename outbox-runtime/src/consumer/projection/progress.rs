@@ -182,7 +182,7 @@ impl<'a> Progress<'a> {
         }
         let sent = self.unsent.take().map(|(time, _)| time);
         let applied = self.applied().await?;
-        if !config.is_index || !store.documents.has_stale(db, None).await? {
+        if !config.is_index() || !store.documents.has_stale(db, None).await? {
             return Ok(applied.or(sent));
         }
         self.unsent = applied.zip(Some(now(db).await?));

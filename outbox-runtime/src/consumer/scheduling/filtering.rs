@@ -23,7 +23,7 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
     let query = async {
         // A release dates its new types before it commits them. A projection that filtered out an event in between
         // would not notice that it needs a rebuild.
-        let entry = if instance.config.is_projection {
+        let entry = if instance.config.is_projection() {
             store.registry.load_settled(db).await
         } else {
             store.registry.load(db).await

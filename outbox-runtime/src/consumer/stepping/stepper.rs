@@ -290,7 +290,7 @@ impl Stepper {
     /// Runs the erasure passes that are due. With `is_drained`, also records that a read model has caught up.
     pub(crate) async fn maintain(&self, is_drained: bool) -> Result<(), StoreError> {
         let instance @ Instance { db, config, store, .. } = self.instance();
-        if config.is_projection {
+        if config.is_projection() {
             // A request for a rebuild needs a running instance, however far the clock has advanced.
             store.heartbeat.renew(&ConnectionRef::pool(db), config.lease).await?;
         }
@@ -301,7 +301,7 @@ impl Stepper {
             Box::pin(run_erasure_pass(instance, marker)).await?;
         }
         if is_drained && config.is_read_model() && self.mode == Mode::Live && !self.logs.is_empty() {
-            if config.is_index && (self.record.fill.is_some() || store.documents.has_stale(db, None).await?) {
+            if config.is_index() && (self.record.fill.is_some() || store.documents.has_stale(db, None).await?) {
                 return Ok(());
             }
             let mut entry = store.registry.load(db).await?;
@@ -318,7 +318,7 @@ impl Stepper {
         let request = |entry: &mut Entry| {
             entry.record.rebuild = Some(RebuildRequest {
                 accepts_partial_history: entry.record.accepts_partial_history,
-                ..RebuildRequest::new(config.version, entry.now)
+                ..RebuildRequest::new(config.version(), entry.now)
             });
         };
         let mut entry = store.registry.update(db, &request).await?;

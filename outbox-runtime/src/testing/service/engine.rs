@@ -413,7 +413,7 @@ impl Engine {
     async fn saga_deadlines(&self) -> Result<Vec<Deadline>, StoreError> {
         let mut deadlines = Vec::new();
         for Instance { db, config, .. } in self.live_instances() {
-            for saga in &config.sagas {
+            for saga in config.sagas() {
                 deadlines.extend(stepping::saga_deadlines(db, saga.name()).await?);
             }
         }
@@ -523,7 +523,7 @@ impl Engine {
 }
 
 fn is_projection(worker: &Worker) -> bool {
-    worker.instance().config.is_projection
+    worker.instance().config.is_projection()
 }
 
 fn is_due(deadline: &Deadline) -> bool {

@@ -80,7 +80,7 @@ impl Queue {
     /// Returns the first event or, with `reorders`, each event that may overtake the earlier ones.
     pub(super) fn candidates(&self, worker: usize, config: &Config, reorders: bool) -> Vec<Candidate<'_>> {
         let window = if reorders && !config.keeps_feed_order() { config.read_ahead() } else { 1 };
-        let is_projection = config.is_projection;
+        let is_projection = config.is_projection();
         let mut candidates: Vec<Candidate<'_>> = Vec::new();
         let mut heads: HashMap<&str, usize> = HashMap::new();
         for (index, Queued { key, number, .. }) in self.0.iter().take(window).enumerate() {

@@ -56,7 +56,7 @@ pub(super) async fn check(worker: &mut Worker, excluded: &[String]) -> Result<bo
     let used = worker.used_tables();
     let mut written = used.written.iter().map(|write| &write.table);
     if let Some(table) = written.find(|table| !is_library_table(table) && !allowed.contains(table))
-        && !worker.instance().config.has_unmanaged_tables
+        && !worker.instance().config.has_unmanaged_tables()
     {
         return Err(TestError::UndeclaredWrite { name, table: table.clone() });
     }
@@ -74,9 +74,9 @@ type Tables = BTreeMap<Table, bool>;
 /// Returns the declared tables, and the unmanaged ones that the handlers have written.
 async fn find_tables(worker: &Worker) -> Result<Tables, StoreError> {
     let Instance { db, config, .. } = worker.instance();
-    let mut tables: Tables = config.tables.iter().map(|table| (table.clone(), false)).collect();
+    let mut tables: Tables = config.tables().iter().map(|table| (table.clone(), false)).collect();
     for write in &worker.used_tables().written {
-        if config.has_unmanaged_tables
+        if config.has_unmanaged_tables()
             && !is_library_table(&write.table)
             && let Some(table) = stepping::find_table(db, write.schema.as_deref(), &write.table).await?
         {

@@ -211,7 +211,7 @@ impl Worker {
         schedule: &mut Schedule,
         recorder: &mut Recorder,
     ) -> Result<(), TestError> {
-        if !self.instance().config.is_projection {
+        if !self.instance().config.is_projection() {
             return self.perform(work, schedule, recorder).await;
         }
         let (result, used) = reads::observe(Box::pin(self.perform(work, schedule, recorder))).await;
@@ -323,7 +323,7 @@ impl Worker {
 
     /// Sends the due documents of an index. Returns whether it has sent any.
     pub(super) async fn send_documents(&mut self, recorder: &mut Recorder) -> Result<bool, StoreError> {
-        if self.is_late || !self.instance().config.is_index {
+        if self.is_late || !self.instance().config.is_index() {
             return Ok(false);
         }
         let (result, copies) = sent::observe(Box::pin(self.stepper.send_documents())).await;

@@ -1,0 +1,73 @@
+//! Refuses the combinations of options that the type of a builder cannot rule out.
+
+use crate::{
+    consumer::{
+        base::{
+            config::{Config, ConsumerOptions, KindConfig, MAX_CONCURRENCY},
+            error::ConsumerError,
+        },
+        delivery::handler::Handlers,
+    },
+    transport::StartFrom,
+};
+
+/// Checks a reader before it starts. `misplaced` has the options of a consumer that another kind was given.
+pub(super) fn validate(config: &Config, misplaced: &ConsumerOptions, handlers: &Handlers) -> Result<(), ConsumerError> {
+    validate_kind(config, misplaced, handlers.has_effects())?;
+    if config.handler_timeout.is_zero() {
+        return refuse("`handler_timeout` must be greater than zero");
+    }
+    if let Some(concurrency) = config.concurrency.filter(|concurrency| *concurrency > MAX_CONCURRENCY) {
+        return refuse(&format!("`concurrency` is {concurrency}, but must not exceed {MAX_CONCURRENCY}"));
+    }
+    let sagas = config.sagas();
+    if handlers.is_empty() && sagas.is_empty() {
+        // It would acknowledge every event.
+        return refuse("the consumer has no handlers; add one with `on`");
+    }
+    handlers.validate(!sagas.is_empty())?;
+    match sagas.iter().find(|saga| sagas.iter().filter(|other| other.name() == saga.name()).count() > 1) {
+        Some(saga) => refuse(&format!("saga `{}` was added twice", saga.name())),
+        None => Ok(()),
+    }
+}
+
+fn validate_kind(config: &Config, misplaced: &ConsumerOptions, has_effects: bool) -> Result<(), ConsumerError> {
+    let needs_consumer = has_effects || !misplaced.sagas.is_empty() || misplaced.join_mid_stream.is_some();
+    match &config.kind {
+        KindConfig::Consumer(_) => Ok(()),
+        KindConfig::Projection(options) => {
+            if needs_consumer || misplaced.is_unordered || misplaced.start_from != Some(StartFrom::Beginning) {
+                refuse(
+                    "a projection cannot have `effects`, `saga`, `unordered`, `start_from` or `join_mid_stream`; use a \
+                     consumer",
+                )
+            } else if options.tables.is_empty() && !options.has_unmanaged_tables {
+                refuse(
+                    "the projection declares no tables; call `entity` or `table` for each table that it writes, or \
+                     `unmanaged_tables` if they are seeded or shared",
+                )
+            } else if config.keeps_feed_order() && !config.is_serial() {
+                Err(ConsumerError::lacks_feed_order("a `concurrency` above 1"))
+            } else if options.version == 0 {
+                refuse("`version` must be at least 1")
+            } else {
+                Ok(())
+            }
+        }
+        KindConfig::Index => {
+            let is_plain = misplaced.is_unordered && misplaced.start_from == Some(StartFrom::Now);
+            if needs_consumer || !is_plain || config.max_concurrency() > 1 || config.rate_limit.is_some() {
+                return refuse(
+                    "`index` cannot be combined with `effects`, `saga`, an order, `start_from`, `join_mid_stream`, \
+                     `rate_limit` or `concurrency`",
+                );
+            }
+            Ok(())
+        }
+    }
+}
+
+fn refuse(problem: &str) -> Result<(), ConsumerError> {
+    Err(ConsumerError::InvalidConfig(problem.to_owned()))
+}
