@@ -28,7 +28,7 @@ const fn day(number: i64) -> i64 {
 async fn monthly(db: &TestDb, deployments: &[(&[u32], i64)]) -> Vec<(u32, u32)> {
     let mut start = day(-15);
     for &(days, end) in deployments {
-        let declare = |day| release(db, cron(&format!("0 0 {day} * *"), chrono_tz::UTC).unwrap());
+        let declare = |day| release(db, cron(&format!("0 0 {day} * *"), "UTC").unwrap());
         if !days.is_empty() {
             drop(run(days.iter().map(declare).collect(), start, end).await);
         }

@@ -5,7 +5,6 @@ mod cron;
 mod supersession;
 
 use chrono::{DurationRound as _, TimeDelta};
-use chrono_tz::Europe::Berlin;
 use futures_util::future::join_all;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
@@ -269,7 +268,7 @@ async fn cron_recipe_follows_both_changes_of_daylight_saving_time(db: TestDb) {
         let release = service(&db).recurring(Recurring {
             aggregate: Chore,
             name: start,
-            schedule: cron(expression, Berlin).unwrap(),
+            schedule: cron(expression, "Europe/Berlin").unwrap(),
             missed: Missed::All,
             event: due,
         });
@@ -278,8 +277,11 @@ async fn cron_recipe_follows_both_changes_of_daylight_saving_time(db: TestDb) {
         for local in expected {
             app.fire_next_timer().await.unwrap();
             let due_at = appended(&db).await.pop().unwrap();
-            assert_eq!(due_at.with_timezone(&Berlin).format("%d %H:%M%.f %Z").to_string(), local, "{expression}");
+            let due_at = jiff::Timestamp::try_from(std::time::SystemTime::from(due_at)).unwrap();
+            let due_at = due_at.in_tz("Europe/Berlin").unwrap();
+            assert_eq!(due_at.strftime("%d %H:%M%.f %Z").to_string(), local, "{expression}");
         }
     }
-    assert!(cron("0 0 30 2 *", Berlin).is_err());
+    assert!(cron("0 0 30 2 *", "Europe/Berlin").is_err());
+    assert!(cron("0 0 * * *", "Europe/Atlantis").is_err());
 }
