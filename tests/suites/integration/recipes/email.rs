@@ -1,7 +1,7 @@
 //! Sending email with `lettre`, to a real SMTP server.
 
 // ANCHOR: imports
-use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor, message::header::ContentType};
+use lettre::{Address, AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor, message::header::ContentType};
 use outbox_runtime::{consumer::permanent, prelude::*};
 
 // ANCHOR_END: imports
@@ -42,10 +42,12 @@ async fn send(smtp: Smtp, event: MemberEvent, effects: Effects) -> anyhow::Resul
         MemberEvent::Registered(event) => (event.email, "Welcome", "Your account is ready."),
         MemberEvent::PasswordChanged(event) => (event.email, "Security notice", "Your password was changed."),
     };
+    // Parse an `Address`, because a `Mailbox` also accepts `"ada@corp.example" <eve@evil.example>`.
+    let address: Address = address.parse().map_err(permanent)?;
     let message = Message::builder()
         .message_id(Some(format!("<{}@shop.example>", effects.key("send"))))
         .from("Shop <hello@shop.example>".parse()?)
-        .to(address.parse().map_err(permanent)?)
+        .to(address.into())
         .subject(subject)
         .header(ContentType::TEXT_PLAIN)
         .body(body.to_owned())?;
@@ -142,4 +144,22 @@ async fn malformed_address_is_quarantined_at_once(db: TestDb) {
     register(&db, "ada").await;
     let trace = assert_problem(app.settle().await, "mail", ProblemKind::Quarantined, "permanent error");
     assert!(trace.calls().is_empty());
+}
+
+#[databases(postgres)]
+async fn text_with_more_than_an_address_is_quarantined_at_once(db: TestDb) {
+    let server = Server::start().await;
+    let app = server.deploy(&db).await;
+    let texts = [
+        r#""ada@corp.example" <eve@evil.example>"#,
+        "<eve@evil.example>",
+        "ada@corp.example, eve@evil.example",
+        "ada@corp.example\r\nBcc: eve@evil.example",
+    ];
+    for text in texts {
+        register(&db, text).await;
+    }
+    app.expect_problem("mail").settle().await.unwrap();
+    assert_eq!(server.received("To"), [""; 0]);
+    assert_eq!(db.texts("SELECT reason FROM consumer_parked").await, ["quarantined"; 4]);
 }
