@@ -1,8 +1,14 @@
 //! Sending email with `lettre`, to a real SMTP server.
 
 // ANCHOR: imports
-use lettre::{Address, AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor, message::header::ContentType};
-use outbox_runtime::{consumer::permanent, prelude::*};
+use lettre::{
+    Address, AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor, message::header::ContentType,
+    transport::smtp,
+};
+use outbox_runtime::{
+    consumer::{permanent, safe},
+    prelude::*,
+};
 
 // ANCHOR_END: imports
 use outbox_runtime::testing::{ProblemKind, TestService};
@@ -51,8 +57,17 @@ async fn send(smtp: Smtp, event: MemberEvent, effects: Effects) -> anyhow::Resul
         .subject(subject)
         .header(ContentType::TEXT_PLAIN)
         .body(body.to_owned())?;
-    effects.at_least_once("send", async move || Ok(smtp.send(message).await.map(drop)?)).await?;
+    effects.at_least_once("send", async move || Ok(smtp.send(message).await.map(drop).map_err(without_reply)?)).await?;
     Ok(())
+}
+
+/// Removes the text of the server's reply, which often quotes the address. Errors are logged and stored.
+fn without_reply(error: smtp::Error) -> anyhow::Error {
+    match error.status() {
+        Some(status) => safe(format!("the mail server returned {status}")),
+        None if error.is_response() => safe("the mail server's reply is malformed"),
+        None => error.into(),
+    }
 }
 // ANCHOR_END: consumer
 
@@ -112,7 +127,8 @@ async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     let app = server.deploy(&db).await;
     server.set("down", Some(""));
     register(&db, "ada@example.com").await;
-    let trace = assert_problem(app.advance(HOUR / 6).await, "mail", ProblemKind::Failing, "Try again later");
+    let trace =
+        assert_problem(app.advance(HOUR / 6).await, "mail", ProblemKind::Failing, "the mail server returned 451");
     server.set("down", None);
     app.advance(7 * DAY).await.unwrap();
     change_password(&db).await;
@@ -129,9 +145,9 @@ async fn refused_email_delays_no_other_email_of_its_member(db: TestDb) {
     server.set("refused", Some("Welcome"));
     register(&db, "ada@example.com").await;
     change_password(&db).await;
-    assert_problem(app.settle().await, "mail", ProblemKind::Failing, "Message refused");
+    assert_problem(app.settle().await, "mail", ProblemKind::Failing, "the mail server returned 554");
     assert_eq!(server.received("Subject"), ["Security notice"]);
-    assert_problem(app.advance(DAY).await, "mail", ProblemKind::Quarantined, "Message refused");
+    assert_problem(app.advance(DAY).await, "mail", ProblemKind::Quarantined, "the mail server returned 554");
     change_password(&db).await;
     app.expect_problem("mail").settle().await.unwrap();
     assert_eq!(server.received("Subject"), ["Security notice"; 2]);
@@ -162,4 +178,22 @@ async fn text_with_more_than_an_address_is_quarantined_at_once(db: TestDb) {
     app.expect_problem("mail").settle().await.unwrap();
     assert_eq!(server.received("To"), [""; 0]);
     assert_eq!(db.texts("SELECT reason FROM consumer_parked").await, ["quarantined"; 4]);
+}
+
+#[databases(postgres)]
+async fn errors_do_not_quote_the_reply(db: TestDb) {
+    let server = Server::start().await;
+    let app = server.deploy(&db).await;
+    for address in ["unknown@example.com", "garbled@example.com"] {
+        register(&db, address).await;
+    }
+    app.expect_problem("mail").settle().await.unwrap();
+    for column in
+        ["last_error FROM consumer_parked", "last_error FROM consumer_effects", "error FROM consumer_attempts"]
+    {
+        let errors = db.texts(&format!("SELECT {column} ORDER BY aggregate_sequence")).await;
+        let [refused, garbled] = &errors[..] else { panic!("{errors:?}") };
+        assert!(!errors.concat().contains("example.com"), "{errors:?}");
+        assert!(refused.ends_with("returned 550") && garbled.ends_with("is malformed"), "{errors:?}");
+    }
 }

@@ -1,6 +1,7 @@
 """An SMTP server for `email.rs`. Prints its port, and appends each message to the file `received` in its directory.
 
-It refuses every message while the file `down` exists, and one whose subject is in the file `refused`.
+It refuses every message while the file `down` exists, and one whose subject is in the file `refused`. Its replies
+to the recipients `unknown` and `garbled` quote their address.
 """
 
 import asyncio
@@ -11,6 +12,14 @@ from aiosmtpd.smtp import SMTP
 
 
 class Handler:
+    async def handle_RCPT(self, _server, _session, envelope, address, _options):
+        if address.startswith("unknown@"):
+            return f"550 5.1.1 <{address}>: Recipient address rejected"
+        if address.startswith("garbled@"):
+            return f"No such user: {address}"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
+
     async def handle_DATA(self, _server, _session, envelope):
         if Path("down").exists():
             return "451 4.3.0 Try again later"
