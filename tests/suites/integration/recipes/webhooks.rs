@@ -1,10 +1,14 @@
 //! Sending webhooks to the endpoints of customers.
 
 // ANCHOR: imports
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use outbox_runtime::{ServiceBuilder, consumer::effects::CallError, prelude::*};
-use reqwest::{Client, redirect::Policy};
+use reqwest::{
+    Client, ClientBuilder, Url,
+    dns::{Addrs, Name, Resolve, Resolving},
+    redirect::Policy,
+};
 use sea_orm::entity::prelude::*;
 use standardwebhooks::Webhook;
 
@@ -13,7 +17,7 @@ use axum::http::{HeaderMap, StatusCode};
 use outbox_runtime::testing::{ProblemKind, TestService};
 use outbox_test_support::{
     TestDb,
-    test_service::{DAY, HOUR},
+    test_service::{DAY, HOUR, assert_problem},
     wait::within,
 };
 use sea_orm::IntoActiveModel as _;
@@ -97,12 +101,17 @@ impl Sender {
     }
 
     async fn post(&self, endpoint: endpoint::Model, key: Uuid, body: String) -> Result<(), CallError> {
+        let url = Url::parse(&endpoint.url)?;
+        // An IP address would bypass `PublicResolver`.
+        if url.domain().is_none() {
+            return Err(CallError::rejected("the endpoint's URL has no host name"));
+        }
         let id = key.to_string();
         let timestamp = chrono::Utc::now().timestamp();
         let signature = Webhook::new(&endpoint.secret)?.sign(&id, timestamp, body.as_bytes())?;
         let request = self
             .client
-            .post(endpoint.url)
+            .post(url)
             .header("content-type", "application/json")
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
@@ -115,9 +124,51 @@ impl Sender {
 }
 // ANCHOR_END: send
 
+// ANCHOR: resolver
+struct PublicResolver;
+
+impl Resolve for PublicResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let mut addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            addresses.retain(|address| is_public(address.ip()));
+            if addresses.is_empty() {
+                return Err("the endpoint has no public address".into());
+            }
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
+    }
+}
+
+fn is_public(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => !matches!(
+            ip.octets(),
+            [0 | 10 | 127 | 224..=255, ..]
+                | [100, 64..=127, ..]
+                | [168, 63, 129, 16] // Azure's host agent.
+                | [169, 254, ..]
+                | [172, 16..=31, ..]
+                | [192, 0, 0 | 2, _]
+                | [192, 168, ..]
+                | [198, 18 | 19, ..]
+                | [198, 51, 100, _]
+                | [203, 0, 113, _]
+        ),
+        // Allows global unicast, except for reserved ranges and those that embed an IPv4 address.
+        IpAddr::V6(ip) => match ip.segments() {
+            [0x2001, 0..=0x1ff | 0xdb8, ..] | [0x2002, ..] => false,
+            [first, ..] => (0x2000..0x3fff).contains(&first),
+        },
+    }
+}
+// ANCHOR_END: resolver
+
 // ANCHOR: service
-fn webhooks(db: DatabaseConnection) -> anyhow::Result<ServiceBuilder> {
-    let sender = Sender { db: db.clone(), client: Client::builder().redirect(Policy::none()).build()? };
+fn webhooks(db: DatabaseConnection, client: ClientBuilder) -> anyhow::Result<ServiceBuilder> {
+    // A proxy or a redirect could reach an address that the resolver has not checked.
+    let client = client.dns_resolver(PublicResolver).no_proxy().redirect(Policy::none()).build()?;
+    let sender = Sender { db: db.clone(), client };
     let send =
         move |request: WebhookRequested, delivery: Delivery, effects: Effects| sender.send(request, delivery, effects);
     Ok(Service::builder(db)
@@ -128,8 +179,19 @@ fn webhooks(db: DatabaseConnection) -> anyhow::Result<ServiceBuilder> {
 
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 
+/// Returns the service with one name that bypasses its resolver, so that it can reach a [`Receiver`].
+fn service(db: &TestDb, client: ClientBuilder) -> ServiceBuilder {
+    webhooks(db.conn.clone(), client.resolve("customer.example", ([127, 0, 0, 1], 0).into())).unwrap()
+}
+
+async fn add_endpoint(db: &TestDb, id: i64, customer_id: i64, url: String) {
+    let row = endpoint::Model { id, customer_id, url, secret: SECRET.into() };
+    row.into_active_model().insert(&db.conn).await.unwrap();
+}
+
 /// A customer's server, which verifies signatures.
 struct Receiver {
+    port: u16,
     /// The response to further requests. `None` never responds.
     status: watch::Sender<Option<StatusCode>>,
     /// The `webhook-id` and the invoice of each request.
@@ -149,11 +211,10 @@ impl Receiver {
             status
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}/", listener.local_addr().unwrap());
+        let port = listener.local_addr().unwrap().port();
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
-        let row = endpoint::Model { id, customer_id, url, secret: SECRET.into() };
-        row.into_active_model().insert(&db.conn).await.unwrap();
-        Self { status, requests }
+        add_endpoint(db, id, customer_id, format!("http://customer.example:{port}/")).await;
+        Self { port, status, requests }
     }
 
     fn invoices(&self) -> Vec<String> {
@@ -172,7 +233,7 @@ async fn pay(db: &TestDb, invoices: impl IntoIterator<Item = i64>) {
 
 async fn deploy(db: &TestDb) -> TestService {
     db.create_table(endpoint::Entity).await;
-    Box::pin(TestService::new(webhooks(db.conn.clone()).unwrap())).await.unwrap()
+    Box::pin(TestService::new(service(db, Client::builder()))).await.unwrap()
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -183,7 +244,7 @@ async fn healthy_endpoints_get_all_events_while_another_hangs(db: TestDb) {
     for id in [2, 3] {
         healthy.push(Receiver::start(&db, id, 7, Some(StatusCode::OK)).await);
     }
-    let _service = Box::pin(webhooks(db.conn.clone()).unwrap().start()).await.unwrap();
+    let _service = Box::pin(service(&db, Client::builder()).start()).await.unwrap();
     // More events than the sender has slots.
     pay(&db, 10..30).await;
     within(dead.requests.wait_for(|all| !all.is_empty())).await.unwrap();
@@ -226,4 +287,61 @@ async fn dead_and_deleted_endpoints_leave_nothing_to_repair(db: TestDb) {
     db.run("DELETE FROM endpoints WHERE id = 2").await;
     app.advance(DAY).await.unwrap();
     assert_eq!([dead.invoices().len(), deleted.invoices().len()], [25, 1]);
+}
+
+#[databases(sqlite)]
+async fn private_addresses_get_no_request(db: TestDb) {
+    let app = deploy(&db).await;
+    let internal = Receiver::start(&db, 0, 8, Some(StatusCode::OK)).await;
+    let hosts = [
+        "localhost",
+        "127.0.0.1",
+        "127.0.0.1.",
+        "127.1",
+        "2130706433",
+        "0x7f.0.0.1",
+        "%31%32%37.0.0.1",
+        "0.0.0.0",
+        "[::1]",
+        "[::ffff:127.0.0.1]",
+        "customer.example@127.0.0.1",
+    ];
+    for (id, host) in (1..).zip(hosts) {
+        add_endpoint(&db, id, 7, format!("http://{host}:{}/", internal.port)).await;
+    }
+    pay(&db, [1]).await;
+    app.expect_problem("webhook-sender").settle().await.unwrap();
+    assert_eq!(internal.invoices(), [""; 0]);
+    let errors = db.texts("SELECT last_error FROM consumer_parked").await;
+    let count = |part: &str| errors.iter().filter(|error| error.contains(part)).count();
+    assert_eq!([count("no public address"), count("no host name")], [1, hosts.len() - 1], "{errors:?}");
+}
+
+#[databases(sqlite)]
+async fn redirects_and_proxies_are_not_used(db: TestDb) {
+    db.create_table(endpoint::Entity).await;
+    let internal = Receiver::start(&db, 1, 8, Some(StatusCode::OK)).await;
+    let target = format!("http://127.0.0.1:{}/", internal.port);
+    let client = Client::builder().proxy(reqwest::Proxy::all(&target).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    add_endpoint(&db, 2, 7, format!("http://customer.example:{}/", listener.local_addr().unwrap().port())).await;
+    let redirect = async move |_: String| axum::response::Redirect::temporary(&target);
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(redirect)).into_future());
+    let app = Box::pin(TestService::new(service(&db, client))).await.unwrap();
+    pay(&db, [1]).await;
+    assert_problem(app.settle().await, "webhook-sender", ProblemKind::Failing, "returned 307");
+    assert_eq!(internal.invoices(), [""; 0]);
+}
+
+#[test]
+fn only_public_addresses_are_allowed() {
+    let private = "0.0.0.0 10.0.0.1 100.64.0.1 100.100.100.200 127.0.0.2 168.63.129.16 169.254.169.254 172.16.0.1 \
+        172.31.255.255 192.0.0.192 192.168.0.1 198.19.0.1 224.0.0.1 255.255.255.255 :: ::1 ::10.0.0.1 ::ffff:10.0.0.1 \
+        64:ff9b::10.0.0.1 2001::1 2002:a00:1:: fd00:ec2::254 fe80::1 fec0::1 ff02::1";
+    let public = "1.1.1.1 100.128.0.1 172.15.0.1 172.32.0.1 192.0.78.9 223.5.5.5 2001:4860:4860::8888 2606:4700::1111";
+    for (addresses, expected) in [(private, false), (public, true)] {
+        for address in addresses.split(' ') {
+            assert_eq!(is_public(address.parse().unwrap()), expected, "{address}");
+        }
+    }
 }
