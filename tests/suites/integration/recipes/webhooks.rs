@@ -1,9 +1,17 @@
 //! Sending webhooks to the endpoints of customers.
 
 // ANCHOR: imports
-use std::{net::IpAddr, time::Duration};
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
 
-use outbox_runtime::{ServiceBuilder, consumer::effects::CallError, prelude::*};
+use outbox_runtime::{
+    RetryPolicy, ServiceBuilder,
+    consumer::{
+        effects::{CallError, EffectError},
+        unavailable_for,
+    },
+    now,
+    prelude::*,
+};
 use reqwest::{
     Client, ClientBuilder, Url,
     dns::{Addrs, Name, Resolve, Resolving},
@@ -11,6 +19,7 @@ use reqwest::{
 };
 use sea_orm::entity::prelude::*;
 use standardwebhooks::Webhook;
+use tokio::sync::Mutex;
 
 // ANCHOR_END: imports
 use axum::http::{HeaderMap, StatusCode};
@@ -75,25 +84,35 @@ async fn fan_out(paid: InvoicePaid, delivery: Delivery, tx: &Tx) -> anyhow::Resu
 // ANCHOR_END: fan_out
 
 // ANCHOR: send
-/// About ten hours of retries. The consumer would quarantine the event after 27 attempts.
-const MAX_ATTEMPTS: u32 = 25;
+const TIMEOUT: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_mins(1);
+const MAX_AGE: Duration = Duration::from_hours(24);
 
 #[derive(Clone)]
 struct Sender {
     db: DatabaseConnection,
     client: Client,
+    /// The end of the pause of each endpoint that has timed out.
+    paused_until: Arc<Mutex<HashMap<i64, DateTimeUtc>>>,
 }
 
 impl Sender {
     async fn send(self, request: WebhookRequested, delivery: Delivery, effects: Effects) -> anyhow::Result<()> {
         let id: i64 = delivery.aggregate_key()?;
+        // Otherwise, each waiting request would time out in turn, and delay those of other endpoints.
+        if self.paused_until.lock().await.get(&id).is_some_and(|until| now() < *until) {
+            return Err(unavailable_for(PAUSE, "the endpoint has timed out recently"));
+        }
         let Some(endpoint) = endpoint::Entity::find_by_id(id).one(&self.db).await? else {
             return Ok(()); // The customer has deleted the endpoint.
         };
         let post = async move |key| self.post(endpoint, key, request.body).await;
-        match effects.timeout(Duration::from_secs(10)).idempotent("post", post).await {
-            Err(error) if delivery.attempt() >= MAX_ATTEMPTS => {
-                tracing::warn!(endpoint = id, %error, "giving up on a webhook");
+        match effects.idempotent("post", post).await {
+            // Give up only if this request's own call has failed, so that a backlog is never dropped without a call.
+            Err(EffectError::Unknown { source, .. } | EffectError::Rejected { source, .. })
+                if now() >= delivery.occurred_at() + MAX_AGE =>
+            {
+                tracing::warn!(endpoint = id, error = source, "giving up on a webhook");
                 Ok(())
             }
             result => Ok(result?),
@@ -116,9 +135,14 @@ impl Sender {
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signature)
+            .timeout(TIMEOUT)
             .body(body);
+        let response = request.send().await;
+        if response.as_ref().is_err_and(reqwest::Error::is_timeout) {
+            self.paused_until.lock().await.insert(endpoint.id, now() + PAUSE);
+        }
         // The URL may contain a token, and errors are logged.
-        let status = request.send().await.map_err(reqwest::Error::without_url)?.status();
+        let status = response.map_err(reqwest::Error::without_url)?.status();
         if status.is_success() { Ok(()) } else { Err(format!("the endpoint returned {status}").into()) }
     }
 }
@@ -168,12 +192,14 @@ fn is_public(ip: IpAddr) -> bool {
 fn webhooks(db: DatabaseConnection, client: ClientBuilder) -> anyhow::Result<ServiceBuilder> {
     // A proxy or a redirect could reach an address that the resolver has not checked.
     let client = client.dns_resolver(PublicResolver).no_proxy().redirect(Policy::none()).build()?;
-    let sender = Sender { db: db.clone(), client };
+    let sender = Sender { db: db.clone(), client, paused_until: Arc::default() };
     let send =
         move |request: WebhookRequested, delivery: Delivery, effects: Effects| sender.send(request, delivery, effects);
+    // `MAX_AGE` ends the retries.
+    let retries = RetryPolicy::default().max_attempts(u32::MAX);
     Ok(Service::builder(db)
         .consumer("webhook-fan-out", |consumer| consumer.on(fan_out))
-        .consumer("webhook-sender", |consumer| consumer.unordered().effects(send)))
+        .consumer("webhook-sender", |consumer| consumer.unordered().retries(retries).effects(send)))
 }
 // ANCHOR_END: service
 
@@ -285,8 +311,57 @@ async fn dead_and_deleted_endpoints_leave_nothing_to_repair(db: TestDb) {
     pay(&db, [1]).await;
     app.expect_problem("webhook-sender").settle().await.unwrap();
     db.run("DELETE FROM endpoints WHERE id = 2").await;
+    let trace = app.expect_problem("webhook-sender").advance(23 * HOUR).await.unwrap();
+    assert_eq!(trace.problems().iter().map(|problem| problem.kind).collect::<Vec<_>>(), [ProblemKind::Failing]);
+    app.advance(2 * HOUR).await.unwrap();
+    let calls = dead.invoices().len();
     app.advance(DAY).await.unwrap();
-    assert_eq!([dead.invoices().len(), deleted.invoices().len()], [25, 1]);
+    assert_eq!([dead.invoices().len(), deleted.invoices().len()], [calls, 1]);
+    assert_eq!(db.rows("consumer_parked").await, 0);
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn backlogs_of_six_hanging_endpoints_delay_a_healthy_one_by_one_timeout(db: TestDb) {
+    db.create_table(endpoint::Entity).await;
+    let mut dead = Vec::new();
+    for id in 1..=6 {
+        dead.push(Receiver::start(&db, id, 8, None).await);
+    }
+    let mut healthy = Receiver::start(&db, 7, 7, Some(StatusCode::OK)).await;
+    let _service = Box::pin(service(&db, Client::builder()).start()).await.unwrap();
+    let append = async |tx: &Tx| {
+        for id in (0..80).flat_map(|_| 1..=6).chain([7]) {
+            Webhooks::append(tx, id, WebhookRequested { body: r#"{"data":{"invoice_id":"1"}}"#.into() }).await?;
+        }
+        anyhow::Ok(())
+    };
+    Box::pin(transact(&db.conn, append)).await.unwrap();
+    within(healthy.requests.wait_for(|all| !all.is_empty())).await.unwrap();
+    db.until("SELECT count(*) FROM consumer_parked WHERE reason IN ('failing', 'unavailable')", 480).await;
+    assert_eq!(dead.iter().map(|receiver| receiver.invoices().len()).collect::<Vec<_>>(), [1; 6]);
+}
+
+#[databases(extended(sqlite))]
+async fn old_request_is_not_given_up_during_a_pause(db: TestDb) {
+    let app = deploy(&db).await;
+    let receiver = Receiver::start(&db, 1, 7, None).await;
+    let append = async |tx: &Tx| {
+        for invoice in ["1", "2", "3"] {
+            let body = serde_json::json!({ "data": { "invoice_id": invoice } }).to_string();
+            Webhooks::append(tx, 1, WebhookRequested { body }).await?;
+        }
+        anyhow::Ok(())
+    };
+    Box::pin(transact(&db.conn, append)).await.unwrap();
+    drop(app);
+
+    let builder = TestService::builder().service(service(&db, Client::builder())).start_at(now() + 2 * DAY);
+    let app = Box::pin(builder.start()).await.unwrap();
+    app.expect_problem("webhook-sender").settle().await.unwrap();
+    assert_eq!((receiver.invoices().len(), db.rows("consumer_parked").await), (1, 2));
+    receiver.status.send_replace(Some(StatusCode::OK));
+    app.advance(2 * PAUSE).await.unwrap();
+    assert_eq!(receiver.invoices(), ["1", "2", "3"]);
 }
 
 #[databases(sqlite)]
