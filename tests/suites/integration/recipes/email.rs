@@ -1,6 +1,8 @@
 //! Sending email with `lettre`, to a real SMTP server.
 
 // ANCHOR: imports
+use std::time::Duration;
+
 use lettre::{
     Address, AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor, message::header::ContentType,
     transport::smtp,
@@ -14,6 +16,7 @@ use outbox_runtime::{
 use outbox_runtime::testing::{ProblemKind, TestService};
 use outbox_test_support::{
     TestDb,
+    retention::age,
     test_service::{DAY, HOUR, assert_problem, service},
     wait::within,
 };
@@ -40,7 +43,10 @@ pub struct Member;
 type Smtp = AsyncSmtpTransport<Tokio1Executor>;
 
 fn mail(consumer: ConsumerBuilder, smtp: Smtp) -> ConsumerBuilder {
-    consumer.unordered().effects(move |event: MemberEvent, _: Delivery, effects: Effects| send(smtp, event, effects))
+    consumer
+        .unordered()
+        .inbox_retention(Duration::from_hours(30 * 24))
+        .effects(move |event: MemberEvent, _: Delivery, effects: Effects| send(smtp, event, effects))
 }
 
 async fn send(smtp: Smtp, event: MemberEvent, effects: Effects) -> anyhow::Result<()> {
@@ -196,4 +202,18 @@ async fn errors_do_not_quote_the_reply(db: TestDb) {
         assert!(!errors.concat().contains("example.com"), "{errors:?}");
         assert!(refused.ends_with("returned 550") && garbled.ends_with("is malformed"), "{errors:?}");
     }
+}
+
+#[databases(postgres)]
+async fn inbox_rows_expire(db: TestDb) {
+    let server = Server::start().await;
+    let app = server.deploy(&db).await;
+    register(&db, "ada@example.com").await;
+    app.settle().await.unwrap();
+    drop(app);
+    assert_eq!(db.rows("consumer_processed").await, 1);
+    age(&db, "consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
+    let smtp = server.smtp.clone();
+    let _service = Box::pin(service(&db).consumer("mail", move |consumer| mail(consumer, smtp)).start()).await.unwrap();
+    db.until("SELECT count(*) FROM consumer_processed", 0).await;
 }

@@ -26,6 +26,7 @@ use axum::http::{HeaderMap, StatusCode};
 use outbox_runtime::testing::{ProblemKind, TestService};
 use outbox_test_support::{
     TestDb,
+    retention::age,
     test_service::{DAY, HOUR, assert_problem},
     wait::within,
 };
@@ -199,7 +200,9 @@ fn webhooks(db: DatabaseConnection, client: ClientBuilder) -> anyhow::Result<Ser
     let retries = RetryPolicy::default().max_attempts(u32::MAX);
     Ok(Service::builder(db)
         .consumer("webhook-fan-out", |consumer| consumer.on(fan_out))
-        .consumer("webhook-sender", |consumer| consumer.unordered().retries(retries).effects(send)))
+        .consumer("webhook-sender", |consumer| {
+            consumer.unordered().retries(retries).inbox_retention(Duration::from_hours(30 * 24)).effects(send)
+        }))
 }
 // ANCHOR_END: service
 
@@ -419,4 +422,18 @@ fn only_public_addresses_are_allowed() {
             assert_eq!(is_public(address.parse().unwrap()), expected, "{address}");
         }
     }
+}
+
+#[databases(sqlite)]
+async fn inbox_rows_of_the_sender_expire(db: TestDb) {
+    let app = deploy(&db).await;
+    let _receiver = Receiver::start(&db, 1, 7, Some(StatusCode::OK)).await;
+    pay(&db, [1]).await;
+    app.settle().await.unwrap();
+    drop(app);
+    assert_eq!(db.rows("consumer_effects").await, 1);
+    age(&db, "consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
+    let _service = Box::pin(service(&db, Client::builder()).start()).await.unwrap();
+    db.until("SELECT count(*) FROM consumer_processed WHERE consumer_name = 'webhook-sender'", 0).await;
+    db.until("SELECT count(*) FROM consumer_effects", 0).await;
 }
