@@ -1,10 +1,13 @@
 //! Step 2: the service of `after.rs` writes through a root, and a second consumer calls one of its functions.
 
+mod confirmations;
+
 use axum::{Json, Router, extract::State, http::StatusCode, routing};
-use outbox_runtime::{outside_transaction, prelude::*};
+use outbox_runtime::prelude::*;
 use sea_orm::{DatabaseConnection, DbErr};
 use tokio::net::TcpListener;
 
+use self::confirmations::confirmations;
 use crate::after::{OrderPlaced, create_ticket};
 
 // ANCHOR: root
@@ -40,7 +43,7 @@ impl Order {
 }
 
 #[derive(Clone)]
-struct Shop {
+pub(crate) struct Shop {
     db: DatabaseConnection,
 }
 
@@ -55,16 +58,6 @@ impl Shop {
     }
 }
 // ANCHOR_END: root
-
-// ANCHOR: existing_function
-fn confirmations(consumer: ConsumerBuilder, shop: Shop) -> ConsumerBuilder {
-    consumer.effects(async move |_: OrderPlaced, delivery: Delivery, effects: Effects| {
-        let id: i64 = delivery.aggregate_key()?;
-        effects.at_least_once("confirm", async move || Ok(outside_transaction(shop.confirm_order(id)).await?)).await?;
-        Ok(())
-    })
-}
-// ANCHOR_END: existing_function
 
 async fn post_order(State(shop): State<Shop>, dish: String) -> Result<Json<i64>, StatusCode> {
     shop.place_order(&dish).await.map(Json).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)

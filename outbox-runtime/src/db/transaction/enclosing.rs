@@ -53,6 +53,9 @@ impl Enclosing {
 /// Use it to call an existing function that owns a pool. **Its writes commit separately from the delivery, and are
 /// repeated if the step runs again**, so the function must be safe to repeat.
 ///
+/// The consumer does not count the function's connections. Limit its
+/// [`concurrency`](crate::consumer::ConsumerBuilder::concurrency), so that concurrent calls cannot exhaust the pool.
+///
 /// # Errors
 ///
 /// Returns the error of `future`, converted to [`anyhow::Error`]. Inside a handler or `transact` closure, returns

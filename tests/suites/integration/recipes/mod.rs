@@ -1,6 +1,7 @@
 //! Recipes whose code the guide includes from these files.
 
 mod email;
+mod existing_function;
 mod failed_login;
 mod gap;
 mod meilisearch;
