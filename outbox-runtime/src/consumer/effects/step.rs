@@ -45,17 +45,21 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 /// # Step names
 ///
 /// A name consists of 1 to 64 ASCII letters, digits, `-`, `_`, `.` or `:`. It must be unique for the event across all
-/// effects closures of the consumer, and must not change while events may still be retried. Number the steps of a loop:
+/// effects closures of the consumer, and must not change while events may still be retried.
+///
+/// In a loop, name each step after its item's ID. If the list changes before a retry, a position would refer to another
+/// item, whose call would then be skipped.
 ///
 /// ```
 /// use outbox_runtime::{HandlerError, consumer::effects::Effects};
 ///
-/// async fn notify(effects: &Effects, addresses: &[String]) -> Result<(), HandlerError> {
-///     for (index, address) in addresses.iter().enumerate() {
-///         effects.idempotent(&format!("mail-{index}"), async |key| Ok(send(key, address).await?)).await?;
+/// async fn notify(effects: &Effects, users: &[User]) -> Result<(), HandlerError> {
+///     for user in users {
+///         effects.idempotent(&format!("mail-{}", user.id), async |key| Ok(send(key, &user.address).await?)).await?;
 ///     }
 ///     Ok(())
 /// }
+/// # struct User { id: i64, address: String }
 /// # async fn send(_: uuid::Uuid, _: &str) -> Result<(), std::io::Error> { Ok(()) }
 /// ```
 #[derive(Clone, Debug)]

@@ -7,6 +7,7 @@ mod gap;
 mod meilisearch;
 mod order;
 mod publication;
+mod recipients;
 mod second_table;
 mod sqlite_transactions;
 mod webhooks;
