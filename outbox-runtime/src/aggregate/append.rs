@@ -171,8 +171,7 @@ pub trait Append: Sized {
     /// Erase at `READ COMMITTED`. A higher level fails with [`SaveError::ErasureIsolation`] on PostgreSQL. On MySQL, it
     /// takes gap locks, so relays wait for the transaction before they hold or skip an event.
     ///
-    /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). The reasons in the
-    /// audit log are cleared for every tenant with this ID. If the aggregate has
+    /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). If the aggregate has
     /// [moved](crate::admin::copy_sequence), erase it in each outbox that has held it; only the current one appends
     /// the event. Erasing it in any other outbox prevents a later move there.
     ///

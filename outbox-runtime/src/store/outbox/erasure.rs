@@ -382,13 +382,16 @@ impl AggregateErasure<'_> {
     async fn erase_audit_reasons(&self, aggregate_types: &BTreeSet<String>) -> Result<(), DbErr> {
         // MySQL locks every row that it examines.
         let hint = self.dialect.force_index("outbox_audit_aggregate");
+        let tenant = if self.tenant.is_some() { "tenant = $4" } else { "tenant IS NULL" };
         let sql = format!(
             "UPDATE outbox_audit {hint} SET reason = $3
-             WHERE aggregate_id = $1 AND aggregate_type = $2 AND kind <> 'erase'"
+             WHERE aggregate_id = $1 AND aggregate_type = $2 AND {tenant} AND kind <> 'erase'"
         );
         for name in aggregate_types {
-            let values = [self.aggregate_id.as_str(), name.as_str(), ERASED_TEXT].map(Value::from);
-            self.execute(&sql, Vec::from(values)).await?;
+            let values =
+                [self.aggregate_id.as_str(), name.as_str(), ERASED_TEXT].into_iter().chain(self.tenant.as_deref());
+            let values: Vec<Value> = values.map(Value::from).collect();
+            self.execute(&sql, values).await?;
         }
         Ok(())
     }

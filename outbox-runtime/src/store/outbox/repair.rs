@@ -3,7 +3,7 @@
 //! A repair never modifies the log. It adds a row to `outbox_repairs`, which relays overlay on the original event,
 //! and a permanent entry to `outbox_audit`. The feed's readers get the original.
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Statement};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement};
 use uuid::Uuid;
 
 use super::pending;
@@ -12,7 +12,7 @@ use crate::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TransactionGuard, TxError, autocommit, begin,
         read_committed,
     },
-    event::Envelope,
+    event::{Envelope, Headers, TENANT_HEADER, headers::tenant_of},
     store::{
         parked::{Selection, TRACKED_TYPE},
         parked_event::ParkedEvent,
@@ -132,15 +132,26 @@ pub(super) async fn audit(
     fields: [&str; 3],
 ) -> Result<(), DbErr> {
     // On MariaDB, `INSERT ... SELECT` would lock the event, and wait for a transaction that is erasing it.
-    let select = "SELECT aggregate_type, aggregate_id, event_type, aggregate_sequence
-                  FROM outbox_events WHERE event_id = $1";
+    let select = format!(
+        "SELECT aggregate_type, aggregate_id, event_type, aggregate_sequence, sequence_id, {} AS headers
+         FROM outbox_events WHERE event_id = $1",
+        preview::as_text(dialect, "headers")
+    );
     let event = tx.query_one_raw(dialect.statement(select, [dialect.uuid(event_id)])).await?;
-    let mut entry = audit_entry(dialect, event_id, fields);
+    let tenant = event.as_ref().map(tenant).transpose()?.flatten();
+    let mut entry = audit_entry(dialect, event_id, fields).value("tenant", tenant);
     for column in ["aggregate_type", "aggregate_id", "event_type"] {
         entry = entry.value(column, event.as_ref().map(|row| row.get::<String>(column)).transpose()?);
     }
     let sequence = event.map(|row| row.get::<i64>("aggregate_sequence")).transpose()?;
     tx.execute_raw(entry.value("aggregate_sequence", sequence).build("")).await.map(drop)
+}
+
+/// Returns the tenant of a logged event. Prefers the ID of its sequence, because the headers may be corrupt.
+fn tenant(event: &QueryResult) -> Result<Option<String>, DbErr> {
+    let mut headers: Headers = serde_json::from_str(&event.get::<String>("headers")?).unwrap_or_default();
+    let of_sequence = tenant_of(&event.get::<String>("sequence_id")?, &event.get::<String>("aggregate_id")?);
+    Ok(of_sequence.or_else(|| headers.remove(TENANT_HEADER)))
 }
 
 /// A transaction that locks an event's hold, so that the relay sees the retry and the repair together.

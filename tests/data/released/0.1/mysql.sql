@@ -295,7 +295,7 @@ CREATE TABLE outbox_audit (
   reason longtext NOT NULL,
   -- The consumer whose subscription was removed.
   consumer_name varchar(255),
-  -- The tenant of an erased aggregate.
+  -- The tenant of the aggregate.
   tenant longtext,
   -- The result of an erasure, as JSON.
   report longtext,

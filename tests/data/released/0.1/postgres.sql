@@ -279,7 +279,7 @@ CREATE TABLE outbox_audit (
   reason text NOT NULL,
   -- The consumer whose subscription was removed.
   consumer_name text,
-  -- The tenant of an erased aggregate.
+  -- The tenant of the aggregate.
   tenant text,
   -- The result of an erasure, as JSON.
   report text,

@@ -269,7 +269,7 @@ CREATE TABLE outbox_audit (
   reason TEXT NOT NULL,
   -- The consumer whose subscription was removed.
   consumer_name TEXT,
-  -- The tenant of an erased aggregate.
+  -- The tenant of the aggregate.
   tenant TEXT,
   -- The result of an erasure, as JSON.
   report TEXT,

@@ -16,5 +16,6 @@ pub mod repair_outbox;
 mod roles;
 pub mod sampler;
 pub mod slots;
+mod tenants;
 mod unhandled;
 pub mod verify;

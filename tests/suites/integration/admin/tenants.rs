@@ -1,0 +1,83 @@
+//! A statement that selects by an ID or a key leaves the rows of other tenants alone.
+
+use chrono::{TimeDelta, Utc};
+use outbox_runtime::{
+    RetryPolicy,
+    admin::{
+        erasure::{self, EraseOptions},
+        repair::{Audit, Change, EventRepair, Target},
+        timers,
+    },
+    aggregate::with_tenant,
+    prelude::*,
+    transport::PublishError,
+};
+use outbox_test_support::{
+    Failed, TestDb,
+    consumer::AUDIT,
+    fixtures::patient::{Admitted, Patient, admitted},
+    publisher::{Failing, Recorder},
+    relay::long_lease_relay,
+};
+
+use super::erasure::Outpatient;
+
+const ERASED: &str = "[erased]";
+
+async fn as_tenant<T>(tenant: Option<&str>, future: impl Future<Output = T>) -> T {
+    match tenant {
+        Some(tenant) => with_tenant(tenant, future).await,
+        None => future.await,
+    }
+}
+
+/// Erases the ID 1 of one tenant, or the one without a tenant.
+async fn erase(db: &TestDb, tenant: Option<&str>, name: &str) {
+    let options = EraseOptions { partial: true, ..EraseOptions::default() };
+    as_tenant(tenant, Box::pin(erasure::erase(&db.conn, name, "1", AUDIT, options))).await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn erasure_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
+    let tenants = [Some("a"), None, Some("ab"), Some("a "), Some("")];
+    let decide = |event: &Envelope| {
+        if event.event_type == Admitted::TYPE { Err(PublishError::rejected("invalid")) } else { Ok(()) }
+    };
+    let relay = long_lease_relay(&db.conn, Failing { recorder: Recorder::new(), decide });
+    let relay = Box::pin(relay.retries(RetryPolicy::default().max_attempts(1)).start()).await.unwrap();
+    let quarantined = "FROM outbox_holds WHERE state = 'quarantined'";
+    for tenant in tenants {
+        let saved = transact(&db.conn, async |tx: &Tx| {
+            Patient::append(tx, 1_i64, admitted(1)).await?;
+            // Outpatients share a sequence, whose ID names no tenant.
+            Outpatient::append(tx, 1_i64, admitted(1)).await?;
+            Patient::schedule_timer_for(tx, 1_i64, "readmit", Utc::now() + TimeDelta::days(1), admitted(1)).await?;
+            Ok::<(), Failed>(())
+        });
+        as_tenant(tenant, Box::pin(saved)).await.unwrap();
+        db.until(&format!("SELECT count(*) {quarantined}"), 2).await;
+        let actor = format!("{tenant:?}");
+        let audit = Audit::new(&actor, "typo");
+        for event in outbox_runtime::admin::repair::list(&db.conn, Target::Outbox, None, 2).await.unwrap() {
+            Box::pin(EventRepair::new(Target::Outbox, event.event_id, Change::Skip).apply(&db.conn, audit))
+                .await
+                .unwrap();
+        }
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        let timer_id = timers::list(&db.conn, None, None, 1).await.unwrap()[0].timer_id;
+        timers::cancel(&db.conn, timer_id, audit).await.unwrap();
+    }
+    relay.stop().await.unwrap();
+
+    let mut expected = Vec::new();
+    for tenant in tenants {
+        for (name, entries) in [("patient", 2), ("outpatient", 1)] {
+            erase(&db, tenant, name).await;
+            expected.extend(vec![format!("{tenant:?}"); entries]);
+            let mut erased = db.texts(&format!("SELECT actor FROM outbox_audit WHERE reason = '{ERASED}'")).await;
+            erased.sort();
+            expected.sort();
+            assert_eq!(erased, expected);
+        }
+    }
+}
