@@ -253,11 +253,12 @@ async fn resolve(
 /// Locks and clears a saga instance.
 async fn erase_instance(tx: &Tx, store: &Sagas, name: &str, key: &str, is_partial: bool) -> Result<(), AdminError> {
     let instance = store.lock(tx, key).await?;
-    store.erase_reasons(tx, key).await.map_err(StoreError::from)?;
+    let scope = propagation::headers();
+    store.erase_reasons(tx, key, scope.headers()).await.map_err(StoreError::from)?;
     let has_buffered = store.has_buffered(tx, key).await.map_err(StoreError::from)?;
     let running = || AdminError::SagaRunning { name: name.to_owned(), key: key.to_owned() };
     let Some(mut instance) = instance else { return if has_buffered { Err(running()) } else { Ok(()) } };
-    if instance.headers.get(TENANT_HEADER) != propagation::headers().headers().get(TENANT_HEADER) {
+    if instance.headers.get(TENANT_HEADER) != scope.headers().get(TENANT_HEADER) {
         // Another tenant can reuse the key of a deleted instance, whose commands must remain erasable.
         let error = AdminError::SagaTenant { name: instance.name, key: instance.key };
         return if is_partial { Ok(()) } else { Err(error) };

@@ -13,8 +13,7 @@
 
 use std::time::Duration;
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection};
-use uuid::Uuid;
+use sea_orm::DatabaseConnection;
 
 use super::{error::AdminError, repair::Audit};
 pub use crate::store::inbox::sagas::SagaInstance;
@@ -25,10 +24,9 @@ pub use crate::store::inbox::{
 };
 use crate::{
     clock,
-    db::{Dialect, StoreError, Tx, read_committed},
+    db::{StoreError, Tx, read_committed},
     saga::Repair,
     store::inbox::{
-        repair::audit_statement,
         saga_buffer::{self, SagaBuffer},
         sagas::{self, Sagas},
     },
@@ -111,9 +109,8 @@ pub async fn repair(
             return Err(AdminError::SagaChanged { name: name.clone(), key: key.clone() });
         };
         progress.request(repair, audit.actor, audit.reason, clock::now());
-        let entry = [&format!("saga_{repair}"), audit.actor, audit.reason];
-        let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(key), entry);
-        tx.execute_raw(entry).await.map_err(StoreError::from)?;
+        let kind = format!("saga_{repair}");
+        store.audit(&tx, key, &headers, [&kind, audit.actor, audit.reason]).await.map_err(StoreError::from)?;
         if repair == Repair::Abandon {
             // Only a consumer has the closures for unused events.
             let buffer = SagaBuffer::new(db, name)?;

@@ -98,7 +98,7 @@ pub(crate) async fn retry_all(
     ParkedEvents::new(scope, RetryOrder::Sequence).make_due(db, &condition, values).await
 }
 
-/// Returns the statement that records a repair that changes no envelope. `owner` is a consumer or a saga.
+/// Returns the statement that records a repair that changes no envelope.
 pub(crate) fn audit_statement(
     dialect: Dialect,
     owner: &str,
@@ -110,7 +110,7 @@ pub(crate) fn audit_statement(
 }
 
 /// Starts a row of `consumer_repairs` with the columns that every row has, except for `original`.
-fn audit_entry(dialect: Dialect, owner: &str, event_id: Uuid, repair_id: Uuid, fields: [&str; 3]) -> Insert {
+pub(super) fn audit_entry(dialect: Dialect, owner: &str, event_id: Uuid, repair_id: Uuid, fields: [&str; 3]) -> Insert {
     let [kind, actor, reason] = fields;
     Insert::new(dialect, "consumer_repairs")
         .default_now("repaired_at")

@@ -10,10 +10,10 @@ use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, T
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{envelope, scope::ConsumerScope};
+use super::{envelope, repair::audit_entry, scope::ConsumerScope};
 use crate::{
     db::{Column, Decode as _, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit, dialect::millis},
-    event::{ERASED_TEXT, Envelope, Headers},
+    event::{ERASED_TEXT, Envelope, Headers, TENANT_HEADER},
     saga::{Phase, Progress},
 };
 
@@ -114,6 +114,11 @@ pub struct SagaProblems {
     /// Instances and buffered events that are more than a minute past their deadline, typically because no consumer
     /// runs the saga.
     pub overdue: u64,
+}
+
+/// Identifies an instance in the audit log. Its entries outlive it, and another tenant can then use its key.
+fn audit_subject(key: &str, headers: &Headers) -> serde_json::Value {
+    serde_json::json!([key, headers.get(TENANT_HEADER)])
 }
 
 /// The instances of one saga.
@@ -233,10 +238,28 @@ impl Sagas {
         tx.execute_raw(self.scope.key_statement(sql, key, [encode(progress, headers)?.into()])).await.map(drop)
     }
 
-    /// Clears the reasons of an instance's repairs in the audit log, which outlives the instance.
-    pub(crate) async fn erase_reasons(&self, tx: &impl ConnectionTrait, key: &str) -> Result<(), DbErr> {
+    /// Adds the repair of an instance with these headers to the audit log. `fields` are its kind, actor and reason.
+    pub(crate) async fn audit(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        headers: &Headers,
+        fields: [&str; 3],
+    ) -> Result<(), DbErr> {
+        let entry = audit_entry(self.scope.dialect(), self.scope.consumer(), Uuid::nil(), Uuid::now_v7(), fields);
+        let insert = entry.value("original", audit_subject(key, headers)).build("");
+        tx.execute_raw(insert).await.map(drop)
+    }
+
+    /// Clears the reasons that the audit log has for a key of the tenant in `headers`.
+    pub(crate) async fn erase_reasons(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        headers: &Headers,
+    ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
-        let subject = serde_json::json!([key]);
+        let subject = audit_subject(key, headers);
         let select = "SELECT repair_id, original FROM consumer_repairs
                       WHERE consumer_name = $1 AND event_id = $2 AND kind LIKE 'saga%'";
         let update = "UPDATE consumer_repairs SET reason = $2 WHERE repair_id = $1";

@@ -6,10 +6,12 @@ use outbox_runtime::{
     admin::{
         erasure::{self, EraseOptions},
         repair::{Audit, Change, EventRepair, Target},
-        timers,
+        sagas, timers,
     },
     aggregate::with_tenant,
+    event::TENANT_HEADER,
     prelude::*,
+    saga::Repair,
     transport::PublishError,
 };
 use outbox_test_support::{
@@ -18,6 +20,7 @@ use outbox_test_support::{
     fixtures::patient::{Admitted, Patient, admitted},
     publisher::{Failing, Recorder},
     relay::long_lease_relay,
+    saga::{Orchestrator, envelope, find, placed, saga},
 };
 
 use super::erasure::Outpatient;
@@ -79,5 +82,23 @@ async fn erasure_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
             expected.sort();
             assert_eq!(erased, expected);
         }
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_of_a_saga_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    for tenant in ["a", "ab"] {
+        // Once an instance has expired, another tenant can use its key.
+        db.run("DELETE FROM consumer_sagas").await;
+        let mut event = envelope(&placed(1));
+        event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
+        shop.broker.settle(&event).await;
+        sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Abandon, Audit::new(tenant, "typo")).await.unwrap();
+    }
+    shop.stop().await;
+    for (tenant, reasons) in [(None, ["typo", "typo"]), (Some("a"), [ERASED, "typo"]), (Some("ab"), [ERASED, ERASED])] {
+        erase(&db, tenant, "checkout").await;
+        assert_eq!(db.texts("SELECT reason FROM consumer_repairs ORDER BY actor").await, reasons, "{tenant:?}");
     }
 }
