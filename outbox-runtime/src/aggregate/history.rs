@@ -57,11 +57,16 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
     if is_shared_sequence(A::__SEQUENCE_NAME) {
         return Err(LoadError::SharedSequence { aggregate });
     }
-    let id = sequence_id(aggregate, id.into())?;
-    let read = read_sequence(db, A::__SEQUENCE_NAME, &id, before, limit.clamp(1, MAX_LIMIT));
+    let id = aggregate_id(aggregate, id.into())?;
+    let sequence_id = propagation::tenant_sequence_id(&id);
+    let read = read_sequence(db, A::__SEQUENCE_NAME, &sequence_id, before, limit.clamp(1, MAX_LIMIT));
     let page = read.await.map_err(|source| LoadError::Db { aggregate, source })?;
     let mut entries = Vec::new();
-    for stored in page.events.into_iter().filter(|stored| !stored.event_type.starts_with("outbox.")) {
+    for stored in page.events {
+        // The ID `acme/1` without a tenant has the same sequence as the ID `1` of `acme`.
+        if stored.event_type.starts_with("outbox.") || stored.context.aggregate_id != id {
+            continue;
+        }
         let sequence = stored.context.aggregate_sequence;
         let entry = |event| HistoryEntry { sequence, context: stored.context.clone(), event };
         match E::decode(&stored) {
@@ -72,8 +77,8 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
     Ok(History { entries, next: page.next, has_expired: page.has_gaps })
 }
 
-/// Returns the ID of the aggregate's sequence for the current tenant.
-fn sequence_id(aggregate: &'static str, id: ValueTuple) -> Result<String, LoadError> {
+/// Encodes the aggregate's ID. Fails if the current tenant is invalid, or is required and missing.
+fn aggregate_id(aggregate: &'static str, id: ValueTuple) -> Result<String, LoadError> {
     let invalid = |problem| LoadError::Key { aggregate, problem };
     // Ignoring an invalid tenant would return the events of another aggregate.
     let scope = propagation::headers();
@@ -81,9 +86,8 @@ fn sequence_id(aggregate: &'static str, id: ValueTuple) -> Result<String, LoadEr
     if propagation::is_tenant_missing(aggregate) {
         return Err(LoadError::TenantRequired { aggregate });
     }
-    match key::encode(aggregate, id) {
-        Ok(id) => Ok(propagation::tenant_sequence_id(&id)),
-        Err(SaveError::Key { problem, .. }) => Err(invalid(problem)),
-        Err(error) => Err(invalid(error.to_string())),
-    }
+    key::encode(aggregate, id).map_err(|error| match error {
+        SaveError::Key { problem, .. } => invalid(problem),
+        error => invalid(error.to_string()),
+    })
 }

@@ -207,11 +207,13 @@ async fn list_page(
     let mut query = LoggedEvent::select();
     let by_sequence = sequence_names.is_some();
     query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
-    let prefix = filter.tenant.filter(|_| by_sequence).map(tenant_prefix).unwrap_or_default();
-    let id = filter.aggregate_id.map(|id| prefix + id);
+    let prefix = filter.tenant.map(tenant_prefix).unwrap_or_default();
+    let sequence_id = filter.aggregate_id.filter(|_| by_sequence).map(|id| prefix + id);
     for (column, value) in [
         ("aggregate_type", filter.aggregate_type.filter(|_| !by_sequence)),
-        (if by_sequence { "sequence_id" } else { "aggregate_id" }, id.as_deref()),
+        ("sequence_id", sequence_id.as_deref()),
+        // The ID `acme/1` without a tenant has the same sequence as the ID `1` of `acme`.
+        ("aggregate_id", filter.aggregate_id),
         ("event_type", filter.event_type),
         ("state", filter.state.map(EventState::as_ref)),
     ] {
@@ -288,7 +290,10 @@ fn header_of(dialect: Dialect, event: &str, name: &str) -> String {
     let extract = format!(r#"json_extract({event}.headers, '$."{name}"')"#);
     match dialect {
         Dialect::Postgres => format!("{event}.headers ->> '{name}'"),
-        Dialect::MySql => format!("CASE WHEN json_valid({event}.headers) THEN json_unquote({extract}) END"),
+        // The collation of `json_unquote` ignores trailing spaces.
+        Dialect::MySql => {
+            format!("CASE WHEN json_valid({event}.headers) THEN CAST(json_unquote({extract}) AS BINARY) END")
+        }
         Dialect::Sqlite => format!("CASE WHEN json_valid({event}.headers) THEN {extract} END"),
     }
 }

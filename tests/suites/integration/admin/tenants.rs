@@ -7,6 +7,7 @@ use outbox_runtime::{
         erasure::{self, EraseOptions},
         repair::{Audit, Change, EventRepair, Target},
         sagas, timers,
+        unstable::events::{self, EventFilter},
     },
     aggregate::with_tenant,
     event::TENANT_HEADER,
@@ -17,7 +18,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     Failed, TestDb,
     consumer::AUDIT,
-    fixtures::patient::{Admitted, Patient, admitted},
+    fixtures::patient::{Admitted, Guest, Patient, admitted},
     publisher::{Failing, Recorder},
     relay::long_lease_relay,
     saga::{Orchestrator, envelope, find, placed, saga},
@@ -100,5 +101,37 @@ async fn erasure_of_a_saga_clears_only_the_audit_reasons_of_its_tenant(db: TestD
     for (tenant, reasons) in [(None, ["typo", "typo"]), (Some("a"), [ERASED, "typo"]), (Some("ab"), [ERASED, ERASED])] {
         erase(&db, tenant, "checkout").await;
         assert_eq!(db.texts("SELECT reason FROM consumer_repairs ORDER BY actor").await, reasons, "{tenant:?}");
+    }
+}
+
+/// The ID `acme/1` without a tenant has the same sequence as the ID `1` of `acme`.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn id_that_starts_with_a_tenant_selects_none_of_its_events(db: TestDb) {
+    let saved = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Guest::append(tx, "1".to_owned(), admitted(1)).await?));
+    with_tenant("acme", Box::pin(saved)).await.unwrap();
+    let counts = async || {
+        let mut filter = EventFilter::default();
+        (filter.aggregate_type, filter.aggregate_id) = (Some("guest"), Some("acme/1"));
+        let listed = events::list(&db.conn, &filter, 9).await.unwrap();
+        let history = with_tenant("acme", Box::pin(Guest::history(&db.conn, "1".to_owned(), None, 9))).await.unwrap();
+        (history.entries.len(), listed.len())
+    };
+    let of_tenant = Box::pin(counts()).await;
+    db.run("UPDATE outbox_events SET aggregate_id = 'acme/1', headers = '{}'").await;
+    assert_eq!([of_tenant, Box::pin(counts()).await], [(1, 0), (0, 1)]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn search_distinguishes_a_tenant_with_a_trailing_space(db: TestDb) {
+    let tenants = ["café", "café "];
+    for tenant in tenants {
+        let saved = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?));
+        with_tenant(tenant, Box::pin(saved)).await.unwrap();
+    }
+    for (tenant, sequence) in tenants.into_iter().zip(1_i64..) {
+        let mut filter = EventFilter::default();
+        (filter.aggregate_id, filter.tenant) = (Some("1"), Some(tenant));
+        let listed = events::list(&db.conn, &filter, 9).await.unwrap();
+        assert_eq!(listed.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [sequence]);
     }
 }
