@@ -9,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 use super::transact::{FromTxError, TxPolicy, transact_with};
 use crate::{
     db::{StoreError, Tx, drop_uncalled, may_be_missing_table, wrap_in_db_err},
+    event::TENANT_HEADER,
     store::outbox::idempotency,
     telemetry::propagation,
 };
@@ -17,12 +18,14 @@ use crate::{
 pub const MAX_IDEMPOTENCY_KEY: usize = 255;
 /// The maximum size of a response stored by [`transact_once`], in bytes of JSON (1 MiB).
 pub const MAX_STORED_RESPONSE: usize = 1 << 20;
+/// Separates a tenant from its key in the table. No key can contain it, so each stored key has only one reading.
+const TENANT_SEPARATOR: char = '\u{1f}';
 
 /// An idempotency key and request fingerprint for [`transact_once`].
 ///
 /// All keys in a database share one namespace. Prefix a client-supplied key with the client's identity, or one client
-/// could receive another's response. Inside [`with_tenant`](crate::aggregate::with_tenant), the tenant is a further
-/// prefix, which counts towards the length limit.
+/// could receive another's response. Inside [`with_tenant`](crate::aggregate::with_tenant), each tenant has its own
+/// namespace. The tenant and a separator then count towards the length limit.
 ///
 /// ```
 /// use outbox_runtime::aggregate::IdempotencyKey;
@@ -49,11 +52,17 @@ impl IdempotencyKey {
         Self { key: key.into(), fingerprint: hex::encode(Sha256::digest(request.as_ref())) }
     }
 
-    /// Checks that every supported database can store the key.
-    fn validate(&self) -> Result<(), IdempotencyError> {
-        let characters = self.key.chars().count();
-        if (1..=MAX_IDEMPOTENCY_KEY).contains(&characters) && !self.key.contains('\0') {
-            Ok(())
+    /// Returns the key together with the current tenant, in a form that every supported database can store.
+    fn stored_key(&self) -> Result<String, IdempotencyError> {
+        let key = &self.key;
+        let stored = match propagation::headers().headers().get(TENANT_HEADER) {
+            Some(tenant) => format!("{tenant}{TENANT_SEPARATOR}{key}"),
+            None => key.clone(),
+        };
+        let characters = if key.is_empty() { 0 } else { stored.chars().count() };
+        if (1..=MAX_IDEMPOTENCY_KEY).contains(&characters) && !stored.contains('\0') && !key.contains(TENANT_SEPARATOR)
+        {
+            Ok(stored)
         } else {
             Err(IdempotencyError::Key { characters })
         }
@@ -148,13 +157,12 @@ where
     E: FromTxError + From<IdempotencyError>,
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
 {
-    // The first check rejects an empty key, which the prefix would hide.
-    request.validate()?;
-    let request = IdempotencyKey { key: propagation::tenant_sequence_id(&request.key), ..request };
-    request.validate()?;
+    let stored_key = request.stored_key()?;
     let attempt = async move |tx: &Tx| -> Result<T, E> {
         let IdempotencyKey { key, fingerprint } = request;
-        if let Some(stored) = idempotency::claim(tx, &key, &fingerprint).await.map_err(IdempotencyError::Store)? {
+        if let Some(stored) =
+            idempotency::claim(tx, &stored_key, &fingerprint).await.map_err(IdempotencyError::Store)?
+        {
             drop_uncalled(work);
             if stored.fingerprint != fingerprint {
                 return Err(IdempotencyError::Reused { key }.into());
@@ -170,7 +178,7 @@ where
         tx.check_committable().await.map_err(E::from_tx_error)?;
         // MySQL does not undo `USE`, so the next request could otherwise claim its key in another database.
         let failed = tx.discard_on_interrupt();
-        idempotency::store_response(tx, &key, &response).await.map_err(IdempotencyError::Store)?;
+        idempotency::store_response(tx, &stored_key, &response).await.map_err(IdempotencyError::Store)?;
         failed.disarm();
         Ok(serde_json::from_str(&response).map_err(IdempotencyError::Response)?)
     };
@@ -211,14 +219,14 @@ pub enum IdempotencyError {
         /// The idempotency key.
         key: String,
     },
-    /// The key is empty, too long, or contains U+0000.
+    /// The key is empty, too long, or contains U+0000 or U+001F.
     #[error(
         "invalid idempotency key of length {characters}: expected 1 to {MAX_IDEMPOTENCY_KEY} characters other than \
-         U+0000"
+         U+0000 and U+001F"
     )]
     #[non_exhaustive]
     Key {
-        /// The length of the key.
+        /// The length of the key, including any tenant.
         characters: usize,
     },
     /// The response exceeds [`MAX_STORED_RESPONSE`].

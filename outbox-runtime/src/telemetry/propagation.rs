@@ -87,8 +87,8 @@ pub async fn in_reply_to<F: Future>(command: Uuid, future: F) -> F::Output {
 /// Use this if tenants share an outbox and their primary keys can be equal. The sequence's ID becomes
 /// `<tenant>/<aggregate ID>`, which is limited to 255 characters, and the event gets the
 /// [`TENANT_HEADER`]. Its aggregate ID does not change. A shared sequence still covers all
-/// tenants. In the sequence's ID, a tenant's `~` becomes `~0` and its `/` becomes `~1`. The keys of
-/// [`transact_once`](crate::transact_once) get the same prefix.
+/// tenants. In the sequence's ID, a tenant's `~` becomes `~0` and its `/` becomes `~1`. Each tenant also has its
+/// own keys in [`transact_once`](crate::transact_once).
 ///
 /// Wrap every change of a tenant's aggregate: an event outside the scope belongs to another sequence, and is not
 /// ordered with the others. Declare the aggregate with `#[aggregate(tenant)]` to make such a change fail. The tenant is

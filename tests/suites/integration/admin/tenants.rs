@@ -9,10 +9,11 @@ use outbox_runtime::{
         sagas, timers,
         unstable::events::{self, EventFilter},
     },
-    aggregate::with_tenant,
+    aggregate::{IdempotencyError, IdempotencyKey, with_tenant},
     event::TENANT_HEADER,
     prelude::*,
     saga::Repair,
+    transact_once,
     transport::PublishError,
 };
 use outbox_test_support::{
@@ -133,5 +134,41 @@ async fn search_distinguishes_a_tenant_with_a_trailing_space(db: TestDb) {
         (filter.aggregate_id, filter.tenant) = (Some("1"), Some(tenant));
         let listed = events::list(&db.conn, &filter, 9).await.unwrap();
         assert_eq!(listed.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [sequence]);
+    }
+}
+
+/// Returns `response`, unless the key already has one.
+async fn respond(db: &TestDb, tenant: Option<&str>, key: &str, response: usize) -> anyhow::Result<usize> {
+    let request = transact_once(&db.conn, IdempotencyKey::new(key, "body"), async move |_: &Tx| anyhow::Ok(response));
+    as_tenant(tenant, Box::pin(request)).await
+}
+
+fn is_invalid_key(result: &anyhow::Result<usize>) -> bool {
+    result.as_ref().is_err_and(|error| matches!(error.downcast_ref(), Some(IdempotencyError::Key { .. })))
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn each_tenant_and_idempotency_key_has_its_own_response(db: TestDb) {
+    let requests = [
+        (None, "7/k"),
+        (Some("7"), "k"),
+        (None, "k"),
+        (Some(""), "k"),
+        (None, "/k"),
+        (Some("7 "), "k"),
+        (Some("7\u{1f}"), "k"),
+        (Some("a/b"), "k"),
+        (Some("a"), "b/k"),
+        (Some("A"), "b/k"),
+        (None, "a~1b/k"),
+    ];
+    for offset in [0, 100] {
+        for (index, (tenant, key)) in requests.into_iter().enumerate() {
+            assert_eq!(respond(&db, tenant, key, index + offset).await.unwrap(), index, "{tenant:?} {key}");
+        }
+    }
+    for (tenant, key) in [(None, "7\u{1f}k"), (Some("7"), "\u{1f}k"), (Some("7"), ""), (Some("7"), &*"k".repeat(254))] {
+        let result = respond(&db, tenant, key, 0).await;
+        assert!(is_invalid_key(&result), "{tenant:?} {key:?}: {result:?}");
     }
 }
