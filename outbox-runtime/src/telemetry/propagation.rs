@@ -95,7 +95,11 @@ pub async fn in_reply_to<F: Future>(command: Uuid, future: F) -> F::Output {
 /// scoped like [`with_headers`], so handlers and spawned tasks do not inherit it.
 pub async fn with_tenant<F: Future>(tenant: impl Into<String>, future: F) -> F::Output {
     let mut scope = read_scope(HeaderBuilder::clone);
-    scope.insert(TENANT_HEADER.to_owned(), tenant.into());
+    let tenant: String = tenant.into();
+    scope.insert(TENANT_HEADER.to_owned(), tenant.clone());
+    // `insert` omits an invalid value and fails the next save. Calls that save no event, such as cancelling a timer,
+    // would then select the rows of the enclosing scope's tenant, or those without one.
+    scope.unchecked_mut().insert(TENANT_HEADER.to_owned(), tenant);
     SCOPE.scope(scope, future).await
 }
 

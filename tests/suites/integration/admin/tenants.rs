@@ -172,3 +172,20 @@ async fn each_tenant_and_idempotency_key_has_its_own_response(db: TestDb) {
         assert!(is_invalid_key(&result), "{tenant:?} {key:?}: {result:?}");
     }
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn invalid_tenant_does_not_select_the_rows_without_a_tenant(db: TestDb) {
+    respond(&db, None, "k", 1).await.unwrap();
+    let scheduled = transact(&db.conn, async |tx: &Tx| {
+        anyhow::Ok(Patient::schedule_timer_for(tx, 1_i64, "readmit", Utc::now(), admitted(1)).await?)
+    });
+    Box::pin(scheduled).await.unwrap();
+    for tenant in ["a\0".to_owned(), "a".repeat(1_025)] {
+        let result = respond(&db, Some(&tenant), "k", 2).await;
+        let cancel =
+            transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::cancel_timer_for(tx, 1_i64, "readmit").await?));
+        // PostgreSQL refuses U+0000.
+        let is_cancelled = with_tenant(tenant, Box::pin(cancel)).await.unwrap_or(false);
+        assert_eq!((is_invalid_key(&result), is_cancelled, db.rows("outbox_timers").await), (true, false, 1));
+    }
+}
