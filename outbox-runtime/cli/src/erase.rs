@@ -30,7 +30,8 @@ use super::{
 };
 
 const OUT_OF_REACH: &str = "consumers in other databases, brokers, archives, log files, backups, external services, \
-                            other aggregates and shards, and read models without a handler for `outbox.erased`";
+                            other aggregates and shards, the read models of removed consumers, and read models \
+                            without a handler for `outbox.erased`";
 
 /// An entry in the output of `outbox erasures --json`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

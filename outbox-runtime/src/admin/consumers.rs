@@ -26,10 +26,12 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InboxPolicy {
-    /// Keeps it, so that the consumer continues without repeating an event if it starts again.
+    /// Keeps it, so that the consumer continues without repeating an event if it starts again. Until then, an erasure
+    /// does not clear its copies, and is not reported as finished.
     Keep,
     /// Deletes its start, positions, processed and parked events, and effects. A later consumer of that name is new.
-    /// Saga instances and the audit log remain.
+    /// Saga instances and their buffered events remain. So does the audit log, but its entries for parked events lose
+    /// their payloads and reasons, which no later erasure would reach.
     Delete,
 }
 

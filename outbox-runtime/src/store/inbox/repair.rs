@@ -20,7 +20,7 @@ use crate::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TransactionGuard, TxError, autocommit, begin,
         read_committed,
     },
-    event::{ANY_EVENT_TYPE, Envelope},
+    event::{ANY_EVENT_TYPE, ERASED_TEXT, Envelope},
     store::{parked::Selection, parked_event::Reason, preview},
 };
 
@@ -156,6 +156,9 @@ pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> 
 }
 
 /// Returns the statements that remove a stopped consumer. Its repairs and erasures always stay.
+///
+/// Only a consumer clears its own copies after an erasure. Deleting its inbox therefore also clears the envelopes of
+/// its repairs, and their reasons, which may quote an event.
 pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> Vec<Statement> {
     let tables: &[&str] = if deletes_inbox {
         &[
@@ -176,7 +179,10 @@ pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> 
     };
     let delete =
         |table| dialect.statement(format!("DELETE FROM consumer_{table} WHERE consumer_name = $1"), [consumer.into()]);
-    tables.iter().map(delete).chain([registry::set_paused(dialect, consumer, false)]).collect()
+    let clear = "UPDATE consumer_repairs SET original = '[null]', replacement = NULL, reason = $2
+                 WHERE consumer_name = $1 AND aggregate_key IS NOT NULL";
+    let clear = deletes_inbox.then(|| dialect.statement(clear, [consumer.into(), ERASED_TEXT.into()]));
+    tables.iter().map(delete).chain(clear).chain([registry::set_paused(dialect, consumer, false)]).collect()
 }
 
 /// The repair of a sequence whose producer has lost events.

@@ -12,6 +12,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError, Cleanup, debezium, erasure,
         repair::{Audit, Change, EventRepair, Target},
+        unstable::{InboxPolicy, remove_consumer},
         verify::Verify,
     },
     aggregate::{NotCancelSafe, SaveError, with_tenant},
@@ -484,6 +485,35 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     Box::pin(Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
     assert_eq!(recorder.sequences("1"), [1, 2, 3, 4, 5]);
     assert!(!json!(recorder.log()).to_string().contains(SECRET));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
+    let db = TestDb::new(kind).await;
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    admit(&db, 1, &[2, 2]).await;
+    let events = publish(&db, 2).await;
+    clinic.consume(&events, &["1 quarantined 1", "2 behind_parked 0"]).await;
+    clinic.repair(&events[0], Change::Skip).await;
+    clinic.consume(&[], &["2 quarantined 1"]).await;
+    clinic.repair(&events[1], replace(&admitted(3))).await;
+    let remove = |inbox| remove_consumer(&clinic.db.conn, "clinic", inbox, AUDIT);
+    remove(InboxPolicy::Keep).await.unwrap();
+
+    erase(&db.conn, 1).await.unwrap();
+    publish(&db, 1).await;
+    assert_eq!(
+        leaks(&clinic.db).await,
+        ["consumer_attempts", "consumer_effects", "consumer_parked", "consumer_repairs"]
+    );
+    let report = outbox_unfinished(&db, &["erasures", "patient", "1", "--inbox", &clinic.db.url, "--json"]).await;
+    assert_eq!(report.json()["erasures"][0]["consumers"][0]["state"], "not_received");
+
+    remove(InboxPolicy::Delete).await.unwrap();
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    let kept = "SELECT kind FROM consumer_repairs WHERE actor = 'ada' ORDER BY repair_id";
+    assert_eq!(clinic.db.texts(kept).await, ["skip", "replace", "remove", "remove"]);
+    assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_repairs WHERE reason = 'requested'").await, 2);
 }
 
 #[databases(sqlite, postgres, mariadb)]
