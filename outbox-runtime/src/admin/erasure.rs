@@ -15,7 +15,7 @@ use crate::{
     db::{StoreError, Tx, read_committed},
     event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     store::{
-        inbox::{erasure::progress, registry, sagas::Sagas},
+        inbox::{erasure::progress, registry, saga_buffer, sagas::Sagas},
         migrations::Schema,
         outbox::{append::intern, erasure, log::is_pending, names, route::Route},
         stats::{self, database::database_name},
@@ -206,6 +206,9 @@ pub async fn history(
 
 async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<ConsumerErasure>, StoreError> {
     let mut consumers = Vec::new();
+    if erasure.markers.is_empty() {
+        return Ok(consumers);
+    }
     for entry in registry::list(inbox).await? {
         let mut states = Vec::new();
         let mut omissions = Vec::new();
@@ -217,14 +220,22 @@ async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<Co
             states.push(state);
             omissions.extend(omitted);
         }
-        let Some(state) = states.into_iter().min() else { break };
+        let state = states.into_iter().min();
         // A projection that was rebuilt without its handler has recorded the marker, but will never reach it again.
-        let is_awaited = matches!(state, ErasureState::NotReceived | ErasureState::Parked);
-        let state = (!is_awaited || entry.record.reads_erasures(&erasure.sequence_name)).then_some(state);
+        let is_awaited = matches!(state, Some(ErasureState::NotReceived | ErasureState::Parked));
+        let state = state.filter(|_| !is_awaited || entry.record.reads_erasures(&erasure.sequence_name));
         let has_handler = handled_since.is_some();
         let consumer = entry.alias.unwrap_or(entry.name);
         consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });
     }
+    // A saga's buffer outlives its consumer, because a payment must be used or refunded. No erasure reaches it then.
+    consumers.extend(saga_buffer::removed_consumers(inbox).await?.into_iter().map(|consumer| ConsumerErasure {
+        database: database_name(inbox),
+        consumer,
+        state: Some(ErasureState::NotReceived),
+        has_handler: false,
+        omissions: Vec::new(),
+    }));
     Ok(consumers)
 }
 

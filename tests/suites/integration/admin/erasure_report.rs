@@ -8,6 +8,7 @@ use outbox_runtime::{
         erasure::{self, EraseOptions},
         repair::Audit,
         sagas,
+        unstable::{InboxPolicy, remove_consumer},
     },
     consumer::permanent,
     event::Erased,
@@ -19,7 +20,7 @@ use outbox_test_support::{
     cli::{outbox, outbox_ok},
     consumer::{Broker, run_and_stop, run_parked},
     fixtures::patient::{admit, publish},
-    saga::{HOUR, Orchestrator, envelope},
+    saga::{HOUR, Orchestrator, envelope, prepaid},
     wait::within,
 };
 use sea_orm::ConnectionTrait as _;
@@ -285,4 +286,24 @@ async fn verification_finds_erasures_whose_handler_has_not_run(db: TestDb) {
     let report = outbox_unfinished(&db, &["erasures", "donor", "1", "--json"]).await.json();
     let states = [0, 1, 2].map(|index| report["erasures"][index]["consumers"][0]["state"].clone());
     assert_eq!(states, ["skipped", "erasing", "erasing"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn report_names_a_removed_consumer_whose_saga_has_buffered_events(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, prepaid::saga()).await;
+    shop.send(prepaid::paid(1, "a")).await;
+    shop.stop().await;
+    remove_consumer(&db.conn, "shop", InboxPolicy::Delete, AUDIT).await.unwrap();
+
+    enrol(&db).await;
+    outbox_ok(&db, &erase_command(&["donor", "1"])).await;
+    let mailer = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));
+    run_and_stop(mailer(), &publish(&db, 4).await).await;
+    db.run("UPDATE consumer_erasures SET next_pass_at = NULL").await;
+    let command = ["erasures", "donor", "1"];
+    let text = outbox_unfinished(&db, &command).await.stdout;
+    assert!(text.lines().any(|line| line.starts_with("Consumer shop") && line.ends_with("not received")), "{text}");
+
+    db.run("DELETE FROM consumer_saga_buffer").await;
+    outbox_ok(&db, &command).await;
 }
