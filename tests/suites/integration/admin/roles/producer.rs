@@ -136,7 +136,8 @@ async fn history_needs_its_own_privileges() {
         for statement in grants::statements("\n## Reading history\n", true) {
             fixture.db.run(&fixture.prefix_roles(&statement)).await;
         }
-        let page = Order::history(&fixture.login_as_shop().await.db, id, None, 10).await.unwrap();
+        let client = fixture.login_as(&["outbox_writer", "outbox_consumer"]).await;
+        let page = Order::history(&client.db, id, None, 10).await.unwrap();
         assert_eq!(page.entries.len(), 1);
     })
     .await;

@@ -13,7 +13,7 @@ use outbox_test_support::{
     consumer::AUDIT,
     fixtures::{
         chore::{Chore, due, interval},
-        order::{Order, OrderEvent},
+        order::{Order, OrderEvent, OrderRaised},
     },
     test_service::HOUR,
 };
@@ -108,6 +108,22 @@ async fn service_with_only_consumer_privileges_must_turn_timers_off() {
         let error = new().start().await.unwrap_err();
         assert!(error.to_string().contains("`without_timers`"), "{error:?}");
         new().without_timers().start().await.unwrap().stop().await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn example_user_can_fire_timers() {
+    on_both_databases(false, async |fixture| {
+        let shop = fixture.login_as_shop().await.db;
+        let mut order = Order::place(1);
+        order.schedule_timer("raise", chrono::Utc::now(), OrderRaised { by_cents: 1 });
+        order.save(&shop).await.unwrap();
+        let service = Box::pin(Service::builder(shop).without_relay().start()).await.unwrap();
+        fixture.db.until("SELECT count(*) FROM outbox_events WHERE event_type = 'order.raised'", 1).await;
+        service.stop().await.unwrap();
+        assert_eq!(fixture.db.rows("outbox_timers").await, 0);
     })
     .await;
 }
