@@ -5,7 +5,10 @@ use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 use chrono::{DateTime, Utc};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
 use outbox_runtime::{
-    admin::repair::{Audit, Reason, RepairFilter, Target},
+    admin::{
+        repair::{Audit, Reason, RepairFilter, Target},
+        unstable::parse_duration,
+    },
     relay::DEFAULT_LANES,
     retention::Retention,
     transport::{BoxPublisher, Publisher, StartFrom},
@@ -209,7 +212,7 @@ pub(super) enum DatabaseCommand {
     #[command(after_help = example("top --interval 5s"))]
     Top {
         /// Refresh interval, such as 5s
-        #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+        #[arg(long, default_value = "2s", value_parser = parse_duration)]
         interval: Duration,
         /// Exit after this many refreshes instead of running until Ctrl-C
         #[arg(long)]
@@ -313,7 +316,7 @@ pub(super) struct ErasuresArgs {
 #[derive(Clone, Debug, Args)]
 pub(super) struct CleanupArgs {
     /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
-    #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
     pub(super) older_than: Duration,
     /// Do not prompt for confirmation
     #[arg(long, short)]
@@ -1037,16 +1040,20 @@ pub(super) struct RelayArgs {
     pub(super) max_connections: u32,
     /// Maximum interval between polls of an empty outbox
     #[arg(long, value_name = "DURATION", env = "OUTBOX_POLL_INTERVAL", default_value = "1500ms")]
-    pub(super) poll_interval: humantime::Duration,
+    #[arg(value_parser = parse_duration)]
+    pub(super) poll_interval: Duration,
     /// Time after which other relays take over from a crashed relay
     #[arg(long, value_name = "DURATION", env = "OUTBOX_LEASE", default_value = "15s")]
-    pub(super) lease: humantime::Duration,
+    #[arg(value_parser = parse_duration)]
+    pub(super) lease: Duration,
     /// Maximum time to wait for an acknowledgement; must be shorter than four fifths of the lease
     #[arg(long, value_name = "DURATION", env = "OUTBOX_PUBLISH_TIMEOUT", default_value = "10s")]
-    pub(super) publish_timeout: humantime::Duration,
+    #[arg(value_parser = parse_duration)]
+    pub(super) publish_timeout: Duration,
     /// Maximum time to finish publishes and release lanes after a signal
     #[arg(long, value_name = "DURATION", env = "OUTBOX_SHUTDOWN_TIMEOUT", default_value = "20s")]
-    pub(super) shutdown_timeout: humantime::Duration,
+    #[arg(value_parser = parse_duration)]
+    pub(super) shutdown_timeout: Duration,
     /// Target number of events per read
     #[arg(long, value_name = "EVENTS", env = "OUTBOX_FETCH_SIZE", default_value_t = 2_000)]
     pub(super) fetch_size: usize,
@@ -1063,7 +1070,7 @@ pub(super) struct RelayArgs {
 
 /// Rejects `none` and `0`, which could mean either "delete nothing" or "keep nothing".
 fn parse_retention(text: &str) -> Result<Retention, &'static str> {
-    match (text, humantime::parse_duration(text)) {
+    match (text, parse_duration(text)) {
         ("forever", _) => Ok(Retention::Forever),
         (_, Ok(duration)) if !duration.is_zero() => Ok(Retention::For(duration)),
         _ => Err("expected a positive duration such as 30d, or `forever`"),
@@ -1086,7 +1093,7 @@ pub(super) struct VerifyArgs {
     #[arg(long = "aggregate-type", value_name = "NAME")]
     pub(super) aggregate_types: Vec<String>,
     /// Maximum time to wait for the consumer to process events that are in transit
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
     pub(super) wait: Duration,
     /// Assume that the broker holds no more events for the consumer; RabbitMQ and SQS cannot prove it
     #[arg(long)]

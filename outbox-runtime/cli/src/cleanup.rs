@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use outbox_runtime::admin::{self, Cleanup};
+use outbox_runtime::admin::{self, Cleanup, unstable::format_duration};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
@@ -28,7 +28,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
         return Ok(output(text, json!({ "deleted": total, "dry_run": true })));
     }
     let events = plural(total, "published event", "published events");
-    let age = humantime::format_duration(older_than);
+    let age = format_duration(older_than);
     confirm(&format!("Delete {events} that were recorded more than {age} ago?"), yes)?;
     // The bar is only drawn if standard error is a terminal.
     let bar = ProgressBar::new(total);
@@ -55,7 +55,7 @@ async fn describe_limits(
     let mut lines = Vec::new();
     let age = cleanup.effective_age(db).await?;
     if age > older_than {
-        let age = humantime::format_duration(age);
+        let age = format_duration(age);
         lines.push(format!("A service or relay has a retention of {age}, so newer events are kept."));
     }
     for subscription in Box::pin(admin::subscriptions(db)).await? {

@@ -4,6 +4,7 @@ use std::{fmt::Write as _, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use comfy_table::{Table, presets::NOTHING};
+use outbox_runtime::admin::unstable::format_duration;
 use serde_json::Value;
 
 /// The result of a command in both output formats.
@@ -77,7 +78,7 @@ pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>
 
 /// Formats a duration with its two largest units, such as `3m 5s`.
 pub(super) fn format_age(age: Duration) -> String {
-    let text = humantime::format_duration(Duration::from_secs(age.as_secs())).to_string();
+    let text = format_duration(Duration::from_secs(age.as_secs()));
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 

@@ -123,10 +123,10 @@ async fn supervise(
 
 async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublisher) -> Result<Service, CliError> {
     let mut relay = Relay::builder(db.clone(), publisher)
-        .poll_interval(MIN_POLL_INTERVAL.min(*args.poll_interval), *args.poll_interval)
-        .lease(*args.lease)
-        .publish_timeout(*args.publish_timeout)
-        .shutdown_timeout(*args.shutdown_timeout)
+        .poll_interval(MIN_POLL_INTERVAL.min(args.poll_interval), args.poll_interval)
+        .lease(args.lease)
+        .publish_timeout(args.publish_timeout)
+        .shutdown_timeout(args.shutdown_timeout)
         .fetch_size(args.fetch_size)
         .max_buffer_bytes(args.max_buffer_bytes)
         .max_in_flight(args.max_in_flight)

@@ -41,7 +41,7 @@ use crate::{
             verify,
         },
     },
-    telemetry::{self, shell_word},
+    telemetry::{self, format_duration, shell_word},
 };
 
 /// A publishing delay that causes a warning. A healthy relay needs milliseconds.
@@ -897,7 +897,7 @@ fn check_verification(consumer: &ConsumerHealth) -> Finding {
         let remedy = format!("{remedy}, or set `verify_every` on its service");
         return finding("verification", Severity::Note, format!("consumer `{name}` has not been verified"), &remedy);
     };
-    let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
+    let age = format_duration(Duration::from_secs(age.as_secs()));
     let found = |result: &str| format!("consumer `{name}` {result}, as of {age} ago");
     match last.verdict {
         Verdict::Complete => passed("verification", found("has lost no events")),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
-use crate::settings::Parser;
+use crate::settings::{Parser, parse_duration};
 
 /// Represents unlimited retention: a thousand years, which every database can still subtract from its clock.
 const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
@@ -55,7 +55,7 @@ impl<'de> Deserialize<'de> for Retention {
             expected: "a positive duration such as `30d`, or `forever`",
             parse: |text| match text {
                 "forever" => Some(Self::Forever),
-                _ => humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero()).map(Self::For),
+                _ => parse_duration(text).ok().filter(|duration| !duration.is_zero()).map(Self::For),
             },
         })
     }

@@ -1,5 +1,6 @@
 //! Spans, metrics and health checks. None of them include event payloads.
 
+mod duration;
 mod health;
 #[cfg_attr(not(feature = "metrics"), allow(unreachable_pub, reason = "exported only with the `metrics` feature"))]
 #[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "exported only with the `metrics` feature"))]
@@ -9,6 +10,7 @@ mod quiet;
 mod shell;
 pub(crate) mod span;
 
+pub use duration::format_duration;
 pub use health::Health;
 pub use propagation::{correlated, in_reply_to, with_headers};
 pub(crate) use quiet::quiet;

@@ -17,6 +17,7 @@ pub use super::{
 pub use crate::{
     db::is_behind_pooler,
     event::headers::{MISSED_HEADER, tenant_of, tenant_prefix},
+    settings::parse_duration,
     store::{
         inbox::attempts::{Attempt, attempts},
         parked::redacted_error,
@@ -29,5 +30,5 @@ pub use crate::{
             slots::{SlotInfo, SlotState},
         },
     },
-    telemetry::shell_word,
+    telemetry::{format_duration, shell_word},
 };

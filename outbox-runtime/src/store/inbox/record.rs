@@ -25,6 +25,7 @@ use crate::{
         outbox::{route::Route, segments::Segment},
         parked_event::Reason,
     },
+    telemetry::format_duration,
 };
 
 /// The start of a consumer that processes every event.
@@ -105,7 +106,7 @@ impl fmt::Display for ConsumerProgress {
             Self::CatchingUp { read, total: 0, .. } => write!(f, "catching up: {read} events read"),
             Self::CatchingUp { read, total, remaining } => {
                 write!(f, "catching up: {read} of {total} events")?;
-                remaining.map_or(Ok(()), |time| write!(f, ", about {} left", humantime::format_duration(time)))
+                remaining.map_or(Ok(()), |time| write!(f, ", about {} left", format_duration(time)))
             }
             Self::Filling { documents, error } => {
                 write!(f, "filling: {documents} documents so far")?;
@@ -117,7 +118,7 @@ impl fmt::Display for ConsumerProgress {
             Self::Live { lag: None } => f.write_str("live"),
             Self::Live { lag: Some(lag) } => {
                 let lag = Duration::from_secs(lag.as_secs() + u64::from(lag.subsec_nanos() > 0));
-                write!(f, "live: has applied everything committed until {} ago", humantime::format_duration(lag))
+                write!(f, "live: has applied everything committed until {} ago", format_duration(lag))
             }
             Self::Unknown { reason } => write!(f, "completeness unknown: {reason}"),
             Self::NeedsRebuild { reason } => write!(f, "needs a rebuild: {reason}"),

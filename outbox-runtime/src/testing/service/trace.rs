@@ -187,7 +187,7 @@ impl fmt::Debug for Trace {
     }
 }
 
-/// Formats a duration without months, which `humantime` defines as 30.44 days.
+/// Formats a duration in the short units of a trace, such as `30d 1h`.
 fn format_micros(mut micros: i64) -> String {
     const UNITS: [(&str, i64); 6] =
         [("d", 86_400_000_000), ("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
