@@ -35,7 +35,7 @@ use crate::{
         stats::{
             consumers::{self, ConsumerHealth, Inputs},
             doctor,
-            overview::{self, ParkedCount, RelayInfo},
+            overview::{self, FailingJob, ParkedCount, RelayInfo},
             slots::{SlotInfo, SlotState},
             subscriptions::{self, SubscriptionInfo},
             verify,
@@ -48,7 +48,7 @@ use crate::{
 const SLOW_THRESHOLD: Duration = Duration::from_secs(30);
 /// The delay after which publishing is considered stuck.
 const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
-/// How long a consumer's event may keep failing before it is a problem. Matches the alert `OutboxConsumerFailing`.
+/// How long an event, a job or an index may keep failing before it is a problem. Matches `OutboxConsumerFailing`.
 const FAILING_THRESHOLD: Duration = Duration::from_mins(2);
 /// A replication slot is reported once it uses this fraction of its retention limit.
 const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
@@ -270,6 +270,10 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             }
             findings.extend(status.consumers.iter().flat_map(check_consumer));
             findings.extend(status.parked.iter().filter_map(check_parked));
+            if !status.parked.is_empty() {
+                let jobs = StoreError::unless_denied(Box::pin(overview::failing_jobs(db)).await)?;
+                findings.extend(jobs.iter().flatten().filter_map(check_job));
+            }
             findings.extend(status.consumers.iter().filter_map(check_progress));
             findings.extend(status.consumers.iter().filter_map(check_versions));
             findings.extend(status.consumers.iter().filter_map(check_documents));
@@ -940,9 +944,19 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
         );
     }
     let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
-    let keeps_failing = *reason == Reason::Failing && parked.oldest >= FAILING_THRESHOLD;
+    let keeps_failing = matches!(reason, Reason::Failing | Reason::Unavailable) && parked.oldest >= FAILING_THRESHOLD;
     let severity = if needs_operator || keeps_failing { Severity::Problem } else { Severity::Warning };
     Some(finding("consumers", severity, found, &remedy))
+}
+
+fn check_job(FailingJob { consumer, name, failing_for }: &FailingJob) -> Option<Finding> {
+    let found = format!("job `{name}` of consumer `{consumer}` has been failing for {}", format_age(*failing_for));
+    let remedy = format!(
+        "find the error with `outbox parked list --consumer {} --reveal` and fix its cause; the job then runs \
+         automatically",
+        shell_word(consumer)
+    );
+    (*failing_for >= FAILING_THRESHOLD).then(|| finding("consumers", Severity::Problem, found, &remedy))
 }
 
 fn check_versions(consumer: &ConsumerHealth) -> Option<Finding> {

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 17] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 18] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_fanout", &["relay_since"]),
     ("outbox_feed", &["oldest_at"]),
@@ -25,6 +25,7 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 17] = [
     ("outbox_published", &["published_at"]),
     ("outbox_idempotency_keys", &["recorded_at"]),
     ("consumer_processed", &["processed_at"]),
+    ("consumer_positions", &["failing_since"]),
     ("consumer_parked", &["retry_at", "since"]),
     ("consumer_effects", &["started_at", "ended_at"]),
     ("consumer_attempts", &["failed_at", "expires_at"]),

@@ -608,6 +608,9 @@ impl<'a> InboxTx<'a> {
         if failure.needs_upgrade() {
             return Ok(());
         }
+        if self.instance.is_supersedable(&ready.event) {
+            Box::pin(self.store.occurrences.mark_failing(self.tx, &ready.event.context)).await?;
+        }
         Box::pin(self.store.attempts.record(self.tx, &ready.event, ready.attempt, &failure.describe())).await
     }
 

@@ -397,6 +397,9 @@ impl Processor {
             }
         }
         let Instance { name, store, .. } = &*self.instance;
+        if self.instance.is_supersedable(event) {
+            Box::pin(store.occurrences.clear_failing(tx, &event.context)).await?;
+        }
         let event_id = event.context.event_id;
         let delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
         let mut effects = EffectOutcomes::default();

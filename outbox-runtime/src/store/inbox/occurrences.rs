@@ -1,6 +1,9 @@
 //! The occurrences of recurring events that a newer one supersedes.
 //!
 //! A schedule is identified by its sequence and its aggregate's ID, because a shared sequence can have several.
+//!
+//! A job that runs every 30 seconds and always fails never has an old parked event. The time of its first failure is
+//! therefore stored with its position, which outlasts the occurrences.
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Statement};
 use uuid::Uuid;
@@ -56,6 +59,23 @@ impl Occurrences {
             tx.execute_raw(self.scope.event_statement(update.as_str(), event_id, [])).await?;
         }
         Ok(())
+    }
+
+    /// Records that the event's job is failing, unless it already was.
+    pub(crate) async fn mark_failing(&self, tx: &impl ConnectionTrait, event: &EventContext) -> Result<(), DbErr> {
+        let sql = format!(
+            "UPDATE consumer_positions SET failing_since = {}
+             WHERE consumer_name = $1 AND ordering_key = $2 AND failing_since IS NULL",
+            self.scope.dialect().now()
+        );
+        tx.execute_raw(self.scope.key_statement(sql, &event.ordering_key().to_string(), [])).await.map(drop)
+    }
+
+    /// Records that the event's job works again. A failed attempt rolls this back.
+    pub(crate) async fn clear_failing(&self, tx: &impl ConnectionTrait, event: &EventContext) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_positions SET failing_since = NULL
+                   WHERE consumer_name = $1 AND ordering_key = $2 AND failing_since IS NOT NULL";
+        tx.execute_raw(self.scope.key_statement(sql, &event.ordering_key().to_string(), [])).await.map(drop)
     }
 
     /// Marks an event that `tx` has recorded as processed.

@@ -40,6 +40,8 @@ CREATE TABLE consumer_positions (
   first_sequence bigint,
   -- The latest occurred_at of the events that advanced the position, as Unix time. A reused number has a later one.
   latest_event_micros bigint NOT NULL DEFAULT 0,
+  -- When an occurrence with Missed::Last first failed, unless one has succeeded since.
+  failing_since timestamptz,
   PRIMARY KEY (consumer_name, ordering_key)
 ) WITH (fillfactor = 70);
 

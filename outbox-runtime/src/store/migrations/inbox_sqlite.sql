@@ -38,6 +38,8 @@ CREATE TABLE consumer_positions (
   first_sequence INTEGER,
   -- The latest occurred_at of the events that advanced the position, as Unix time. A reused number has a later one.
   latest_event_micros INTEGER NOT NULL DEFAULT 0,
+  -- When an occurrence with Missed::Last first failed, unless one has succeeded since.
+  failing_since INTEGER,
   PRIMARY KEY (consumer_name, ordering_key)
 );
 

@@ -10,7 +10,7 @@ use crate::{
     store::parked_event::Reason,
 };
 
-/// The maximum number of rows in each of the two samples of [`parked_groups`].
+/// The maximum number of rows in each of the two samples of [`parked_sample`].
 const PARKED_SAMPLE: i64 = 20_000;
 
 /// Tables that grow, or that are updated often enough to bloat.
@@ -120,12 +120,11 @@ pub struct ParkedCount {
     pub oldest: Duration,
 }
 
-/// Counts parked events by consumer and reason.
+/// Returns a query for `columns` of a sample of the parked events, with the limit `$1`. They must include `reason`.
 ///
 /// Blocked events (`behind_parked`) are sampled separately so that they cannot crowd out an event that needs a repair.
-pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedCount>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let select = "SELECT consumer_name, reason, since FROM";
+fn parked_sample(dialect: Dialect, columns: &str) -> String {
+    let select = format!("SELECT {columns} FROM");
     let is_head = if dialect == Dialect::MySql {
         // MySQL has no partial indexes. Listing the reasons lets it use `consumer_parked_heads`.
         "reason IN ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'sequence_conflict')"
@@ -133,14 +132,44 @@ pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedC
         "reason <> 'behind_parked'"
     };
     let guard = skip_if_empty(dialect, "consumer_parked");
-    let samples = format!(
+    format!(
         "{select} ({select} consumer_parked WHERE {is_head} LIMIT $1) heads
          UNION ALL {select} ({select} consumer_parked {guard} LIMIT $1) first_rows WHERE reason = 'behind_parked'"
-    );
+    )
+}
+
+/// Counts parked events by consumer and reason.
+pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedCount>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let samples = parked_sample(dialect, "consumer_name, reason, since");
     let age = millis_since(dialect, "min(since)");
     let sql = format!(
         "SELECT consumer_name AS consumer, NULLIF(reason, 'behind_parked') AS reason, count(*) AS events, {age} AS oldest
          FROM ({samples}) sampled GROUP BY sampled.consumer_name, sampled.reason"
+    );
+    fetch(db, &sql, &[PARKED_SAMPLE.into()]).await
+}
+
+/// A job with `Missed::Last` whose failures began before its parked occurrences, whose ages therefore understate them.
+#[derive(Debug, FromRow)]
+pub(crate) struct FailingJob {
+    pub(crate) consumer: String,
+    pub(crate) name: String,
+    pub(crate) failing_for: Duration,
+}
+
+pub(crate) async fn failing_jobs(db: &DatabaseConnection) -> Result<Vec<FailingJob>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let samples = parked_sample(dialect, "consumer_name, ordering_key, aggregate_id, supersedable, reason, since");
+    let age = millis_since(dialect, "p.failing_since");
+    let sql = format!(
+        "SELECT * FROM (
+           SELECT q.consumer_name AS consumer, q.aggregate_id AS name,
+             (SELECT {age} FROM consumer_positions p WHERE p.consumer_name = q.consumer_name
+                AND p.ordering_key = q.ordering_key AND p.failing_since < q.first_parked) AS failing_for
+           FROM (SELECT consumer_name, ordering_key, aggregate_id, min(since) AS first_parked FROM ({samples}) sampled
+                 WHERE supersedable GROUP BY consumer_name, ordering_key, aggregate_id) q) jobs
+         WHERE failing_for IS NOT NULL ORDER BY consumer, name"
     );
     fetch(db, &sql, &[PARKED_SAMPLE.into()]).await
 }

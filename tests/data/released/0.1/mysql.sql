@@ -374,6 +374,8 @@ CREATE TABLE consumer_positions (
   first_sequence bigint,
   -- The latest occurred_at of the events that advanced the position, as Unix time. A reused number has a later one.
   latest_event_micros bigint NOT NULL DEFAULT 0,
+  -- When an occurrence with Missed::Last first failed, unless one has succeeded since.
+  failing_since datetime(6),
   PRIMARY KEY (consumer_name, ordering_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

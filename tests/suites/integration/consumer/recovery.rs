@@ -182,6 +182,19 @@ async fn doctor_fails_once_an_event_has_been_failing_for_two_minutes(db: TestDb)
     assert_eq!(outbox(&db, &["doctor"]).await.code, ExitCode::from(3));
 }
 
+#[databases(sqlite)]
+async fn doctor_fails_once_a_dependency_has_been_unavailable_for_two_minutes(db: TestDb) {
+    let severity = async || {
+        let findings = Box::pin(examine(&db.conn)).await.unwrap();
+        findings.into_iter().find(|finding| finding.found.contains("until a dependency")).unwrap().severity
+    };
+    let handler = async |_: Added, _: Delivery, _: &Tx| Err(outbox_runtime::consumer::unavailable("down"));
+    run_and_stop(mail(&db).on(handler), &[event("a", 1)]).await;
+    assert_eq!(severity().await, Severity::Warning);
+    advance_clock(&db.conn, Duration::from_mins(2)).await.unwrap();
+    assert_eq!(severity().await, Severity::Problem);
+}
+
 #[tokio::test]
 async fn log_says_that_later_events_wait_only_if_they_do() {
     for is_unordered in [false, true] {

@@ -7,7 +7,11 @@ use std::{
 
 use outbox_runtime::{
     RetryPolicy,
-    admin::{self, Consumption, timers, verify::Verify},
+    admin::{
+        self, Consumption, timers,
+        unstable::{Severity, examine_quickly},
+        verify::Verify,
+    },
     consumer::{permanent, unavailable},
     prelude::*,
     saga::Saga,
@@ -148,6 +152,50 @@ async fn occurrence_that_awaits_a_dependency_is_superseded(db: TestDb) {
     let release = sweep(&db, |consumer| runs.failing(consumer, at(3) + Duration::from_mins(1), || unavailable("down")));
     drop(run(vec![release], 0, 4).await);
     assert_eq!(runs.hours(), [3, 4]);
+}
+
+/// Returns the problems that `doctor` reports with the events of consumers.
+async fn problems(db: &TestDb) -> Vec<String> {
+    let mut findings = Box::pin(examine_quickly(&db.conn)).await.unwrap();
+    findings.retain(|finding| finding.subject == "consumers" && finding.severity == Severity::Problem);
+    findings.into_iter().map(|finding| finding.found).collect()
+}
+
+/// Runs a job every 30 seconds, which fails except in the sixth minute.
+async fn assert_is_reported(
+    db: &TestDb,
+    error: fn() -> HandlerError,
+    configure: fn(ConsumerBuilder) -> ConsumerBuilder,
+) {
+    const MINUTE: Duration = Duration::from_mins(1);
+    let schedule = |after: Time| Some(after + MINUTE / 2);
+    let job = Recurring { aggregate: Errand, name: "sweep", schedule, missed: Missed::Last, event: due };
+    let release =
+        service(db).recurring(job).consumer("sweeper", |consumer| {
+            configure(consumer).on(async move |_: ChoreDue, _: Delivery, _: &Tx| {
+                if (outbox_runtime::now() - at(0)).num_minutes() == 5 { Ok(()) } else { Err(error()) }
+            })
+        });
+    let app = run(vec![release], 0, 0).await;
+    app.expect_problem("sweeper").advance(2 * MINUTE).await.unwrap();
+    assert_eq!(problems(db).await, [""; 0]);
+    app.expect_problem("sweeper").advance(MINUTE).await.unwrap();
+    assert_eq!(problems(db).await, ["job `sweep` of consumer `sweeper` has been failing for 2 minutes"]);
+    // The success has ended the report, so the next failures start another two minutes.
+    app.expect_problem("sweeper").advance(4 * MINUTE).await.unwrap();
+    assert_eq!(problems(db).await, [""; 0]);
+    app.expect_problem("sweeper").advance(2 * MINUTE).await.unwrap();
+    assert_eq!(problems(db).await.len(), 1);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn doctor_reports_a_frequent_job_that_keeps_failing(db: TestDb) {
+    assert_is_reported(&db, plain, |consumer| consumer).await;
+}
+
+#[databases(sqlite)]
+async fn doctor_reports_an_unordered_job_whose_dependency_stays_down(db: TestDb) {
+    assert_is_reported(&db, || unavailable("down"), ConsumerBuilder::unordered).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]

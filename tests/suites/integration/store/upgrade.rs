@@ -112,7 +112,7 @@ async fn write_inbox(db: &TestDb) {
     let record = r#"{"created_at": "2025-10-09T08:53:20Z", "start": "1970-01-01T00:00:00Z", "input": {"broker": {}},
         "stage": "live", "event_types": {"order.raised": "2025-10-09T08:53:20Z"}}"#;
     db.run(&format!("INSERT INTO consumer_registry (consumer_name, record) VALUES ('billing', '{record}')")).await;
-    db.run("INSERT INTO consumer_positions VALUES ('billing', '/order/parked', 0, NULL, 0)").await;
+    db.run("INSERT INTO consumer_positions VALUES ('billing', '/order/parked', 0, NULL, 0, NULL)").await;
 }
 
 async fn drain_outbox(db: &TestDb) {
