@@ -1003,14 +1003,22 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     Some(finding("consumers", severity, found, remedy))
 }
 
-fn check_documents(ConsumerHealth { name, failing_documents, .. }: &ConsumerHealth) -> Option<Finding> {
-    let found = format!("index `{name}` has failed to send {}", count(*failing_documents, "document"));
+fn check_documents(index: &ConsumerHealth) -> Option<Finding> {
+    let ConsumerHealth { name, failing_documents, failing_for, .. } = index;
+    let documents = match failing_documents {
+        0 => failing_for.map(|_| "its documents".to_owned())?,
+        number => count(*number, "document"),
+    };
+    let time = failing_for.map(|time| format!(" for {}", format_age(time))).unwrap_or_default();
+    let found = format!("index `{name}` has failed to send {documents}{time}");
     let quoted = shell_word(name);
     let remedy = format!(
-        "find the errors with `outbox consumers documents {quoted} --reveal`, and correct the rows or restore the \
-         index; the documents are retried automatically"
+        "find the errors in its logs or with `outbox consumers documents {quoted} --reveal`, and correct the rows or \
+         restore the index; the documents are retried automatically"
     );
-    (*failing_documents > 0).then(|| finding("consumers", Severity::Warning, found, &remedy))
+    // Like a quarantined event, a rejected document needs an operator.
+    let is_problem = index.has_rejected_documents || *failing_for >= Some(FAILING_THRESHOLD);
+    Some(finding("consumers", if is_problem { Severity::Problem } else { Severity::Warning }, found, &remedy))
 }
 
 /// Counts the erasures that each halted projection has yet to apply. Scans the log if there is such a projection.

@@ -363,7 +363,7 @@ impl<'a> Wait<'a> {
         }
         if entry.record.is_index() {
             let documents = Documents::of(self.db, &entry.name)?;
-            let count = documents.count_failing(self.db).await?;
+            let count = documents.failures(self.db).await?.documents;
             if count > 0 && documents.has_stale(self.db, None).await? {
                 return Ok(WaitError::FailingDocuments { name, count });
             }

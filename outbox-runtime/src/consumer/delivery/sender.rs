@@ -7,7 +7,8 @@
 //!
 //! Changes, the fill and retries take turns. Each [`Source`] has its own call size and backoff, so that failing
 //! documents slow down no others. A failure halves the size, which eventually leaves the document at fault alone in its
-//! call. It is then postponed. The same happens during an outage, but only to one document per backoff.
+//! call. It is then postponed. The same happens during an outage, but only to one document per backoff. If each
+//! call takes a timeout, the first postponement is minutes away, so the record also stores when the failures began.
 
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -123,6 +124,8 @@ enum Change<'a> {
     Discarded,
     /// The documents were loaded after this time.
     Sent(&'a [Marked], DateTime<Utc>),
+    /// A call with several documents has failed.
+    Failed,
     Postponed(&'a Marked, &'a Postponement),
     /// Moves the fill, after postponing the only document of its page if that has failed.
     Fill(Option<Fill>, Option<(&'a Marked, &'a Postponement)>),
@@ -286,13 +289,13 @@ impl Sender {
                 is_recorded.map_or(Step::Superseded, |is_recorded| Step::Sent { documents: ids.len(), is_recorded })
             );
         };
-        if let [row] = rows.as_slice() {
+        let committed = if let [row] = rows.as_slice() {
             let postponement = self.give_up(row, &failure, version).await;
-            if self.commit(Change::Postponed(row, &postponement), &ids).await?.is_none() {
-                return Ok(Step::Superseded);
-            }
-        }
-        Ok(failed(ids.len(), &failure))
+            self.commit(Change::Postponed(row, &postponement), &ids).await?
+        } else {
+            self.commit(Change::Failed, &ids).await?
+        };
+        Ok(committed.map_or(Step::Superseded, |_| failed(ids.len(), &failure)))
     }
 
     async fn send_page(&mut self, size: usize) -> Result<Step, StoreError> {
@@ -319,7 +322,10 @@ impl Sender {
                 let postponement = self.give_up(&row, &failure, version).await;
                 (failed(1, &failure), Some((row, postponement)))
             }
-            (Err(failure), _) => return Ok(failed(documents, &failure)),
+            (Err(failure), _) => {
+                let step = failed(documents, &failure);
+                return Ok(self.commit(Change::Failed, &ids).await?.map_or(Step::Superseded, |_| step));
+            }
         };
         if let (Some(next), None) = (&next, &failure)
             && self.try_advance(entry, next.clone()).await?
@@ -455,6 +461,7 @@ impl Sender {
     async fn try_advance(&mut self, mut entry: Entry, next: Fill) -> Result<bool, StoreError> {
         let Instance { db, store, quota, .. } = &*self.instance;
         entry.record.fill = Some(next);
+        entry.record.failing_since = None;
         let connection = quota.acquire().await;
         let written = quiet(store.registry.try_write_with_next_version(db, entry)).await?;
         drop(connection);
@@ -468,9 +475,16 @@ impl Sender {
 
     async fn record_change(&self, tx: &TransactionGuard, change: Change<'_>, entry: &mut Entry) -> Result<bool, DbErr> {
         let documents = &self.instance.store.documents;
+        entry.record.failing_since = match change {
+            Change::None | Change::Discarded => entry.record.failing_since,
+            Change::Sent(..) | Change::Fill(_, None) => None,
+            Change::Failed | Change::Postponed(..) | Change::Fill(_, Some(_)) => {
+                entry.record.failing_since.or(Some(entry.now))
+            }
+        };
         match change {
             Change::Discarded if !entry.has_taken_version() => documents.discard(tx).await?,
-            Change::None | Change::Discarded => {}
+            Change::None | Change::Discarded | Change::Failed => {}
             Change::Sent(rows, loaded_after) => return documents.complete(tx, rows, loaded_after).await,
             Change::Postponed(row, postponement) => documents.postpone(tx, row, postponement).await?,
             Change::Fill(next, failure) => {

@@ -36,6 +36,15 @@ pub struct FailingDocument {
     pub error: String,
 }
 
+/// A summary of the [failing documents](FailingDocument) of an index.
+#[derive(Debug, FromRow)]
+pub(crate) struct Failures {
+    pub(crate) documents: u64,
+    pub(crate) has_rejected: bool,
+    /// The time of the oldest unsent change among those that the index has not rejected.
+    pub(crate) oldest: Option<DateTime<Utc>>,
+}
+
 /// A row as it was before its document was loaded.
 #[derive(Debug, FromRow)]
 pub(crate) struct Marked {
@@ -274,8 +283,11 @@ impl Documents {
         Ok(tx.query_one_raw(self.scope.statement(sql, [])).await?.is_some())
     }
 
-    pub(crate) async fn count_failing(&self, db: &DatabaseConnection) -> Result<u64, StoreError> {
-        let sql = format!("SELECT count(*) FROM {TABLE} WHERE consumer_name = $1 AND attempt_count > 0");
+    pub(crate) async fn failures(&self, db: &DatabaseConnection) -> Result<Failures, StoreError> {
+        let sql = format!(
+            "SELECT count(*) AS documents, count(*) > count(stale_since) AS has_rejected, min(stale_since) AS oldest
+             FROM {TABLE} WHERE consumer_name = $1 AND attempt_count > 0"
+        );
         autocommit::fetch_one(db, &self.scope.statement(sql, [])).await
     }
 

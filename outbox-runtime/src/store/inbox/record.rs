@@ -278,6 +278,8 @@ pub(crate) struct Record {
     pub(crate) stage: Stage,
     pub(crate) catch_up: CatchUp,
     pub(crate) fill: Option<Fill>,
+    /// When a call of an index first failed, unless one has succeeded since. Only `doctor` reads this.
+    pub(crate) failing_since: Option<DateTime<Utc>>,
     /// Each handled type, and since when it is handled.
     pub(crate) event_types: BTreeMap<String, DateTime<Utc>>,
     /// By type, the unhandled events whose inbox rows have expired, until an operator accepts their loss. The types

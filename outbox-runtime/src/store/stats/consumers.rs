@@ -38,6 +38,9 @@ pub struct ConsumerHealth {
     pub is_index: bool,
     /// The number of an index's [failing documents](crate::admin::failing_documents).
     pub failing_documents: u64,
+    /// For how long all calls of an index have failed, or a failing document has waited, whichever is longer.
+    pub(crate) failing_for: Option<Duration>,
+    pub(crate) has_rejected_documents: bool,
     /// Whether it last subscribed to a broker instead of the database transport.
     #[doc(hidden)]
     pub uses_broker: bool,
@@ -167,6 +170,8 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             is_projection: entry.is_some_and(|entry| entry.record.is_projection()),
             is_index: entry.is_some_and(|entry| entry.record.is_index()),
             failing_documents: 0,
+            failing_for: None,
+            has_rejected_documents: false,
             uses_broker: entry.is_some_and(|entry| entry.record.input.is_broker()),
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
@@ -197,8 +202,13 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             consumer.progress = halt.progress();
         }
     }
-    for index in consumers.values_mut().filter(|consumer| consumer.is_index) {
-        index.failing_documents = Documents::of(db, &index.name)?.count_failing(db).await?;
+    for entry in &entries {
+        let Some(index) = consumers.get_mut(&entry.name).filter(|consumer| consumer.is_index) else { continue };
+        let failures = Documents::of(db, &index.name)?.failures(db).await?;
+        let since = failures.oldest.into_iter().chain(entry.record.failing_since).min();
+        index.failing_documents = failures.documents;
+        index.failing_for = since.map(|since| (entry.now - since).to_std().unwrap_or_default());
+        index.has_rejected_documents = failures.has_rejected;
     }
     Ok(consumers.into_values().collect())
 }

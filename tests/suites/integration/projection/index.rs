@@ -5,8 +5,13 @@ use std::{collections::BTreeMap, future::pending, ops::RangeInclusive, time::Dur
 use anyhow::Result;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
-    admin::{self, AdminError, ConsumerProgress, Consumption, Rebuild, RebuildError, WaitError},
-    consumer::{ConsumerError, ConsumerState, ExternalIndex, Index, IndexWrite, permanent, unavailable},
+    admin::{
+        self, AdminError, ConsumerProgress, Consumption, Rebuild, RebuildError, WaitError,
+        unstable::{Severity, examine_quickly},
+    },
+    consumer::{
+        ConsumerError, ConsumerState, ExternalIndex, Index, IndexWrite, permanent, unavailable, unavailable_for,
+    },
     prelude::*,
     testing::{ProblemKind, TestService},
 };
@@ -40,6 +45,8 @@ enum Mode {
     Up,
     Down,
     Unavailable,
+    /// Asks for a delay of a day.
+    Throttled,
     /// Holds each call after this many, until the mode changes.
     Gated(usize),
     /// Fails the calls that have more writes.
@@ -175,6 +182,7 @@ impl ExternalIndex for Search {
             Mode::Up | Mode::Gated(_) | Mode::HangingAbove(_) => {}
             Mode::Down => anyhow::bail!("connection refused"),
             Mode::Unavailable => return Err(unavailable("overloaded")),
+            Mode::Throttled => return Err(unavailable_for(DAY, "quota exceeded")),
             Mode::Limited(limit) => anyhow::ensure!(writes.len() <= limit, "request too large"),
         }
         for write in &writes {
@@ -533,6 +541,52 @@ async fn kills_during_calls_quarantine_nothing(db: TestDb) {
     search.set_mode(Mode::Up);
     let _instance = search.fill(&db).await;
     assert_eq!(db.rows("consumer_parked").await, 0);
+}
+
+/// Returns the severity with which `doctor` reports the failures of the index.
+async fn reported_failure(db: &TestDb) -> Option<Severity> {
+    let findings = Box::pin(examine_quickly(&db.conn)).await.unwrap();
+    findings.iter().find(|finding| finding.found.contains("failed to send")).map(|finding| finding.severity)
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn doctor_reports_an_outage_or_a_failing_document_after_two_minutes(db: TestDb) {
+    create_people(&db, 1..=3).await;
+    let search = Search::new(Mode::Up);
+    let app = search.deploy(&db).await;
+    app.settle().await.unwrap();
+    for (mode, name) in [(Mode::Down, "Ada"), (Mode::Unavailable, "Grace"), (Mode::Up, "unmarked")] {
+        search.set_mode(mode);
+        rename(&db, 1..=1, name).await;
+        app.expect_problem("journal").advance(Duration::from_secs(119)).await.unwrap();
+        assert_eq!(reported_failure(&db).await, Some(Severity::Warning), "{name}");
+        // The success of another document must not hide the failure.
+        rename(&db, 2..=2, "Alan").await;
+        app.expect_problem("journal").advance(Duration::from_secs(1)).await.unwrap();
+        assert_eq!(reported_failure(&db).await, Some(Severity::Problem), "{name}");
+        search.set_mode(Mode::Up);
+        rename(&db, 1..=2, "Edsger").await;
+        app.settle().await.unwrap();
+        assert_eq!(reported_failure(&db).await, None, "{name}");
+    }
+    rename(&db, 1..=1, "invalid").await;
+    app.expect_problem("journal").settle().await.unwrap();
+    assert_eq!(reported_failure(&db).await, Some(Severity::Problem));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn doctor_reports_an_outage_before_any_document_has_failed_alone(db: TestDb) {
+    create_people(&db, 1..=50).await;
+    let search = Search::new(Mode::Throttled);
+    let instance = start(&db, search.builder(&db.conn)).await;
+    search.until_calls(1).await;
+    instance.stop().await.unwrap();
+    assert_eq!((reported_failure(&db).await, db.rows("consumer_documents").await), (Some(Severity::Warning), 0));
+    advance_clock(&db.conn, Duration::from_mins(2)).await.unwrap();
+    assert_eq!(reported_failure(&db).await, Some(Severity::Problem));
+    search.set_mode(Mode::Up);
+    let _instance = search.fill(&db).await;
+    assert_eq!(reported_failure(&db).await, None);
 }
 
 #[databases(sqlite, postgres, mariadb)]
