@@ -14,7 +14,10 @@ use super::{
 };
 use crate::{
     db::StoreError,
-    store::cleanup::lease::{CleanupLease, CleanupTask, TaskState},
+    store::{
+        cleanup::lease::{CleanupLease, CleanupTask, TaskState},
+        stats::subscriptions,
+    },
     telemetry::{chain, metrics, quiet},
 };
 
@@ -135,7 +138,7 @@ impl CleanupRunner {
             return Ok(available_in);
         }
         if !retained_forever && let Some(lease) = quiet(self.task.claim(&state)).await? {
-            self.run_pass(lease, retention_ms, shutdown, reporter).await;
+            self.run_pass(lease, &state, retention_ms, shutdown, reporter).await;
         }
         Ok(self.config.interval)
     }
@@ -144,6 +147,7 @@ impl CleanupRunner {
     async fn run_pass(
         &self,
         lease: CleanupLease<'_>,
+        state: &TaskState,
         retention_ms: i64,
         shutdown: &CancellationToken,
         reporter: &mut StatusReporter,
@@ -163,6 +167,11 @@ impl CleanupRunner {
         };
         let result = pass::run(&lease, retention_ms, self.config, shutdown, on_batch).await;
 
+        if state.may_warn
+            && let Err(error) = quiet(Box::pin(warn_about_kept_events(&lease, state, retention_ms, &result))).await
+        {
+            self.report_failure(reporter, "failed to check which consumers keep expired events", &error);
+        }
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             // An interrupted pass stays due, so that another process can continue immediately.
             let due_in = if matches!(result, Ok(false)) { Duration::ZERO } else { self.config.interval };
@@ -175,7 +184,7 @@ impl CleanupRunner {
             self.report_failure(reporter, "failed to clean up the event log", error);
         }
         // A lost lease has no source. It is not a failure, because the new owner continues the work.
-        // Neither is a projection that keeps the log, which `doctor` reports.
+        // Neither is a projection that keeps the log, which has its own warning.
         if let Err(error) = &result
             && let Some(source) = error.source()
         {
@@ -197,4 +206,38 @@ impl CleanupRunner {
             tracing::warn!(consumer = self.task.name(), error, "inbox cleanup failed; retrying later");
         }
     }
+}
+
+/// Names the consumers that keep events from expiring, after a pass with this `result`.
+///
+/// If a setting turns a consumer off, its subscription stays and the log grows without any error. A restart also leaves
+/// a subscription without readers, so it counts only once it has kept events for longer than the retention.
+async fn warn_about_kept_events(
+    lease: &CleanupLease<'_>,
+    state: &TaskState,
+    retention_ms: i64,
+    result: &Result<bool, CleanupError>,
+) -> Result<(), StoreError> {
+    if let Err(CleanupError::KeptForProjection(consumer)) = result {
+        if lease.record_warning().await? {
+            tracing::warn!(
+                consumer,
+                "a projection keeps all events from expiring; deploy it with `allow_log_expiry`, which gives up \
+                 rebuilds, or run `outbox consumers remove NAME --reason TEXT` if it is obsolete"
+            );
+        }
+    } else if state.has_inactive_subscription && matches!(result, Ok(true)) {
+        let retention_ms = retention_ms.max(state.longest_retention_ms);
+        let consumers = subscriptions::exceeding_retention(lease.db(), retention_ms).await?;
+        if !consumers.is_empty() && lease.record_warning().await? {
+            for consumer in consumers {
+                tracing::warn!(
+                    consumer,
+                    "a subscription that is not being read keeps events from expiring; start or resume its consumer, \
+                     or remove the subscription as `outbox doctor` describes"
+                );
+            }
+        }
+    }
+    Ok(())
 }

@@ -14,12 +14,13 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 18] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 19] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_fanout", &["relay_since"]),
     ("outbox_feed", &["oldest_at"]),
     ("outbox_feed_starts", &["published_until"]),
     ("outbox_expired", &["expired_until"]),
+    ("outbox_cleanup_leases", &["warned_at"]),
     ("outbox_timers", &["due_at", "fire_at", "recurs_after"]),
     ("outbox_holds", &["retry_at", "since"]),
     ("outbox_published", &["published_at"]),

@@ -8,10 +8,16 @@ use std::time::Duration;
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 use uuid::Uuid;
 
-use crate::db::{Dialect, Row as _, StoreError, autocommit, dialect::millis};
+use crate::{
+    db::{Dialect, Row as _, StoreError, autocommit, dialect::millis},
+    store::stats::subscriptions,
+};
 
 /// Duration of the cleanup lease. Relays use the duration of their lane leases instead.
 pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+
+/// The minimum time between two warnings about events that cannot expire, across all processes.
+const WARNING_INTERVAL: Duration = Duration::from_hours(24);
 
 const LOG_TABLE: &str = "outbox_cleanup_leases";
 const INBOX_TABLE: &str = "consumer_registry";
@@ -78,6 +84,11 @@ pub(crate) struct TaskState {
     pub(crate) lease_remaining: Duration,
     /// The [`longest_retention`]. Always 0 for an inbox.
     pub(crate) longest_retention_ms: i64,
+    /// Whether the [`WARNING_INTERVAL`] has passed. Always `false` for an inbox.
+    pub(crate) may_warn: bool,
+    /// Whether a subscription is [`inactive`](subscriptions::inactive). Reading this with the lease saves a healthy
+    /// service a statement in each pass. Always `false` for an inbox.
+    pub(crate) has_inactive_subscription: bool,
 }
 
 impl CleanupTask {
@@ -134,10 +145,19 @@ impl CleanupTask {
         let table = self.table;
         let due_in = dialect.millis_until("next_due");
         let remaining = dialect.millis_until("lease_until");
-        let retention = if self.is_log() { longest_retention(dialect) } else { "0".to_owned() };
+        let of_log = if self.is_log() {
+            format!(
+                ", {} AS retention_ms, (warned_at IS NULL OR warned_at <= {}) AS may_warn,
+                 EXISTS (SELECT 1 {}) AS has_inactive",
+                longest_retention(dialect),
+                dialect.ago(&millis(WARNING_INTERVAL).to_string()),
+                subscriptions::inactive(dialect)
+            )
+        } else {
+            String::new()
+        };
         let sql = format!(
-            "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining, {retention} AS retention_ms
-             FROM {table} WHERE {} = $1",
+            "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining{of_log} FROM {table} WHERE {} = $1",
             self.key()
         );
         let statement = dialect.statement(sql, [self.name().into()]);
@@ -147,6 +167,8 @@ impl CleanupTask {
             due_in: row.get::<Option<Duration>>("due_in")?.unwrap_or_default(),
             lease_remaining: row.get::<Option<Duration>>("lease_remaining")?.unwrap_or_default(),
             longest_retention_ms: if self.is_log() { row.get("retention_ms")? } else { 0 },
+            may_warn: self.is_log() && row.get("may_warn")?,
+            has_inactive_subscription: self.is_log() && row.get("has_inactive")?,
         }))
     }
 
@@ -206,6 +228,13 @@ impl CleanupLease<'_> {
             self.task.key()
         );
         self.task.update(sql, self.fence, self.task.ttl).await
+    }
+
+    /// Starts the [`WARNING_INTERVAL`] of the log. Returns `false` if another process has claimed the lease.
+    pub(crate) async fn record_warning(&self) -> Result<bool, StoreError> {
+        let now = self.dialect().now();
+        let sql = format!("UPDATE {LOG_TABLE} SET warned_at = {now} WHERE task = $1 AND owner = $2 AND fence = $3");
+        Ok(autocommit::execute(self.db(), &self.dialect().statement(sql, self.values())).await? == 1)
     }
 
     /// Releases the lease and schedules the next pass. Has no effect if another process has claimed it.

@@ -196,7 +196,9 @@ CREATE TABLE outbox_cleanup_leases (
   owner text,
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
-  fence bigint NOT NULL DEFAULT 0
+  fence bigint NOT NULL DEFAULT 0,
+  -- When cleanup last warned about the consumers that keep events from expiring.
+  warned_at timestamptz
 );
 
 -- The log retentions of services without a relay. Services with the same retention renew the same row.

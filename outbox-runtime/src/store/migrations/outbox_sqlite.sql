@@ -192,7 +192,9 @@ CREATE TABLE outbox_cleanup_leases (
   owner TEXT,
   lease_until INTEGER,
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  fence INTEGER NOT NULL DEFAULT 0
+  fence INTEGER NOT NULL DEFAULT 0,
+  -- When cleanup last warned about the consumers that keep events from expiring.
+  warned_at INTEGER
 );
 
 -- The log retentions of services without a relay. Services with the same retention renew the same row.

@@ -41,25 +41,52 @@ impl FromRow for SubscriptionInfo {
     }
 }
 
+/// Returns SQL for the age of the first event that the subscription `s` has not read, in milliseconds.
+fn backlog_age(dialect: Dialect) -> String {
+    let batch_age = millis_since(dialect, "CASE WHEN f.headers IS NULL THEN f.oldest_at ELSE f.published_at END");
+    let queue = Route::Feed.queue(dialect);
+    let pending_age = millis_since(dialect, "e.recorded_at");
+    format!(
+        "CASE WHEN s.next_position < {END}
+           THEN (SELECT {batch_age} FROM outbox_feed f WHERE f.first_position <= s.next_position
+                        ORDER BY f.first_position DESC LIMIT 1)
+           ELSE (SELECT {pending_age} FROM outbox_events e WHERE e.event_id =
+                   (SELECT p.event_id FROM {queue} ORDER BY p.position LIMIT 1))
+         END"
+    )
+}
+
 pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo>, StoreError> {
     let dialect = Dialect::of(db)?;
     let now = dialect.now();
-    let batch_age = millis_since(dialect, "CASE WHEN f.headers IS NULL THEN f.oldest_at ELSE f.published_at END");
     let protected = millis_since(dialect, "s.protected_at");
     let queue = Route::Feed.queue(dialect);
-    let pending_age = millis_since(dialect, "e.recorded_at");
+    let age = backlog_age(dialect);
     let sql = format!(
         "SELECT s.consumer_name, {protected} AS protected_ms, {END} - s.next_position
-             + (SELECT count(*) FROM {queue}) AS backlog,
-           CASE WHEN s.next_position < {END}
-             THEN (SELECT {batch_age} FROM outbox_feed f WHERE f.first_position <= s.next_position
-                          ORDER BY f.first_position DESC LIMIT 1)
-             ELSE (SELECT {pending_age} FROM outbox_events e WHERE e.event_id =
-                     (SELECT p.event_id FROM {queue} ORDER BY p.position LIMIT 1))
-           END AS age_ms,
+             + (SELECT count(*) FROM {queue}) AS backlog, {age} AS age_ms,
            (SELECT count(DISTINCT m.instance_id) FROM outbox_subscribers m
             WHERE m.subscription_id = s.subscription_id AND m.heartbeat_until > {now}) AS instances
          FROM outbox_subscriptions s ORDER BY s.consumer_name"
     );
     fetch(db, &sql, &[]).await
+}
+
+/// Returns the `FROM` and `WHERE` clauses that select each subscription `s` that no instance is reading. The instances
+/// of a paused consumer have heartbeats, but no slots.
+pub(crate) fn inactive(dialect: Dialect) -> String {
+    format!(
+        "FROM outbox_subscriptions s WHERE NOT EXISTS (SELECT 1 FROM outbox_subscribers m
+           WHERE m.subscription_id = s.subscription_id AND m.slots <> 0 AND m.heartbeat_until > {})",
+        dialect.now()
+    )
+}
+
+/// Returns the consumers whose subscriptions are [`inactive`], and have kept events for longer than the retention.
+pub(crate) async fn exceeding_retention(db: &DatabaseConnection, retention_ms: i64) -> Result<Vec<String>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let protected = millis_since(dialect, "s.protected_at");
+    let (inactive, age) = (inactive(dialect), backlog_age(dialect));
+    let sql = format!("SELECT s.consumer_name {inactive} AND ({protected} > $1 OR {age} > $1) ORDER BY 1");
+    fetch(db, &sql, &[retention_ms.into()]).await
 }

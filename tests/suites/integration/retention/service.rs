@@ -1,21 +1,24 @@
 //! The retention of a service, with and without a relay.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use outbox_runtime::{
-    Service, ServiceBuilder, ServiceError,
+    __private::test_hooks::advance_clock,
+    Delivery, Service, ServiceBuilder, ServiceError, Tx,
     admin::{self, Cleanup, CleanupError, unstable::Severity},
     retention::Retention,
     testing::LocalBus,
     transport::Source as _,
 };
 use outbox_test_support::{
-    TestDb,
-    bus::{bus, connect, create_tables, open, receive},
+    Kind, TestDb,
+    bus::{bus, connect, create_tables, next, open, receive},
     cli::outbox_ok,
+    fixtures::tally::TallyEvent,
     metrics::sampled_gauges,
     retention::{HOUR, age, fast_cleanup, published_long_ago},
 };
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 const EVENTS: &str = "SELECT count(*) FROM outbox_events";
 
@@ -126,4 +129,95 @@ async fn service_cleans_up_with_either_transport(db: TestDb) {
 
     let result = service(&db, Retention::For(Duration::ZERO)).start().await;
     assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains("than zero")), "{result:?}");
+}
+
+/// Returns the warnings that `work` logs about kept events. The runtime must have a single thread.
+async fn warnings(work: impl Future<Output = ()>) -> Vec<String> {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false).finish().set_default();
+    Box::pin(work).await;
+    let text = fs::read_to_string(log.path()).unwrap();
+    text.lines().filter(|line| line.contains("WARN") && line.contains("from expiring")).map(str::to_owned).collect()
+}
+
+/// Runs two replicas with a retention of an hour, until they have made several passes.
+async fn clean(db: &TestDb) {
+    let start = async || service(db, Retention::For(HOUR)).start().await.unwrap();
+    let replicas = [start().await, start().await];
+    db.until("SELECT count(*) FROM outbox_cleanup_leases", 1).await;
+    let fence = db.count("SELECT fence FROM outbox_cleanup_leases").await;
+    db.until(&format!("SELECT count(*) FROM outbox_cleanup_leases WHERE fence > {fence} + 3"), 1).await;
+    for replica in replicas {
+        replica.stop().await.unwrap();
+    }
+}
+
+async fn assert_names_a_stopped_subscription_once_a_day(kind: Kind) {
+    let db = TestDb::new(kind).await;
+    create_tables(&db).await;
+    connect(&bus(&db), "mail").await.disconnect().await;
+    db.run("DELETE FROM outbox_subscribers").await;
+    let _ = open(&db, 1, 2).await;
+    assert_eq!(warnings(clean(&db)).await, [""; 0], "a restart keeps no expired event");
+
+    // The events are still in the queue on the first day, and in the feed afterwards.
+    let mut running = None;
+    for hours in [2, 24] {
+        advance_clock(&db.conn, hours * HOUR).await.unwrap();
+        let found = warnings(clean(&db)).await;
+        assert!(matches!(&found[..], [line] if line.contains("consumer=\"mail\"")), "{found:?}");
+        if running.is_none() {
+            // This one is as far behind, but is being read.
+            let _unacknowledged = next(running.insert(connect(&bus(&db).lease(HOUR), "billing").await)).await;
+            db.until("SELECT count(*) FROM outbox_subscribers WHERE slots <> 0", 1).await;
+        }
+    }
+    advance_clock(&db.conn, 23 * HOUR).await.unwrap();
+    assert_eq!(warnings(clean(&db)).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn cleanup_names_a_stopped_subscription_once_a_day_on_sqlite() {
+    assert_names_a_stopped_subscription_once_a_day(Kind::Sqlite).await;
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn cleanup_names_a_stopped_subscription_once_a_day_on_postgres() {
+    assert_names_a_stopped_subscription_once_a_day(Kind::Postgres).await;
+}
+
+#[tokio::test]
+#[ignore = "requires MariaDB"]
+async fn cleanup_names_a_stopped_subscription_once_a_day_on_mariadb() {
+    assert_names_a_stopped_subscription_once_a_day(Kind::MariaDb).await;
+}
+
+#[tokio::test]
+async fn cleanup_names_a_paused_subscription() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    create_tables(&db).await;
+    let running = Service::builder(db.conn.clone())
+        .consumer("mail", |mail| mail.on(async |_: TallyEvent, _: Delivery, _: &Tx| Ok(())));
+    let _running = running.start().await.unwrap();
+    let readers = "SELECT count(DISTINCT subscription_id) FROM outbox_subscribers
+                   WHERE slots <> 0 AND heartbeat_until > unixepoch('subsec') * 1000000";
+    db.until(readers, 1).await;
+    admin::pause_consumer(&db.conn, "mail", outbox_test_support::consumer::AUDIT).await.unwrap();
+    db.until(readers, 0).await;
+    let _ = open(&db, 1, 2).await;
+    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    let found = warnings(clean(&db)).await;
+    assert!(matches!(&found[..], [line] if line.contains("consumer=\"mail\"")), "{found:?}");
+}
+
+#[tokio::test]
+async fn cleanup_names_a_stopped_projection_that_keeps_the_log() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    db.run("CREATE TABLE totals (id integer PRIMARY KEY)").await;
+    let earlier = Service::builder(db.conn.clone())
+        .projection("totals", |totals| totals.table("totals").on(async |_: TallyEvent, _: Delivery, _: &Tx| Ok(())));
+    earlier.start().await.unwrap().stop().await.unwrap();
+    let found = warnings(clean(&db)).await;
+    assert!(matches!(&found[..], [line] if line.contains("consumer=\"totals\"")), "{found:?}");
 }
