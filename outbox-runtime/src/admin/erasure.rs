@@ -12,7 +12,7 @@ pub use crate::store::{
 };
 use crate::{
     aggregate::{ConnectionKind, EraseRequest, Erasure, SaveError, erase_aggregate},
-    db::{StoreError, Tx, read_committed},
+    db::{ConnectionRef, StoreError, Tx, read_committed},
     event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     store::{
         inbox::{erasure::progress, registry, saga_buffer, sagas::Sagas},
@@ -252,7 +252,7 @@ async fn resolve(
     }
     if installed_schemas(db).await?.contains(&Schema::Inbox) {
         let store = Sagas::new(db, name)?;
-        let registration = store.registration(db, false).await.map_err(StoreError::from);
+        let registration = store.registration(&ConnectionRef::pool(db), false).await.map_err(StoreError::from);
         if StoreError::unless_denied(registration)?.is_some_and(|found| !found.consumers.is_empty()) {
             let name = intern(name.to_owned());
             return Ok((name, name, Some(store)));

@@ -9,7 +9,7 @@ use sea_orm::{EntityTrait, PrimaryKeyTrait, sea_query::ValueTuple};
 use tracing::Instrument as _;
 
 use super::{
-    connection::{ConnectionKind, OutboxTransaction},
+    ConnectionKind, OutboxTransaction,
     erase::{EraseRequest, Erasure, erase_aggregate},
     error::SaveError,
     key,

@@ -11,13 +11,13 @@
 use std::sync::Arc;
 
 use super::{
+    ConnectionKind,
     children::{
         plan::Plan,
         relation::Table,
         reparenting,
         write::{write, written_rows},
     },
-    connection::ConnectionKind,
     entity::ActiveRow,
     error::{SaveError, WriteError},
     pending::Queue,

@@ -6,7 +6,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{
-    connection::ConnectionKind,
+    ConnectionKind,
     error::SaveError,
     save::{append_events, check_may_append},
     save_transaction::{self, EventIds, SaveFailure},

@@ -4,7 +4,7 @@
 use sea_orm::{DatabaseConnection, Select};
 
 use super::{
-    connection::{OutboxConnection, OutboxTransaction},
+    OutboxConnection, OutboxTransaction,
     each::builder::{ModifyEach, modify_each},
     error::{LoadError, ModifyError, SaveError},
     load::{self, KeyOf},

@@ -3,8 +3,8 @@
 use sea_orm::sea_query::ValueTuple;
 
 use super::{
+    OutboxConnection,
     append::Append,
-    connection::OutboxConnection,
     error::{LoadError, SaveError},
     key,
 };
@@ -59,7 +59,8 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
     }
     let id = aggregate_id(aggregate, id.into())?;
     let sequence_id = propagation::tenant_sequence_id(&id);
-    let read = read_sequence(db, A::__SEQUENCE_NAME, &sequence_id, before, limit.clamp(1, MAX_LIMIT));
+    let db = db.connection_kind();
+    let read = read_sequence(&db, A::__SEQUENCE_NAME, &sequence_id, before, limit.clamp(1, MAX_LIMIT));
     let page = read.await.map_err(|source| LoadError::Db { aggregate, source })?;
     let mut entries = Vec::new();
     for stored in page.events {

@@ -10,8 +10,8 @@ use sea_orm::{
 };
 
 use super::{
+    ConnectionKind, OutboxConnection, OutboxTransaction,
     children::relation::Table,
-    connection::{ConnectionKind, OutboxConnection, OutboxTransaction},
     error::{LoadError, WriteError},
     record::Record,
     root::{Aggregate, adopt},

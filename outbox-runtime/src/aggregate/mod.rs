@@ -8,7 +8,6 @@ mod append;
 mod change;
 mod children;
 mod columns;
-mod connection;
 mod each;
 mod entity;
 mod erase;
@@ -41,8 +40,6 @@ pub(crate) use change::preview;
 pub use children::fields::Child;
 #[cfg(feature = "testing")]
 pub(crate) use children::relation::linked_tables;
-pub(crate) use connection::ConnectionKind;
-pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub use each::{
     builder::ModifyEach,
     hook::PageHook,
@@ -67,7 +64,12 @@ pub use save::{Saved, StoredEvent, save_all};
 pub use stored::Stored;
 pub use transact::{FromTxError, TxPolicy, transact, transact_with};
 
-pub use crate::{store::outbox::timers::Timer, telemetry::propagation::with_tenant};
+pub(crate) use crate::db::ConnectionKind;
+pub use crate::{
+    db::{NotCancelSafe, OutboxConnection, OutboxTransaction},
+    store::outbox::timers::Timer,
+    telemetry::propagation::with_tenant,
+};
 
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {

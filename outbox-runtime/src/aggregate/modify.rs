@@ -10,8 +10,8 @@ use sea_orm::{
 };
 
 use super::{
+    ConnectionKind, OutboxConnection,
     children::relation::Table,
-    connection::{ConnectionKind, OutboxConnection},
     error::{LoadError, ModifyError, SaveError},
     load::{KeyOf, Lookup},
     root::{Aggregate, AnyRoot, adopt},

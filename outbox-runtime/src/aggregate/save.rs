@@ -9,9 +9,9 @@ use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
+    ConnectionKind, OutboxConnection,
     change::{Change, Operation},
     children::relation::Table,
-    connection::{ConnectionKind, OutboxConnection},
     error::SaveError,
     key,
     pending::{PendingEvent, PendingTimer},

@@ -4,7 +4,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
 use uuid::Uuid;
 
 use super::{
-    connection::ConnectionKind,
+    ConnectionKind,
     error::{SaveError, WriteError},
     pending::PendingEvent,
     state::CommitStatus,

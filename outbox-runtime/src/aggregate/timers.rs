@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use sea_orm::sea_query::ValueTuple;
 
 use super::{
-    connection::ConnectionKind,
+    ConnectionKind,
     error::SaveError,
     key,
     pending::PendingTimer,

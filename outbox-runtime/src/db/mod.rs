@@ -4,6 +4,7 @@ mod audited;
 pub(crate) mod autocommit;
 pub(crate) mod batch;
 mod classify;
+mod connection;
 pub(crate) mod copy;
 mod deadline;
 pub(crate) mod dialect;
@@ -28,6 +29,8 @@ pub(crate) use classify::{
     database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_raised_by_trigger,
     is_read_only, is_statement_timeout, is_transient, is_write_to_generated_column, may_be_missing_table, mysql_number,
 };
+pub(crate) use connection::ConnectionKind;
+pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub(crate) use deadline::{with_deadlines, without_deadlines};
 pub(crate) use dialect::Dialect;
 pub(crate) use error::{POOL_FUNCTION_HINT, setup_hint, wrap_in_db_err};

@@ -3,6 +3,9 @@
 //! sqlx prepares and executes a statement in separate round trips. Such a pooler may route them to different server
 //! connections, where the statement is missing or belongs to another client. Every statement must therefore run in a
 //! transaction, which pins one server connection.
+//!
+//! `autocommit` and `ConnectionRef` follow this rule. Do not pass a bare pool to a function that accepts any
+//! `ConnectionTrait`.
 
 use sea_orm::{AccessMode, DatabaseConnection, IsolationLevel};
 

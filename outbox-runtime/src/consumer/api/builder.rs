@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, EntityName};
+use sea_orm::{DatabaseConnection, DbBackend, EntityName};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -38,7 +38,7 @@ use crate::{
         lifecycle::turns,
         saga::SagaRunner,
     },
-    db::{PoolShare, StoreError},
+    db::{OutboxConnection, PoolShare, StoreError},
     event::{EventContext, EventSet},
     retention::CleanupConfig,
     saga::Saga,
@@ -215,8 +215,8 @@ impl Projection {
     /// # Errors
     ///
     /// Returns an error if the query fails.
-    pub async fn is_caught_up(db: &impl ConnectionTrait, name: &str, max_lag: Duration) -> Result<bool, StoreError> {
-        let progress = registry::find_in(db, name).await?.map(|entry| entry.progress());
+    pub async fn is_caught_up(db: &impl OutboxConnection, name: &str, max_lag: Duration) -> Result<bool, StoreError> {
+        let progress = registry::find_in(&db.connection_kind(), name).await?.map(|entry| entry.progress());
         Ok(matches!(progress, Some(ConsumerProgress::Live { lag: Some(lag) }) if lag <= max_lag))
     }
 
@@ -226,8 +226,8 @@ impl Projection {
     /// # Errors
     ///
     /// Returns [`StoreError`] if the query fails.
-    pub async fn has_caught_up_once(db: &impl ConnectionTrait, name: &str) -> Result<bool, StoreError> {
-        Ok(registry::find_in(db, name).await?.is_some_and(|entry| entry.has_caught_up_once()))
+    pub async fn has_caught_up_once(db: &impl OutboxConnection, name: &str) -> Result<bool, StoreError> {
+        Ok(registry::find_in(&db.connection_kind(), name).await?.is_some_and(|entry| entry.has_caught_up_once()))
     }
 }
 

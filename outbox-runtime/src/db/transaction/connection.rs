@@ -1,14 +1,17 @@
 //! A borrowed pool or transaction whose statements can be cancelled.
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use sea_orm::{
     ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, QueryResult, Statement,
 };
 
-use super::guard::TransactionGuard;
-use crate::db::deadline;
+use super::guard::{TransactionGuard, begin, default_options};
+use crate::db::{deadline, error::TxError, pooler::is_behind_pooler};
 
 /// Runs statements, and finishes a cancelled one in a background task if the driver requires that.
+///
+/// Behind a pooler, each prepared statement on a pool gets its own transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionRef<'c>(Target<'c>);
 
@@ -51,6 +54,21 @@ where
     if deadline::applies_to(db) { deadline::run(db, Box::pin(statement)).await } else { statement.await }
 }
 
+/// Runs a prepared statement in a transaction, which keeps the server connection that has prepared it.
+async fn run_pinned<T>(
+    db: &DatabaseConnection,
+    statement: impl for<'t> FnOnce(&'t TransactionGuard) -> BoxFuture<'t, Result<T, DbErr>> + Send,
+) -> Result<T, DbErr> {
+    let tx = match begin(db, default_options(db)).await {
+        Ok(tx) => tx.in_session_schema(),
+        Err(TxError::Begin(error)) => return Err(error),
+        Err(error) => return Err(DbErr::Custom(error.to_string())),
+    };
+    let output = statement(&tx).await?;
+    tx.commit().await?;
+    Ok(output)
+}
+
 #[async_trait]
 impl ConnectionTrait for ConnectionRef<'_> {
     fn get_database_backend(&self) -> DbBackend {
@@ -63,6 +81,7 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
         match self.0 {
+            Target::Pool(db) if is_behind_pooler(db) => Box::pin(run_pinned(db, |tx| tx.execute_raw(statement))).await,
             Target::Pool(db) => run_on_pool(db, |db| async move { db.execute_raw(statement).await }).await,
             Target::Guarded(tx) => tx.execute_raw(statement).await,
             Target::Unguarded(tx) => tx.execute_raw(statement).await,
@@ -82,6 +101,9 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
         match self.0 {
+            Target::Pool(db) if is_behind_pooler(db) => {
+                Box::pin(run_pinned(db, |tx| tx.query_one_raw(statement))).await
+            }
             Target::Pool(db) => run_on_pool(db, |db| async move { db.query_one_raw(statement).await }).await,
             Target::Guarded(tx) => tx.query_one_raw(statement).await,
             Target::Unguarded(tx) => tx.query_one_raw(statement).await,
@@ -90,9 +112,16 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
         match self.0 {
+            Target::Pool(db) if is_behind_pooler(db) => {
+                Box::pin(run_pinned(db, |tx| tx.query_all_raw(statement))).await
+            }
             Target::Pool(db) => run_on_pool(db, |db| async move { db.query_all_raw(statement).await }).await,
             Target::Guarded(tx) => tx.query_all_raw(statement).await,
             Target::Unguarded(tx) => tx.query_all_raw(statement).await,
         }
+    }
+
+    fn is_mock_connection(&self) -> bool {
+        matches!(self.0, Target::Pool(db) if db.is_mock_connection())
     }
 }

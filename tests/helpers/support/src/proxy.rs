@@ -1,7 +1,7 @@
 //! A PostgreSQL proxy that records statements and injects connection faults.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     net::SocketAddr,
     sync::{
         Arc, Mutex,
@@ -24,6 +24,8 @@ use tokio::{
 pub struct Wiretap {
     pub address: SocketAddr,
     statements: Arc<Mutex<Vec<String>>>,
+    /// The statements that were prepared outside a transaction.
+    unpinned: Arc<Mutex<BTreeSet<String>>>,
     /// The total number of statements recorded.
     recorded: watch::Sender<usize>,
     /// Incremented to stall all open connections.
@@ -46,6 +48,7 @@ impl Wiretap {
             let tap = Self {
                 address: listener.local_addr().unwrap(),
                 statements: Arc::default(),
+                unpinned: Arc::default(),
                 recorded: watch::Sender::new(0),
                 frozen: watch::Sender::new(0),
                 blocked: Arc::default(),
@@ -55,6 +58,7 @@ impl Wiretap {
             };
             let loses_reply = Arc::clone(&tap.loses_reply);
             let statements = Arc::clone(&tap.statements);
+            let unpinned = Arc::clone(&tap.unpinned);
             let recorded = tap.recorded.clone();
             let frozen = tap.frozen.clone();
             let blocked = Arc::clone(&tap.blocked);
@@ -100,8 +104,8 @@ impl Wiretap {
                     let statements = Arc::clone(&statements);
                     let recorded = recorded.clone();
                     let blocked = Arc::clone(&blocked);
+                    let mut parser = FrontendParser { unpinned: Arc::clone(&unpinned), ..FrontendParser::default() };
                     tokio::spawn(async move {
-                        let mut parser = FrontendParser::default();
                         let mut chunk = vec![0; 65_536];
                         loop {
                             let read = tokio::select! {
@@ -194,6 +198,11 @@ impl Wiretap {
         self.frozen.send_modify(|frozen| *frozen += 1);
     }
 
+    /// Returns the statements that were prepared outside a transaction, which is unsafe behind a pooler.
+    pub fn prepared_outside_transactions(&self) -> BTreeSet<String> {
+        self.unpinned.lock().unwrap().clone()
+    }
+
     /// Returns and clears the recorded statements.
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.statements.lock().unwrap())
@@ -211,6 +220,8 @@ struct FrontendParser {
     bytes: Vec<u8>,
     prepared: HashMap<String, String>,
     bound: HashMap<String, String>,
+    is_in_transaction: bool,
+    unpinned: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl FrontendParser {
@@ -236,10 +247,21 @@ impl FrontendParser {
                 message[5..].split(|byte| *byte == 0).map(|text| String::from_utf8_lossy(text).into_owned());
             let mut text = || texts.next().unwrap_or_default();
             match message[0] {
-                b'Q' => executed.push(normalize(&text())),
+                b'Q' => {
+                    let sql = normalize(&text());
+                    match sql.as_str() {
+                        "BEGIN" => self.is_in_transaction = true,
+                        "COMMIT" | "ROLLBACK" => self.is_in_transaction = false,
+                        _ => {}
+                    }
+                    executed.push(sql);
+                }
                 b'P' => {
                     let name = text();
                     let sql = text();
+                    if !self.is_in_transaction {
+                        self.unpinned.lock().unwrap().insert(normalize(&sql));
+                    }
                     self.prepared.insert(name, normalize(&sql));
                 }
                 b'B' => {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Relay, Tx,
+    Consumer, Delivery, Projection, Relay, Service, Tx,
+    admin::{self, Rebuild, erasure::EraseOptions, repair::Audit},
     notify::{Notifications, Notifier},
     testing::LocalBus,
     transact,
@@ -17,8 +18,10 @@ use outbox_test_support::{
     },
     notify::{insert_without_notification, next_payload, subscribe},
     pooler::Pooler,
+    proxy::Wiretap,
     publisher::Recorder,
     relay::{fast_relay, long_lease_relay, pending},
+    wait::within,
 };
 use sea_orm::{ConnectionTrait as _, Database, DbBackend, Statement, TransactionTrait as _};
 
@@ -97,6 +100,40 @@ async fn pooler_of_any_size_is_detected() {
         );
         relay.stop().await.unwrap();
     }
+}
+
+/// A pooler fails only some of the statements that are prepared outside a transaction, and background work retries
+/// those. This therefore inspects the protocol instead.
+#[databases(postgres)]
+async fn every_statement_is_prepared_in_a_transaction(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    db.run("CREATE TABLE totals (id bigint PRIMARY KEY)").await;
+    let tap = Wiretap::start(db.address().to_owned()).await;
+    let pool = Database::connect(format!("{}&statement-cache-capacity=0", db.url_at(tap.address))).await.unwrap();
+    let audit = Audit::new("ada", "a test");
+    outbox_runtime::migrate(&pool).await.unwrap();
+    let service = Service::builder(pool.clone())
+        .consumer("mail", |mail| mail.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())))
+        .projection("totals", |totals| totals.table("totals").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())));
+    let service = within(service.start()).await.unwrap();
+
+    let id = Order::place(1).save(&pool).await.unwrap().id;
+    assert_eq!(Order::read(&pool, id).await.unwrap().id, id);
+    assert_eq!(Order::history(&pool, id, None, 10).await.unwrap().entries.len(), 1);
+    let event_id = db.log().await[0].event_id.parse().unwrap();
+    assert_eq!(admin::wait_for_consumer(&pool, "mail", event_id, TIMEOUT).await.unwrap(), admin::Consumption::Applied);
+    admin::wait_until_caught_up(&pool, "totals", TIMEOUT).await.unwrap();
+    within(Rebuild::new("totals").run(&pool, audit)).await.unwrap();
+    Projection::is_caught_up(&pool, "totals", TIMEOUT).await.unwrap();
+    assert!(Projection::has_caught_up_once(&pool, "totals").await.unwrap());
+    Box::pin(admin::unstable::status(&pool)).await.unwrap();
+    Box::pin(admin::unstable::examine(&pool)).await.unwrap();
+    Box::pin(admin::erasure::erase(&pool, "unknown", "1", audit, EraseOptions::default())).await.unwrap_err();
+    within(service.stop()).await.unwrap();
+
+    // The application's own query shows that the proxy detects such statements.
+    pool.query_one_raw(Statement::from_string(DbBackend::Postgres, "SELECT 'own'")).await.unwrap();
+    assert_eq!(Vec::from_iter(tap.prepared_outside_transactions()), ["SELECT 'own'"]);
 }
 
 /// Writers, two relays and two consumers together use more connections than the pooler has.

@@ -1,4 +1,4 @@
-//! The connection types on which roots can be loaded and saved.
+//! The connection types that an application can pass to the library.
 
 use async_trait::async_trait;
 use sea_orm::{
@@ -7,7 +7,7 @@ use sea_orm::{
 };
 
 pub(crate) use self::sealed::ConnectionKind;
-use crate::db::Tx;
+use super::transaction::{connection::ConnectionRef, tx::Tx};
 
 /// A connection on which a root and its events can be saved atomically. This trait is sealed.
 ///
@@ -140,11 +140,14 @@ impl OutboxConnection for Tx {}
 impl OutboxTransaction for DatabaseTransaction {}
 impl OutboxTransaction for Tx {}
 
-/// Evaluates `$call` with `$db` bound to the concrete connection.
+/// Evaluates `$call` with `$db` bound to the concrete connection. A pool is wrapped in a [`ConnectionRef`].
 macro_rules! on_connection {
     ($kind:expr, |$db:ident| $call:expr) => {
         match *$kind {
-            ConnectionKind::Pool($db) => $call,
+            ConnectionKind::Pool(pool) => {
+                let $db = ConnectionRef::pool(pool);
+                $call
+            }
             ConnectionKind::Transaction($db) | ConnectionKind::NotCancelSafe($db) => $call,
             ConnectionKind::Tx($db) => $call,
         }
@@ -157,16 +160,16 @@ impl ConnectionTrait for ConnectionKind<'_> {
         on_connection!(self, |db| db.get_database_backend())
     }
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-        on_connection!(self, |db| db.execute_raw(statement)).await
+        on_connection!(self, |db| db.execute_raw(statement).await)
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
-        on_connection!(self, |db| db.execute_unprepared(sql)).await
+        on_connection!(self, |db| db.execute_unprepared(sql).await)
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-        on_connection!(self, |db| db.query_one_raw(statement)).await
+        on_connection!(self, |db| db.query_one_raw(statement).await)
     }
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-        on_connection!(self, |db| db.query_all_raw(statement)).await
+        on_connection!(self, |db| db.query_all_raw(statement).await)
     }
     fn is_mock_connection(&self) -> bool {
         on_connection!(self, |db| db.is_mock_connection())
