@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{StoreError, pool::RelayPool, tick, with_timeout},
+    db::{RelayPool, StoreError, tick, with_timeout},
     fault::{FaultPoint, reach},
     notify::{
         ListenerState,

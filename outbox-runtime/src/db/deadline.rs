@@ -17,7 +17,8 @@ use tokio::{
 };
 
 use super::{
-    pool::{application_pool, close_idle_connections, must_finish_statements},
+    dedicated::{application_pool, must_finish_statements},
+    pool::close_idle_connections,
     transaction::spawn_on_drop::SpawnOnDrop,
 };
 

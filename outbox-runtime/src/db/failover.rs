@@ -10,16 +10,16 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
 use sea_orm::{
     DatabaseConnection, DbErr,
-    sqlx::{self, Database, Executor as _, Pool},
+    sqlx::{Database, Executor as _, Pool},
 };
 use tokio::time::{sleep, timeout};
 
 use super::{
     classify::is_read_only,
-    pool::{address, parent_of},
+    dedicated::{Probe, parent_of},
+    pool::address,
 };
 
 /// Returns a row if the server is read-only. Ignores session settings, which the application has chosen.
@@ -37,9 +37,6 @@ const SWEEP_DELAY: Duration = Duration::from_millis(250);
 /// sweeps the application's pool, and repeats that until new connections are writable.
 const MAX_PARENT_SWEEPS: u32 = 8;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-
-type Probe<DB> =
-    fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<Vec<<DB as Database>::Row>, sqlx::Error>>;
 
 /// Starts closing the pool's connections to read-only servers, if such a server may have caused `error`.
 pub(crate) fn reconnect_if_read_only(db: &DatabaseConnection, error: &DbErr) {
@@ -64,6 +61,10 @@ fn reconnect(db: &DatabaseConnection, max_sweeps: u32) {
 fn start_sweep<DB: Database>(pool: &Pool<DB>, max_sweeps: u32, probe: Probe<DB>) {
     if let Some(parent) = parent_of(pool) {
         reconnect(&parent, MAX_PARENT_SWEEPS);
+        // A sweep would open a connection, for which the role may have no room.
+        if pool.size() == 0 {
+            return;
+        }
     }
     let Some(guard) = SweepGuard::acquire(address(pool)) else { return };
     let pool = pool.clone();

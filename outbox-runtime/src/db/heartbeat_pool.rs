@@ -5,7 +5,10 @@
 //! application's pool still provides connections.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -18,18 +21,18 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     deadline::{self, with_deadlines},
-    pool::{PoolInfo, RelayPool},
+    dedicated::{RelayPool, open_early},
+    pool::{PoolInfo, Usage},
 };
 use crate::telemetry::quiet;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 pub(crate) struct HeartbeatPool {
     application: DatabaseConnection,
     dedicated: DatabaseConnection,
-    /// Finishes once `dedicated` has connected.
-    connecting: Mutex<AbortOnDropHandle<()>>,
+    /// Whether the connection of `dedicated` is still occupied by a write that took too long.
+    is_stuck: AtomicBool,
     /// When the first ping of `application` after its last successful one began.
     waiting_since: watch::Receiver<Option<Instant>>,
     _monitor: AbortOnDropHandle<()>,
@@ -50,31 +53,35 @@ impl HeartbeatPool {
         }
         let RelayPool { single, in_use, .. } = RelayPool::named(db, "outbox heartbeat");
         let dedicated = single?;
+        open_early(&dedicated);
         let (sender, waiting_since) = watch::channel(None);
         let pool = Arc::new(Self {
             application: db.clone(),
-            connecting: Mutex::new(spawn(connect(dedicated.clone()))),
             dedicated,
+            is_stuck: AtomicBool::new(false),
             waiting_since,
-            _monitor: spawn(monitor(db.clone(), sender)),
+            _monitor: AbortOnDropHandle::new(tokio::spawn(with_deadlines(quiet(monitor(db.clone(), sender))))),
             _in_use: in_use,
         });
         pools.push(Arc::downgrade(&pool));
         Some(pool)
     }
 
-    /// Returns `None` until the dedicated pool has connected, because the server may be at its limit.
-    pub(crate) fn connected(&self) -> Option<&DatabaseConnection> {
-        let is_connected = self.connecting.lock().unwrap_or_else(PoisonError::into_inner).is_finished();
-        is_connected.then_some(&self.dedicated)
+    /// Returns the dedicated pool, unless its connection is stuck.
+    pub(crate) fn usable(&self) -> Option<&DatabaseConnection> {
+        let usage = Usage::of(&self.dedicated);
+        if usage.idle == usage.size {
+            self.is_stuck.store(false, Ordering::Release);
+        }
+        (!self.is_stuck.load(Ordering::Acquire)).then_some(&self.dedicated)
     }
 
-    /// Stops using the dedicated pool until it has answered a ping.
-    pub(crate) fn record_failure(&self) {
-        let mut connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
-        if connecting.is_finished() {
-            *connecting = spawn(connect(self.dedicated.clone()));
-        }
+    /// Stops using the dedicated connection until it has been released or closed. Returns `false` if there is none, in
+    /// which case the slow write is waiting for the application's pool.
+    pub(crate) fn mark_stuck(&self) -> bool {
+        let is_stuck = Usage::of(&self.dedicated).size > 0;
+        self.is_stuck.store(is_stuck, Ordering::Release);
+        is_stuck
     }
 
     /// Returns for how long the application's pool has failed to provide a working connection.
@@ -84,29 +91,21 @@ impl HeartbeatPool {
     }
 }
 
-fn spawn(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(tokio::spawn(with_deadlines(quiet(task))))
-}
-
-async fn connect(db: DatabaseConnection) {
-    ping_until_answered(&db, RECONNECT_DELAY).await;
-}
-
 async fn monitor(db: DatabaseConnection, waiting_since: watch::Sender<Option<Instant>>) {
     loop {
         sleep(PING_INTERVAL).await;
         waiting_since.send_replace(Some(Instant::now()));
-        ping_until_answered(&db, PING_INTERVAL).await;
+        ping_until_answered(&db).await;
         waiting_since.send_replace(None);
     }
 }
 
-async fn ping_until_answered(db: &DatabaseConnection, delay: Duration) {
+async fn ping_until_answered(db: &DatabaseConnection) {
     loop {
         let pool = db.clone();
         if deadline::run(db, Box::pin(async move { pool.ping().await })).await.is_ok() {
             return;
         }
-        sleep(delay).await;
+        sleep(PING_INTERVAL).await;
     }
 }

@@ -7,6 +7,7 @@ mod classify;
 mod connection;
 pub(crate) mod copy;
 mod deadline;
+mod dedicated;
 pub(crate) mod dialect;
 mod error;
 pub(crate) mod failover;
@@ -32,6 +33,7 @@ pub(crate) use classify::{
 pub(crate) use connection::ConnectionKind;
 pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub(crate) use deadline::{with_deadlines, without_deadlines};
+pub(crate) use dedicated::RelayPool;
 pub(crate) use dialect::Dialect;
 pub(crate) use error::{POOL_FUNCTION_HINT, setup_hint, wrap_in_db_err};
 pub use error::{StoreError, TxError};

@@ -11,7 +11,7 @@ use std::{
 
 use sea_orm::{DatabaseConnection, Statement};
 
-use super::pool::{PoolInfo, application_pool};
+use super::{dedicated::application_pool, pool::PoolInfo};
 
 /// Ends the library's statements on PostgreSQL and MySQL.
 pub(super) const MARKER: &str = " /* outbox */";

@@ -4,11 +4,11 @@ use std::{str::FromStr, time::Duration};
 
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DatabaseConnectionType,
-    sqlx::{Connection as _, PgPool, postgres::PgPoolOptions},
+    sqlx::{PgPool, postgres::PgPoolOptions},
 };
 use uuid::Uuid;
 
-use crate::db::{Dialect, StoreError, autocommit};
+use crate::db::{ConnectionRef, Dialect, StoreError, autocommit};
 
 /// Timeout for connecting, subscribing and sending.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ impl Channel {
         let name = &self.0;
         let sql =
             format!("SELECT set_config('synchronous_commit', 'off', true), pg_notify('{name}', '{notification}')");
-        db.execute_unprepared(&sql).await?;
+        ConnectionRef::pool(db).execute_unprepared(&sql).await?;
         Ok(())
     }
 }
@@ -72,22 +72,13 @@ impl FromStr for Notification {
     }
 }
 
-/// Creates a lazy pool of one connection with the connect options of `db`, or `None` if `db` is not a PostgreSQL pool.
+/// Creates a lazy pool for a listener with the connect options of `db`, or `None` if `db` is not a PostgreSQL pool.
 pub(super) fn dedicated_pool(db: &DatabaseConnection, application_name: &str) -> Option<PgPool> {
     if !matches!(db.inner, DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
         return None;
     }
     let options = db.get_postgres_connection_pool().connect_options().as_ref().clone();
     let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(TIMEOUT).max_lifetime(None).idle_timeout(None);
-    // Save the round trip of a ping if the connection was used recently.
-    let pool = pool.test_before_acquire(false).before_acquire(|connection, metadata| {
-        Box::pin(async move {
-            if metadata.idle_for >= Duration::from_secs(1) {
-                connection.ping().await?;
-            }
-            Ok(true)
-        })
-    });
     Some(pool.connect_lazy_with(options.application_name(application_name)))
 }
 

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use sea_orm::{DatabaseConnection, SqlxPostgresConnector};
+use sea_orm::{DatabaseConnection, DatabaseConnectionType};
 use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    channel::{Channel, Notification, TIMEOUT, dedicated_pool},
+    channel::{Channel, Notification, TIMEOUT},
     signal::{self, SignalCounters},
 };
 use crate::{
     backoff::Backoff,
-    db::{StoreError, with_timeout},
+    db::{RelayPool, StoreError, with_timeout},
     telemetry::{chain, quiet},
 };
 
@@ -26,8 +26,9 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 /// [`RelayBuilder::listen`](crate::relay::RelayBuilder::listen) or
 /// [`DatabaseBus::listen`](crate::transport::DatabaseBus::listen). One notifier covers all saves in the process.
 ///
-/// - It sends `NOTIFY` on one additional connection, opened at the first commit. Sending inside the application's
-///   transactions would serialize their commits, which reduced throughput to 53% with 8 writers and 33% with 32.
+/// - It sends `NOTIFY` on one additional connection, opened at the first commit. Until that is open, it uses `db`.
+///   Sending inside the application's transactions would serialize their commits, which reduced throughput to 53% with
+///   8 writers and 33% with 32.
 /// - The first commit is notified immediately. Commits in the following 10 ms share one notification.
 /// - The library cannot observe the commit of a transaction that it did not begin. After a save in such a
 ///   transaction, listeners poll several times in quick succession.
@@ -84,25 +85,26 @@ impl Notifier {
 
 /// Sends notifications on a dedicated connection.
 struct Sender {
-    /// The application's pool, used only to resolve the channel.
+    /// The application's pool, used to resolve the channel.
     db: DatabaseConnection,
-    connection: DatabaseConnection,
+    pool: RelayPool,
     channel: Option<Channel>,
 }
 
 impl Sender {
     fn new(db: &DatabaseConnection) -> Option<Self> {
-        let connection = SqlxPostgresConnector::from_sqlx_postgres_pool(dedicated_pool(db, APPLICATION_NAME)?);
-        Some(Self { db: db.clone(), connection, channel: None })
+        matches!(db.inner, DatabaseConnectionType::SqlxPostgresPoolConnection(_)).then(|| Self {
+            db: db.clone(),
+            pool: RelayPool::separate(db, APPLICATION_NAME),
+            channel: None,
+        })
     }
 
     async fn send(&mut self, notifications: &[Notification]) -> Result<(), StoreError> {
         let result = with_timeout(TIMEOUT, quiet(self.try_send(notifications))).await;
-        // Start over after a failure: the connection may be dead, and the schema may have been recreated.
-        if result.is_err()
-            && let Some(sender) = Self::new(&self.db)
-        {
-            *self = sender;
+        // The schema may have been recreated.
+        if result.is_err() {
+            self.channel = None;
         }
         result
     }
@@ -113,7 +115,7 @@ impl Sender {
             None => self.channel.insert(Channel::resolve(&self.db).await?),
         };
         for notification in notifications {
-            channel.send(&self.connection, *notification).await?;
+            channel.send(self.pool.single.as_ref().unwrap_or(&self.db), *notification).await?;
         }
         Ok(())
     }
@@ -167,7 +169,11 @@ async fn run(
         }
         let _ = timeout(delay, shutdown.cancelled()).await;
     }
-    let _ = timeout(TIMEOUT, sender.connection.close()).await;
+    let RelayPool { in_use, closed, .. } = sender.pool;
+    drop(in_use);
+    if let Some(closed) = closed {
+        let _ = timeout(TIMEOUT, closed).await;
+    }
 }
 
 fn retry_backoff() -> Backoff {

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     backoff::RetryPolicy,
-    db::{Dialect, StoreError, copy, pool::RelayPool, with_deadlines},
+    db::{Dialect, RelayPool, StoreError, copy, with_deadlines},
     event::check_emitted_events,
     notify::ListenerState,
     retention::{CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention},

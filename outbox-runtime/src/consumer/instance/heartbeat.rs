@@ -181,8 +181,8 @@ impl<'a> Heartbeat<'a> {
 
 /// Returns `false` if the row is locked.
 ///
-/// The dedicated connection can be dropped silently, or expire while the server is at its connection limit. The error
-/// would arrive after the lease has ended, so a slow write is repeated on the application's pool.
+/// The dedicated connection can be dropped silently. The error would arrive after the lease has ended, so a slow write
+/// is repeated on the application's pool.
 async fn store_report(
     instance: &Instance,
     pool: Option<&HeartbeatPool>,
@@ -190,7 +190,7 @@ async fn store_report(
     is_shared: bool,
 ) -> Result<bool, StoreError> {
     let Instance { db, store, .. } = instance;
-    let dedicated = pool.and_then(HeartbeatPool::connected);
+    let dedicated = pool.and_then(HeartbeatPool::usable);
     let write = async {
         let target = dedicated.unwrap_or(db);
         if is_shared && let Some(is_written) = store.heartbeat.write_shared(target, report).await {
@@ -201,11 +201,13 @@ async fn store_report(
     let (Some(pool), Some(_)) = (pool, dedicated) else { return write.await };
     let fallback = async {
         sleep(FALLBACK_DELAY).await;
-        pool.record_failure();
+        if !pool.mark_stuck() {
+            std::future::pending::<()>().await;
+        }
         store.heartbeat.try_write(db, report).await
     };
     tokio::select! {
-        result = write => result.inspect_err(|_| pool.record_failure()),
+        result = write => result,
         result = fallback => result,
     }
 }

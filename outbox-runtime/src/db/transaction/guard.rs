@@ -24,6 +24,7 @@ use super::{
 };
 use crate::db::{
     deadline,
+    dedicated::Route,
     error::TxError,
     pooler,
     quota::WaiterPermit,
@@ -62,10 +63,18 @@ pub(crate) fn default_options(db: &DatabaseConnection) -> TransactionOptions {
 /// Begins a transaction. If cancelled, it completes in a background task and then rolls back.
 ///
 /// Cancelling sqlx's `begin` can return a PostgreSQL connection to the pool inside a transaction (sqlx issue 4385).
-pub(crate) async fn begin(
-    db: &DatabaseConnection,
-    mut options: TransactionOptions,
-) -> Result<TransactionGuard, TxError> {
+pub(crate) async fn begin(db: &DatabaseConnection, options: TransactionOptions) -> Result<TransactionGuard, TxError> {
+    let route = Route::new(db);
+    loop {
+        let pool = route.select().await.map_err(TxError::Begin)?;
+        match Box::pin(begin_on(pool, options)).await {
+            Err(TxError::Begin(error)) if route.must_repeat(pool, &error) => {}
+            result => return result,
+        }
+    }
+}
+
+async fn begin_on(db: &DatabaseConnection, mut options: TransactionOptions) -> Result<TransactionGuard, TxError> {
     let mut waiter = None;
     if db.get_database_backend() == DbBackend::Sqlite {
         // A deferred transaction that has read cannot acquire the write lock after another connection has written.

@@ -1,6 +1,7 @@
 //! Tests of the whole pipeline: writers, relays and consumers.
 
 mod chain;
+mod connection_limit;
 mod failover;
 mod headers;
 mod invariants;

@@ -1,0 +1,462 @@
+//! Small pools for relays, the feed, heartbeats and notifiers, so that application load cannot delay them.
+//!
+//! These connections are optional, because the server or the role may have none to spare. Whenever a pool has no idle
+//! connection, sqlx opens another and retries until its timeout, even if one becomes idle meanwhile. Statements
+//! therefore leave the opening to a background task, and a [`Route`] sends them to a pool that can serve them.
+//!
+//! The application's pool has the same weakness, so the task leaves it enough of the role's connections.
+#![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(unused, reason = "SQLite shares its pool"))]
+
+use std::{
+    collections::BTreeMap,
+    ptr,
+    sync::{
+        Arc, PoisonError, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, join};
+use sea_orm::{
+    ConnAcquireErr, DatabaseConnection, DatabaseConnectionType, DbErr, QueryResult, RuntimeErr,
+    sqlx::{self, Connection, Database, Pool},
+};
+use tokio::{
+    sync::{Notify, OnceCell, watch},
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
+};
+
+use super::pool::{PoolInfo, Usage, address};
+use crate::{backoff::Backoff, telemetry::quiet};
+
+/// Enough for a read, a completion and a renewal at the same time.
+const MAX_CONNECTIONS: u32 = 3;
+/// Without a limit, sqlx would keep a connection's slot until its cancelled statement finishes.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Idle time after which a connection is checked before use. Must be below the `wait_timeout` set on MySQL.
+const CHECK_AFTER_IDLE: Duration = Duration::from_secs(8);
+/// How often to copy the application pool's connect options, which change when credentials rotate.
+const OPTIONS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits an attempt to open a connection. sqlx also opens one for a statement, if the connection that the statement
+/// was about to get turns out to be lost.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a statement prefers a dedicated connection to a spare one of the application. sqlx releases connections in
+/// the background, so one is often about to become idle. After a failover, the application's may also be dead.
+const GRACE_PERIOD: Duration = Duration::from_millis(50);
+
+/// Limits how long a session may stay idle in a transaction or wait for a row lock, in seconds.
+///
+/// MySQL has no idle timeout specific to transactions. Its `wait_timeout` also closes idle pooled connections.
+#[cfg(feature = "mysql")]
+const MYSQL_SESSION_TIMEOUTS: &str =
+    "SET /*M! idle_transaction_timeout=10, */ /*!80000 wait_timeout=10, */ innodb_lock_wait_timeout=3";
+
+/// Returns the number of connections that the session's role may have, if it is limited.
+#[cfg(feature = "postgres")]
+const POSTGRES_LIMIT: &str = "SELECT least(nullif(rolconnlimit, -1), nullif(datconnlimit, -1))::bigint
+    FROM pg_roles, pg_database WHERE rolname = session_user AND datname = current_database() AND NOT rolsuper";
+#[cfg(feature = "mysql")]
+const MYSQL_LIMIT: &str = "SELECT CAST(@@max_user_connections AS SIGNED) FROM DUAL WHERE @@max_user_connections > 0";
+
+type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
+type Ping<DB> = fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<(), sqlx::Error>>;
+pub(super) type Probe<DB> =
+    fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<Vec<<DB as Database>::Row>, sqlx::Error>>;
+
+/// The dedicated pools, by address.
+static DEDICATED: RwLock<BTreeMap<usize, Arc<Dedicated>>> = RwLock::new(BTreeMap::new());
+
+fn registry() -> RwLockReadGuard<'static, BTreeMap<usize, Arc<Dedicated>>> {
+    DEDICATED.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the application's pool if `pool` is a dedicated one.
+pub(super) fn parent_of<DB: Database>(pool: &Pool<DB>) -> Option<DatabaseConnection> {
+    registry().get(&address(pool)).map(|dedicated| dedicated.application.clone())
+}
+
+/// Returns the pool that `db` was derived from, or else `db`.
+pub(super) fn application_pool(db: &DatabaseConnection) -> DatabaseConnection {
+    registry().get(&PoolInfo::of(db).address).map_or(db, |dedicated| &dedicated.application).clone()
+}
+
+/// Returns whether a cancelled statement on `db` must be finished in a background task.
+///
+/// sqlx's MySQL driver can lose track of the response to a cancelled statement, and the connection then hangs (sqlx
+/// issue 563). On PostgreSQL, a cancelled statement that fails makes the pool discard its connection without notifying
+/// the server, and over rustls that waits forever for a read. A dedicated pool closes such connections itself, so that
+/// an unresponsive one cannot keep its slot.
+pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
+    match &db.inner {
+        #[cfg(feature = "postgres")]
+        DatabaseConnectionType::SqlxPostgresPoolConnection(_) => parent_of(db.get_postgres_connection_pool()).is_none(),
+        #[cfg(feature = "mysql")]
+        DatabaseConnectionType::SqlxMySqlPoolConnection(_) => parent_of(db.get_mysql_connection_pool()).is_none(),
+        _ => false,
+    }
+}
+
+/// Selects the pool for one statement or transaction. Changes nothing unless `db` is a dedicated pool.
+pub(super) struct Route<'a> {
+    db: &'a DatabaseConnection,
+    dedicated: Option<Arc<Dedicated>>,
+    started_at: Instant,
+}
+
+impl<'a> Route<'a> {
+    pub(super) fn new(db: &'a DatabaseConnection) -> Self {
+        let dedicated = registry().get(&PoolInfo::of(db).address).cloned();
+        Self { db, dedicated, started_at: Instant::now() }
+    }
+
+    /// Returns the dedicated pool or the application's, which the caller must use immediately.
+    ///
+    /// Waits while both are busy, and fails after the `acquire_timeout` of the application's pool.
+    pub(super) async fn select(&self) -> Result<&DatabaseConnection, DbErr> {
+        let Some(dedicated) = &self.dedicated else { return Ok(self.db) };
+        loop {
+            let (waited, snapshot) = (self.started_at.elapsed(), dedicated.snapshot());
+            if snapshot.own.is_closed {
+                return Ok(self.db);
+            }
+            if snapshot.own.idle == 0 {
+                if waited > PoolInfo::of(&dedicated.application).acquire_timeout {
+                    return Err(DbErr::ConnectionAcquire(ConnAcquireErr::Timeout));
+                }
+                dedicated.wanted.notify_one();
+            }
+            match snapshot.choose(waited) {
+                Some(Choice::Dedicated) => return Ok(self.db),
+                Some(Choice::Application) => return Ok(&dedicated.application),
+                // sqlx does not report when a connection becomes idle.
+                None => Box::pin(sleep((waited / 8).clamp(Duration::from_millis(1), GRACE_PERIOD))).await,
+            }
+        }
+    }
+
+    /// Returns whether `pool` is the dedicated one and provided no connection, so that the caller must select again.
+    /// No statement was sent in that case.
+    pub(super) fn must_repeat(&self, pool: &DatabaseConnection, error: &DbErr) -> bool {
+        self.dedicated.is_some()
+            && ptr::eq(pool, self.db)
+            && matches!(
+                error,
+                DbErr::ConnectionAcquire(ConnAcquireErr::Timeout) | DbErr::Conn(RuntimeErr::SqlxError(_))
+            )
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Choice {
+    Dedicated,
+    Application,
+}
+
+struct Snapshot {
+    /// Excludes the connection that is being opened.
+    own: Usage,
+    application: Usage,
+    is_refused: bool,
+}
+
+impl Snapshot {
+    /// Returns `None` if the statement must wait for either pool.
+    ///
+    /// A statement cannot leave the queue of the application's pool, so it joins that only as a last resort.
+    fn choose(&self, waited: Duration) -> Option<Choice> {
+        let Self { own, application, is_refused } = *self;
+        if own.idle > 0 {
+            return Some(Choice::Dedicated);
+        }
+        if own.size == own.max {
+            // sqlx's queue is faster than polling, but replaces a lost connection. A pool of one would be in that state
+            // after every loss.
+            return (own.max > 1).then_some(Choice::Dedicated);
+        }
+        let has_waited = waited >= GRACE_PERIOD;
+        let uses_application = if own.size == 0 && is_refused {
+            application.idle > 0 || has_waited
+        } else {
+            application.has_spare() && has_waited
+        };
+        uses_application.then_some(Choice::Application)
+    }
+}
+
+/// The state that the statements of a dedicated pool share with the task that opens its connections.
+struct Dedicated {
+    /// Keeps the pool allocated, so that no other pool can have its address.
+    pool: DatabaseConnection,
+    application: DatabaseConnection,
+    /// Signals that a statement has found no idle connection.
+    wanted: Notify,
+    is_opening: AtomicBool,
+    /// Whether the last attempt to open a connection failed, or was not made because of the role's limit.
+    is_refused: AtomicBool,
+}
+
+impl Dedicated {
+    fn snapshot(&self) -> Snapshot {
+        let opening = usize::from(self.is_opening.load(Ordering::Acquire));
+        let own = Usage::of(&self.pool);
+        Snapshot {
+            own: Usage { size: own.size.saturating_sub(opening), ..own },
+            application: Usage::of(&self.application),
+            is_refused: self.is_refused.load(Ordering::Acquire),
+        }
+    }
+
+    /// Opens a connection of `pool` whenever one is wanted. Never returns.
+    async fn open_on_demand<DB: Database>(&self, pool: &Pool<DB>, limit: &RoleLimit<DB>)
+    where
+        QueryResult: From<DB::Row>,
+    {
+        let mut backoff = None;
+        loop {
+            self.wanted.notified().await;
+            let limit = limit.get().await;
+            let own = Usage::of(&self.pool);
+            if own.idle > 0 || own.size == own.max {
+                continue;
+            }
+            let result = if limit.is_some_and(|limit| self.reserved() >= limit) {
+                Err("the role's connection limit leaves no room in addition to the pool".to_owned())
+            } else {
+                self.is_opening.store(true, Ordering::Release);
+                let result = pool.acquire().await;
+                self.is_opening.store(false, Ordering::Release);
+                result.map(drop).map_err(|error| error.to_string())
+            };
+            self.is_refused.store(result.is_err(), Ordering::Release);
+            let Err(reason) = result else {
+                backoff = None;
+                continue;
+            };
+            let delays = backoff.get_or_insert_with(|| {
+                tracing::warn!(%reason, "cannot open a dedicated connection; using the application's pool meanwhile");
+                Backoff::new(Duration::from_millis(100), Duration::from_secs(10))
+            });
+            sleep(delays.next()).await;
+        }
+    }
+
+    /// Returns the size of the application's pool when it is full, plus the connections of all its dedicated pools.
+    fn reserved(&self) -> usize {
+        let application = PoolInfo::of(&self.application);
+        let pools = registry();
+        let related = pools.values().filter(|other| PoolInfo::of(&other.application) == application);
+        application.size + related.map(|other| Usage::of(&other.pool).size).sum::<usize>()
+    }
+}
+
+/// The role's connection limit, which is read on first use.
+struct RoleLimit<DB: Database> {
+    application: Pool<DB>,
+    query: Probe<DB>,
+    value: OnceCell<Option<usize>>,
+}
+
+impl<DB: Database> RoleLimit<DB>
+where
+    QueryResult: From<DB::Row>,
+{
+    /// Returns `None` if there is no limit, or if the application's pool did not answer in time.
+    async fn get(&self) -> Option<usize> {
+        let read = || {
+            let (acquire, query) = (self.application.acquire(), self.query);
+            // The query must not be cancelled with its caller. See `must_finish_statements`.
+            let task = tokio::spawn(quiet(async move {
+                let mut connection = timeout(ACQUIRE_TIMEOUT, acquire).await.ok()?.ok()?;
+                let Ok(rows) = timeout(PING_TIMEOUT, query(&mut connection)).await else {
+                    connection.close_on_drop();
+                    return None;
+                };
+                let limit = QueryResult::from(rows.ok()?.pop()?).try_get_by_index::<i64>(0).ok()?;
+                usize::try_from(limit).ok()
+            }));
+            async move { task.await.ok().flatten() }
+        };
+        *self.value.get_or_init(read).await
+    }
+}
+
+/// Lists a pool in [`DEDICATED`].
+struct Registration(Arc<Dedicated>);
+
+impl Registration {
+    fn new(pool: DatabaseConnection, application: DatabaseConnection) -> Self {
+        let address = PoolInfo::of(&pool).address;
+        let dedicated = Arc::new(Dedicated {
+            pool,
+            application,
+            wanted: Notify::new(),
+            is_opening: AtomicBool::new(false),
+            is_refused: AtomicBool::new(false),
+        });
+        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).insert(address, Arc::clone(&dedicated));
+        Self(dedicated)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).remove(&PoolInfo::of(&self.0.pool).address);
+    }
+}
+
+/// Starts opening a connection of a dedicated pool before its first statement.
+pub(super) fn open_early(db: &DatabaseConnection) {
+    if let Some(dedicated) = registry().get(&PoolInfo::of(db).address) {
+        dedicated.wanted.notify_one();
+    }
+}
+
+pub(crate) struct RelayPool {
+    pub(crate) db: DatabaseConnection,
+    /// A dedicated pool of one connection, for an idle relay. `None` if the application's pool is used.
+    pub(crate) single: Option<DatabaseConnection>,
+    /// A dedicated pool closes when all clones of this are dropped, or when the application's pool closes.
+    pub(crate) in_use: watch::Receiver<()>,
+    /// Finishes once the dedicated pool has closed. `None` if the application's pool is used.
+    pub(crate) closed: Option<JoinHandle<()>>,
+}
+
+impl RelayPool {
+    /// Creates a dedicated pool with the options of `db`.
+    ///
+    /// Uses `db` itself if it is no larger, since the server may have no connections to spare. Also uses it on SQLite,
+    /// where another pool could open a different in-memory database.
+    pub(crate) fn new(db: &DatabaseConnection) -> Self {
+        Self::named(db, "outbox relay")
+    }
+
+    fn shared(db: &DatabaseConnection) -> Self {
+        Self { db: db.clone(), single: None, in_use: watch::channel(()).1, closed: None }
+    }
+
+    /// Like [`new`](Self::new), but sets the `application_name` of its PostgreSQL sessions.
+    pub(super) fn named(db: &DatabaseConnection, name: &'static str) -> Self {
+        let is_larger = u32::try_from(PoolInfo::of(db).size).is_ok_and(|size| size > MAX_CONNECTIONS);
+        if is_larger { Self::separate(db, name) } else { Self::shared(db) }
+    }
+
+    /// Like [`named`](Self::named), but also creates a dedicated pool if `db` is small.
+    #[cfg_attr(not(feature = "postgres"), allow(unused_variables, reason = "only PostgreSQL names its sessions"))]
+    #[allow(clippy::match_single_binding, reason = "the variants depend on SeaORM's features")]
+    pub(crate) fn separate(db: &DatabaseConnection, name: &'static str) -> Self {
+        match &db.inner {
+            #[cfg(feature = "postgres")]
+            DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::dedicated(
+                db.get_postgres_connection_pool(),
+                move |options: sqlx::postgres::PgConnectOptions| options.application_name(name),
+                |connection| Box::pin(connection.ping()),
+                |connection| sqlx::Executor::fetch_all(connection, POSTGRES_LIMIT),
+                sea_orm::SqlxPostgresConnector::from_sqlx_postgres_pool,
+            ),
+            #[cfg(feature = "mysql")]
+            DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::dedicated(
+                db.get_mysql_connection_pool(),
+                |options| options,
+                |connection| {
+                    Box::pin(async move { sqlx::Executor::execute(connection, MYSQL_SESSION_TIMEOUTS).await.map(drop) })
+                },
+                |connection| sqlx::Executor::fetch_all(connection, MYSQL_LIMIT),
+                sea_orm::SqlxMySqlConnector::from_sqlx_mysql_pool,
+            ),
+            _ => Self::shared(db),
+        }
+    }
+
+    fn dedicated<DB: Database>(
+        parent: &Pool<DB>,
+        customize: impl Fn(Options<DB>) -> Options<DB> + Send + Sync + 'static,
+        ping: Ping<DB>,
+        read_limit: Probe<DB>,
+        wrap: fn(Pool<DB>) -> DatabaseConnection,
+    ) -> Self
+    where
+        QueryResult: From<DB::Row>,
+    {
+        let mut options = parent.connect_options();
+        let pool_options = parent
+            .options()
+            .clone()
+            .min_connections(0)
+            .acquire_timeout(ACQUIRE_TIMEOUT)
+            // Ping on release instead, where the round trip does not add to an event's latency.
+            .test_before_acquire(false)
+            .after_release(move |connection, _| {
+                Box::pin(async move {
+                    let reply = timeout(PING_TIMEOUT, quiet(ping(connection))).await;
+                    // Unlike an error, `false` closes the connection gracefully. See `must_finish_statements`.
+                    reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
+                })
+            })
+            .before_acquire(move |connection, metadata| {
+                Box::pin(async move {
+                    if metadata.idle_for < CHECK_AFTER_IDLE {
+                        return Ok(true);
+                    }
+                    let reply = timeout(PING_TIMEOUT, ping(connection)).await;
+                    reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
+                })
+            });
+        let pools = [MAX_CONNECTIONS, 1].map(|size| {
+            pool_options.clone().max_connections(size).connect_lazy_with(customize(options.as_ref().clone()))
+        });
+        let (users, in_use) = watch::channel(());
+        let [db, single] = pools.clone().map(wrap);
+        let parent = parent.clone();
+        let registrations = pools.clone().map(|pool| Registration::new(wrap(pool), wrap(parent.clone())));
+        let limit = RoleLimit { application: parent.clone(), query: read_limit, value: OnceCell::new() };
+        let closed = tokio::spawn(async move {
+            let ([usual, single], [for_usual, for_single]) = (&pools, &registrations);
+            let open = join(for_usual.0.open_on_demand(usual, &limit), for_single.0.open_on_demand(single, &limit));
+            let follow_options = async {
+                loop {
+                    sleep(OPTIONS_REFRESH_INTERVAL).await;
+                    let previous = std::mem::replace(&mut options, parent.connect_options());
+                    if !Arc::ptr_eq(&options, &previous) {
+                        for pool in &pools {
+                            pool.set_connect_options(customize(options.as_ref().clone()));
+                        }
+                    }
+                }
+            };
+            tokio::select! {
+                () = parent.close_event() => {}
+                () = users.closed() => {}
+                ((), ()) = quiet(open) => {}
+                () = follow_options => {}
+            }
+            join(usual.close(), single.close()).await;
+            drop(registrations);
+        });
+        Self { db, single: Some(single), in_use, closed: Some(closed) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statement_joins_a_busy_application_pool_only_as_a_last_resort() {
+        let spare = Usage { max: 10, size: 4, idle: 2, is_closed: false };
+        // This connection belongs to a task that is about to wake.
+        let exhausted = Usage { size: 10, idle: 1, ..spare };
+        let choose = |size, application, is_refused| {
+            let snapshot = Snapshot { own: Usage { max: 3, size, idle: 0, is_closed: false }, application, is_refused };
+            [Duration::ZERO, GRACE_PERIOD].map(|waited| snapshot.choose(waited))
+        };
+        assert_eq!(choose(0, spare, true), [Some(Choice::Application), Some(Choice::Application)]);
+        assert_eq!(choose(0, spare, false), [None, Some(Choice::Application)]);
+        assert_eq!(choose(1, spare, true), [None, Some(Choice::Application)]);
+        assert_eq!(choose(3, spare, false), [Some(Choice::Dedicated), Some(Choice::Dedicated)]);
+        assert_eq!(choose(0, exhausted, false), [None, None]);
+        assert_eq!(choose(1, exhausted, true), [None, None]);
+        assert_eq!(choose(0, Usage { idle: 0, ..exhausted }, true), [None, Some(Choice::Application)]);
+    }
+}
