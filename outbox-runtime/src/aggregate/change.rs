@@ -22,12 +22,12 @@ use super::{
     error::{SaveError, WriteError},
     pending::Queue,
     placeholder::Placeholders,
-    record::{Node, Record, integer, integer_like},
     root::AnyRoot,
     row::{RowWriter, VersionCheck, delete_row},
     save_transaction::SaveFailure,
     state::State,
     stored::{Written, WrittenRow},
+    untyped::{Node, UntypedRow, integer, integer_like},
 };
 use crate::db::{ChildKeys, ConnectionRef};
 
@@ -66,7 +66,7 @@ pub(super) struct Change {
     writer: RowWriter<'static>,
     /// Only the columns to write are `Set`.
     pub(super) row: ActiveRow,
-    pub(super) given: Record,
+    pub(super) given: UntypedRow,
     plans: Vec<Plan>,
     placeholders: Placeholders,
     loaded: Option<Arc<Node>>,
@@ -163,7 +163,7 @@ impl Change {
         self.read_children(row, self.loaded.is_some(), tx).await.map_err(partial)
     }
 
-    async fn write_row(&self, tx: ConnectionRef<'_>) -> Result<Record, WriteError> {
+    async fn write_row(&self, tx: ConnectionRef<'_>) -> Result<UntypedRow, WriteError> {
         if self.is_empty {
             return self.lock(tx).await;
         }
@@ -191,7 +191,7 @@ impl Change {
     }
 
     /// Returns `queue` with the results of its closures, or `None` if it has none. `stored` is the written row.
-    pub(super) fn resolve(&self, queue: &Queue, stored: &Record) -> Result<Option<Queue>, SaveError> {
+    pub(super) fn resolve(&self, queue: &Queue, stored: &UntypedRow) -> Result<Option<Queue>, SaveError> {
         if !queue.has_closures() {
             return Ok(None);
         }
@@ -230,7 +230,7 @@ impl Change {
     }
 
     /// Locks and returns the row. Fails if the loaded copy is stale.
-    async fn lock(&self, tx: ConnectionRef<'_>) -> Result<Record, WriteError> {
+    async fn lock(&self, tx: ConnectionRef<'_>) -> Result<UntypedRow, WriteError> {
         let row = self.writer.lock(self.row.key(), self.version_check(), tx).await?;
         let (Comparison::Everything, Some(loaded)) = (self.comparison, &self.loaded) else { return Ok(row) };
         let current = self.read_children(row, true, tx).await?;
@@ -256,7 +256,7 @@ impl Change {
         Ok(())
     }
 
-    async fn read_children(&self, row: Record, latest: bool, tx: ConnectionRef<'_>) -> Result<Node, WriteError> {
+    async fn read_children(&self, row: UntypedRow, latest: bool, tx: ConnectionRef<'_>) -> Result<Node, WriteError> {
         let node = self.table.load(vec![row.clone()], &tx, latest).await?.pop();
         Ok(Node { row, children: node.map(|node| node.children).unwrap_or_default() })
     }
@@ -295,9 +295,9 @@ pub(crate) fn preview(root: &mut dyn AnyRoot, is_stored: bool, last_key: &mut i1
     Ok(())
 }
 
-fn check_key_and_version(row: &Record, state: &State) -> Result<(), SaveError> {
+fn check_key_and_version(row: &UntypedRow, state: &State) -> Result<(), SaveError> {
     let &Table { aggregate, version, .. } = state.table();
-    let version_of = |row: &Record| integer(&row.get(version?));
+    let version_of = |row: &UntypedRow| integer(&row.get(version?));
     let loaded_version = state.loaded().and_then(|loaded| version_of(&loaded.row));
     if state.expected_version().is_some_and(|expected| loaded_version != Some(expected)) {
         return Err(SaveError::Conflict { aggregate });

@@ -10,7 +10,7 @@ use sea_orm::{
 use super::{
     error::WriteError,
     placeholder::{Placeholders, is_generated_key, is_generated_time, is_zero},
-    record::{Record, integer},
+    untyped::{UntypedRow, integer},
 };
 
 /// The names of a table and one of its columns.
@@ -108,7 +108,7 @@ impl Columns {
     }
 
     /// Returns the columns of a new row that hold a placeholder.
-    pub(super) fn omitted(&self, row: &Record) -> Vec<usize> {
+    pub(super) fn omitted(&self, row: &UntypedRow) -> Vec<usize> {
         let candidates = self.key.iter().chain(&self.generated).copied();
         candidates.filter(|&column| self.is_placeholder(column, &row.get(column))).collect()
     }
@@ -129,13 +129,13 @@ impl Columns {
     }
 
     /// Returns whether a new row would be inserted with an auto-increment key of 0, which only MySQL replaces.
-    pub(super) fn has_zero_key(&self, row: &Record) -> bool {
+    pub(super) fn has_zero_key(&self, row: &UntypedRow) -> bool {
         let &[key] = self.key.as_slice() else { return false };
         self.is_auto_increment && !self.generated.contains(&key) && integer(&row.get(key)) == Some(0)
     }
 
     /// Returns whether an integer key that the application assigns has a placeholder. SQLite would invent a value.
-    pub(super) fn has_borrowed_key(&self, row: &Record) -> bool {
+    pub(super) fn has_borrowed_key(&self, row: &UntypedRow) -> bool {
         let &[key] = self.key.as_slice() else { return false };
         let value = row.get(key);
         !self.is_auto_increment
@@ -147,9 +147,9 @@ impl Columns {
     /// Fails if `new` and `stored` have both changed the same column of `loaded`.
     pub(super) fn check_not_overwritten(
         &self,
-        loaded: &Record,
-        new: &Record,
-        stored: &Record,
+        loaded: &UntypedRow,
+        new: &UntypedRow,
+        stored: &UntypedRow,
     ) -> Result<(), WriteError> {
         for (column, (value, name)) in loaded.values().zip(&self.names).enumerate() {
             if new.get(column) != value && stored.get(column) != value {
@@ -163,8 +163,8 @@ impl Columns {
     pub(super) fn find_copy(
         &self,
         placeholders: &Placeholders,
-        row: &Record,
-        loaded: Option<&Record>,
+        row: &UntypedRow,
+        loaded: Option<&UntypedRow>,
         is_replaced: impl Fn(usize) -> bool,
     ) -> Option<String> {
         let (_, (_, name)) = row.values().zip(&self.names).enumerate().find(|(column, (value, _))| {

@@ -1,7 +1,7 @@
 //! The calls to SeaORM that need an entity's type.
 //!
 //! An application compiles this file once for each entity, so its functions only convert their arguments and call
-//! SeaORM. Everything else works on [`Record`] and [`ActiveRow`].
+//! SeaORM. Everything else works on [`UntypedRow`] and [`ActiveRow`].
 
 use std::{any::Any, fmt::Debug, marker::PhantomData};
 
@@ -12,7 +12,7 @@ use sea_orm::{
     sea_query::{DeleteStatement, Expr, FromValueTuple as _, SelectStatement, UpdateStatement, ValueTuple},
 };
 
-use super::{hook_connection::HookConnection, record::Record};
+use super::{hook_connection::HookConnection, untyped::UntypedRow};
 use crate::db::ConnectionRef;
 
 type ColumnOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Column;
@@ -36,14 +36,19 @@ pub(super) trait AnyEntity: Debug + Send + Sync {
     fn equals(&self, column: usize, value: Value) -> Option<Expr>;
     /// Returns the expressions of a `RETURNING` clause whose rows [`decode`](Self::decode) can read.
     fn returning(&self, backend: DbBackend) -> Vec<Expr>;
-    fn decode(&self, row: &QueryResult) -> Result<Record, DbErr>;
+    fn decode(&self, row: &QueryResult) -> Result<UntypedRow, DbErr>;
     /// Returns `row` with every column `Unchanged`.
-    fn to_active(&self, row: &Record) -> Result<ActiveRow, DbErr>;
-    fn after_save<'a>(&self, row: Record, hooks: &'a HookConnection<'_>, is_insert: bool) -> DbFuture<'a, Record>;
+    fn to_active(&self, row: &UntypedRow) -> Result<ActiveRow, DbErr>;
+    fn after_save<'a>(
+        &self,
+        row: UntypedRow,
+        hooks: &'a HookConnection<'_>,
+        is_insert: bool,
+    ) -> DbFuture<'a, UntypedRow>;
 }
 
 impl dyn AnyEntity {
-    pub(super) fn decode_all(&self, rows: &[QueryResult]) -> Result<Vec<Record>, DbErr> {
+    pub(super) fn decode_all(&self, rows: &[QueryResult]) -> Result<Vec<UntypedRow>, DbErr> {
         rows.iter().map(|row| self.decode(row)).collect()
     }
 }
@@ -73,18 +78,23 @@ where
         columns
     }
 
-    fn decode(&self, row: &QueryResult) -> Result<Record, DbErr> {
-        Ok(Record::new(ModelOf::<R>::from_query_result(row, "")?))
+    fn decode(&self, row: &QueryResult) -> Result<UntypedRow, DbErr> {
+        Ok(UntypedRow::new(ModelOf::<R>::from_query_result(row, "")?))
     }
 
-    fn to_active(&self, row: &Record) -> Result<ActiveRow, DbErr> {
+    fn to_active(&self, row: &UntypedRow) -> Result<ActiveRow, DbErr> {
         Ok(Box::<R>::new(row.model::<ModelOf<R>>()?.clone().into_active_model()))
     }
 
-    fn after_save<'a>(&self, row: Record, hooks: &'a HookConnection<'_>, is_insert: bool) -> DbFuture<'a, Record> {
+    fn after_save<'a>(
+        &self,
+        row: UntypedRow,
+        hooks: &'a HookConnection<'_>,
+        is_insert: bool,
+    ) -> DbFuture<'a, UntypedRow> {
         Box::pin(async move {
             let model = row.model::<ModelOf<R>>()?.clone();
-            Ok(Record::new(R::after_save(model, hooks, is_insert).await?))
+            Ok(UntypedRow::new(R::after_save(model, hooks, is_insert).await?))
         })
     }
 }
@@ -111,7 +121,7 @@ pub(super) trait AnyActiveModel: Any + Send + Sync {
     fn is_omitted(&self, column: usize) -> bool;
     fn run_hook<'a>(self: Box<Self>, hook: Hook, hooks: &'a HookConnection<'_>) -> DbFuture<'a, ActiveRow>;
     /// Inserts the row without running its hooks, and returns the stored row.
-    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, Record>;
+    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, UntypedRow>;
     fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr>;
     fn to_delete(&self) -> Result<DeleteStatement, DbErr>;
 }
@@ -167,8 +177,8 @@ where
         })
     }
 
-    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, Record> {
-        Box::pin(async move { Ok(Record::new(R::Entity::insert(*self).exec_with_returning(&tx).await?)) })
+    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, UntypedRow> {
+        Box::pin(async move { Ok(UntypedRow::new(R::Entity::insert(*self).exec_with_returning(&tx).await?)) })
     }
 
     fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr> {

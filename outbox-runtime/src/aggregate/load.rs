@@ -13,10 +13,10 @@ use super::{
     ConnectionKind, OutboxConnection, OutboxTransaction,
     children::relation::Table,
     error::{LoadError, WriteError},
-    record::Record,
     root::{Aggregate, adopt},
     row::update_lock,
     state::Loaded,
+    untyped::UntypedRow,
 };
 use crate::{
     db::{ConnectionRef, Tx, begin, read_only_snapshot},
@@ -172,7 +172,7 @@ impl Lookup {
         self.assemble(rows, &db, true, tx).await
     }
 
-    async fn select(&self, db: &impl ConnectionTrait) -> Result<Vec<Record>, LoadError> {
+    async fn select(&self, db: &impl ConnectionTrait) -> Result<Vec<UntypedRow>, LoadError> {
         let rows = db.query_all_raw(db.get_database_backend().build(&*self.query)).await;
         rows.and_then(|rows| self.table.entity.decode_all(&rows)).map_err(|error| self.failed(error))
     }
@@ -180,7 +180,7 @@ impl Lookup {
     /// Reads the children of `rows`. The order matters: a row's lock or version must be older than its children.
     async fn assemble(
         &self,
-        mut rows: Vec<Record>,
+        mut rows: Vec<UntypedRow>,
         db: &impl ConnectionTrait,
         is_locked: bool,
         locked_in: Option<&Tx>,

@@ -23,7 +23,6 @@ mod pending;
 mod placeholder;
 #[cfg(feature = "testing")]
 pub(crate) mod races;
-mod record;
 mod root;
 mod row;
 mod save;
@@ -32,6 +31,7 @@ mod state;
 mod stored;
 mod timers;
 mod transact;
+mod untyped;
 
 pub use append::Append;
 pub(crate) use append::{Appended, build_appended};
@@ -83,9 +83,9 @@ pub(crate) mod generated {
         load::{load, load_all, load_exclusive, load_one, load_optional, read, read_all, read_one, read_optional},
         modify::{load_or_create, modify},
         pending::{Emit, refused_event},
-        record::Node,
         root::{RootState, describe_root, new_root},
         row::{VersionNumber, check_version},
         save::{delete, save},
+        untyped::Node,
     };
 }

@@ -17,7 +17,7 @@ use sea_orm::Value;
 use serde_json::Value as Json;
 use uuid::Uuid;
 
-use super::record::integer;
+use super::untyped::integer;
 
 /// A type of key or time that the database can generate.
 ///

@@ -17,9 +17,9 @@ use super::{
     entity::entity_of,
     error::LoadError,
     pending::{Emit, PendingEvent, PendingTimer},
-    record::{Node, Record},
     state::{Loaded, State},
     stored::Stored,
+    untyped::{Node, UntypedRow},
 };
 use crate::event::EventOf;
 
@@ -77,7 +77,7 @@ pub fn describe_root<A: Aggregate>(generated: &[&str], fields: Vec<Field>) -> Ta
 pub fn new_root<A: Aggregate>(model: A::Model) -> A {
     let mut state = RootState::<A>::default();
     if A::__table().has_generated_columns() {
-        state.set_initial(Record::new(model.clone()));
+        state.set_initial(UntypedRow::new(model.clone()));
     }
     A::__new(model, state)
 }
@@ -110,7 +110,7 @@ impl<A: Aggregate> AnyRoot for A {
     }
 
     fn to_node(&self) -> Node {
-        Node { row: Record::new(self.__parts().0.clone()), children: self.__children() }
+        Node { row: UntypedRow::new(self.__parts().0.clone()), children: self.__children() }
     }
 
     fn refresh(&mut self, stored: Node) {

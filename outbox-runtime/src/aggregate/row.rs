@@ -10,7 +10,7 @@ use super::{
     entity::{ActiveRow, AnyEntity, Hook},
     error::WriteError,
     hook_connection::HookConnection,
-    record::Record,
+    untyped::UntypedRow,
 };
 use crate::db::ConnectionRef;
 
@@ -28,7 +28,7 @@ pub(super) struct RowWriter<'a> {
 
 impl RowWriter<'_> {
     /// Returns a row to insert, in which all columns except the `omitted` ones are `Set`.
-    pub(super) fn new_row(self, model: &Record, omitted: &[usize]) -> Result<ActiveRow, DbErr> {
+    pub(super) fn new_row(self, model: &UntypedRow, omitted: &[usize]) -> Result<ActiveRow, DbErr> {
         let mut row = self.diff(model, None)?;
         for &column in omitted {
             row.omit(column);
@@ -37,7 +37,7 @@ impl RowWriter<'_> {
     }
 
     /// Returns a row in which the columns that differ from `loaded` are `Set`. Without `loaded`, all columns are.
-    pub(super) fn diff(self, model: &Record, loaded: Option<&Record>) -> Result<ActiveRow, DbErr> {
+    pub(super) fn diff(self, model: &UntypedRow, loaded: Option<&UntypedRow>) -> Result<ActiveRow, DbErr> {
         let mut row = self.entity.to_active(model)?;
         for column in self.columns.indices() {
             if loaded.is_none_or(|loaded| loaded.get(column) != model.get(column)) {
@@ -67,7 +67,7 @@ impl RowWriter<'_> {
         Ok(())
     }
 
-    pub(super) async fn insert(self, row: ActiveRow, tx: ConnectionRef<'_>) -> Result<Record, WriteError> {
+    pub(super) async fn insert(self, row: ActiveRow, tx: ConnectionRef<'_>) -> Result<UntypedRow, WriteError> {
         let hooks = HookConnection::new(tx);
         let row = row.run_hook(Hook::BeforeSave { is_insert: true }, &hooks).await?;
         hooks.check_usable().await?;
@@ -79,7 +79,7 @@ impl RowWriter<'_> {
         Ok(model)
     }
 
-    pub(super) async fn insert_without_hooks(self, row: ActiveRow, tx: ConnectionRef<'_>) -> Result<Record, DbErr> {
+    pub(super) async fn insert_without_hooks(self, row: ActiveRow, tx: ConnectionRef<'_>) -> Result<UntypedRow, DbErr> {
         let needs_returning = !tx.support_returning() && !self.columns.is_auto_increment && row.key().is_none();
         row.insert_row(tx).await.map_err(|error| match error {
             DbErr::UnpackInsertId | DbErr::RecordNotInserted if needs_returning => DbErr::Custom(
@@ -95,7 +95,7 @@ impl RowWriter<'_> {
         row: ActiveRow,
         version_check: VersionCheck,
         tx: ConnectionRef<'_>,
-    ) -> Result<Record, WriteError> {
+    ) -> Result<UntypedRow, WriteError> {
         let hooks = HookConnection::new(tx);
         let key = row.key();
         let row = row.run_hook(Hook::BeforeSave { is_insert: false }, &hooks).await?;
@@ -150,7 +150,7 @@ impl RowWriter<'_> {
         key: Option<ValueTuple>,
         version_check: VersionCheck,
         tx: ConnectionRef<'_>,
-    ) -> Result<Record, WriteError> {
+    ) -> Result<UntypedRow, WriteError> {
         let no_match = no_match_error(version_check.is_some(), false);
         self.select_for_update(key, version_check, tx).await?.ok_or(no_match)
     }
@@ -161,7 +161,7 @@ impl RowWriter<'_> {
         key: Option<ValueTuple>,
         version_check: VersionCheck,
         tx: ConnectionRef<'_>,
-    ) -> Result<Option<Record>, DbErr> {
+    ) -> Result<Option<UntypedRow>, DbErr> {
         let mut select = self.entity.select_by_key(key.ok_or(DbErr::UpdateGetPrimaryKey)?);
         select.and_where_option(version_check).limit(1).lock(update_lock(&tx));
         tx.query_one(&select).await?.map(|row| self.entity.decode(&row)).transpose()
@@ -204,7 +204,7 @@ impl Decimals {
         Self(written.collect())
     }
 
-    pub(super) fn check_not_rounded(self, stored: &Record) -> Result<(), WriteError> {
+    pub(super) fn check_not_rounded(self, stored: &UntypedRow) -> Result<(), WriteError> {
         for (column, written) in self.0 {
             if let Some(scale) = rounded_scale(&written.to_string(), &stored.get(column.index).to_string()) {
                 return Err(WriteError::Scale { column: column.name, scale });

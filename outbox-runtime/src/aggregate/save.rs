@@ -15,10 +15,10 @@ use super::{
     error::SaveError,
     key,
     pending::{PendingEvent, PendingTimer},
-    record::Node,
     root::{Aggregate, AnyRoot},
     save_transaction::{self, EventIds, SaveFailure},
     state::State,
+    untyped::Node,
 };
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},

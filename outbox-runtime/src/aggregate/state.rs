@@ -13,7 +13,7 @@ use super::{
     key,
     pending::{PendingEvent, PendingTimer, Queue},
     placeholder::is_generated_time,
-    record::{Node, Record},
+    untyped::{Node, UntypedRow},
 };
 use crate::db::{CommitBlocker, Enclosing, Scope, Tx, Unsaved};
 
@@ -42,7 +42,7 @@ impl Loaded {
 pub struct State {
     table: &'static Table,
     /// The row that was passed to `new`, if the aggregate lists `generated` columns.
-    initial: Option<Record>,
+    initial: Option<UntypedRow>,
     /// The row and its children, as the database last returned them. `None` until the row is inserted.
     loaded: Option<Arc<Node>>,
     access: Access,
@@ -112,7 +112,7 @@ impl State {
         self.table
     }
 
-    pub(super) fn set_initial(&mut self, row: Record) {
+    pub(super) fn set_initial(&mut self, row: UntypedRow) {
         self.initial = Some(row);
     }
 
@@ -170,7 +170,7 @@ impl State {
     }
 
     /// Returns the columns that the insert of `row` leaves to the database.
-    pub(super) fn omitted(&self, columns: &Columns, row: &Record) -> Vec<usize> {
+    pub(super) fn omitted(&self, columns: &Columns, row: &UntypedRow) -> Vec<usize> {
         let mut omitted = if self.loaded.is_none() { columns.omitted(row) } else { Vec::new() };
         // A method may have assigned a value such as 0, which looks like a placeholder.
         if let Some(initial) = &self.initial {

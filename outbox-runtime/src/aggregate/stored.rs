@@ -6,7 +6,7 @@ use sea_orm::ModelTrait;
 
 use super::{
     placeholder::is_generated_key,
-    record::{Record, RecordId},
+    untyped::{RowIdentity, UntypedRow},
 };
 
 /// The root's row for the closure of `emit_with` or `schedule_timer_with`, which runs after the write.
@@ -45,7 +45,7 @@ impl<'a, M: ModelTrait + Sync + 'static> Stored<'a, M> {
     ///
     /// The save fails if the child was removed before it got its key, or cannot be told from another new child.
     pub fn child<C: ModelTrait + Sync + 'static>(&self, child: &C) -> C {
-        let copy = Record::new(child.clone());
+        let copy = UntypedRow::new(child.clone());
         let id = copy.id();
         let candidates = self.written.children.get(&id).map(Vec::as_slice).unwrap_or_default();
         let found = match candidates {
@@ -75,14 +75,14 @@ impl<M> Deref for Stored<'_, M> {
 /// A row as the application passed it to the save, and as it was stored.
 #[derive(Debug)]
 pub(super) struct WrittenRow {
-    pub(super) given: Record,
-    pub(super) stored: Record,
+    pub(super) given: UntypedRow,
+    pub(super) stored: UntypedRow,
 }
 
 impl WrittenRow {
     /// Copies the stored values into an `earlier` state of the row, unless the application has since assigned them.
     fn complete<M: ModelTrait + Sync + 'static>(&self, earlier: &M) -> M {
-        let mut row = Record::new(earlier.clone());
+        let mut row = UntypedRow::new(earlier.clone());
         for (column, (given, stored)) in self.given.values().zip(self.stored.values()).enumerate() {
             if row.get(column) == given {
                 // Cannot fail, because the value comes from the same field.
@@ -97,7 +97,7 @@ impl WrittenRow {
 #[derive(Debug)]
 pub(super) struct Written {
     root: WrittenRow,
-    children: HashMap<RecordId, Vec<WrittenRow>>,
+    children: HashMap<RowIdentity, Vec<WrittenRow>>,
     /// The table of a child that a closure has asked for in vain.
     pub(super) unresolved: Cell<Option<&'static str>>,
 }

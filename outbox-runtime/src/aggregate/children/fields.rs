@@ -3,7 +3,7 @@
 use sea_orm::{EntityTrait, FromQueryResult, IntoActiveModel, ModelTrait, Related};
 
 use super::relation::{Field, Relation};
-use crate::aggregate::record::{Node, Record};
+use crate::aggregate::untyped::{Node, UntypedRow};
 
 /// An element of a `#[children]` field: an entity's model, or a struct that has children of its own.
 ///
@@ -116,7 +116,7 @@ where
 }
 
 fn to_node<T: Child>(child: &T) -> Node {
-    Node { row: Record::new(child.__model().clone()), children: child.__children() }
+    Node { row: UntypedRow::new(child.__model().clone()), children: child.__children() }
 }
 
 fn from_node<T: Child>(node: &Node) -> Option<T> {

@@ -17,8 +17,8 @@ use crate::{
         entity::{ActiveRow, Hook},
         error::WriteError,
         hook_connection::HookConnection,
-        record::Record,
         row::Decimals,
+        untyped::UntypedRow,
     },
     db::ConnectionRef,
 };
@@ -34,7 +34,7 @@ pub(super) async fn insert_all(
     relation: &Relation,
     rows: Vec<ActiveRow>,
     tx: ConnectionRef<'_>,
-) -> Result<Vec<Record>, WriteError> {
+) -> Result<Vec<UntypedRow>, WriteError> {
     let before = HookConnection::yielding(tx);
     let after = HookConnection::new(tx);
     let mut batch = Batch { tx, relation, after: &after, rows: Vec::new(), bytes: 0, stored: Vec::new() };
@@ -63,7 +63,7 @@ struct Batch<'a> {
     /// They all set the same columns, because SeaORM would write `NULL` in place of a default.
     rows: Vec<ActiveRow>,
     bytes: usize,
-    stored: Vec<Record>,
+    stored: Vec<UntypedRow>,
 }
 
 impl Batch<'_> {
@@ -119,7 +119,7 @@ async fn insert_and_select(
     relation: &Relation,
     rows: Vec<ActiveRow>,
     tx: ConnectionRef<'_>,
-) -> Result<Vec<Record>, DbErr> {
+) -> Result<Vec<UntypedRow>, DbErr> {
     let Relation { columns, entity, statements, .. } = relation;
     let foreign_key = relation.foreign_key_columns();
     let keys = values_of(&rows, &columns.key);

@@ -16,16 +16,16 @@ use crate::aggregate::{
     columns::TableColumn,
     error::WriteError,
     placeholder::{Placeholders, is_epoch, is_generated_key, is_generated_time},
-    record::{Node, Record, integer_like},
+    untyped::{Node, UntypedRow, integer_like},
 };
 
 /// A child as it was loaded.
 #[derive(Clone, Debug)]
 pub(super) struct Old {
-    pub(super) row: Record,
+    pub(super) row: UntypedRow,
     /// Identifies the row among the loaded ones of its relation.
     pub(super) index: usize,
-    pub(super) parent: Record,
+    pub(super) parent: UntypedRow,
     pub(super) parent_index: usize,
 }
 
@@ -33,9 +33,9 @@ pub(super) struct Old {
 #[derive(Debug)]
 pub(super) struct Current {
     /// The row as the application left it.
-    pub(super) given: Record,
+    pub(super) given: UntypedRow,
     /// The row with its foreign key and position, and after the write as it was stored.
-    pub(super) row: Record,
+    pub(super) row: UntypedRow,
     /// The parent's place among the current rows of its relation.
     pub(super) parent: usize,
     /// The parent's place among the loaded ones, unless it is new.
@@ -61,7 +61,7 @@ impl Current {
 /// A current row, as seen by its children.
 pub(in crate::aggregate) struct Parent<'a> {
     node: &'a Node,
-    row: &'a Record,
+    row: &'a UntypedRow,
     loaded_index: Option<usize>,
     has_key: bool,
 }
@@ -212,7 +212,7 @@ struct Matcher {
 }
 
 impl Matcher {
-    fn identify(&mut self, given: &Record, index: usize, parent: &Parent<'_>) -> Result<Current, WriteError> {
+    fn identify(&mut self, given: &UntypedRow, index: usize, parent: &Parent<'_>) -> Result<Current, WriteError> {
         let relation = self.relation;
         let columns = &relation.columns;
         let key = relation.key_under(given, parent.row);
@@ -251,7 +251,7 @@ pub(super) fn is_unset(value: &Value) -> bool {
 }
 
 /// Sets the foreign key of a stored child. If a newly built model has replaced it, also restores what that left unset.
-fn restore_unset(relation: &Relation, row: &mut Record, old: &Old, parent: &Parent<'_>) -> Result<(), WriteError> {
+fn restore_unset(relation: &Relation, row: &mut UntypedRow, old: &Old, parent: &Parent<'_>) -> Result<(), WriteError> {
     let is_reparented = parent.loaded_index != Some(old.parent_index);
     let is_reset = |&column: &usize| {
         let value = row.get(column);
@@ -341,7 +341,7 @@ fn restore_positions(relation: &Relation, column: usize, list: &mut [Current]) -
     Ok(())
 }
 
-pub(super) fn set_position(relation: &Relation, row: &mut Record, position: i128) -> Result<(), WriteError> {
+pub(super) fn set_position(relation: &Relation, row: &mut UntypedRow, position: i128) -> Result<(), WriteError> {
     let Some(column) = relation.position else { return Ok(()) };
     let overflow = || relation.columns.error("a position would overflow; renumber the list, or use a wider type");
     Ok(row.set(column, integer_like(&row.get(column), position).ok_or_else(overflow)?)?)

@@ -7,11 +7,11 @@ use super::{plan::Plan, write::attach};
 use crate::aggregate::{
     columns::Columns,
     error::WriteError,
-    record::{Node, Record, integer, integer_like},
+    untyped::{Node, UntypedRow, integer, integer_like},
 };
 
 /// Generates the keys in `plans`, and returns `parents` with their children in the order of a load.
-pub(in crate::aggregate) fn store(plans: &mut [Plan], parents: &[Record]) -> Result<Vec<Node>, WriteError> {
+pub(in crate::aggregate) fn store(plans: &mut [Plan], parents: &[UntypedRow]) -> Result<Vec<Node>, WriteError> {
     let mut nodes: Vec<_> = parents.iter().map(|row| Node { row: row.clone(), children: Vec::new() }).collect();
     for plan in plans {
         attach(plan, parents)?;
@@ -41,7 +41,7 @@ fn highest_key(plan: &Plan) -> i128 {
 /// Replaces the placeholders of keys, UUIDs and timestamps. The database's other values are unknown.
 pub(in crate::aggregate) fn generate(
     columns: &Columns,
-    row: &mut Record,
+    row: &mut UntypedRow,
     omitted: &[usize],
     last_key: &mut i128,
 ) -> Result<(), WriteError> {

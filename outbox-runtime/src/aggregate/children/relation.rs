@@ -12,8 +12,8 @@ use crate::aggregate::{
     columns::Columns,
     entity::{AnyEntity, entity_of},
     error::WriteError,
-    record::{Node, Record, integer},
     row::RowWriter,
+    untyped::{Node, UntypedRow, integer},
 };
 
 /// Keeps a query within every database's limit on parameters.
@@ -76,7 +76,7 @@ impl Table {
     /// Reads the children of the distinct `roots`. `latest` bypasses MySQL's snapshot.
     pub(in crate::aggregate) async fn load<C: ConnectionTrait>(
         &self,
-        roots: Vec<Record>,
+        roots: Vec<UntypedRow>,
         db: &C,
         latest: bool,
     ) -> Result<Vec<Node>, WriteError> {
@@ -187,7 +187,7 @@ impl Relation {
     }
 
     /// Returns the primary key that `child` has once it references `parent`.
-    pub(super) fn key_under(&self, child: &Record, parent: &Record) -> Vec<Value> {
+    pub(super) fn key_under(&self, child: &UntypedRow, parent: &UntypedRow) -> Vec<Value> {
         let value = |&column: &usize| match self.foreign_key.iter().find(|&&(from, _)| from == column) {
             Some(&(_, to)) => parent.get(to),
             None => child.get(column),
@@ -196,17 +196,17 @@ impl Relation {
     }
 
     /// Makes `child` reference `parent`.
-    pub(super) fn attach(&self, child: &mut Record, parent: &Record) -> Result<(), DbErr> {
+    pub(super) fn attach(&self, child: &mut UntypedRow, parent: &UntypedRow) -> Result<(), DbErr> {
         self.foreign_key.iter().try_for_each(|&(from, to)| child.set(from, parent.get(to)))
     }
 
     /// Returns the condition that a row references one of `parents`.
-    pub(super) fn references(&self, parents: &[Record]) -> Expr {
+    pub(super) fn references(&self, parents: &[UntypedRow]) -> Expr {
         let keys = parents.iter().map(|parent| self.foreign_key.iter().map(|&(_, to)| parent.get(to)).collect());
         self.statements.is_in(&self.foreign_key_columns(), keys.collect())
     }
 
-    pub(super) fn position_of(&self, row: &Record) -> Option<i128> {
+    pub(super) fn position_of(&self, row: &UntypedRow) -> Option<i128> {
         integer(&row.get(self.position?))
     }
 
@@ -229,10 +229,10 @@ impl Relation {
     /// Returns the rows of each parent.
     async fn select<C: ConnectionTrait>(
         &self,
-        parents: &[Record],
+        parents: &[UntypedRow],
         db: &C,
         latest: bool,
-    ) -> Result<Vec<Vec<Record>>, WriteError> {
+    ) -> Result<Vec<Vec<UntypedRow>>, WriteError> {
         let mut groups = Vec::with_capacity(parents.len());
         for parents in parents.chunks(PARENTS_PER_QUERY) {
             let mut statement = db.get_database_backend().build(&self.statements.select(self.references(parents)));
@@ -249,12 +249,12 @@ impl Relation {
         Ok(groups)
     }
 
-    fn group(&self, parents: &[Record], rows: Vec<Record>) -> Result<Vec<Vec<Record>>, WriteError> {
+    fn group(&self, parents: &[UntypedRow], rows: Vec<UntypedRow>) -> Result<Vec<Vec<UntypedRow>>, WriteError> {
         if parents.len() == 1 {
             return Ok(vec![rows]);
         }
         // Unlike values, SQL literals are equal for integers of different widths.
-        let mut by_parent: HashMap<Vec<String>, Vec<Record>> = HashMap::new();
+        let mut by_parent: HashMap<Vec<String>, Vec<UntypedRow>> = HashMap::new();
         for row in rows {
             let key = self.foreign_key.iter().map(|&(from, _)| row.get(from).to_string()).collect();
             by_parent.entry(key).or_default().push(row);
@@ -305,7 +305,7 @@ fn foreign_key(relation: &RelationDef, child: &Columns, parent: &Columns) -> Res
 
 fn load<'a, C: ConnectionTrait>(
     relations: &'a [Relation],
-    parents: Vec<Record>,
+    parents: Vec<UntypedRow>,
     db: &'a C,
     latest: bool,
 ) -> BoxFuture<'a, Result<Vec<Node>, WriteError>> {

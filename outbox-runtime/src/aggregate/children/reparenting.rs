@@ -4,10 +4,10 @@
 //! will take the child, so the second save fails and the transaction cannot commit.
 
 use super::plan::{Plan, is_unset};
-use crate::{aggregate::record::Record, db::ChildKeys};
+use crate::{aggregate::untyped::UntypedRow, db::ChildKeys};
 
 /// Adds the children that `plans` delete, and those that they insert with a key of their own.
-pub(in crate::aggregate) fn collect(plans: &[Plan], parents: &[&Record], keys: &mut ChildKeys) {
+pub(in crate::aggregate) fn collect(plans: &[Plan], parents: &[&UntypedRow], keys: &mut ChildKeys) {
     for plan in plans {
         for old in plan.removed.iter().chain(&plan.emptied) {
             keys.deleted.insert(old.row.id(), old.parent.id());

@@ -7,7 +7,7 @@ use sea_orm::{
     sea_query::{Expr, InsertStatement, SelectStatement},
 };
 
-use crate::aggregate::{entity::ActiveRow, record::other_entity};
+use crate::aggregate::{entity::ActiveRow, untyped::other_entity};
 
 /// Implemented by every entity.
 pub(super) trait Statements: Debug + Send + Sync {

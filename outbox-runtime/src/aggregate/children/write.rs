@@ -15,14 +15,14 @@ use super::{
     relation::Relation,
 };
 use crate::{
-    aggregate::{error::WriteError, record::Record, row::delete_row, stored::WrittenRow},
+    aggregate::{error::WriteError, row::delete_row, stored::WrittenRow, untyped::UntypedRow},
     db::ConnectionRef,
 };
 
 type RowFuture<'a> = BoxFuture<'a, Result<(), WriteError>>;
 
 /// Writes the children of `root`, and leaves the stored rows in `plans`.
-pub(in crate::aggregate) fn write<'a>(plans: &'a mut [Plan], root: Record, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+pub(in crate::aggregate) fn write<'a>(plans: &'a mut [Plan], root: UntypedRow, tx: ConnectionRef<'a>) -> RowFuture<'a> {
     Box::pin(async move {
         delete_removed(plans, &[], &HashSet::new(), tx).await?;
         store(plans, vec![root], tx).await?;
@@ -96,7 +96,7 @@ async fn evacuate(
     Ok(())
 }
 
-fn store<'a>(plans: &'a mut [Plan], parents: Vec<Record>, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+fn store<'a>(plans: &'a mut [Plan], parents: Vec<UntypedRow>, tx: ConnectionRef<'a>) -> RowFuture<'a> {
     Box::pin(async move {
         for plan in plans {
             attach(plan, &parents)?;
@@ -110,7 +110,7 @@ fn store<'a>(plans: &'a mut [Plan], parents: Vec<Record>, tx: ConnectionRef<'a>)
 }
 
 /// Sets the foreign keys again, now that new parents have their keys.
-pub(super) fn attach(plan: &mut Plan, parents: &[Record]) -> Result<(), WriteError> {
+pub(super) fn attach(plan: &mut Plan, parents: &[UntypedRow]) -> Result<(), WriteError> {
     for child in &mut plan.current {
         if let (None, Some(parent)) = (child.loaded_parent, parents.get(child.parent)) {
             plan.relation.attach(&mut child.row, parent)?;
@@ -166,9 +166,9 @@ async fn vacate(relation: &Relation, old: &mut Old, spare: i128, tx: ConnectionR
 
 async fn update_without_hooks(
     relation: &Relation,
-    row: &Record,
-    loaded: &Record,
-    parent: &Record,
+    row: &UntypedRow,
+    loaded: &UntypedRow,
+    parent: &UntypedRow,
     tx: ConnectionRef<'_>,
 ) -> Result<(), WriteError> {
     let writer = relation.writer();

@@ -67,7 +67,7 @@ pub struct SagaSummary {
 
 /// The contents of the `record` column.
 #[derive(Serialize, Deserialize)]
-struct Record<P, H> {
+struct StoredProgress<P, H> {
     progress: P,
     headers: H,
 }
@@ -460,7 +460,7 @@ pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems
 
 /// Returns the value of the `record` column.
 fn encode(progress: &Progress, headers: &Headers) -> Result<String, DbErr> {
-    serde_json::to_string(&Record { progress, headers }).map_err(|error| DbErr::Json(error.to_string()))
+    serde_json::to_string(&StoredProgress { progress, headers }).map_err(|error| DbErr::Json(error.to_string()))
 }
 
 impl Column for Phase {
@@ -473,11 +473,12 @@ impl Column for Phase {
 impl FromRow for SagaInstance {
     fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
         let text = row.get::<String>("record").unwrap_or_default();
-        let (mut progress, headers) = if let Ok(record) = serde_json::from_str::<Record<Progress, Headers>>(&text) {
-            (record.progress, record.headers)
-        } else {
-            (Progress::placeholder(row.get("phase")?, row.get("step")?), Headers::new())
-        };
+        let (mut progress, headers) =
+            if let Ok(record) = serde_json::from_str::<StoredProgress<Progress, Headers>>(&text) {
+                (record.progress, record.headers)
+            } else {
+                (Progress::placeholder(row.get("phase")?, row.get("step")?), Headers::new())
+            };
         if progress.stuck_reason.is_none() {
             progress.stuck_reason = row.get("stuck_reason")?;
         }

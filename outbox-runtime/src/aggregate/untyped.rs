@@ -6,9 +6,9 @@ use sea_orm::{DbErr, EntityName as _, EntityTrait, Iterable as _, ModelTrait, Va
 
 /// A model of any entity. Columns are identified by their index in the entity's `Column`. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(super) struct Record(Arc<dyn AnyModel>);
+pub(super) struct UntypedRow(Arc<dyn AnyModel>);
 
-impl Record {
+impl UntypedRow {
     pub(super) fn new<M: ModelTrait + Sync + 'static>(model: M) -> Self {
         Self(Arc::new(model))
     }
@@ -29,7 +29,7 @@ impl Record {
     }
 
     /// Returns the table and primary key.
-    pub(super) fn id(&self) -> RecordId {
+    pub(super) fn id(&self) -> RowIdentity {
         self.0.id()
     }
 
@@ -48,18 +48,18 @@ pub(super) fn other_entity() -> DbErr {
 }
 
 /// Ignored fields do not count, and NaN equals NaN.
-impl PartialEq for Record {
+impl PartialEq for UntypedRow {
     fn eq(&self, other: &Self) -> bool {
         self.values().eq(other.values())
     }
 }
 
-pub(super) type RecordId = (&'static str, ValueTuple);
+pub(super) type RowIdentity = (&'static str, ValueTuple);
 
 trait AnyModel: Any + Debug + Send + Sync {
     fn value(&self, column: usize) -> Option<Value>;
-    fn with_value(&self, column: usize, value: Value) -> Result<Record, DbErr>;
-    fn id(&self) -> RecordId;
+    fn with_value(&self, column: usize, value: Value) -> Result<UntypedRow, DbErr>;
+    fn id(&self) -> RowIdentity;
 }
 
 impl<M: ModelTrait + Sync + 'static> AnyModel for M {
@@ -67,15 +67,15 @@ impl<M: ModelTrait + Sync + 'static> AnyModel for M {
         Some(self.get(<M::Entity as EntityTrait>::Column::iter().nth(column)?))
     }
 
-    fn with_value(&self, column: usize, value: Value) -> Result<Record, DbErr> {
+    fn with_value(&self, column: usize, value: Value) -> Result<UntypedRow, DbErr> {
         let mut model = self.clone();
         if let Some(column) = <M::Entity as EntityTrait>::Column::iter().nth(column) {
             model.try_set(column, value)?;
         }
-        Ok(Record::new(model))
+        Ok(UntypedRow::new(model))
     }
 
-    fn id(&self) -> RecordId {
+    fn id(&self) -> RowIdentity {
         (M::Entity::default().table_name(), self.get_primary_key_value())
     }
 }
@@ -83,7 +83,7 @@ impl<M: ModelTrait + Sync + 'static> AnyModel for M {
 /// A row with one list of children per field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
-    pub(super) row: Record,
+    pub(super) row: UntypedRow,
     pub(super) children: Vec<Vec<Node>>,
 }
 
