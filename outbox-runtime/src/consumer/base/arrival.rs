@@ -97,7 +97,7 @@ pub(crate) enum Joining {
 
 /// How an event has reached the consumer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Route {
+pub(crate) enum ArrivalKind {
     #[default]
     Live,
     /// It is replayed, or may also have been part of the catch-up.
@@ -116,7 +116,7 @@ pub(crate) struct Arrival {
     pub(crate) is_ordered: bool,
     /// Whether the event occurred before the consumer's start.
     pub(crate) precedes_start: bool,
-    pub(crate) route: Route,
+    pub(crate) kind: ArrivalKind,
     pub(crate) joining: Joining,
     pub(crate) evidence: Evidence,
 }
@@ -129,7 +129,7 @@ impl Arrival {
 
     /// Returns whether the consumer's history in this sequence begins after the event.
     fn precedes_first(&self) -> bool {
-        let Self { sequence, position, head, route, joining, .. } = *self;
+        let Self { sequence, position, head, kind, joining, .. } = *self;
         if !self.is_ordered {
             return self.precedes_start;
         }
@@ -142,7 +142,7 @@ impl Arrival {
                 Joining::AtStart | Joining::AtStartInLog => is_passed,
                 Joining::Never | Joining::Anywhere => false,
             };
-            return self.precedes_start || route != Route::Live || is_expected;
+            return self.precedes_start || kind != ArrivalKind::Live || is_expected;
         }
         // Clocks differ, so an aggregate that has begun needs all of its later events, whatever their time.
         let has_begun = if joining == Joining::AfterFiltering {
@@ -157,7 +157,7 @@ impl Arrival {
 
 /// Decides how a delivery proceeds.
 pub(crate) fn decide(arrival: &Arrival) -> DeliveryDecision {
-    let Arrival { event_id, sequence, position, head, is_ordered, route, joining, evidence, .. } = *arrival;
+    let Arrival { event_id, sequence, position, head, is_ordered, kind, joining, evidence, .. } = *arrival;
     let first = evidence.first_sequence;
     if head.is_some_and(|(id, _)| id == event_id) {
         return DeliveryDecision::AlreadyParked;
@@ -170,13 +170,13 @@ pub(crate) fn decide(arrival: &Arrival) -> DeliveryDecision {
         return DeliveryDecision::BeforeStart;
     }
     let may_be_forgotten = sequence <= position && evidence.may_have_expired && !(is_ordered && evidence.is_newer);
-    match route {
+    match kind {
         // A second catch-up repeats the whole log, which must not fill the quarantine.
-        Route::CatchUp if may_be_forgotten => return DeliveryDecision::Duplicate,
-        Route::Repeated if may_be_forgotten && is_ordered => return DeliveryDecision::BeforeStart,
-        Route::Repeated if may_be_forgotten => return DeliveryDecision::MayHaveExpired,
+        ArrivalKind::CatchUp if may_be_forgotten => return DeliveryDecision::Duplicate,
+        ArrivalKind::Repeated if may_be_forgotten && is_ordered => return DeliveryDecision::BeforeStart,
+        ArrivalKind::Repeated if may_be_forgotten => return DeliveryDecision::MayHaveExpired,
         _ if !is_ordered => return DeliveryDecision::Apply,
-        Route::Live if may_be_forgotten && first <= Some(sequence) => return DeliveryDecision::Duplicate,
+        ArrivalKind::Live if may_be_forgotten && first <= Some(sequence) => return DeliveryDecision::Duplicate,
         _ => {}
     }
     match on_delivery(position, head, event_id, sequence) {
@@ -278,7 +278,7 @@ mod tests {
             for sequence in [1, 6] {
                 let late = arrival(position, Some(7), sequence, Joining::Anywhere);
                 assert_eq!(decide(&late), live);
-                assert_eq!(decide(&Arrival { route: Route::Repeated, ..late }), DeliveryDecision::BeforeStart);
+                assert_eq!(decide(&Arrival { kind: ArrivalKind::Repeated, ..late }), DeliveryDecision::BeforeStart);
             }
         }
     }
@@ -286,8 +286,8 @@ mod tests {
     #[test]
     fn reused_number_is_a_conflict_however_old() {
         let evidence = Evidence { may_have_expired: true, is_newer: true, ..Evidence::default() };
-        for route in [Route::Live, Route::Repeated, Route::CatchUp] {
-            let reused = Arrival { route, evidence, ..arrival(7, None, 3, Joining::Never) };
+        for kind in [ArrivalKind::Live, ArrivalKind::Repeated, ArrivalKind::CatchUp] {
+            let reused = Arrival { kind, evidence, ..arrival(7, None, 3, Joining::Never) };
             assert_eq!(decide(&reused), DeliveryDecision::Conflict);
         }
     }
@@ -296,11 +296,11 @@ mod tests {
     fn position_replaces_an_expired_inbox_row() {
         let evidence = Evidence { may_have_expired: true, ..Evidence::default() };
         let decision =
-            |route, is_ordered| decide(&Arrival { is_ordered, route, evidence, ..arrival(7, None, 3, Joining::Never) });
-        assert_eq!(decision(Route::Live, true), DeliveryDecision::Duplicate);
-        assert_eq!(decision(Route::Repeated, true), DeliveryDecision::BeforeStart);
-        assert_eq!(decision(Route::Repeated, false), DeliveryDecision::MayHaveExpired);
-        assert_eq!(decision(Route::CatchUp, false), DeliveryDecision::Duplicate);
+            |kind, is_ordered| decide(&Arrival { is_ordered, kind, evidence, ..arrival(7, None, 3, Joining::Never) });
+        assert_eq!(decision(ArrivalKind::Live, true), DeliveryDecision::Duplicate);
+        assert_eq!(decision(ArrivalKind::Repeated, true), DeliveryDecision::BeforeStart);
+        assert_eq!(decision(ArrivalKind::Repeated, false), DeliveryDecision::MayHaveExpired);
+        assert_eq!(decision(ArrivalKind::CatchUp, false), DeliveryDecision::Duplicate);
     }
 
     #[test]

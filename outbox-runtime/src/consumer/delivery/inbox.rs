@@ -18,7 +18,7 @@ use super::erasure::{Rejection, classify, describe_halt};
 use crate::{
     consumer::{
         base::{
-            arrival::{self, Arrival, DeliveryDecision, RetryDecision, Route},
+            arrival::{self, Arrival, ArrivalKind, DeliveryDecision, RetryDecision},
             memory::Reservation,
             types::{
                 Abort, AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Outcome,
@@ -498,23 +498,23 @@ impl<'a> InboxTx<'a> {
         // The next event needs no evidence, because recording it detects a duplicate. One that has failed is parked
         // instead of recorded, and another instance may have applied it since.
         let is_next =
-            arrival::is_next(position, sequence) || (event.context.is_foreign() && arrival.route == Route::Live);
+            arrival::is_next(position, sequence) || (event.context.is_foreign() && arrival.kind == ArrivalKind::Live);
         // In a filtered sequence, an erasure may have raised the first number without advancing the position.
         let may_precede_first = self.turn.was_filtered && (position == 0 || !is_ordered) && !event.context.is_foreign();
         if !is_next || may_precede_first || head.is_some() || (!is_ordered && failed.is_some()) {
             arrival.evidence = Box::pin(store.positions.evidence(tx, &key, &event.context)).await?;
             let retention = self.instance.config.retention;
             // Age alone must not make an ordered consumer drop an event that has waited for it in the transport.
-            if !is_ordered || arrival.route == Route::CatchUp {
+            if !is_ordered || arrival.kind == ArrivalKind::CatchUp {
                 arrival.evidence.may_have_expired |= retention.may_have_expired(event.context.occurred_at);
             }
             // Rows may have expired by inheritance while the consumer was still ordered.
             if !is_ordered
                 && !event.context.is_foreign()
                 && retention.duration.is_none()
-                && arrival.route == Route::Live
+                && arrival.kind == ArrivalKind::Live
             {
-                arrival.route = Route::Repeated;
+                arrival.kind = ArrivalKind::Repeated;
             }
             // A duplicate only makes an index send its documents again.
             arrival.evidence.may_have_expired &= !self.instance.config.is_index();
@@ -531,7 +531,7 @@ impl<'a> InboxTx<'a> {
             head,
             is_ordered: true,
             precedes_start: self.turn.precedes_start(event),
-            route: self.turn.route(event),
+            kind: self.turn.arrival_kind(event),
             joining: self.turn.joining,
             evidence: Evidence::default(),
         }

@@ -15,7 +15,7 @@ use super::presence::Presence;
 use crate::{
     consumer::{
         base::{
-            arrival::{Joining, Route},
+            arrival::{ArrivalKind, Joining},
             calls::Calls,
             config::Config,
             default_batches::DefaultBatches,
@@ -61,14 +61,14 @@ impl Turn {
         self.start.is_some_and(|start| event.context.occurred_at < start) && !event.context.is_foreign()
     }
 
-    pub(crate) fn route(&self, event: &Envelope) -> Route {
+    pub(crate) fn arrival_kind(&self, event: &Envelope) -> ArrivalKind {
         let context = &event.context;
         if self.is_catch_up {
-            Route::CatchUp
+            ArrivalKind::CatchUp
         } else if context.headers.contains_key(REDELIVERY_HEADER) || Some(context.occurred_at) < self.overlap_until {
-            Route::Repeated
+            ArrivalKind::Repeated
         } else {
-            Route::Live
+            ArrivalKind::Live
         }
     }
 }
