@@ -176,8 +176,8 @@ impl Verify {
     async fn compare(&self, subject: &Subject) -> Result<Report, AdminError> {
         let origins = self.origins().await?;
         let mut report = subject.empty_report();
-        if let progress @ Some(_) = subject.obstacle(&origins).await? {
-            return Ok(Report { progress, ..report });
+        if let Some(blocked) = subject.obstacle(&origins).await? {
+            return Ok(blocked);
         }
         let received = store::received_names(&self.db, &subject.name).await?;
         let mut selected = self.select(subject, &origins, &received, &mut report).await?;
@@ -209,8 +209,8 @@ impl Verify {
         // This comes last, because an event that has arrived meanwhile may have been marked.
         let is_selected = |key: &str| selects_all || scans.iter().any(|scan| scan.contains(key));
         Box::pin(unhandled::collect(subject, &origins, &is_selected, &mut report)).await?;
-        if let progress @ Some(_) = subject.obstacle(&origins).await? {
-            return Ok(Report { progress, ..subject.empty_report() });
+        if let Some(blocked) = subject.obstacle(&origins).await? {
+            return Ok(blocked);
         }
         if report.verdict() == Verdict::Complete {
             report.candidates.clocks =

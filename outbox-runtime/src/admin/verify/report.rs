@@ -9,7 +9,10 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::store::{
-    inbox::record::{ConsumerProgress, ExpiredEvents, Losses, Verdict},
+    inbox::{
+        record::{ConsumerProgress, ExpiredEvents, Losses, Verdict},
+        states::RebuildReason,
+    },
     stats::verify::Located,
 };
 
@@ -101,6 +104,8 @@ pub enum Action {
 pub(super) struct Candidates {
     /// The consumer's first name, and the end of its last catch-up, which a rebuild changes.
     pub(super) owner: (String, Option<DateTime<Utc>>),
+    /// The reason that [`Report::rebuild_reason`] describes.
+    pub(super) rebuild_reason: Option<RebuildReason>,
     pub(super) missing: Vec<Located>,
     /// The unhandled and skipped events that are in a log.
     pub(super) unhandled: Vec<Located>,

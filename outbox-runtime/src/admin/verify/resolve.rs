@@ -14,6 +14,7 @@ use crate::{
         inbox::{
             registry::{Entry, Registry},
             repair::audit_statement,
+            states::RebuildReason,
             unhandled,
         },
         outbox::history,
@@ -49,7 +50,7 @@ pub(super) async fn apply(
         Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
         Action::RunUnhandled => enqueue(subject, outboxes, &found.unhandled, true).await,
         Action::Dismiss => dismiss(subject, found, fields).await,
-        Action::AcceptLoss => match report.rebuild_reason() {
+        Action::AcceptLoss => match &found.rebuild_reason {
             Some(reason) => waive_rebuild(subject, reason).await,
             None => accept_loss(subject, found).await,
         },
@@ -90,7 +91,7 @@ async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Res
         .await
 }
 
-async fn waive_rebuild(subject: &Subject, reason: &str) -> Result<u64, StoreError> {
+async fn waive_rebuild(subject: &Subject, reason: &RebuildReason) -> Result<u64, StoreError> {
     let Subject { db, name, .. } = subject;
     let waive = |entry: &mut Entry| entry.record.waive_rebuild(reason);
     Registry::of(db, name)?.update(db, &waive).await?;

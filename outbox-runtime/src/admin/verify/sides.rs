@@ -67,11 +67,13 @@ impl Subject {
         report
     }
 
-    /// Returns the consumer's progress if that prevents a verification, or if earlier reads may no longer be true.
-    pub(super) async fn obstacle(&self, origins: &[Origin]) -> Result<Option<ConsumerProgress>, StoreError> {
+    /// Returns a report without findings if the consumer's progress prevents a verification, or if earlier reads may no
+    /// longer be true.
+    pub(super) async fn obstacle(&self, origins: &[Origin]) -> Result<Option<Report>, StoreError> {
         let entry = Registry::of(&self.db, &self.name)?.load(&self.db).await?;
+        let blocked_by = |progress| Report { progress: Some(progress), ..self.empty_report() };
         if let Some(halt) = halts::find(&self.db, &entry).await? {
-            return Ok(Some(halt.progress()));
+            return Ok(Some(blocked_by(halt.progress())));
         }
         let record = &entry.record;
         // A consumer that has never subscribed has no catch-up to wait for.
@@ -81,14 +83,18 @@ impl Subject {
             || !record.needs_rebuild.is_empty()
             || record.catch_up.finished_at != self.record.catch_up.finished_at;
         if is_blocked {
-            return Ok(Some(entry.progress()));
+            let mut report = blocked_by(entry.progress());
+            if report.rebuild_reason().is_some() {
+                report.candidates.rebuild_reason = record.needs_rebuild.first().cloned();
+            }
+            return Ok(Some(report));
         }
         let mut has_changed = record.server != self.record.server || !record.input.is_same_source(&self.record.input);
         for origin in origins {
             has_changed |= store::server(&origin.db).await? != origin.server;
         }
         let reason = "a database server or the subscription changed during the verification";
-        Ok(has_changed.then(|| ConsumerProgress::Unknown { reason: reason.to_owned() }))
+        Ok(has_changed.then(|| blocked_by(ConsumerProgress::Unknown { reason: reason.to_owned() })))
     }
 }
 

@@ -176,7 +176,7 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         if !entry.record.is_supported() {
             return Ok(entry);
         }
-        if entry.record.kind.noun() != config.kind().noun() {
+        if !entry.record.kind.can_become(&config.kind()) {
             let kind = entry.record.kind.noun();
             return Err(refuse(format!("`{name}` has run as {kind}, which cannot change; use another name")));
         }
@@ -240,7 +240,7 @@ fn merge(config: &Config, entry: &mut Entry) {
     if record.created_at == BEGINNING {
         record.created_at = now;
         record.version = Some(config.version());
-    } else if record.kind.noun() != config.kind().noun() {
+    } else if !record.kind.can_become(&config.kind()) {
         return;
     }
     entry.alias = config.alias.clone().or(entry.alias.take());

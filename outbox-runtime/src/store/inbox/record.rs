@@ -487,13 +487,14 @@ impl Record {
         self.needs_rebuild.retain(|stored| stored != reason);
     }
 
-    /// Withdraws the reason for a rebuild that an operator was `shown`, who has chosen to keep the tables.
-    pub(crate) fn waive_rebuild(&mut self, shown: &str) {
-        for reason in self.needs_rebuild.extract_if(.., |reason| reason.to_string() == shown) {
-            if let RebuildReason::AddedTable { table } = reason {
-                self.tables.insert(table, false);
-            }
+    /// Withdraws a reason for a rebuild, because an operator has chosen to keep the tables.
+    pub(crate) fn waive_rebuild(&mut self, reason: &RebuildReason) {
+        if let RebuildReason::AddedTable { table } = reason
+            && self.needs_rebuild.contains(reason)
+        {
+            self.tables.insert(table.clone(), false);
         }
+        self.withdraw_rebuild(reason);
     }
 
     /// Returns the cutoff for the repairs that a catch-up or rebuild repeats.
@@ -920,8 +921,7 @@ mod tests {
         let tables = BTreeSet::from(["a".to_owned(), "b".to_owned()]);
         let mut record = Record { stage: Stage::Live, ..Record::default() };
         record.set_tables(&tables);
-        let reason = record.needs_rebuild.first().map(ToString::to_string).unwrap_or_default();
-        record.waive_rebuild(&reason);
+        record.waive_rebuild(&RebuildReason::AddedTable { table: "a".into() });
         record.set_tables(&BTreeSet::new());
         record.set_tables(&tables);
         assert_eq!(record.needs_rebuild, [RebuildReason::AddedTable { table: "b".into() }]);

@@ -37,6 +37,11 @@ impl Kind {
         }
     }
 
+    /// Returns whether a reader of this kind may run as `other`. Only the order of a projection can change.
+    pub(crate) fn can_become(&self, other: &Self) -> bool {
+        discriminant(self) == discriminant(other)
+    }
+
     /// Returns `None` unless this is a projection.
     pub(crate) fn order(&self) -> Option<Order> {
         match self {
