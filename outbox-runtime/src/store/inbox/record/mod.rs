@@ -6,9 +6,14 @@
 //! A consumer's first name is its identity. A rename stores only an alias, so old and new releases share one inbox and
 //! group, and the same idempotency keys.
 
+mod catch_up;
+mod index;
+mod progress;
+mod projection;
+mod verification;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     time::Duration,
 };
 
@@ -17,15 +22,21 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
+pub(crate) use self::{
+    catch_up::CatchUp,
+    index::Fill,
+    projection::RebuildRequest,
+    verification::{ExpiredEvents, Losses, add_loss},
+};
+pub use self::{
+    progress::ConsumerProgress,
+    verification::{Verdict, Verification},
+};
 use super::states::{FormerFeed, Input, Kind, MissingLog, Order, RebuildReason, Refusal, TableConflict, WaitReason};
 use crate::{
     event::{ANY_EVENT_TYPE, Envelope, Erased, OrderingKey, Payload as _, UNREADABLE_EVENT, stands_for_erasure},
     fault::{Mutation, is_mutated},
-    store::{
-        outbox::{route::Route, segments::Segment},
-        parked_event::Reason,
-    },
-    telemetry::format_duration,
+    store::outbox::{route::Route, segments::Segment},
 };
 
 /// The start of a consumer that processes every event.
@@ -36,95 +47,6 @@ pub(crate) const ANY_AGGREGATE: &str = "*";
 
 /// Limits [`Record::expired_unhandled`], because a foreign producer can send any number of types.
 const MAX_EXPIRED_TYPES: usize = 500;
-
-/// How far a consumer or projection has processed its events.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ConsumerProgress {
-    /// It processes nothing until an operator or a new release resolves the problem.
-    #[non_exhaustive]
-    Waiting {
-        /// The problem and its remedy.
-        reason: String,
-    },
-    /// It is reading its logs, or is about to. A projection then also applies the events that have arrived meanwhile.
-    #[non_exhaustive]
-    CatchingUp {
-        /// The number of events up to the last checkpoint.
-        read: u64,
-        /// The number of events to read, or 0 if that is unknown.
-        total: u64,
-        /// The estimated time to read the rest, while an instance is doing so.
-        remaining: Option<Duration>,
-    },
-    /// The index is sending the documents of all rows. It also sends live changes meanwhile.
-    #[non_exhaustive]
-    Filling {
-        /// The number of IDs that the fill has passed.
-        documents: u64,
-        /// Why the next IDs cannot be listed, which is retried. Redacted like a log message.
-        error: Option<String>,
-    },
-    /// The projection applies no further event until this one succeeds or is [repaired](crate::admin::repair).
-    #[non_exhaustive]
-    Halted {
-        /// The event's ID.
-        event_id: Uuid,
-        /// Why the event is parked.
-        reason: Reason,
-        /// The time since the event first failed.
-        age: Duration,
-        /// Whether the event is an [erasure](crate::event::Erased), so that skipping it can leave personal data.
-        is_erasure: bool,
-    },
-    /// It processes live events while an instance is running.
-    #[non_exhaustive]
-    Live {
-        /// A projection or index has applied every event that was committed longer ago than this, apart from rejected
-        /// documents. `None` for a consumer.
-        lag: Option<Duration>,
-    },
-    /// The projection processes live events, but may lack earlier ones.
-    #[non_exhaustive]
-    Unknown {
-        /// Why that is unknown.
-        reason: String,
-    },
-    /// The projection processes live events, but lacks earlier ones.
-    #[non_exhaustive]
-    NeedsRebuild {
-        /// Which events it lacks.
-        reason: String,
-    },
-}
-
-impl fmt::Display for ConsumerProgress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Waiting { reason } => write!(f, "waiting: {reason}"),
-            Self::CatchingUp { read: 0, total: 0, .. } => f.write_str("catching up"),
-            Self::CatchingUp { read, total: 0, .. } => write!(f, "catching up: {read} events read"),
-            Self::CatchingUp { read, total, remaining } => {
-                write!(f, "catching up: {read} of {total} events")?;
-                remaining.map_or(Ok(()), |time| write!(f, ", about {} left", format_duration(time)))
-            }
-            Self::Filling { documents, error } => {
-                write!(f, "filling: {documents} documents so far")?;
-                error.as_ref().map_or(Ok(()), |error| write!(f, ", but `ids` fails: {error}"))
-            }
-            Self::Halted { event_id, reason, .. } => {
-                write!(f, "halted at event {event_id}, which is parked as `{}`", reason.as_str())
-            }
-            Self::Live { lag: None } => f.write_str("live"),
-            Self::Live { lag: Some(lag) } => {
-                let lag = Duration::from_secs(lag.as_secs() + u64::from(lag.subsec_nanos() > 0));
-                write!(f, "live: has applied everything committed until {} ago", format_duration(lag))
-            }
-            Self::Unknown { reason } => write!(f, "completeness unknown: {reason}"),
-            Self::NeedsRebuild { reason } => write!(f, "needs a rebuild: {reason}"),
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -137,42 +59,6 @@ pub(crate) enum Stage {
     Live,
 }
 
-/// The current or latest catch-up.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct CatchUp {
-    /// The unread part of each log, by producer ID. `None` until the reader has looked at the log.
-    pub(crate) logs: BTreeMap<String, Option<Vec<Segment>>>,
-    /// If the logs are read by time, a time before which they include every commit.
-    pub(crate) measured_at: Option<DateTime<Utc>>,
-    /// Whether the subscription has every event that is needed, so that retention cannot remove one.
-    pub(crate) is_covered: bool,
-    /// Whether it follows a switch or the loss of a subscription, so that the consumer may have processed events
-    /// already.
-    pub(crate) is_repeated: bool,
-    pub(crate) read: u64,
-    pub(crate) total: u64,
-    pub(crate) micros_per_event: Option<u64>,
-    pub(crate) finished_at: Option<DateTime<Utc>>,
-}
-
-/// The unfinished pass of an index through all of its IDs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Fill {
-    /// The last ID that was sent or postponed, as JSON.
-    pub(crate) after: Option<String>,
-    pub(crate) documents: u64,
-    pub(crate) error: Option<String>,
-}
-
-impl Fill {
-    /// Returns the state after a page with this last ID and size.
-    pub(crate) fn advance(&self, last: &str, documents: usize) -> Self {
-        Self { after: Some(last.to_owned()), documents: self.documents.saturating_add(documents as u64), error: None }
-    }
-}
-
 /// The weakest guarantees that a consumer has run with, which decide what its positions and inbox prove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -181,77 +67,6 @@ pub(crate) struct Policy {
     pub(crate) accepts_foreign_events: bool,
     /// Events before this time may have been passed by joining mid-stream.
     pub(crate) joined_at: Option<DateTime<Utc>>,
-}
-
-/// The events of one type that had no handler when cleanup deleted their inbox rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct ExpiredEvents {
-    pub(crate) count: u64,
-    /// When the last of them was processed.
-    pub(crate) until: DateTime<Utc>,
-    /// The event ID and row ID that order the rows of that time, so that a repeated pass counts no row twice.
-    tiebreaker: (Uuid, i64),
-}
-
-/// By `<producer ID>/<name>` and event type, when the oldest lost event was recorded.
-pub(crate) type Losses = BTreeMap<String, BTreeMap<String, DateTime<Utc>>>;
-
-pub(crate) fn add_loss(losses: &mut Losses, prefix: &str, event_type: &str, recorded_at: DateTime<Utc>) {
-    let oldest = losses.entry(prefix.to_owned()).or_default().entry(event_type.to_owned()).or_insert(recorded_at);
-    *oldest = recorded_at.min(*oldest);
-}
-
-/// The summary of a [verification](crate::admin::verify).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
-#[strum(serialize_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
-pub enum Verdict {
-    /// The consumer has processed every event that it needs and that was committed before the verification began.
-    ///
-    /// This excludes the [unchecked](crate::admin::verify::Report::unchecked) events.
-    Complete,
-    /// The consumer lacks events that will not arrive by themselves, or is a projection that needs a rebuild.
-    Lost,
-    /// No loss was found, but events are pending or evidence is missing.
-    Unknown,
-}
-
-/// The stored result of a consumer's [verification](crate::admin::verify::Verify::run).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Verification {
-    /// The summary.
-    pub verdict: Verdict,
-    /// When the verification began, by the clock of the consumer's database.
-    pub as_of: DateTime<Utc>,
-    /// The number of lost events. It is 0 for a projection that needs a rebuild, whose events are not counted.
-    pub lost: u64,
-}
-
-/// A request to reset a projection. It remains afterwards, so that its caller can tell the result from a replacement.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct RebuildRequest {
-    pub(crate) id: Uuid,
-    /// Any instance of this version serves the request.
-    pub(crate) version: u32,
-    pub(crate) requested_at: DateTime<Utc>,
-    pub(crate) accepts_partial_history: bool,
-    pub(crate) forgets_repairs: bool,
-    pub(crate) is_pending: bool,
-    pub(crate) refusal: Option<Refusal>,
-}
-
-impl RebuildRequest {
-    pub(crate) fn new(version: u32, requested_at: DateTime<Utc>) -> Self {
-        Self { id: Uuid::now_v7(), version, requested_at, is_pending: true, ..Self::default() }
-    }
-
-    /// A forgotten request must not clear the tables when its version returns days later.
-    pub(crate) fn has_expired(&self, now: DateTime<Utc>) -> bool {
-        self.requested_at + Duration::from_mins(10) < now
-    }
 }
 
 /// The content of `consumer_registry.record`.
