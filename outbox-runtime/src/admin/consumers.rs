@@ -88,7 +88,7 @@ pub async fn start_consumer(
 ) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     let entry = find(db, name).await?;
-    if !matches!(entry.record.kind, Kind::Consumer | Kind::Index) {
+    if !matches!(entry.record.kind(), Kind::Consumer | Kind::Index) {
         return Err(AdminError::IsProjection(name.to_owned()));
     }
     let change = |record: &mut Record, now| record.set_start(start.resolve(now));
@@ -192,7 +192,7 @@ pub async fn remove_consumer(
         Box::pin(unsubscribe(db, &name, audit)).await?;
     }
     // Such a projection has no inbox to keep, and its record would hide one that is renamed to its name.
-    let has_only_waited = record.stage == Stage::New && record.table_conflict.is_some();
+    let has_only_waited = record.stage() == Stage::New && record.projection.table_conflict().is_some();
     let deletes_inbox = inbox == InboxPolicy::Delete || has_only_waited || record.is_index();
     let statements = repair::removal(Dialect::of(db)?, &name, deletes_inbox);
     Box::pin(execute(db, &name, "remove", audit, statements)).await?;

@@ -89,8 +89,8 @@ pub async fn consumptions(
         let mut recorded = lookup::find_all(db, &entry.name, &ids).await?;
         for event in events {
             let state = recorded.remove(&event.event_id).map_or(Consumption::TimedOut, Consumption::from);
-            let is_needed = entry.record.handles(&event.event_type)
-                && entry.record.start.is_none_or(|start| start <= event.recorded_at);
+            let is_needed = entry.record.coverage.handles(&event.event_type)
+                && entry.record.start().is_none_or(|start| start <= event.recorded_at);
             if is_needed || !matches!(state, Consumption::TimedOut | Consumption::Unhandled) {
                 states.entry(event.event_id).or_default().push((entry.name.clone(), state));
             }
@@ -160,7 +160,7 @@ pub async fn wait_for_consumer(
                 return Ok(Consumption::Unhandled);
             }
             (can_halt, is_index) = (entry.record.keeps_feed_order(), entry.record.is_index());
-            (name, has_started) = (entry.name, entry.record.stage != Stage::New);
+            (name, has_started) = (entry.name, entry.record.stage() != Stage::New);
         }
         // This is read first, because the projection may apply the event and then halt at a later one.
         let halt = if can_halt {
@@ -211,7 +211,7 @@ async fn is_sending(
     if marked_by.is_none() {
         // The first fill replaces the marks of the earliest events.
         let entry = registry::find_in(&ConnectionRef::pool(db), index).await?;
-        if entry.is_some_and(|entry| entry.record.fill.is_some() && !entry.has_caught_up_once()) {
+        if entry.is_some_and(|entry| entry.record.index.fill().is_some() && !entry.has_caught_up_once()) {
             return Ok(true);
         }
         *marked_by = Some(verify::now(db).await?);
@@ -230,7 +230,7 @@ async fn has_expired(db: &DatabaseConnection, consumer: &str, event_id: Uuid) ->
     let sequence = event.sequence;
     let span = verify::spans(db, consumer, &[(event.key, sequence)]).await?.pop().flatten();
     let entry = registry::find_in(&ConnectionRef::pool(db), consumer).await?;
-    let is_passed = entry.is_some_and(|entry| !entry.record.policy.is_unordered)
+    let is_passed = entry.is_some_and(|entry| !entry.record.policy().is_unordered)
         && span.is_some_and(|(first, last)| (first..=last).contains(&sequence));
     // The inbox is read after the position, because a lagging consumer may just have applied the event.
     Ok(is_passed && Consumption::from(lookup::find(db, consumer, event_id).await?) == Consumption::TimedOut)

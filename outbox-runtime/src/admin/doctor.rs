@@ -1035,7 +1035,8 @@ async fn check_delayed_erasures(db: &DatabaseConnection) -> Result<Vec<Finding>,
     let all = history::markers(db, chrono::DateTime::UNIX_EPOCH).await?;
     let mut findings = Vec::new();
     for (entry, halt) in halted {
-        let markers: Vec<_> = all.iter().filter(|marker| entry.record.reads_erasures(&marker.sequence_name)).collect();
+        let markers: Vec<_> =
+            all.iter().filter(|marker| entry.record.coverage.reads_erasures(&marker.sequence_name)).collect();
         let mut delayed = 0;
         for page in markers.chunks(500) {
             let keys: Vec<_> =

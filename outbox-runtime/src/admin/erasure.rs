@@ -212,7 +212,7 @@ async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<Co
     for entry in registry::list(inbox).await? {
         let mut states = Vec::new();
         let mut omissions = Vec::new();
-        let handled_since = entry.record.handles_since(Erased::TYPE);
+        let handled_since = entry.record.coverage.handles_since(Erased::TYPE);
         // An index has had its handler from the start.
         let added_at = handled_since.filter(|_| !entry.record.is_index());
         for &marker in &erasure.markers {
@@ -223,7 +223,7 @@ async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<Co
         let state = states.into_iter().min();
         // A projection that was rebuilt without its handler has recorded the marker, but will never reach it again.
         let is_awaited = matches!(state, Some(ErasureState::NotReceived | ErasureState::Parked));
-        let state = state.filter(|_| !is_awaited || entry.record.reads_erasures(&erasure.sequence_name));
+        let state = state.filter(|_| !is_awaited || entry.record.coverage.reads_erasures(&erasure.sequence_name));
         let has_handler = handled_since.is_some();
         let consumer = entry.alias.unwrap_or(entry.name);
         consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });

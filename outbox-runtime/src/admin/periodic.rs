@@ -36,7 +36,8 @@ impl Target {
     /// Returns whether a verification is due, in which case no other replica starts one within `interval`.
     async fn claim(&self, interval: Duration) -> Result<bool, StoreError> {
         let is_due = |entry: &Entry| {
-            entry.record.verify_claimed_at.is_none_or(|at| (entry.now - at).to_std().unwrap_or_default() >= interval)
+            let claimed_at = entry.record.verification.claimed_at();
+            claimed_at.is_none_or(|at| (entry.now - at).to_std().unwrap_or_default() >= interval)
         };
         let registry = Registry::of(&self.db, &self.consumer)?;
         let current = registry.load(&self.db).await?;
@@ -46,7 +47,7 @@ impl Target {
         let is_claimed = AtomicBool::new(false);
         let claim = |entry: &mut Entry| {
             if is_due(entry) {
-                entry.record.verify_claimed_at = Some(entry.now);
+                entry.record.verification.claim(entry.now);
                 is_claimed.store(true, Ordering::Relaxed);
             }
         };

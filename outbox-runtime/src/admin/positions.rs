@@ -57,7 +57,7 @@ pub async fn reset_positions(
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     let entry = find(db, name).await?;
-    if !matches!(entry.record.kind, Kind::Consumer | Kind::Index) {
+    if !matches!(entry.record.kind(), Kind::Consumer | Kind::Index) {
         return Err(AdminError::IsProjection(name.to_owned()));
     }
     let consumer = entry.name.as_str();

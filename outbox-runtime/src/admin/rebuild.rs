@@ -205,14 +205,14 @@ impl Rebuild {
             let Self { accepts_partial_history, forgets_repairs, .. } = *self;
             let id = Uuid::now_v7();
             let change = |entry: &mut Entry, fleet: &Fleet| {
-                if entry.record.stage == Stage::New {
+                if entry.record.stage() == Stage::New {
                     return Err(RebuildError::NotFound(self.name.clone()));
                 }
                 if entry.is_paused {
                     return Err(RebuildError::Paused);
                 }
                 let version = only_version(&self.name, fleet)?;
-                entry.record.rebuild = Some(RebuildRequest {
+                entry.record.projection.request_rebuild(RebuildRequest {
                     id,
                     accepts_partial_history,
                     forgets_repairs,
@@ -238,11 +238,10 @@ impl Rebuild {
 pub async fn keep_tables(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, RebuildError> {
     let change = |entry: &mut Entry, fleet: &Fleet| -> Result<_, RebuildError> {
         let version = only_version(name, fleet)?;
-        if version == entry.record.version() {
+        if version == entry.record.projection.version() {
             return Ok(None);
         }
-        entry.record.version = Some(version);
-        entry.record.rebuild.take_if(|request| request.is_pending);
+        entry.record.projection.keep_tables(version);
         Ok(Some(format!("version {version}")))
     };
     let (_, is_changed) = update(db, name, "keep_tables", audit, &change).await?;
@@ -279,7 +278,7 @@ fn update<'a>(
             let fleet = Fleet::load(&tx, &stored).await?;
             let result = match entry.record.upgrade_reason() {
                 Some(reason) => Err(RebuildError::Interrupted(reason)),
-                None if matches!(entry.record.kind, Kind::Projection { .. }) => change(&mut entry, &fleet),
+                None if matches!(entry.record.kind(), Kind::Projection { .. }) => change(&mut entry, &fleet),
                 None if entry.record.is_index() => Err(RebuildError::IsIndex(name.to_owned())),
                 None => Err(not_found()),
             };
@@ -333,7 +332,7 @@ impl<'a> Watch<'a> {
         let previous = self.parked.take();
         let entry = self.store.registry.load(db).await?;
         let Entry { name, record, .. } = &entry;
-        let Some(request) = record.rebuild.as_ref().filter(|request| request.id == self.id) else {
+        let Some(request) = record.projection.latest_request().filter(|request| request.id == self.id) else {
             return Err(RebuildError::Interrupted("another rebuild has replaced it".into()));
         };
         if let Some(refusal) = &request.refusal {
@@ -349,8 +348,8 @@ impl<'a> Watch<'a> {
             return if is_abandoned { Err(refused(Refusal::Expired)) } else { Ok(None) };
         }
         (self.on_progress)(&entry.progress());
-        let is_live = record.stage == Stage::Live;
-        if is_live && !lookup::has_parked(db, name, record.catch_up.finished_at.unwrap_or(entry.now)).await? {
+        let is_live = record.stage() == Stage::Live;
+        if is_live && !lookup::has_parked(db, name, record.catch_up.finished_at().unwrap_or(entry.now)).await? {
             return Ok(Some(report(db, &self.store, record).await?));
         }
         if entry.is_paused || !(is_live || record.keeps_feed_order()) {

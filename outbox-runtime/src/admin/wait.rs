@@ -264,7 +264,7 @@ impl<'a> Wait<'a> {
     /// Passes the goals that have been reached. Returns whether that includes the last one.
     async fn advance(&mut self) -> Result<bool, StoreError> {
         let Some(entry) = self.entry().await? else { return Ok(false) };
-        self.mismatch = self.fleet(&entry).await?.local_mismatch(entry.record.version());
+        self.mismatch = self.fleet(&entry).await?.local_mismatch(entry.record.projection.version());
         // A new subscription begins at the end of the feed, so its position proves nothing before the catch-up has ended.
         if !is_live(&entry) || self.mismatch.is_some() {
             return Ok(false);
@@ -329,7 +329,11 @@ impl<'a> Wait<'a> {
 
     /// Returns `None` unless the reader subscribes to the feed of `outbox`.
     async fn feed(&self, entry: &Entry) -> Result<Option<FeedProgress>, StoreError> {
-        if self.has_outbox { progress::of_feed(self.outbox, entry.record.input.subscription()).await } else { Ok(None) }
+        if self.has_outbox {
+            progress::of_feed(self.outbox, entry.record.input().subscription()).await
+        } else {
+            Ok(None)
+        }
     }
 
     /// Returns the event type of a timer that must still fire.
@@ -339,14 +343,16 @@ impl<'a> Wait<'a> {
         }
         // The timer of a removed schedule stays due until it is cancelled, which must not block unrelated readers.
         let mut types = firing::due_types(self.outbox, self.called_at).await?.into_iter();
-        Ok(types.find(|due| due.not_recurring > 0 || entry.record.handles(&due.event_type)).map(|due| due.event_type))
+        Ok(types
+            .find(|due| due.not_recurring > 0 || entry.record.coverage.handles(&due.event_type))
+            .map(|due| due.event_type))
     }
 
     /// Finds the reason that the current goal has not been reached.
     async fn explain(&self) -> Result<WaitError, StoreError> {
         let name = self.name.to_owned();
         let Some(entry) = self.entry().await? else { return Ok(WaitError::NotSubscribed { name }) };
-        let mismatch = self.fleet(&entry).await?.mismatch(entry.record.version());
+        let mismatch = self.fleet(&entry).await?.mismatch(entry.record.projection.version());
         if let Some(mismatch) = mismatch.filter(|found| !found.is_owner_running && !entry.is_paused) {
             return Ok(WaitError::Waiting { name, reason: mismatch.describe(self.name) });
         }

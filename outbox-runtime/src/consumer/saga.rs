@@ -127,7 +127,10 @@ impl SagaRunner {
         };
         let registry = Registry::of(db, owner)?;
         match registry.get(tx).await {
-            Ok(entry) => Ok(!registration.outside_types.iter().any(|name| entry.record.event_types.contains_key(name))),
+            Ok(entry) => Ok(!registration
+                .outside_types
+                .iter()
+                .any(|name| entry.record.coverage.event_types().contains_key(name))),
             Err(StoreError::RowMissing { .. }) => Ok(true),
             Err(error) => Err(error),
         }

@@ -35,7 +35,7 @@ pub(super) async fn retention_ms(
         return Ok(Some(retention_ms));
     }
     // No position protects these events from being applied again.
-    if record.policy.is_unordered || record.policy.accepts_foreign_events {
+    if record.policy().is_unordered || record.policy().accepts_foreign_events {
         return Ok(None);
     }
     let Some(own_id) = StoreError::unless_denied(producer::id(db).await)? else { return Ok(None) };
@@ -45,7 +45,7 @@ pub(super) async fn retention_ms(
     // Another log may keep its events for longer, and running or verifying them needs their rows.
     let reads_only_own_log = if record.is_on_feed() {
         // An aggregate that has moved to this log keeps its first producer ID.
-        record.input.feed_producer().into_iter().chain(record.catch_up.logs.keys()).all(|id| *id == own_id)
+        record.input().feed_producer().into_iter().chain(record.catch_up.log_ids()).all(|id| *id == own_id)
     } else {
         !received.is_empty() && received.iter().all(|(id, _)| *id == own_id)
     };

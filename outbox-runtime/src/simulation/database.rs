@@ -101,7 +101,9 @@ pub(super) struct Database {
 }
 
 pub(super) fn record() -> Record {
-    Record { aggregates: Some(["order".to_owned()].into()), ..Record::default() }
+    let mut record = Record::default();
+    record.coverage.set_filter(Some(["order".to_owned()].into()));
+    record
 }
 
 pub(super) fn index_of(event: &Envelope) -> usize {
@@ -110,7 +112,10 @@ pub(super) fn index_of(event: &Envelope) -> usize {
 
 impl Database {
     pub(super) fn new(config: &Config) -> Self {
-        Self { record: Record { kind: config.kind(), start: Some(BEGINNING), ..Record::default() }, ..Self::default() }
+        let mut record = Record::default();
+        record.set_kind(config.kind());
+        record.set_field("start", BEGINNING);
+        Self { record, ..Self::default() }
     }
 
     pub(super) fn append(&mut self, aggregate: usize, kind: Kind) {
@@ -141,7 +146,7 @@ impl Database {
         let has_read_feed = self.floor == self.end();
         let has_read_broker =
             self.broker_start.is_some_and(|start| start + self.broker.lock().unwrap().len() == self.feed.len());
-        self.record.stage == Stage::Live
+        self.record.stage() == Stage::Live
             && (has_read_feed || has_read_broker)
             && self.feed.iter().all(|one| one.applied_at.is_some() != (one.kind == Kind::Filtered))
     }
@@ -228,17 +233,19 @@ impl Database {
     }
 
     pub(super) fn claim(&mut self, id: i64) {
-        if self.lease(id) == Lease::Free && self.record.is_claimable_by(self.instances[&id].version) {
+        if self.lease(id) == Lease::Free && self.record.projection.is_claimable_by(self.instances[&id].version) {
             self.take_over(id);
         }
     }
 
     fn take_over(&mut self, id: i64) {
         let version = self.instances[&id].version;
-        assert!(version == self.record.version(), "version: {version} has taken the lease of another");
+        assert!(version == self.record.projection.version(), "version: {version} has taken the lease of another");
         self.write_heartbeat(id, version, LEASE, false);
         self.reader = Some(id);
-        self.record.generation += i64::from(self.record.is_projection());
+        if self.record.is_projection() {
+            self.record.next_generation();
+        }
     }
 
     pub(super) fn release(&mut self, id: i64) {
@@ -247,28 +254,31 @@ impl Database {
 
     pub(super) fn request_rebuild(&mut self) {
         if let [version] = *self.fleet().versions().as_slice()
-            && self.record.stage != Stage::New
+            && self.record.stage() != Stage::New
             && !self.is_paused
         {
-            self.record.rebuild = Some(RebuildRequest { version, is_pending: true, ..RebuildRequest::default() });
+            let request = RebuildRequest { version, is_pending: true, ..RebuildRequest::default() };
+            self.record.projection.request_rebuild(request);
         }
     }
 
     /// Resets the projection if a request or the instance's version still calls for it.
     pub(super) fn reset(&mut self, id: i64, config: &Config, is_steady: bool) {
-        if self.record.stage == Stage::New {
+        if self.record.stage() == Stage::New {
             return self.record.raise_unused_version(config.version());
         }
-        let request = self.record.pending_request(config.version()).cloned();
+        let request = self.record.projection.pending_request(config.version()).cloned();
         let running = self.fleet().versions();
         match &request {
-            Some(request) if self.is_paused => return self.record.refuse_request(request.id, &Refusal::Paused),
+            Some(request) if self.is_paused => {
+                return self.record.projection.refuse_request(request.id, &Refusal::Paused);
+            }
             Some(request) if running.len() > 1 => {
-                return self.record.refuse_request(request.id, &Refusal::SeveralVersions(running));
+                return self.record.projection.refuse_request(request.id, &Refusal::SeveralVersions(running));
             }
             Some(_) => {}
             None if self.is_paused
-                || config.version() <= self.record.version()
+                || config.version() <= self.record.projection.version()
                 || !may_replace(self.lower_versions(id), is_steady) =>
             {
                 return;

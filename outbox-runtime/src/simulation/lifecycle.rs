@@ -96,7 +96,7 @@ impl Lifecycle<'_> {
             Action::LeaveFeed => {
                 let unread = process.query(|db| Segment::Feed { next: db.floor, end: db.end() }).await?;
                 let leave = |db: &mut Database| {
-                    if db.record.input.subscription().is_some() && process.config.has_version_of(&db.record) {
+                    if db.record.input().subscription().is_some() && process.config.has_version_of(&db.record) {
                         db.record.leave_feed(once(PRODUCER.into()), Some(vec![unread]), BEGINNING);
                     }
                 };
@@ -142,8 +142,10 @@ impl Lifecycle<'_> {
         let id = self.process.id;
         let before = self.record.clone();
         let mut planned = before.clone();
-        if let unread @ None = planned.catch_up.logs.get_mut(PRODUCER).unwrap() {
-            *unread = Some(vec![Segment::Feed { next: 0, end: self.process.query(|db| db.end()).await? }]);
+        assert!(planned.catch_up.has_log(PRODUCER));
+        if planned.catch_up.unread(PRODUCER).is_none() {
+            let end = self.process.query(|db| db.end()).await?;
+            planned.catch_up.set_unread(PRODUCER, vec![Segment::Feed { next: 0, end }]);
             let store = |db: &mut Database| {
                 if db.lease(id) == Lease::Own && db.record == before {
                     db.record = planned.clone();

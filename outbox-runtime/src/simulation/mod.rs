@@ -218,11 +218,13 @@ impl Scenario {
             }
             let version = world.version.get();
             let is_done = |db: &Database| {
-                db.is_drained() && db.record.version() == version && db.record.pending_request(version).is_none()
+                db.is_drained()
+                    && db.record.projection.version() == version
+                    && db.record.projection.pending_request(version).is_none()
             };
             while !is_done(&world.database.borrow()) {
                 // After a rollback, an operator must request the rebuild.
-                if world.database.borrow().record.version() > version {
+                if world.database.borrow().record.projection.version() > version {
                     world.database.borrow_mut().request_rebuild();
                 }
                 assert!(now() - world.start < RECOVERY_PERIOD, "delay: the feed did not drain");
@@ -347,7 +349,7 @@ fn aborted_rollout_clears_nothing() {
         let mut scenario = Scenario::steady(Config::for_projection(Order::Feed), 2, Fault::Stop);
         scenario.script.extend([(SECOND * 3, Action::Release(2)), (SECOND * 80, Action::Release(1))]);
         scenario.inject(SECOND * 81, 0, Fault::Stop);
-        assert!(!scenario.run_to_end().record.was_reset);
+        assert!(!scenario.run_to_end().record.projection.was_reset());
     });
 }
 
@@ -357,7 +359,7 @@ fn rollout_and_rollback_rebuild_the_tables() {
         let mut scenario = Scenario::steady(Config::for_projection(Order::Feed), 2, Fault::Kill(SECOND));
         scenario.release(SECOND * 10, 2, SECOND * 3);
         scenario.release(SECOND * 60, pick([1, 3]), SECOND * 3);
-        assert!(scenario.run_to_end().record.was_reset);
+        assert!(scenario.run_to_end().record.projection.was_reset());
     });
 }
 
@@ -367,9 +369,9 @@ fn claim_that_arrives_after_a_change_of_version_fails() {
     block_on(async {
         let mut database = Database::new(&Config::for_projection(Order::Feed));
         database.write_heartbeat(1, 1, SECOND, false);
-        database.record.version = Some(2);
+        database.record.projection.keep_tables(2);
         database.claim(1);
-        assert_eq!(database.record.generation, 0);
+        assert_eq!(database.record.generation(), 0);
     });
 }
 

@@ -30,7 +30,7 @@ impl<'a> Source<'a> {
             Segment::Feed { next, end } => next..end,
             Segment::Time(_) => panic!("the simulated log has no times"),
         };
-        let history = record.catch_up.logs.get(PRODUCER).into_iter().flatten().flatten().flat_map(positions).collect();
+        let history = record.catch_up.unread(PRODUCER).into_iter().flatten().flat_map(positions).collect();
         let acknowledged =
             if origin == Origin::Broker { Arc::clone(&process.world.database.borrow().broker) } else { Arc::default() };
         Self { process, origin, history, next: Cell::new(0), acknowledged }

@@ -32,7 +32,7 @@ use crate::{
     store::{
         MAX_BUFFER_AGE,
         inbox::{
-            record::{Record, Stage},
+            record::{BEGINNING, Record},
             registry::Lease,
         },
     },
@@ -135,9 +135,9 @@ impl Turn<'_> {
             let save = |db: &mut Database| {
                 let is_current = db.lease(self.process.id) == Lease::Own && db.record.is_same_turn(self.record);
                 if is_current {
-                    db.record.catch_up.logs.insert(PRODUCER.into(), Some(rest.clone()));
+                    db.record.catch_up.set_unread(PRODUCER, rest.clone());
                     if rest.is_empty() {
-                        db.record.stage = Stage::Live;
+                        db.record.finish_catch_up(BEGINNING);
                     }
                 }
                 is_current
@@ -231,11 +231,14 @@ impl Turn<'_> {
     }
 
     fn fence(&self, db: &Database) -> Result<(), Abort> {
-        if db.record.generation != self.record.generation {
+        if db.record.generation() != self.record.generation() {
             return Err(Abort::Superseded);
         }
         let Process { id, world, config, .. } = self.process;
-        assert!(config.version() == db.record.version(), "version: a delivery wrote to the tables of another");
+        assert!(
+            config.version() == db.record.projection.version(),
+            "version: a delivery wrote to the tables of another"
+        );
         assert!(!world.config.is_serial() || db.lease(*id) == Lease::Own, "lease: a delivery ran without it");
         Ok(())
     }

@@ -66,10 +66,7 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
     if autocommit::query_one(db, &dialect.table_exists("consumer_registry")).await?.is_some() {
         // These times are compared with `recorded_at`, or with the clock.
         let shift = |Entry { record, .. }: &mut Entry| {
-            let added = record.event_types.values_mut().chain(record.added_aggregates.values_mut());
-            let losses = record.losses.values_mut().flatten().map(|(_, time)| time);
-            let single = record.policy.joined_at.iter_mut().chain(&mut record.failing_since);
-            for time in added.chain(losses).chain(single).chain(record.settled.values_mut()) {
+            for time in record.times_mut() {
                 *time = time.checked_sub_signed(TimeDelta::microseconds(micros)).unwrap_or_default();
             }
         };

@@ -54,7 +54,11 @@ pub fn event_types() -> Vec<EventType> {
 pub async fn handlers(db: &DatabaseConnection) -> Result<BTreeMap<&'static str, Vec<String>>, StoreError> {
     let entries = Box::pin(registry::list(db)).await?;
     let names = |event_type: &str| -> Vec<String> {
-        entries.iter().filter(|entry| entry.record.handles(event_type)).map(|entry| entry.name.clone()).collect()
+        entries
+            .iter()
+            .filter(|entry| entry.record.coverage.handles(event_type))
+            .map(|entry| entry.name.clone())
+            .collect()
     };
     Ok(EventDescriptor::all().map(|event| (event.event_type, names(event.event_type))).collect())
 }

@@ -120,7 +120,7 @@ impl<'a> Barrier<'a> {
     async fn feed_position(&self) -> Result<Option<i64>, StoreError> {
         let found = subscriptions::find(self.db, &self.subject.name).await?;
         Ok(found
-            .filter(|found| Some(found.id) == self.subject.record.input.subscription())
+            .filter(|found| Some(found.id) == self.subject.record.input().subscription())
             .map(|found| found.next_position))
     }
 }

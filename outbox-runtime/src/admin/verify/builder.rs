@@ -124,12 +124,16 @@ impl Verify {
         if self.since.is_none() {
             let verdict = report.verdict();
             let change = |entry: &mut Entry| {
-                entry.record.add_losses(&report.candidates.losses);
+                entry.record.verification.add_losses(&report.candidates.losses);
                 if verdict == Verdict::Complete {
-                    entry.record.settle(&report.candidates.clocks);
+                    entry.record.verification.settle(&report.candidates.clocks);
                 }
                 if verdict == Verdict::Lost || self.aggregate_types.is_empty() {
-                    entry.record.set_verification(Verification { verdict, as_of: report.as_of, lost: report.lost() });
+                    entry.record.verification.set_latest(Verification {
+                        verdict,
+                        as_of: report.as_of,
+                        lost: report.lost(),
+                    });
                 }
             };
             let registry = Registry::of(&self.db, &subject.name)?;
@@ -166,7 +170,7 @@ impl Verify {
             Err(AdminError::NoOutbox)
         } else if report.affected(action) == 0 {
             Ok(0)
-        } else if found.owner == (subject.name.clone(), subject.record.catch_up.finished_at) {
+        } else if found.owner == (subject.name.clone(), subject.record.catch_up.finished_at()) {
             Ok(Box::pin(resolve::apply(&subject, &self.outboxes, report, action, audit)).await?)
         } else {
             Err(AdminError::OutdatedReport)
@@ -181,9 +185,9 @@ impl Verify {
         }
         let received = store::received_names(&self.db, &subject.name).await?;
         let mut selected = self.select(subject, &origins, &received, &mut report).await?;
-        selected.retain(|(_, name)| subject.record.reads_erasures(name));
+        selected.retain(|(_, name)| subject.record.coverage.reads_erasures(name));
         let mut markers = Vec::new();
-        if selected.iter().any(|(_, name)| !subject.record.reads(name)) {
+        if selected.iter().any(|(_, name)| !subject.record.coverage.reads(name)) {
             for origin in &origins {
                 markers.extend(Box::pin(history::markers(&origin.db, subject.erasures_from())).await?);
             }
@@ -254,9 +258,9 @@ impl Verify {
         if self.aggregate_types.is_empty() {
             report.other_producers = others;
             // A handler for every type does not show which of a broker's topics the consumer reads.
-            let has_known_topics = !record.handles(ANY_EVENT_TYPE) || record.input.subscription().is_some();
-            for prefix @ (id, name) in stored.iter().filter(|(_, name)| record.reads_erasures(name)) {
-                if has_known_topics || record.added_aggregates.contains_key(name) {
+            let has_known_topics = !record.coverage.handles(ANY_EVENT_TYPE) || record.input().subscription().is_some();
+            for prefix @ (id, name) in stored.iter().filter(|(_, name)| record.coverage.reads_erasures(name)) {
+                if has_known_topics || record.coverage.added_aggregates().contains_key(name) {
                     read.insert(prefix.clone());
                 } else if !read.contains(prefix) {
                     report.unread_types.insert(format!("{id}/{name}"));

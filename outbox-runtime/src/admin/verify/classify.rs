@@ -65,32 +65,32 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     pub(super) fn new(record: &'a Record, (producer_id, name): &Prefix, is_received: bool) -> Self {
         // Only the erasures of a filtered sequence are verified. They have been read since they have had a handler.
-        let since = record.reads_since(name).or_else(|| record.handles_since(Erased::TYPE));
-        let added_at = since.filter(|_| !record.has_always_read(name));
-        let Record { policy, start, created_at, .. } = *record;
-        let is_partial = record.accepts_partial_history || (record.is_projection() && record.catch_up.logs.is_empty());
+        let since = record.coverage.reads_since(name).or_else(|| record.coverage.handles_since(Erased::TYPE));
+        let added_at = since.filter(|_| !record.coverage.has_always_read(name));
+        let (policy, start, created_at) = (record.policy(), record.start(), record.created_at());
+        let is_partial = record.accepts_partial_history() || (record.is_projection() && !record.catch_up.has_logs());
         // A join that a catch-up has caused is dated at the start.
         let joined_at = policy.joined_at.map(|at| if Some(at) == start { at.max(created_at) } else { at });
         let prefix = format!("{producer_id}/{name}");
-        let settled = record.settled.get(&prefix).copied();
-        let losses = record.losses.get(&prefix);
-        let needs_all_types = is_received || record.handles(ANY_EVENT_TYPE);
+        let settled = record.verification.settled().get(&prefix).copied();
+        let losses = record.verification.losses().get(&prefix);
+        let needs_all_types = is_received || record.coverage.handles(ANY_EVENT_TYPE);
         Self { record, needs_all_types, joined_at: joined_at.filter(|_| is_partial), added_at, settled, losses }
     }
 
     /// Returns whether a position accounts for all earlier events of its sequence.
     pub(super) fn has_exact_positions(&self) -> bool {
-        !self.record.policy.is_unordered && !self.may_join()
+        !self.record.policy().is_unordered && !self.may_join()
     }
 
     fn may_join(&self) -> bool {
-        self.record.policy.joined_at.is_some() || self.added_at.is_some()
+        self.record.policy().joined_at.is_some() || self.added_at.is_some()
     }
 
     /// Returns whether the position shows that the event is absent and needed, even after the log has deleted it.
     pub(super) fn is_gap(&self, evidence: &Evidence<'_>) -> bool {
         // An ordered consumer needs every event after its first one of the aggregate, of any age or type.
-        !self.record.policy.is_unordered
+        !self.record.policy().is_unordered
             && evidence.sequence > evidence.position
             && (evidence.position > 0 || (self.needs_all_types && !self.may_join()))
     }
@@ -98,14 +98,14 @@ impl<'a> Reader<'a> {
     /// Returns whether a log may have deleted an event that an earlier verification has found to be lost.
     pub(super) fn has_expired_loss(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> bool {
         let mut losses = self.losses.into_iter().flatten();
-        losses.any(|(name, recorded_at)| self.record.handles(name) && expired.get(name) >= Some(recorded_at))
+        losses.any(|(name, recorded_at)| self.record.coverage.handles(name) && expired.get(name) >= Some(recorded_at))
     }
 
     /// Returns the time up to which a log may have deleted handled events, or `None` if it has recorded no deletion.
     pub(super) fn log_cutoff(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> Option<DateTime<Utc>> {
         // A type that was handled while these sequences were filtered out belonged to other aggregates.
         let is_relevant = |name: &str, until: DateTime<Utc>| {
-            let since = self.record.handles_since(name);
+            let since = self.record.coverage.handles_since(name);
             since.is_some_and(|since| self.added_at.is_none_or(|added_at| since >= added_at || until > added_at))
         };
         expired.iter().map(|(name, until)| if is_relevant(name, *until) { *until } else { BEGINNING }).max()
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
     /// Returns `None` if the event was applied or is not needed.
     pub(super) fn classify(&self, evidence: &Evidence<'_>) -> Option<Finding> {
         let Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff, .. } = *evidence;
-        let is_ordered = !self.record.policy.is_unordered;
+        let is_ordered = !self.record.policy().is_unordered;
         let is_passed = sequence <= position;
         let after_barrier = |finding| Some(if is_drained { finding } else { Finding::Undecided });
         // The inbox row has expired, or an operator has accepted the gap.
@@ -124,12 +124,12 @@ impl<'a> Reader<'a> {
         if self.is_gap(evidence) {
             return after_barrier(Finding::Lost);
         }
-        let start = self.record.start.max(self.joined_at).unwrap_or(BEGINNING);
+        let start = self.record.start().max(self.joined_at).unwrap_or(BEGINNING);
         let excused_until = start.max(self.settled.unwrap_or(BEGINNING));
         let Some(event) = logged else {
             // The consumer has joined the sequence after this event, or has yet to join it.
             let precedes_join = is_ordered && self.may_join() && (sequence < first || first == 1);
-            let is_history = precedes_join && self.record.lost_messages_at.is_none();
+            let is_history = precedes_join && !self.record.verification.has_lost_messages();
             let is_excused = log_cutoff.map_or(self.settled.is_some(), |cutoff| is_history || cutoff <= excused_until);
             return if is_excused && !evidence.has_expired_loss {
                 (precedes_join && log_cutoff > Some(start)).then_some(Finding::Unchecked)
@@ -139,12 +139,12 @@ impl<'a> Reader<'a> {
                 after_barrier(Finding::Expired)
             };
         };
-        let is_early = self.record.start.is_some_and(|start| event.occurred_at < start)
+        let is_early = self.record.start().is_some_and(|start| event.occurred_at < start)
             || self.joined_at.is_some_and(|at| !event.is_pending && event.published_at - at < START_MARGIN);
         let is_filtered = self.added_at.is_some_and(|at| event.recorded_at <= at);
         let fills_gap = is_ordered && self.needs_all_types && !is_passed && !is_filtered;
         let may_have_expired = !event.is_pending && inbox_cutoff.is_some_and(|cutoff| event.recorded_at < cutoff);
-        if is_early || !(fills_gap || self.record.handles(&event.event_type)) {
+        if is_early || !(fills_gap || self.record.coverage.handles(&event.event_type)) {
             None
         } else if may_have_expired && (is_passed || is_filtered) {
             (event.recorded_at > excused_until).then_some(Finding::Expired)
@@ -159,14 +159,16 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::inbox::record::add_loss;
+    use crate::store::inbox::record::{Losses, Policy, add_loss};
 
     fn day(number: i64) -> DateTime<Utc> {
         BEGINNING + TimeDelta::days(number)
     }
 
     fn billing() -> Record {
-        Record { event_types: [("paid".to_owned(), BEGINNING)].into(), ..Record::default() }
+        let mut record = Record::default();
+        record.add_event_type("paid", BEGINNING);
+        record
     }
 
     fn reader(record: &Record) -> Reader<'_> {
@@ -205,14 +207,16 @@ mod tests {
     fn loss_affects_only_its_own_sequences_once_it_has_expired() {
         let mut record = billing();
         let expired = |event_type: &str, number| BTreeMap::from([(event_type.to_owned(), day(number))]);
-        add_loss(&mut record.losses, "shop/customer", "paid", day(1));
+        let mut losses = Losses::new();
+        add_loss(&mut losses, "shop/customer", "paid", day(1));
         for number in [3, 4] {
-            add_loss(&mut record.losses, "shop/order", "paid", day(number));
+            add_loss(&mut losses, "shop/order", "paid", day(number));
         }
+        record.verification.add_losses(&losses);
         assert!(!reader(&record).has_expired_loss(&expired("paid", 2)));
         assert!(!reader(&record).has_expired_loss(&expired("placed", 3)));
         for (number, remains) in [(2, true), (4, false)] {
-            record.settle(&[("shop/order".to_owned(), day(number))].into());
+            record.verification.settle(&[("shop/order".to_owned(), day(number))].into());
             assert_eq!(reader(&record).has_expired_loss(&expired("paid", 3)), remains);
         }
     }
@@ -232,10 +236,10 @@ mod tests {
     fn settling_excuses_only_earlier_evidence() {
         let mut record = billing();
         let paid = logged("paid");
-        record.policy.is_unordered = true;
+        record.weaken_policy(Policy { is_unordered: true, ..Policy::default() });
         let rowless = Evidence { position: 3, inbox_cutoff: Some(day(2)), ..absent(&paid) };
         assert_eq!(reader(&record).classify(&rowless), Some(Finding::Expired));
-        record.settle(&[("shop/order".to_owned(), day(2))].into());
+        record.verification.settle(&[("shop/order".to_owned(), day(2))].into());
         assert_eq!(reader(&record).classify(&rowless), None);
         let unlogged = |number| Evidence { logged: None, log_cutoff: Some(day(number)), ..rowless };
         assert_eq!(reader(&record).classify(&unlogged(2)), None);

@@ -115,11 +115,11 @@ pub(super) struct Candidates {
     pub(super) gaps: Vec<EventRange>,
     /// The number of events whose evidence has expired.
     pub(super) expired: u64,
-    /// The entries of `Record::expired_unhandled` that this number includes.
+    /// The entries of `VerificationState::expired_unhandled` that this number includes.
     pub(super) expired_unhandled: BTreeMap<String, ExpiredEvents>,
-    /// The entries of `Record::settled` that excuse those events, or that cover all events of a complete run.
+    /// The settled times that excuse those events, or that cover all events of a complete run.
     pub(super) clocks: BTreeMap<String, DateTime<Utc>>,
-    /// The entries to add to `Record::losses`.
+    /// The entries to add to `VerificationState::losses`.
     pub(super) losses: Losses,
 }
 

@@ -93,7 +93,7 @@ async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Res
 
 async fn waive_rebuild(subject: &Subject, reason: &RebuildReason) -> Result<u64, StoreError> {
     let Subject { db, name, .. } = subject;
-    let waive = |entry: &mut Entry| entry.record.waive_rebuild(reason);
+    let waive = |entry: &mut Entry| entry.record.projection.waive_rebuild(reason);
     Registry::of(db, name)?.update(db, &waive).await?;
     Ok(1)
 }
@@ -108,11 +108,8 @@ async fn accept_loss(subject: &Subject, found: &Candidates) -> Result<u64, Store
     }
     let registry = Registry::of(db, name)?;
     let settle = |entry: &mut Entry| {
-        entry.record.settle(&found.clocks);
-        entry
-            .record
-            .expired_unhandled
-            .retain(|event_type, events| found.expired_unhandled.get(event_type) != Some(&*events));
+        entry.record.verification.settle(&found.clocks);
+        entry.record.verification.accept_expired(&found.expired_unhandled);
     };
     if found.expired > 0 {
         registry.update(db, &settle).await?;

@@ -95,7 +95,7 @@ impl<'a> Scan<'a> {
         key.starts_with(&self.prefix)
     }
 
-    /// Returns the entry of `Record::settled` that covers the scanned events.
+    /// Returns the entry of `VerificationState::settled` that covers the scanned events.
     pub(super) fn clock(&self) -> Option<(String, DateTime<Utc>)> {
         let clock = self.holders.iter().map(|holder| holder.clock).min()?;
         Some((format!("{}/{}", self.producer_id, self.name), clock))
@@ -141,7 +141,7 @@ impl<'a> Scan<'a> {
 
     /// Returns whether the consumer filters out these sequences, and needs only their erasures.
     pub(super) fn is_filtered(&self) -> bool {
-        !self.subject.record.reads(self.name)
+        !self.subject.record.coverage.reads(self.name)
     }
 
     /// Examines those of `markers` that belong to these sequences, in place of [`run`](Self::run).

@@ -54,16 +54,16 @@ impl Subject {
 
     /// Returns the time from which the erasures of filtered aggregates are verified.
     pub(super) fn erasures_from(&self) -> DateTime<Utc> {
-        let start = self.record.start.unwrap_or(BEGINNING) - MAX_CLOCK_SKEW;
+        let start = self.record.start().unwrap_or(BEGINNING) - MAX_CLOCK_SKEW;
         // `since` excludes only unhandled events. An erasure that follows the handler's release may have been lost.
-        let selected = self.since.min(self.record.handles_since(Erased::TYPE));
+        let selected = self.since.min(self.record.coverage.handles_since(Erased::TYPE));
         start.max(selected.unwrap_or(BEGINNING))
     }
 
     pub(super) fn empty_report(&self) -> Report {
         let mut report = Report { as_of: self.as_of, is_projection: self.record.is_projection(), ..Report::default() };
         report.keeps_feed_order = self.record.keeps_feed_order();
-        report.candidates.owner = (self.name.clone(), self.record.catch_up.finished_at);
+        report.candidates.owner = (self.name.clone(), self.record.catch_up.finished_at());
         report
     }
 
@@ -77,19 +77,22 @@ impl Subject {
         }
         let record = &entry.record;
         // A consumer that has never subscribed has no catch-up to wait for.
-        let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.input.is_subscribed())
+        let is_blocked = (matches!(record.stage(), Stage::New | Stage::Reading) && record.input().is_subscribed())
             || matches!(entry.progress(), ConsumerProgress::Waiting { .. })
-            || (record.is_projection() && !record.added_types.is_empty() && record.missing_log.is_none())
-            || !record.needs_rebuild.is_empty()
-            || record.catch_up.finished_at != self.record.catch_up.finished_at;
+            || (record.is_projection()
+                && !record.coverage.added_types().is_empty()
+                && record.projection.missing_log().is_none())
+            || !record.projection.rebuild_reasons().is_empty()
+            || record.catch_up.finished_at() != self.record.catch_up.finished_at();
         if is_blocked {
             let mut report = blocked_by(entry.progress());
             if report.rebuild_reason().is_some() {
-                report.candidates.rebuild_reason = record.needs_rebuild.first().cloned();
+                report.candidates.rebuild_reason = record.projection.rebuild_reasons().first().cloned();
             }
             return Ok(Some(report));
         }
-        let mut has_changed = record.server != self.record.server || !record.input.is_same_source(&self.record.input);
+        let mut has_changed =
+            record.server() != self.record.server() || !record.input().is_same_source(self.record.input());
         for origin in origins {
             has_changed |= store::server(&origin.db).await? != origin.server;
         }

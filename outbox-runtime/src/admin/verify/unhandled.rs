@@ -59,7 +59,8 @@ pub(super) async fn collect(
     }
     // Cleanup counts rows before it deletes them, so the record is read again after the pages.
     let current = Registry::of(db, name)?.load(db).await?.record;
-    for (event_type, events) in current.expired_with_handler().filter(|(_, events)| subject.selects(events.until)) {
+    let expired = current.verification.expired_with_handler(&current.coverage);
+    for (event_type, events) in expired.filter(|(_, events)| subject.selects(events.until)) {
         report.add_count(EventState::Unknown, events.count);
         report.candidates.expired += events.count;
         report.candidates.expired_unhandled.insert(event_type.clone(), *events);

@@ -182,7 +182,7 @@ impl Config {
 
     /// Returns `false` if another version owns the projection's tables. An instance then writes only its heartbeat.
     pub(crate) fn has_version_of(&self, record: &Record) -> bool {
-        !self.is_projection() || !record.is_projection() || self.version() == record.version()
+        !self.is_projection() || !record.is_projection() || self.version() == record.projection.version()
     }
 
     pub(crate) fn max_concurrency(&self) -> usize {
@@ -224,7 +224,7 @@ impl Config {
     }
 
     pub(crate) fn joins_mid_stream(&self, record: &Record) -> bool {
-        self.join_mid_stream().unwrap_or(record.joins_mid_stream)
+        self.join_mid_stream().unwrap_or(record.joins_mid_stream())
     }
 
     /// Returns whether this release handles the type, or has dropped it explicitly.
@@ -263,7 +263,7 @@ impl Config {
             return BTreeSet::new();
         }
         let emitters = emitters.concat();
-        let mut related = record.sequence_names().unwrap_or_default();
+        let mut related = record.coverage.sequence_names().unwrap_or_default();
         related.extend(self.aggregates.iter().flatten().cloned());
         let emitting = AggregateDescriptor::all().filter(|aggregate| emitters.contains(&aggregate.name));
         related.extend(emitting.map(|aggregate| aggregate.sequence_name.to_owned()));

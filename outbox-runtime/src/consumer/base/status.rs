@@ -462,8 +462,8 @@ impl StatusReporter {
             *status != before
         });
         let problem = waiting
-            .or_else(|| record.needs_rebuild.first().map(ToString::to_string))
-            .or_else(|| record.missing_log.as_ref().map(ToString::to_string));
+            .or_else(|| record.projection.rebuild_reasons().first().map(ToString::to_string))
+            .or_else(|| record.projection.missing_log().map(ToString::to_string));
         if mem::replace(&mut self.observed().problem, problem.clone()) != problem && problem.is_some() {
             tracing::warn!(consumer, "{progress}");
         } else if is_changed && self.current().halted_at.is_none() {

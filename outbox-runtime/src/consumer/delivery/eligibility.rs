@@ -46,7 +46,7 @@ async fn report(instance: &Instance) -> Result<(), StoreError> {
     let Instance { name, db, quota, store, .. } = instance;
     let reason = instance.unbatched_reason();
     let _connection = quota.acquire().await;
-    if store.registry.load(db).await?.record.unbatched_reason == reason {
+    if store.registry.load(db).await?.record.projection.unbatched_reason() == reason.as_deref() {
         return Ok(());
     }
     if let Some(reason) = reason.as_deref() {
@@ -54,8 +54,8 @@ async fn report(instance: &Instance) -> Result<(), StoreError> {
     }
     let generation = instance.turn().generation;
     let change = |entry: &mut Entry| {
-        if entry.record.generation == generation {
-            entry.record.unbatched_reason.clone_from(&reason);
+        if entry.record.generation() == generation {
+            entry.record.projection.set_unbatched_reason(reason.clone());
         }
     };
     store.registry.update(db, &change).await.map(drop)

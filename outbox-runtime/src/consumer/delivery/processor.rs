@@ -77,7 +77,7 @@ enum Preparation {
     ReadLog(Arc<Envelope>),
     /// Reading the newest occurrence of its schedule from the log.
     FindNewer(Arc<Envelope>),
-    /// Adding its type to [`Record::unlogged_types`].
+    /// Adding its type to the record's unlogged types.
     UnloggedType(Arc<Envelope>),
 }
 

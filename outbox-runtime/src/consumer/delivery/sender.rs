@@ -246,10 +246,10 @@ impl Sender {
         stop: &CancellationToken,
     ) -> Result<(), StoreError> {
         let Instance { db, store, status, .. } = &*self.instance;
-        if self.record.fill.is_none() || store.registry.load(db).await?.has_taken_version() {
+        if self.record.index.fill().is_none() || store.registry.load(db).await?.has_taken_version() {
             return Ok(());
         }
-        if let Some((feed, subscription)) = feed.zip(self.record.input.subscription()) {
+        if let Some((feed, subscription)) = feed.zip(self.record.input().subscription()) {
             let mut lag = subscriptions::lag(feed, subscription).await?;
             // New events can keep the lag from reaching zero.
             let end = status.current().processed().saturating_add(lag);
@@ -299,7 +299,7 @@ impl Sender {
     }
 
     async fn send_page(&mut self, size: usize) -> Result<Step, StoreError> {
-        let Some(fill) = self.record.fill.clone() else { return Ok(Step::Idle(Duration::MAX)) };
+        let Some(fill) = self.record.index.fill().cloned() else { return Ok(Step::Idle(Duration::MAX)) };
         let Some(entry) = self.take_version().await? else { return Ok(Step::Superseded) };
         let version = entry.index_version;
         let ids = match self.next_ids(&fill, size).await {
@@ -460,8 +460,8 @@ impl Sender {
     /// `false` if the row has changed meanwhile, as after a takeover.
     async fn try_advance(&mut self, mut entry: Entry, next: Fill) -> Result<bool, StoreError> {
         let Instance { db, store, quota, .. } = &*self.instance;
-        entry.record.fill = Some(next);
-        entry.record.failing_since = None;
+        entry.record.index.set_fill(Some(next));
+        entry.record.index.record_success();
         let connection = quota.acquire().await;
         let written = quiet(store.registry.try_write_with_next_version(db, entry)).await?;
         drop(connection);
@@ -469,19 +469,19 @@ impl Sender {
     }
 
     fn keep(&mut self, entry: Entry) {
-        self.record.fill.clone_from(&entry.record.fill);
+        self.record.index.set_fill(entry.record.index.fill().cloned());
         self.unused = Some(entry);
     }
 
     async fn record_change(&self, tx: &TransactionGuard, change: Change<'_>, entry: &mut Entry) -> Result<bool, DbErr> {
         let documents = &self.instance.store.documents;
-        entry.record.failing_since = match change {
-            Change::None | Change::Discarded => entry.record.failing_since,
-            Change::Sent(..) | Change::Fill(_, None) => None,
+        match change {
+            Change::None | Change::Discarded => {}
+            Change::Sent(..) | Change::Fill(_, None) => entry.record.index.record_success(),
             Change::Failed | Change::Postponed(..) | Change::Fill(_, Some(_)) => {
-                entry.record.failing_since.or(Some(entry.now))
+                entry.record.index.record_failure(entry.now);
             }
-        };
+        }
         match change {
             Change::Discarded if !entry.has_taken_version() => documents.discard(tx).await?,
             Change::None | Change::Discarded | Change::Failed => {}
@@ -496,7 +496,7 @@ impl Sender {
                 if next.is_none() {
                     tx.execute_raw(documents.reschedule()).await?;
                 }
-                entry.record.fill = next;
+                entry.record.index.set_fill(next);
             }
         }
         Ok(true)

@@ -19,7 +19,7 @@ use crate::{
     fault::{FaultPoint, Mutation, is_mutated, reach},
     store::{
         inbox::{
-            record::{CatchUp, Record, Stage},
+            record::{CatchUp, Record},
             registry::Entry,
             repeats::Repair,
         },
@@ -101,7 +101,7 @@ async fn read(
     opened: mpsc::Sender<OpenPage>,
 ) -> Result<(), StoreError> {
     let Instance { db, config, store, .. } = instance;
-    let joins = record.joins_mid_stream;
+    let joins = record.joins_mid_stream();
     let repairs =
         if record.is_projection() { store.repeats.list(db, record.repairs_since()).await? } else { [].into() };
     let mut history = History::new(logs, &record, config);
@@ -109,7 +109,7 @@ async fn read(
         let Page { mut rows, passed, read_at } = history.next_page().await?;
         // Cleanup records a deletion before it makes it, so this sees whatever the reads have missed.
         logs.check(&mut record).await?;
-        if record.waiting.is_some() || record.joins_mid_stream != joins {
+        if record.waiting().is_some() || record.joins_mid_stream() != joins {
             return Ok(());
         }
         if is_mutated(Mutation::CatchUpDropsEvents) && rows.len() > 1 {
@@ -121,7 +121,7 @@ async fn read(
             }
         }
         history.save(&mut record.catch_up);
-        record.catch_up.read += passed;
+        record.catch_up.count_read(passed);
         let events = rows.len();
         let is_last = history.is_finished();
         let (acknowledge, acknowledgements) = mpsc::unbounded_channel();
@@ -177,10 +177,9 @@ async fn save_checkpoints(
         let save = |entry: &mut Entry| {
             if is_current(entry) {
                 let micros_per_event = speed.and_then(|micros| micros.try_into().ok());
-                entry.record.catch_up = CatchUp { micros_per_event, ..checkpoint.clone() };
+                entry.record.catch_up.advance_to(&checkpoint, micros_per_event);
                 if is_last {
-                    entry.record.catch_up.finished_at = Some(entry.now);
-                    entry.record.stage = Stage::Live;
+                    entry.record.finish_catch_up(entry.now);
                 }
             }
         };

@@ -64,7 +64,7 @@ impl Logs {
         }
         if let Some(db) = transport {
             logs.insert(producer::id(db).await?, db.clone());
-        } else if let Some(id) = record.input.feed_producer().filter(|id| !logs.contains_key(*id))
+        } else if let Some(id) = record.input().feed_producer().filter(|id| !logs.contains_key(*id))
             && is_log_of(&instance.db, id).await?
         {
             logs.insert(id.clone(), instance.db.clone());
@@ -97,24 +97,24 @@ impl Logs {
         &self.all
     }
 
-    /// Sets `record.waiting` if the rest of the catch-up would lack events that it needs, and clears it otherwise.
+    /// Sets a reason to wait if the rest of the catch-up would lack events that it needs, and clears it otherwise.
     pub(crate) async fn check(&self, record: &mut Record) -> Result<(), StoreError> {
-        let missing = record.catch_up.logs.keys().find(|id| !self.all.contains_key(*id));
-        record.waiting = missing.map(|id| WaitReason::MissingLog { producer_id: id.clone() });
+        let missing = record.catch_up.log_ids().find(|id| !self.all.contains_key(*id)).cloned();
+        record.set_waiting(missing.map(|producer_id| WaitReason::MissingLog { producer_id }));
         // An index is filled again after it has lost its subscription.
-        if record.waiting.is_some() || record.catch_up.is_covered || record.is_index() {
+        if record.waiting().is_some() || record.catch_up.is_covered() || record.is_index() {
             return Ok(());
         }
-        let start = record.start.unwrap_or(BEGINNING);
+        let start = record.start().unwrap_or(BEGINNING);
         // The events before an expired marker are erased, or have expired under their own type, so they put no personal
         // data into empty tables. A broker may still have the originals.
         let needs_markers = !self.starts_empty
             || self.feed.is_none()
             || self.all.len() > 1
-            || record.catch_up.is_repeated
-            || record.event_types.keys().all(|name| name == Erased::TYPE);
+            || record.catch_up.is_repeated()
+            || record.coverage.event_types().keys().all(|name| name == Erased::TYPE);
         for (id, db) in &self.all {
-            let unread = record.catch_up.logs.get(id).and_then(Option::as_deref);
+            let unread = record.catch_up.unread(id);
             let has_begun = unread.is_some();
             let since = match unread {
                 Some([]) => continue,
@@ -124,20 +124,21 @@ impl Logs {
             let expired = history::expired(db, since).await?;
             // A manual `EventSet` may list no types.
             let is_needed = |name: &str| {
-                (record.handles(name) || record.event_types.is_empty()) && (needs_markers || name != Erased::TYPE)
+                (record.coverage.handles(name) || record.coverage.event_types().is_empty())
+                    && (needs_markers || name != Erased::TYPE)
             };
-            if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
+            if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history()) {
                 let remedy = if record.is_rebuilding() {
                     ExpiryRemedy::RequestPartialRebuild
                 } else if record.is_projection() {
                     ExpiryRemedy::AcceptPartialHistory
-                } else if record.catch_up.is_repeated || has_begun {
+                } else if record.catch_up.is_repeated() || has_begun {
                     ExpiryRemedy::JoinMidStream
                 } else {
                     ExpiryRemedy::StartLater
                 };
-                record.waiting =
-                    Some(WaitReason::Expired { event_type: name.clone(), producer_id: id.clone(), remedy });
+                let reason = WaitReason::Expired { event_type: name.clone(), producer_id: id.clone(), remedy };
+                record.set_waiting(Some(reason));
             } else if !expired.is_empty() {
                 record.join_mid_stream();
             }
@@ -146,35 +147,33 @@ impl Logs {
     }
 
     /// Fixes the end of each log that the catch-up has not begun to read. The subscription must exist, so that it
-    /// receives every event that commits later. Sets `record.waiting` instead if needed events expire meanwhile.
+    /// receives every event that commits later. Sets a reason to wait instead if needed events expire meanwhile.
     pub(crate) async fn measure(
         &self,
         config: &Config,
         record: &mut Record,
         now: DateTime<Utc>,
     ) -> Result<(), StoreError> {
-        let from = (record.start.unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
+        let from = (record.start().unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
         for (id, db) in &self.all {
-            if record.catch_up.logs.entry(id.clone()).or_default().is_some() {
+            record.catch_up.add_log(id);
+            if record.catch_up.unread(id).is_some() {
                 continue;
             }
-            let unread = if self.feed.is_some() && self.all.len() == 1 {
+            if self.feed.is_some() && self.all.len() == 1 {
                 let mut unread = segments::since(db, from).await?;
                 if let Some(rest) = Box::pin(skip_unrelated(db, config, record, &unread)).await? {
                     // Cleanup may have deleted an event before the search reached it. Later checks cover only `rest`.
                     self.check(record).await?;
-                    if record.waiting.is_some() {
+                    if record.waiting().is_some() {
                         return Ok(());
                     }
                     unread = rest;
                 }
-                record.catch_up.total = unread.iter().map(Segment::size).sum::<Option<u64>>().unwrap_or(0);
-                unread
+                record.catch_up.measure_feed(id, unread);
             } else {
-                record.catch_up.measured_at.get_or_insert(now);
-                vec![Segment::Time(Range::since(db, from).await?)]
-            };
-            record.catch_up.logs.insert(id.clone(), Some(unread));
+                record.catch_up.measure_by_time(id, Range::since(db, from).await?, now);
+            }
         }
         Ok(())
     }
@@ -188,14 +187,12 @@ impl Logs {
     ) -> Result<Vec<RebuildReason>, StoreError> {
         let mut reasons = Vec::new();
         for (id, db) in &self.all {
-            let read_at = record.catch_up.finished_at.unwrap_or(record.created_at);
-            if !record.catch_up.logs.contains_key(id)
-                && history::exists(db, Scope::All, "producer_id", id, read_at).await?
-            {
+            let read_at = record.catch_up.finished_at().unwrap_or(record.created_at());
+            if !record.catch_up.has_log(id) && history::exists(db, Scope::All, "producer_id", id, read_at).await? {
                 reasons.push(RebuildReason::AddedLog { producer_id: id.clone() });
             }
             for name in added {
-                let Some(since) = record.event_types.get(name) else { continue };
+                let Some(since) = record.coverage.event_types().get(name) else { continue };
                 let unrelated = config.unrelated_aggregates(record, &BTreeSet::from([name.clone()]));
                 // Expiry is checked last, because cleanup can delete the only match during the search.
                 if name == ANY_EVENT_TYPE
@@ -227,11 +224,11 @@ async fn skip_unrelated(
     unread: &[Segment],
 ) -> Result<Option<Vec<Segment>>, StoreError> {
     // A rebuild does not rely on declarations, and any aggregate can have an erasure marker.
-    if record.was_reset || record.catch_up.is_repeated || record.handles(Erased::TYPE) {
+    if record.projection.was_reset() || record.catch_up.is_repeated() || record.coverage.handles(Erased::TYPE) {
         return Ok(None);
     }
-    let Some(sequence_names) = record.sequence_names() else { return Ok(None) };
-    let selection = Selection { sequence_names, event_types: record.event_types.keys().cloned().collect() };
+    let Some(sequence_names) = record.coverage.sequence_names() else { return Ok(None) };
+    let selection = Selection { sequence_names, event_types: record.coverage.event_types().keys().cloned().collect() };
     let unrelated = config.unrelated_aggregates(record, &selection.event_types);
     if unrelated.is_empty() {
         return Ok(None);

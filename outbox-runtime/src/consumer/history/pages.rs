@@ -54,20 +54,24 @@ pub(crate) struct History<'a> {
 impl<'a> History<'a> {
     pub(crate) fn new(logs: &'a Logs, record: &Record, config: &Config) -> Self {
         let input = |(id, db): (&'a String, _)| {
-            let unread = record.catch_up.logs.get(id)?.clone()?;
+            let unread = record.catch_up.unread(id)?.to_vec();
             Some(Input { id, db, route: logs.route(), unread, rows: VecDeque::new(), read_at: Instant::now() })
         };
         let inputs: Vec<_> = logs.by_id().iter().filter_map(input).collect();
         // In a merge, the buffered rows of one log would lack an aggregate that another log adds to the selection.
-        let may_select = inputs.len() == 1 && !config.has_unlisted_types && !record.handles(ANY_EVENT_TYPE);
-        let select =
-            |sequence_names| Selection { sequence_names, event_types: record.event_types.keys().cloned().collect() };
-        Self { inputs, selection: record.sequence_names().filter(|_| may_select).map(select) }
+        let may_select = inputs.len() == 1 && !config.has_unlisted_types && !record.coverage.handles(ANY_EVENT_TYPE);
+        let select = |sequence_names| Selection {
+            sequence_names,
+            event_types: record.coverage.event_types().keys().cloned().collect(),
+        };
+        Self { inputs, selection: record.coverage.sequence_names().filter(|_| may_select).map(select) }
     }
 
     /// Stores the position after the last page.
     pub(crate) fn save(&self, checkpoint: &mut CatchUp) {
-        checkpoint.logs.extend(self.inputs.iter().map(|input| (input.id.to_owned(), Some(input.unread.clone()))));
+        for input in &self.inputs {
+            checkpoint.set_unread(input.id, input.unread.clone());
+        }
     }
 
     pub(crate) fn is_finished(&self) -> bool {

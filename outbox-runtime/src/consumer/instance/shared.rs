@@ -117,7 +117,7 @@ impl Instance {
         self.default_batches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns this instance's value for [`Record::unbatched_reason`].
+    /// Returns this instance's reason not to use default batches.
     pub(crate) fn unbatched_reason(&self) -> Option<String> {
         let batches = self.default_batches();
         self.config.batching_obstacle().or_else(|| batches.obstacle()).map(str::to_owned)
@@ -143,7 +143,7 @@ impl Instance {
         }
         let mismatch = Mismatch {
             version: self.config.version(),
-            stored: record.version(),
+            stored: record.projection.version(),
             refusal: self.status.incidents().refusal,
             ..Mismatch::default()
         };
@@ -196,14 +196,18 @@ impl Instance {
     /// Returns the turn as it applies to this sequence.
     pub(crate) fn turn_for(&self, key: OrderingKey<'_>) -> Turn {
         let (turn, record) = &*self.turn.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_filtered = !record.has_always_read(key.name);
+        let was_filtered = !record.coverage.has_always_read(key.name);
         // Neither a second catch-up nor another transport may run a handler on the events from before it was added.
-        let added_at = record.reads_since(key.name).filter(|since| {
-            was_filtered && record.catch_up.is_repeated && (turn.is_catch_up || Some(*since) <= turn.overlap_until)
+        let added_at = record.coverage.reads_since(key.name).filter(|since| {
+            was_filtered && record.catch_up.is_repeated() && (turn.is_catch_up || Some(*since) <= turn.overlap_until)
         });
         Turn {
             start: turn.start.max(added_at),
-            joining: if was_filtered || record.is_unneeded(key) { Joining::AfterFiltering } else { turn.joining },
+            joining: if was_filtered || record.projection.is_unneeded(key) {
+                Joining::AfterFiltering
+            } else {
+                turn.joining
+            },
             was_filtered,
             ..*turn
         }
@@ -212,12 +216,12 @@ impl Instance {
     pub(crate) fn begin_turn(&self, record: &Record, reads_database: bool) {
         // A failover may have lost these occurrences.
         self.newest_occurrences().clear();
-        if record.stage == Stage::Reading {
+        if record.stage() == Stage::Reading {
             // A rebuild often follows a migration.
             self.default_batches().expire_check();
         }
         // A save that began before an index's start can commit after the fill has read its row.
-        let start = record.start.filter(|start| *start > BEGINNING && !record.is_index());
+        let start = record.start().filter(|start| *start > BEGINNING && !record.is_index());
         let joining = match start {
             _ if !self.config.joins_mid_stream(record) => Joining::Never,
             None => Joining::Anywhere,
@@ -227,21 +231,21 @@ impl Instance {
             Some(_) => Joining::AtStartInLog,
         };
         let turn = Turn {
-            server: reads_database.then_some(record.server),
-            generation: record.generation,
+            server: reads_database.then_some(record.server()),
+            generation: record.generation(),
             start,
             joining,
             was_filtered: false,
-            is_catch_up: record.stage == Stage::Reading,
+            is_catch_up: record.stage() == Stage::Reading,
             repairs_since: record.repairs_since(),
-            overlap_until: record.catch_up.finished_at,
+            overlap_until: record.catch_up.finished_at(),
         };
         *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = (turn, record.clone());
     }
 
     /// Returns whether the consumer's catch-up has covered the log of this producer.
     pub(crate) fn has_read_log(&self, producer_id: &str) -> bool {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.catch_up.logs.contains_key(producer_id)
+        self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.catch_up.has_log(producer_id)
     }
 
     pub(crate) fn lacks_unlogged_type(&self, event: &Envelope) -> bool {
@@ -249,12 +253,12 @@ impl Instance {
             && self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.lacks_unlogged_type(event)
     }
 
-    /// Adds to [`Record::unlogged_types`]. The caller must have no transaction or connection permit.
+    /// Adds to the record's unlogged types. The caller must have no transaction or connection permit.
     pub(crate) async fn store_unlogged_type(&self, event: &Envelope) -> Result<(), StoreError> {
         let _connection = self.quota.acquire().await;
-        let add = |entry: &mut Entry| entry.record.add_unlogged_type(event);
+        let add = |entry: &mut Entry| entry.record.projection.add_unlogged_type(event);
         self.store.registry.update(&self.db, &add).await?;
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.add_unlogged_type(event);
+        self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.projection.add_unlogged_type(event);
         Ok(())
     }
 

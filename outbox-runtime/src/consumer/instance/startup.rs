@@ -16,7 +16,7 @@ use crate::{
     event::{ANY_EVENT_TYPE, local::linked_types},
     store::{
         inbox::{
-            record::{BEGINNING, Record, Stage},
+            record::{BEGINNING, Policy, Record, Stage},
             registry::{self, Entry, Registry},
             states::TableConflict,
             tables::Conflict,
@@ -40,7 +40,7 @@ pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Abort>>
         let journal = store.effects(Uuid::nil());
         with_retry(instance, || journal.get(db, "")).await?;
         // After a rollback, the tables of a version that only stands by may have been dropped.
-        let is_lower = |entry: Entry| instance.config.version() < entry.record.version();
+        let is_lower = |entry: Entry| instance.config.version() < entry.record.projection.version();
         if !instance.config.tables().is_empty()
             && !with_retry(instance, || registry::find(db, &instance.name)).await?.is_some_and(is_lower)
         {
@@ -116,7 +116,7 @@ pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result
     if config.tables().is_empty() {
         return Ok(None);
     }
-    let is_first = record.stage == Stage::New;
+    let is_first = record.stage() == Stage::New;
     let conflict = Box::pin(store.tables.claim(db, &store.registry, config.tables(), is_first)).await?;
     if conflict.is_none() && config.has_version_of(&store.registry.load(db).await?.record) {
         Box::pin(notify_former_owners(instance)).await?;
@@ -135,13 +135,8 @@ async fn notify_former_owners(instance: &Instance) -> Result<(), StoreError> {
     let Instance { name, db, config, .. } = instance;
     for other in registry::list(db).await? {
         for table in config.tables().iter().map(ToString::to_string) {
-            if other.name != **name
-                && other.record.stage != Stage::New
-                && other.record.tables.get(&table) == Some(&false)
-            {
-                let change = |entry: &mut Entry| {
-                    entry.record.tables.insert(table.clone(), true);
-                };
+            if other.name != **name && other.record.stage() != Stage::New && other.record.projection.is_intact(&table) {
+                let change = |entry: &mut Entry| entry.record.projection.invalidate_table(table.clone());
                 Registry::of(db, &other.name)?.update(db, &change).await?;
             }
         }
@@ -176,8 +171,8 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         if !entry.record.is_supported() {
             return Ok(entry);
         }
-        if !entry.record.kind.can_become(&config.kind()) {
-            let kind = entry.record.kind.noun();
+        if !entry.record.kind().can_become(&config.kind()) {
+            let kind = entry.record.kind().noun();
             return Err(refuse(format!("`{name}` has run as {kind}, which cannot change; use another name")));
         }
         // Until the record listed the outside events, a consumer that starts at the same time could take a saga over.
@@ -206,7 +201,7 @@ pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry,
         if entry.record.is_supported() && entry.record.is_projection() && instance.config.has_version_of(&entry.record)
         {
             declare(&instance.config, &mut entry.record);
-            entry.record.unbatched_reason = instance.unbatched_reason();
+            entry.record.projection.set_unbatched_reason(instance.unbatched_reason());
         } else if entry.record.is_index() {
             entry.record.fill_for_changed_types(&instance.config.event_types);
         }
@@ -220,15 +215,15 @@ pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry,
 fn declare(config: &Config, record: &mut Record) {
     record.set_kind(config.kind());
     record.set_tables(&config.tables().iter().map(ToString::to_string).collect());
-    record.keeps_log = config.keeps_log();
+    record.projection.set_keeps_log(config.keeps_log());
 }
 
 /// Returns whether this release adds an event type or an aggregate to the record.
 fn reads_more(config: &Config, mut entry: Entry) -> bool {
     let before = entry.record.clone();
     merge(config, &mut entry);
-    entry.record.event_types.keys().any(|name| !before.handles(name))
-        || entry.record.added_aggregates != before.added_aggregates
+    entry.record.coverage.event_types().keys().any(|name| !before.coverage.handles(name))
+        || entry.record.coverage.added_aggregates() != before.coverage.added_aggregates()
 }
 
 fn merge(config: &Config, entry: &mut Entry) {
@@ -237,10 +232,9 @@ fn merge(config: &Config, entry: &mut Entry) {
     if !record.is_supported() || !config.has_version_of(record) {
         return;
     }
-    if record.created_at == BEGINNING {
-        record.created_at = now;
-        record.version = Some(config.version());
-    } else if !record.kind.can_become(&config.kind()) {
+    if record.created_at() == BEGINNING {
+        record.create(config.version(), now);
+    } else if !record.kind().can_become(&config.kind()) {
         return;
     }
     entry.alias = config.alias.clone().or(entry.alias.take());
@@ -248,7 +242,7 @@ fn merge(config: &Config, entry: &mut Entry) {
     for event_type in &config.event_types {
         record.add_event_type(event_type, now);
     }
-    record.add_aggregates(config.aggregates.as_ref(), now);
+    record.coverage.add_aggregates(config.aggregates.as_ref(), now);
     for event_type in &config.dropped_types {
         record.drop_event_type(event_type);
     }
@@ -257,16 +251,19 @@ fn merge(config: &Config, entry: &mut Entry) {
     }
     // The option must not cover a rebuild, during which any instance can restart.
     let accepts_partial_history = config.accept_partial_history
-        && !(config.is_projection() && (record.stage == Stage::Live || record.is_rebuilding()));
+        && !(config.is_projection() && (record.stage() == Stage::Live || record.is_rebuilding()));
     if accepts_partial_history {
         record.join_mid_stream();
     }
     let is_joining = config.join_mid_stream() == Some(true);
-    record.accepts_partial_history |= accepts_partial_history || is_joining;
-    let policy = &mut record.policy;
-    policy.is_unordered |= !config.is_ordered();
-    policy.accepts_foreign_events |= config.accept_foreign_events;
-    policy.joined_at = policy.joined_at.or(is_joining.then_some(now));
+    if accepts_partial_history || is_joining {
+        record.accept_partial_history();
+    }
+    record.weaken_policy(Policy {
+        is_unordered: !config.is_ordered(),
+        accepts_foreign_events: config.accept_foreign_events,
+        joined_at: is_joining.then_some(now),
+    });
 }
 
 pub(crate) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
@@ -305,11 +302,11 @@ pub(crate) async fn has_older_events(
     record: &Record,
     log: &DatabaseConnection,
 ) -> Result<bool, StoreError> {
-    let selects = !config.has_unlisted_types && !config.parks_unknown_types && !record.handles(ANY_EVENT_TYPE);
-    let event_types: BTreeSet<_> = record.event_types.keys().cloned().collect();
+    let selects = !config.has_unlisted_types && !config.parks_unknown_types && !record.coverage.handles(ANY_EVENT_TYPE);
+    let event_types: BTreeSet<_> = record.coverage.event_types().keys().cloned().collect();
     let unrelated = config.unrelated_aggregates(record, &event_types);
     let event_types = selects.then_some(&event_types);
-    Box::pin(history::has_older(log, Scope::Except(&unrelated), event_types, record.created_at)).await
+    Box::pin(history::has_older(log, Scope::Except(&unrelated), event_types, record.created_at())).await
 }
 
 /// The events from before a consumer's creation in the outbox of its service, which a broker's new queue cannot show.
@@ -330,7 +327,7 @@ pub(crate) enum OlderEvents {
 pub(crate) async fn search_service(instance: &Instance, record: &Record) -> Result<OlderEvents, StoreError> {
     let Instance { db, config, .. } = instance;
     if autocommit::query_one(db, &Dialect::of(db)?.table_exists("outbox_events")).await?.is_none()
-        || StoreError::unless_denied(history::has_older(db, Scope::All, None, record.created_at).await)? != Some(true)
+        || StoreError::unless_denied(history::has_older(db, Scope::All, None, record.created_at()).await)? != Some(true)
     {
         return Ok(OlderEvents::None);
     }
@@ -339,6 +336,6 @@ pub(crate) async fn search_service(instance: &Instance, record: &Record) -> Resu
     }
     // A program that links only the event types does not know their aggregates.
     let Some(sequence_names) = config.aggregates.clone() else { return Ok(OlderEvents::Unhandled) };
-    let is_read = Box::pin(history::has_older(db, Scope::Only(&sequence_names), None, record.created_at)).await?;
+    let is_read = Box::pin(history::has_older(db, Scope::Only(&sequence_names), None, record.created_at())).await?;
     Ok(if is_read { OlderEvents::Unhandled } else { OlderEvents::OfOtherAggregates })
 }

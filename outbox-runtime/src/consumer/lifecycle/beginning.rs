@@ -6,8 +6,8 @@ use crate::{
     consumer::{base::config::Config, instance::startup::OlderEvents},
     fault::{Mutation, is_mutated},
     store::inbox::{
-        record::{BEGINNING, RebuildRequest, Record, Stage},
-        states::{Input, MissingLog, WaitReason},
+        record::{RebuildRequest, Record, Release, Stage},
+        states::WaitReason,
     },
 };
 
@@ -27,7 +27,7 @@ pub(crate) struct Beginning {
 
 /// Returns whether the consumer has yet to begin with this subscription, which is `None` on a broker.
 pub(super) fn is_new(record: &Record, subscription: Option<i64>) -> bool {
-    record.stage == Stage::New || (subscription.is_some() && subscription != record.input.subscription())
+    record.stage() == Stage::New || (subscription.is_some() && subscription != record.input().subscription())
 }
 
 impl Beginning {
@@ -39,36 +39,26 @@ impl Beginning {
         {
             return;
         }
-        let is_first = record.stage == Stage::New;
+        let is_first = record.stage() == Stage::New;
         let is_complete = self.is_complete && self.logs.len() == 1;
         // A source that connected while the consumer needed a start has not looked for a backlog on its broker.
-        let may_have_backlog = record.input.is_broker() && matches!(record.waiting, Some(WaitReason::Unknown(_)));
-        match self.feed.clone() {
-            Some((producer_id, subscription)) => record.input = Input::Feed { producer_id, subscription },
-            None => record.input.switch_to_broker(None),
-        }
-        if record.start.is_none() && (self.has_older_events || may_have_backlog) {
-            record.waiting = Some(WaitReason::NeedsStart);
+        let may_have_backlog = record.input().is_broker() && matches!(record.waiting(), Some(WaitReason::Unknown(_)));
+        record.subscribe(self.feed.clone());
+        if record.start().is_none() && (self.has_older_events || may_have_backlog) {
+            record.set_waiting(Some(WaitReason::NeedsStart));
             return;
         }
         if is_first && (self.feed.is_some() || self.service_events == OlderEvents::OfOtherAggregates) {
-            record.aggregates.clone_from(&config.aggregates);
+            record.coverage.set_filter(config.aggregates.clone());
         }
-        let start = *record.start.get_or_insert(BEGINNING);
         // The subscription has every change that the fill does not read.
         if record.is_index() {
             record.begin_fill();
         }
         if self.logs.is_empty() || (is_first && (record.is_index() || (is_complete && !record.is_projection()))) {
-            (record.stage, record.waiting) = (Stage::Live, None);
-            if record.is_projection() {
-                record.missing_log = Some(MissingLog::All);
-                record.join_mid_stream();
-            }
+            record.begin_live();
         } else {
-            record.begin_catch_up(self.logs.iter().cloned());
-            record.catch_up.is_repeated = !is_first;
-            record.catch_up.is_covered = is_first && (is_complete || start >= record.created_at);
+            record.begin_reading(self.logs.iter().cloned(), is_complete);
         }
     }
 }
@@ -83,38 +73,15 @@ pub(crate) fn restart(
     record: &mut Record,
     now: DateTime<Utc>,
 ) {
-    let old = std::mem::take(record);
-    let former = old.tables.keys().map(|name| (name.clone(), true));
-    *record = Record {
-        version: Some(config.version()),
-        was_reset: true,
-        rebuild: request.map(|request| RebuildRequest { is_pending: false, ..request.clone() }),
-        event_types: config.event_types.iter().map(|name| ((*name).to_owned(), now)).collect(),
-        accepts_partial_history: request.is_some_and(|request| request.accepts_partial_history),
-        joins_mid_stream: false,
-        tables: former.chain(config.tables().iter().map(|table| (table.to_string(), false))).collect(),
+    let release = Release {
         kind: config.kind(),
-        repairs_forgotten_at: request
-            .is_some_and(|request| request.forgets_repairs)
-            .then_some(now)
-            .or(old.repairs_forgotten_at),
-        missing_log: None,
-        table_conflict: None,
-        lost_messages_at: None,
+        version: config.version(),
+        event_types: &config.event_types,
+        aggregates: config.aggregates.as_ref(),
+        tables: config.tables().iter().map(ToString::to_string).collect(),
         keeps_log: config.keeps_log(),
-        verification: None,
-        ..old
     };
-    record.add_aggregates(config.aggregates.as_ref(), now);
-    record.merge_aggregates();
-    record.added_types.clear();
-    record.expired_unhandled.clear();
-    record.losses.clear();
-    record.needs_rebuild.clear();
-    record.policy.joined_at = None;
-    if record.accepts_partial_history {
-        record.join_mid_stream();
-    }
+    record.reset(release, request, now);
     if !is_mutated(Mutation::ResetStaysLive) {
         record.begin_catch_up(logs);
     }

@@ -69,7 +69,7 @@ pub(crate) fn run<'a>(
 ) -> BoxFuture<'a, Result<Option<Refusal>, StoreError>> {
     Box::pin(async move {
         let Instance { name, db, config, store, .. } = processor.instance();
-        if entry.record.stage == Stage::New {
+        if entry.record.stage() == Stage::New {
             *entry = store.registry.update(db, &|stored| stored.record.raise_unused_version(config.version())).await?;
             return Ok(None);
         }
@@ -79,9 +79,9 @@ pub(crate) fn run<'a>(
             Err(ResetError::Store(error)) if is_temporary(db, &error) => return Err(error),
             Err(ResetError::Store(error)) => Some(Refusal::Reset(chain(&error))),
         };
-        if let (Some(request), Some(refusal)) = (entry.record.pending_request(config.version()), &refusal) {
+        if let (Some(request), Some(refusal)) = (entry.record.projection.pending_request(config.version()), &refusal) {
             // This precedes the end of the protection, so that no other instance serves the request without it.
-            store.registry.update(db, &|stored| stored.record.refuse_request(request.id, refusal)).await?;
+            store.registry.update(db, &|stored| stored.record.projection.refuse_request(request.id, refusal)).await?;
             let error = format!("the requested rebuild was refused: {refusal}");
             tracing::warn!(consumer = &**name, "{error}");
             processor.instance().status.record_error(&error);
@@ -89,8 +89,8 @@ pub(crate) fn run<'a>(
         *entry = store.registry.load(db).await?;
         let record = &entry.record;
         if let Some(log) = feed
-            && record.stage == Stage::Live
-            && record.pending_request(config.version()).is_none()
+            && record.stage() == Stage::Live
+            && record.projection.pending_request(config.version()).is_none()
             && (refusal.is_some() || config.has_version_of(record))
         {
             // If this fails, a live turn ends the protection later.
@@ -121,7 +121,7 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     if is_locked(instance).await? {
         return Ok(());
     }
-    let request = entry.record.pending_request(config.version());
+    let request = entry.record.projection.pending_request(config.version());
     if let Some(request) = request {
         check_request(instance, entry, request).await?;
     }
@@ -130,7 +130,7 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
         return Err(Refusal::NoReset.into());
     }
     // Another version has its own types. After a rollback, it could not even know those of the stored one.
-    let unknown = entry.record.event_types.keys().find(|name| !config.knows_event_type(name));
+    let unknown = entry.record.coverage.event_types().keys().find(|name| !config.knows_event_type(name));
     if let Some(event_type) = unknown.filter(|_| config.has_version_of(&entry.record)) {
         return Err(Refusal::MissingHandler(event_type.clone()).into());
     }
@@ -142,7 +142,7 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     for log in logs.by_id().values() {
         check_event_versions(processor, log, logs.route(), &restarted).boxed().await?;
     }
-    let unneeded = restarted.unneeded;
+    let unneeded = restarted.projection.unneeded().clone();
     let is_steady = presence.covers_reset_window(Instant::now());
     let reset = Reset { instance, custom, loaded: &entry.record, request, logs, unneeded, is_steady };
     let tx = Tx::open_without_calls(db, read_committed(db)).await.map_err(StoreError::from)?;
@@ -216,9 +216,10 @@ impl Reset<'_> {
         if !self.is_due(tx, &entry).await? {
             return Ok(false);
         }
-        entry.record.has_caught_up = entry.has_caught_up_once();
+        let has_caught_up = entry.has_caught_up_once();
+        entry.record.projection.set_has_caught_up(has_caught_up);
         restart(config, self.request, self.logs.ids(), &mut entry.record, entry.now);
-        entry.record.unneeded.clone_from(&self.unneeded);
+        entry.record.projection.set_unneeded(self.unneeded.clone());
         store.registry.clear_applied_until(tx).await?;
         store.registry.take_over(tx, &mut entry, config.lease).await?;
         Ok(true)
@@ -229,9 +230,9 @@ impl Reset<'_> {
         let record = &entry.record;
         let is_unchanged = record.is_supported()
             && !entry.is_paused
-            && record.server == self.loaded.server
-            && record.version() == self.loaded.version()
-            && record.pending_request(self.instance.config.version()) == self.request;
+            && record.server() == self.loaded.server()
+            && record.projection.version() == self.loaded.projection.version()
+            && record.projection.pending_request(self.instance.config.version()) == self.request;
         Ok(is_unchanged
             && (self.request.is_some() || may_replace(lower_versions(self.instance, tx).await?, self.is_steady)))
     }
@@ -239,7 +240,7 @@ impl Reset<'_> {
     /// Fails if this version adds a table with rows. As at a first start, they may be the application's own data.
     async fn check_new_tables(&self, tx: &Tx) -> Result<(), ResetError> {
         for table in self.instance.config.tables() {
-            if !self.loaded.tables.contains_key(&table.to_string()) && table.contents(tx).await? == Contents::Rows {
+            if !self.loaded.projection.has_declared(&table.to_string()) && table.contents(tx).await? == Contents::Rows {
                 return Err(ResetError::Refused(Refusal::Reset(format!(
                     "the newly declared table `{table}` has rows; use a new table, or request a rebuild if the log can \
                      restore them"
@@ -303,11 +304,12 @@ async fn check_history(
         subscriptions::protect_log(log, &instance.name, true).await?;
     }
     let accepts_partial_history = request.is_some_and(|request| request.accepts_partial_history);
-    entry.record.unneeded = find_unneeded(instance, logs, &entry, accepts_partial_history).await?;
+    let unneeded = find_unneeded(instance, logs, &entry, accepts_partial_history).await?;
+    entry.record.projection.set_unneeded(unneeded);
     let is_owner = instance.config.has_version_of(&entry.record);
     restart(&instance.config, request, logs.ids(), &mut entry.record, entry.now);
     logs.check(&mut entry.record).await?;
-    if let Some(problem) = entry.record.waiting {
+    if let Some(problem) = entry.record.waiting() {
         let quoted = shell_word(&instance.name);
         let problem = problem.to_string().replace(" NAME ", &format!(" {quoted} "));
         if !is_owner {
@@ -333,7 +335,7 @@ async fn check_event_versions(
 ) -> Result<(), ResetError> {
     let Instance { db, store, .. } = processor.instance();
     let repairs = store.repeats.list(db, record.repairs_since()).await?;
-    let sequence_names = record.sequence_names();
+    let sequence_names = record.coverage.sequence_names();
     let mut known_versions = BTreeSet::new();
     let mut pages = Pages::new(log, "e.schema_version > 1", &[]);
     let columns = "e.event_id, e.sequence_name, e.event_type, e.schema_version";
@@ -390,16 +392,16 @@ async fn find_unneeded(
     let needs_all =
         config.has_unlisted_types || config.parks_unknown_types || config.event_types.contains(ANY_EVENT_TYPE);
     let mut unneeded = BTreeSet::new();
-    for (prefix, types) in &record.unlogged_types {
+    for (prefix, types) in record.projection.unlogged_types() {
         let Some((producer_id, _)) = prefix.split_once('/') else { continue };
         if logs.has_producer(producer_id, entry.now).await? {
             continue;
         }
         // The types are incomplete if the projection has had the producer's log, or has left its broker.
-        let is_complete = record.input.is_broker() && !record.catch_up.logs.contains_key(producer_id);
+        let is_complete = record.input().is_broker() && !record.catch_up.has_log(producer_id);
         if is_complete && !needs_all && !types.iter().any(|name| config.event_types.contains(name.as_str())) {
             unneeded.insert(prefix.clone());
-        } else if record.unneeded.contains(prefix) && !accepts_partial_history {
+        } else if record.projection.unneeded().contains(prefix) && !accepts_partial_history {
             // An earlier rebuild has deleted the positions that would show this.
             return Err(missing_log(prefix));
         }
@@ -417,7 +419,7 @@ fn missing_log(key: &str) -> ResetError {
 /// Fails unless each needed sequence has reached its position in a log. Its events must be there too, unless the
 /// projection joins mid-stream.
 async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> Result<(), ResetError> {
-    let counts = !record.joins_mid_stream;
+    let counts = !record.joins_mid_stream();
     let mut after = String::new();
     loop {
         let page = instance.store.positions.list(&instance.db, &after).await?;
@@ -430,7 +432,7 @@ async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> R
             events.push((id.to_owned(), *position));
             after.clone_from(text);
         }
-        if record.is_unneeded(key) {
+        if record.projection.is_unneeded(key) {
             continue;
         }
         let mut found = vec![0; events.len()];

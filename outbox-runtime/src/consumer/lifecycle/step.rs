@@ -190,7 +190,7 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
         facts.require(Action::Disconnect)?;
         return facts.finish(ConsumerState::Standby, IDLE);
     }
-    if !config.has_version_of(record) || record.pending_request(config.version()).is_some() {
+    if !config.has_version_of(record) || record.projection.pending_request(config.version()).is_some() {
         return await_reset(config, record, facts);
     }
     facts.require_if(!facts.is_registered, Action::Register)?;
@@ -219,16 +219,16 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
     // Subscribing publishes the pending events, so the search for older ones must come first.
     facts.require_if(facts.was_undecided && facts.has_older_events.is_none(), Action::FindOlderEvents)?;
     facts.require(Action::Connect)?;
-    if facts.subscription.is_some() && (facts.joined_feed.is_none() || record.input.former_subscription().is_some()) {
+    if facts.subscription.is_some() && (facts.joined_feed.is_none() || record.input().former_subscription().is_some()) {
         facts.require(Action::JoinFeed)?;
         // An instance on a broker has left the feed again during this turn.
         return Continue(IDLE);
     }
     // A replica may have mistaken the events that this subscription has just published for older ones, and stored that
     // the consumer needs a start. The search of this instance was earlier, so it still decides.
-    let can_begin = record.start.is_some() || facts.was_undecided;
+    let can_begin = record.start().is_some() || facts.was_undecided;
     facts.require_if(can_begin && beginning::is_new(record, facts.subscription), Action::Begin)?;
-    match record.stage {
+    match record.stage() {
         Stage::New => facts.finish(ConsumerState::Waiting, IDLE),
         Stage::Reading if !is_mutated(Mutation::NoCatchUp) => catch_up(facts),
         Stage::Reading | Stage::Live => run_live(config, record, facts),
@@ -242,9 +242,9 @@ fn await_reset(config: &Config, record: &Record, facts: &Facts) -> Decision {
     // Without a source, only a standby is ready.
     facts.require(Action::Report(ConsumerState::Standby))?;
     facts.require(Action::Disconnect)?;
-    if record.pending_request(config.version()).is_some() {
+    if record.projection.pending_request(config.version()).is_some() {
         facts.require(Action::Reset)?;
-    } else if config.version() > record.version() && !facts.is_paused && !facts.was_refused {
+    } else if config.version() > record.projection.version() && !facts.is_paused && !facts.was_refused {
         facts.require(Action::FindVersions)?;
         facts.require_if(may_replace(facts.lower_versions, facts.is_steady), Action::Reset)?;
     }
@@ -289,11 +289,11 @@ fn retry_halt(facts: &Facts, delay: Duration) -> Decision {
 
 fn stand_by(config: &Config, record: &Record, facts: &Facts) -> Decision {
     // A service takes standing by as proof of a subscription, and begins its cleanup.
-    facts.require_if(!facts.reads_feed || record.input.is_subscribed(), Action::Report(ConsumerState::Standby))?;
+    facts.require_if(!facts.reads_feed || record.input().is_subscribed(), Action::Report(ConsumerState::Standby))?;
     facts.require(Action::Disconnect)?;
     // The active instance may be an older release that cannot search for these types.
-    let must_search = record.stage == Stage::Live
-        && record.kind.order() == Some(Order::Aggregate)
+    let must_search = record.stage() == Stage::Live
+        && record.kind().order() == Some(Order::Aggregate)
         && !unsearched_types(config, record).is_empty();
     facts.require_if(must_search, Action::FindUnhandled)?;
     Continue(facts.wait_for_lease())
@@ -311,7 +311,7 @@ fn catch_up(facts: &Facts) -> Decision {
 }
 
 fn run_live(config: &Config, record: &Record, facts: &Facts) -> Decision {
-    facts.require_if(matches!(record.waiting, Some(WaitReason::Unknown(_))), Action::ClearUnknownWait)?;
+    facts.require_if(matches!(record.waiting(), Some(WaitReason::Unknown(_))), Action::ClearUnknownWait)?;
     if !config.is_exclusive() {
         facts.release_lease()?;
     }
@@ -327,6 +327,8 @@ fn take_work(facts: &Facts, state: ConsumerState, role: Step) -> Decision {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::{beginning::Beginning, *};
     use crate::store::inbox::{
         record::{BEGINNING, RebuildRequest},
@@ -346,8 +348,11 @@ mod tests {
         fn new(is_projection: bool) -> Self {
             let config = if is_projection { Config::for_projection(Order::Feed) } else { Config::default() };
             let input = Input::Feed { producer_id: "shop".into(), subscription: 1 };
-            let record =
-                Record { kind: config.kind(), input, start: Some(BEGINNING), stage: Stage::Live, ..Record::default() };
+            let mut record = Record::default();
+            record.set_kind(config.kind());
+            record.set_field("input", input);
+            record.set_field("start", BEGINNING);
+            record.set_field("stage", Stage::Live);
             let facts = Facts {
                 reads_feed: true,
                 is_registered: true,
@@ -396,7 +401,8 @@ mod tests {
     #[test]
     fn standby_is_not_reported_before_the_subscription_exists() {
         let mut case = Case::new(true);
-        (case.facts.lease, case.record.input) = (Lease::Taken(SECOND), Input::Unsubscribed);
+        case.facts.lease = Lease::Taken(SECOND);
+        case.record.set_field("input", Input::Unsubscribed);
         case.check("Disconnect Wait(1s)");
     }
 
@@ -440,13 +446,13 @@ mod tests {
     #[test]
     fn consumer_holds_the_lease_only_for_its_catch_up() {
         let mut case = Case::new(false);
-        case.record.stage = Stage::Reading;
+        case.record.set_field("stage", Stage::Reading);
         case.check("Connect ClaimLease PlanCatchUp Report(Waiting)");
         case.facts.can_catch_up = true;
         case.check("Connect PlanCatchUp Report(CatchingUp) CatchUp");
         case.facts.is_paused = true;
         case.check("Connect PlanCatchUp Report(CatchingUp)");
-        case.record.stage = Stage::Live;
+        case.record.set_field("stage", Stage::Live);
         case.check("Connect ReleaseLease UnprotectLog Report(Running) Live");
     }
 
@@ -464,10 +470,11 @@ mod tests {
         let mut case = Case::new(false);
         let known = case.record.clone();
         (case.facts.lease, case.facts.is_registered) = (Lease::Own, false);
-        case.record.kind = Kind::Unknown("novel".into());
+        case.record.set_field("kind", Kind::Unknown("novel".into()));
         case.check("ReleaseLease Disconnect Report(Standby)");
         case.facts.lease = Lease::Free;
-        case.record = Record { input: Input::Unknown("novel".into()), ..known.clone() };
+        case.record.clone_from(&known);
+        case.record.set_field("input", Input::Unknown("novel".into()));
         case.check("Disconnect Report(Standby)");
         case.record = known;
         case.check("Register Connect UnprotectLog Report(Running) Live");
@@ -476,12 +483,13 @@ mod tests {
     #[test]
     fn unknown_reason_to_wait_is_recomputed() {
         let mut case = Case::new(false);
-        case.record.waiting = Some(WaitReason::Unknown("novel".into()));
+        case.record.set_field("waiting", Some(WaitReason::Unknown("novel".into())));
         case.check("Connect ClearUnknownWait UnprotectLog Report(Running) Live");
-        (case.record.stage, case.record.start) = (Stage::New, None);
+        case.record.set_field("stage", Stage::New);
+        case.record.set_field("start", Value::Null);
         case.check("FindOlderEvents Connect Begin Report(Waiting)");
         Beginning { has_older_events: true, ..Beginning::default() }.apply(&case.config, &mut case.record);
-        assert_eq!(case.record.waiting, Some(WaitReason::NeedsStart));
+        assert_eq!(case.record.waiting(), Some(&WaitReason::NeedsStart));
         case.check("Connect Report(Waiting)");
     }
 
@@ -508,7 +516,7 @@ mod tests {
         for (stored, is_paused, was_refused) in [(3, false, false), (1, true, false), (1, false, true)] {
             let mut case = Case::new(true);
             case.config.edit_projection(|options| options.version = 2);
-            case.record.version = Some(stored);
+            case.record.set_field("version", stored);
             case.facts = Facts { lower_versions: LowerVersions::Stopped, is_paused, was_refused, ..case.facts };
             case.check(STAND_BY);
             assert!(!case.facts.is_registered && !case.facts.owns_tables);
@@ -522,11 +530,16 @@ mod tests {
             (1, Stage::Live, "UnprotectLog RescheduleParked Report(Running) Live"),
         ] {
             let mut case = Case::new(true);
-            (case.record.version, case.record.rebuild) = (Some(stored), Some(RebuildRequest::new(1, BEGINNING)));
+            case.record.set_field("version", stored);
+            case.record.projection.request_rebuild(RebuildRequest::new(1, BEGINNING));
             (case.facts.was_refused, case.facts.can_catch_up) = (true, true);
             let start = "Register ClaimTables FindHalt ClaimLease Activate Connect JoinFeed";
             case.check_with(&format!("{STAND_BY} Reset {start} {rest}"), |action, case| match action {
-                Action::Reset => (case.record.version, case.record.rebuild, case.record.stage) = (None, None, stage),
+                Action::Reset => {
+                    case.record.set_field("version", Value::Null);
+                    case.record.set_field("rebuild", Value::Null);
+                    case.record.set_field("stage", stage);
+                }
                 Action::ClaimTables => case.facts.owns_tables = true,
                 Action::JoinFeed => case.facts.joined_feed = Some("shop".into()),
                 _ => {}

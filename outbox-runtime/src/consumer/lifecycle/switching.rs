@@ -33,8 +33,8 @@ pub(super) async fn join_feed(instance: &Instance, subscription: &Subscription) 
 /// Begins the catch-up of a switch, or stores a reason to wait. The source must have connected.
 pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result<(), StoreError> {
     let Instance { name, db, store, .. } = instance;
-    let id = entry.record.input.subscription();
-    let producer_id = entry.record.input.feed_producer().cloned().unwrap_or_default();
+    let id = entry.record.input().subscription();
+    let producer_id = entry.record.input().feed_producer().cloned().unwrap_or_default();
     let logs = Logs::open(instance, &entry.record, None).await?;
     let Some(log) = logs.by_id().get(&producer_id) else {
         return wait(instance, entry, WaitReason::SwitchNeedsLog { producer_id }).await;
@@ -48,7 +48,7 @@ pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result
     }
     let measured_at = entry.now;
     let change = |stored: &mut Entry| {
-        if stored.record.input.subscription() == id && instance.config.has_version_of(&stored.record) {
+        if stored.record.input().subscription() == id && instance.config.has_version_of(&stored.record) {
             stored.record.leave_feed(logs.ids(), unread.clone(), measured_at);
         }
     };
@@ -57,11 +57,11 @@ pub(super) async fn leave_feed(instance: &Instance, entry: &mut Entry) -> Result
 }
 
 async fn wait(instance: &Instance, entry: &mut Entry, reason: WaitReason) -> Result<(), StoreError> {
-    if entry.record.waiting.as_ref() != Some(&reason) {
+    if entry.record.waiting() != Some(&reason) {
         let before = entry.record.clone();
         let change = |stored: &mut Entry| {
             if stored.record == before {
-                stored.record.waiting = Some(reason.clone());
+                stored.record.set_waiting(Some(reason.clone()));
             }
         };
         *entry = instance.store.registry.update(&instance.db, &change).await?;

@@ -136,7 +136,7 @@ async fn run_until_shutdown(
         Some(Err(Abort::Fatal(error))) => return Err(error),
         _ => return Ok(()),
     };
-    reader.follow_server(entry.record.server);
+    reader.follow_server(entry.record.server());
     // Subscribing publishes the pending events, so the search for older ones must come first.
     let must_search = lifecycle.findings.feed.is_some() && entry.record.is_undecided();
     if !config.is_exclusive() && config.logs.is_empty() && !must_search && lifecycle.findings.is_registered {
@@ -409,7 +409,7 @@ impl<'a> Lifecycle<'a> {
             Action::Reset => {
                 let began = Instant::now();
                 let refusal = rebuild::run(self.processor, self.findings.feed.as_ref(), entry).await?;
-                if let Some(refusal) = refusal.filter(|_| config.version() > entry.record.version()) {
+                if let Some(refusal) = refusal.filter(|_| config.version() > entry.record.projection.version()) {
                     status.set_refusal(Some(refusal.to_string()));
                     // The attempt may have deleted a large inbox before it was rolled back.
                     *refused_until = Some(Instant::now() + presence.reset_window().max(began.elapsed() * 20));
@@ -470,7 +470,7 @@ impl<'a> Lifecycle<'a> {
             Action::UnprotectLog => {
                 if let Some(log) = reader.log() {
                     // A later protection belongs to a rebuild that is about to reset the projection.
-                    let until = entry.record.catch_up.finished_at.filter(|_| config.is_projection());
+                    let until = entry.record.catch_up.finished_at().filter(|_| config.is_projection());
                     subscriptions::unprotect_log(&log, name, until).await?;
                 }
             }
@@ -486,10 +486,10 @@ impl<'a> Lifecycle<'a> {
     async fn claim_tables(&self, entry: &mut Entry) -> Result<bool, StoreError> {
         let Instance { db, store, .. } = self.instance;
         let conflict = startup::claim_tables(self.instance, &entry.record).await?;
-        if conflict != entry.record.table_conflict {
+        if conflict.as_ref() != entry.record.projection.table_conflict() {
             let change = |stored: &mut Entry| {
                 if self.instance.config.has_version_of(&stored.record) {
-                    stored.record.table_conflict.clone_from(&conflict);
+                    stored.record.projection.set_table_conflict(conflict.clone());
                 }
             };
             *entry = store.registry.update(db, &change).await?;
@@ -519,21 +519,21 @@ impl<'a> Lifecycle<'a> {
     fn describe(&self, record: &Record) -> ConsumerInfo {
         let config = &self.instance.config;
         // If the transport has lost the subscription, starting from now again would skip events.
-        let is_now = !record.input.is_subscribed() && record.start == Some(record.created_at);
-        let overlap = (config.is_projection() && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
+        let is_now = !record.input().is_subscribed() && record.start() == Some(record.created_at());
+        let overlap = (config.is_projection() && !config.logs.is_empty()).then(|| record.created_at() - OVERLAP);
         ConsumerInfo {
             inbox_id: self.findings.inbox_id.clone(),
             allows_reordering: config.is_ordered()
                 && !config.quarantines_gaps()
                 && !config.joins_mid_stream(record)
-                && record.added_aggregates.is_empty(),
+                && record.coverage.added_aggregates().is_empty(),
             is_exclusive: config.is_exclusive(),
             expects_broker: self.findings.feed.is_none(),
             assignment: Some(Arc::clone(&self.instance.presence.assignment)),
             peers_connected: config.peers_connected.clone(),
             read_ahead: config.read_ahead(),
             start_from: if is_now { StartFrom::Now } else { StartFrom::Beginning },
-            started_at: record.start.filter(|start| *start > BEGINNING).or(overlap),
+            started_at: record.start().filter(|start| *start > BEGINNING).or(overlap),
             ..ConsumerInfo::new(&*self.instance.name)
         }
     }
@@ -563,7 +563,7 @@ impl<'a> Lifecycle<'a> {
                 subscriptions::protect_log(log, &entry.name, false).await?;
             }
             logs.check(&mut planned).await?;
-            if planned.waiting.is_none() {
+            if planned.waiting().is_none() {
                 logs.measure(&self.instance.config, &mut planned, entry.now).await?;
             }
             if planned != before {
@@ -574,7 +574,7 @@ impl<'a> Lifecycle<'a> {
                 };
                 *entry = registry.update(&self.instance.db, &store).await?;
             }
-            Ok(entry.record == planned && planned.waiting.is_none())
+            Ok(entry.record == planned && planned.waiting().is_none())
         })
     }
 
@@ -589,7 +589,7 @@ impl<'a> Lifecycle<'a> {
             Role::CatchUp(record, logs) => return self.catch_up(&logs, &record).await.map(|()| Next::Turn),
             Role::Live(record) => record,
         };
-        if reader.follow_server(record.server) {
+        if reader.follow_server(record.server()) {
             let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
             return Ok(Next::Turn);
         }

@@ -79,7 +79,7 @@ pub(crate) struct Progress<'a> {
 
 impl<'a> Progress<'a> {
     pub(crate) fn new(instance: &'a Instance, logs: Logs, record: &Record) -> Self {
-        let received = record.catch_up.measured_at;
+        let received = record.catch_up.measured_at();
         Self {
             instance,
             logs,
@@ -115,7 +115,7 @@ impl<'a> Progress<'a> {
             }
             find_unhandled(self.instance, &self.logs, &entry.record).await?;
         }
-        if self.received <= entry.applied_until || entry.record.fill.is_some() {
+        if self.received <= entry.applied_until || entry.record.index.fill().is_some() {
             return Ok(());
         }
         if is_idle
@@ -135,12 +135,12 @@ impl<'a> Progress<'a> {
     async fn observe(&self, entry: &Entry, is_idle: bool) -> Result<Option<Observation>, StoreError> {
         let Instance { name, db, status, .. } = self.instance;
         if let Some(log) = self.logs.feed() {
-            let Some(id) = entry.record.input.subscription() else { return Ok(None) };
+            let Some(id) = entry.record.input().subscription() else { return Ok(None) };
             let shared = if is_idle { batch::submit(log, FeedProgressOf(id)).await } else { None };
             let feed = if shared.is_some() { shared } else { progress::of_feed(log, Some(id)).await? };
             let Some(feed) = feed else { return Ok(None) };
             // A later protection belongs to a rebuild that is about to reset the projection.
-            let obsolete_until = entry.record.catch_up.finished_at.max(Some(entry.now - MAX_RESET_TIME));
+            let obsolete_until = entry.record.catch_up.finished_at().max(Some(entry.now - MAX_RESET_TIME));
             if feed.protected_at.is_some() && feed.protected_at <= obsolete_until {
                 subscriptions::unprotect_log(log, name, obsolete_until).await?;
             }
@@ -193,14 +193,14 @@ impl<'a> Progress<'a> {
     async fn check_producers(&mut self, entry: &Entry) -> Result<(), StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         let record = &entry.record;
-        if record.missing_log.is_some() || record.accepts_partial_history {
+        if record.projection.missing_log().is_some() || record.accepts_partial_history() {
             return Ok(());
         }
         for id in &status.producers() - &self.producers {
-            if !record.catch_up.logs.contains_key(&id) && !self.logs.has_producer(&id, entry.now).await? {
+            if !record.catch_up.has_log(&id) && !self.logs.has_producer(&id, entry.now).await? {
                 let change = |stored: &mut Entry| {
                     if stored.record.is_same_turn(record) {
-                        stored.record.missing_log = Some(MissingLog::Producer { producer_id: id.clone() });
+                        stored.record.projection.set_missing_log(MissingLog::Producer { producer_id: id.clone() });
                     }
                 };
                 return store.registry.update(db, &change).await.map(drop);
@@ -215,13 +215,13 @@ impl<'a> Progress<'a> {
 /// the log of a type that it does not handle.
 pub(crate) fn unsearched_types(config: &Config, record: &Record) -> BTreeSet<String> {
     let can_search = |name: &&String| record.keeps_feed_order() || config.knows_event_type(name);
-    record.added_types.iter().filter(can_search).cloned().collect()
+    record.coverage.added_types().iter().filter(can_search).cloned().collect()
 }
 
 /// Records whether a live projection needs a rebuild, because it has gained a type or a log with earlier events.
 pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Record) -> Result<(), StoreError> {
     let added = unsearched_types(&instance.config, before);
-    if added.is_empty() && logs.ids().all(|id| before.catch_up.logs.contains_key(&id)) {
+    if added.is_empty() && logs.ids().all(|id| before.catch_up.has_log(&id)) {
         return Ok(());
     }
     let reasons = Box::pin(logs.find_unhandled(&instance.config, &added, before)).await?;
@@ -230,14 +230,14 @@ pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Re
         // A search can take long, so an unrelated change of the record must not discard its result.
         if record.is_same_turn(before)
             && record.catch_up == before.catch_up
-            && record.event_types == before.event_types
-            && record.added_types == before.added_types
+            && record.coverage.event_types() == before.coverage.event_types()
+            && record.coverage.added_types() == before.coverage.added_types()
         {
             for reason in &reasons {
-                record.require_rebuild(reason.clone());
+                record.projection.require_rebuild(reason.clone());
             }
-            record.added_types = &before.added_types - &added;
-            record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
+            record.coverage.finish_search(&added);
+            record.catch_up.set_searched(logs.ids());
         }
     };
     instance.store.registry.update(&instance.db, &change).await.map(drop)

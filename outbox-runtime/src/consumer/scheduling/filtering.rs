@@ -29,18 +29,17 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
             store.registry.load(db).await
         };
         let record = entry?.record;
-        let handled = events
-            .iter()
-            .filter(|event| !record.is_handled_erasure(event))
-            .filter(|event| record.handles(&event.event_type) || processor.interest(event) == Interest::Handled);
+        let handled = events.iter().filter(|event| !record.coverage.is_handled_erasure(event)).filter(|event| {
+            record.coverage.handles(&event.event_type) || processor.interest(event) == Interest::Handled
+        });
         let names: BTreeSet<_> = handled.map(|event| event.context.ordering_key().name).collect();
-        if names.iter().all(|name| record.reads(name)) {
+        if names.iter().all(|name| record.coverage.reads(name)) {
             return Ok::<_, StoreError>(record);
         }
         let add = |entry: &mut Entry| {
             if instance.config.has_version_of(&entry.record) {
                 for name in &names {
-                    entry.record.add_aggregate(name, entry.now);
+                    entry.record.coverage.add_aggregate(name, entry.now);
                 }
             }
         };

@@ -25,7 +25,7 @@ const MAX_FILTERED: usize = 4_096;
 /// Returns whether the event belongs to an aggregate that the consumer does not read.
 pub(crate) fn is_filtered(record: &Record, event: &Envelope) -> bool {
     let context = &event.context;
-    !record.reads(context.ordering_key().name) && !context.is_foreign() && event.event_type != UNREADABLE_EVENT
+    !record.coverage.reads(context.ordering_key().name) && !context.is_foreign() && event.event_type != UNREADABLE_EVENT
 }
 
 pub(crate) struct Unhandled {
@@ -88,7 +88,7 @@ impl Unhandled {
     /// Keeps a delivery, or passes it to the scheduler after the earlier ones of its aggregate.
     pub(crate) fn push(&mut self, mut delivery: UnackedDelivery, scheduler: &mut Scheduler, now: Instant) {
         let event = delivery.event();
-        if self.record.handles(&event.event_type) || self.record.is_handled_erasure(&event) {
+        if self.record.coverage.handles(&event.event_type) || self.record.coverage.is_handled_erasure(&event) {
             delivery.interest = Interest::Handled;
         }
         if is_filtered(&self.record, &event) {
@@ -147,7 +147,7 @@ impl Unhandled {
             let event = delivery.event();
             if index >= count || !is_filtered(&self.record, &event) {
                 self.push(delivery, scheduler, now);
-            } else if self.record.is_handled_erasure(&event) {
+            } else if self.record.coverage.is_handled_erasure(&event) {
                 delivery.interest = Interest::Handled;
                 scheduler.push_delivery(delivery);
             } else {

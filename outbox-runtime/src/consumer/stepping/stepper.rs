@@ -196,12 +196,12 @@ impl Stepper {
 
     /// Returns whether this release or an earlier one has a handler for the event.
     pub(crate) fn handles(&self, event: &Envelope) -> bool {
-        self.record.handles(&event.event_type) || self.processor.interest(event) == Interest::Handled
+        self.record.coverage.handles(&event.event_type) || self.processor.interest(event) == Interest::Handled
     }
 
     /// Returns whether the event needs a transaction. Call [`discover`](Self::discover) first.
     pub(crate) fn reads(&self, event: &Envelope) -> bool {
-        (!is_filtered(&self.record, event) || self.record.is_handled_erasure(event))
+        (!is_filtered(&self.record, event) || self.record.coverage.is_handled_erasure(event))
             && !self.instance().is_for_another(event)
     }
 
@@ -280,7 +280,7 @@ impl Stepper {
         self.instance().probe.begin(Faults::default());
         let sent = Box::pin(sender.drain()).await?;
         self.instance().probe.finish();
-        if self.record.fill.is_some() {
+        if self.record.index.fill().is_some() {
             let Instance { db, store, .. } = self.instance();
             self.record = store.registry.load(db).await?.record;
         }
@@ -301,7 +301,7 @@ impl Stepper {
             Box::pin(run_erasure_pass(instance, marker)).await?;
         }
         if is_drained && config.is_read_model() && self.mode == Mode::Live && !self.logs.is_empty() {
-            if config.is_index() && (self.record.fill.is_some() || store.documents.has_stale(db, None).await?) {
+            if config.is_index() && (self.record.index.fill().is_some() || store.documents.has_stale(db, None).await?) {
                 return Ok(());
             }
             let mut entry = store.registry.load(db).await?;
@@ -316,8 +316,9 @@ impl Stepper {
     pub(crate) async fn reset(&self) -> Result<Option<Refusal>, StoreError> {
         let Instance { db, config, store, .. } = self.instance();
         let request = |entry: &mut Entry| {
-            entry.record.rebuild = Some(RebuildRequest {
-                accepts_partial_history: entry.record.accepts_partial_history,
+            let accepts_partial_history = entry.record.accepts_partial_history();
+            entry.record.projection.request_rebuild(RebuildRequest {
+                accepts_partial_history,
                 ..RebuildRequest::new(config.version(), entry.now)
             });
         };

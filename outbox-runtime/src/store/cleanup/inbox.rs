@@ -14,7 +14,10 @@ use super::{
 };
 use crate::{
     db::{Decode as _, Dialect, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
-    store::inbox::registry::{Entry, Registry},
+    store::inbox::{
+        record::Record,
+        registry::{Entry, Registry},
+    },
 };
 
 /// Does not lock the row, which a waiting deletion would keep from the consumer's instances and from a rebuild.
@@ -97,15 +100,16 @@ async fn expire_unhandled(
 ) -> Result<HashSet<Uuid>, StoreError> {
     let registry = Registry::of(lease.db(), lease.task.name())?;
     let mut record = registry.load(lease.db()).await?.record;
-    if unhandled.iter().any(|(_, event_type, _)| !record.handles(event_type)) {
+    if unhandled.iter().any(|(_, event_type, _)| !record.coverage.handles(event_type)) {
         let count = |entry: &mut Entry| {
             for (_, event_type, row) in unhandled {
-                entry.record.expire_unhandled(event_type, row.timestamp, (row.event_id, row.rowid));
+                let Record { verification, coverage, .. } = &mut entry.record;
+                verification.expire_unhandled(coverage, event_type, row.timestamp, (row.event_id, row.rowid));
             }
         };
         record = registry.update(lease.db(), &count).await?.record;
     }
-    Ok(unhandled.iter().filter(|(_, event_type, _)| record.handles(event_type)).map(|(id, ..)| *id).collect())
+    Ok(unhandled.iter().filter(|(_, event_type, _)| record.coverage.handles(event_type)).map(|(id, ..)| *id).collect())
 }
 
 /// Deletes the rows in `ids` that are still deletable and returns their number.

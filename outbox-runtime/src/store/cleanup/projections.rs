@@ -18,14 +18,13 @@ pub(crate) async fn keeping_log(db: &DatabaseConnection) -> Result<Vec<String>, 
         return Ok(names);
     }
     let mut entries = registry::list(db).await?;
-    entries.retain(|entry| entry.record.keeps_log);
+    entries.retain(|entry| entry.record.projection.keeps_log());
     for entry in entries {
         let record = &entry.record;
         let id = producer::id(db).await?;
         // A new projection has yet to record its logs.
-        let reads_log = record.stage == Stage::New
-            || record.input.feed_producer() == Some(&id)
-            || record.catch_up.logs.contains_key(&id);
+        let reads_log =
+            record.stage() == Stage::New || record.input().feed_producer() == Some(&id) || record.catch_up.has_log(&id);
         // A removed projection keeps its record, but has no heartbeats.
         let sql = "SELECT 1 FROM consumer_instances WHERE consumer_name = $1 LIMIT 1";
         let heartbeat = dialect.statement(sql, [entry.name.as_str().into()]);

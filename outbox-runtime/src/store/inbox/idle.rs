@@ -95,7 +95,7 @@ pub(crate) async fn advance(db: &DatabaseConnection, entry: &mut Entry, time: Da
     let request = Advance {
         consumer: entry.name.clone(),
         record: entry.stored_record.clone(),
-        server: entry.record.server,
+        server: entry.record.server(),
         time,
     };
     let is_written = match Dialect::of(db).ok() {

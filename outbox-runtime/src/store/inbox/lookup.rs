@@ -81,12 +81,12 @@ pub(crate) async fn has_log(db: &DatabaseConnection) -> Result<bool, StoreError>
 /// Returns whether the consumer filters out the event. That is only known if `db` has a readable log with the event.
 pub(crate) async fn is_filtered(db: &DatabaseConnection, record: &Record, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    if record.aggregates.is_none() || !has_log(db).await? {
+    if !record.coverage.has_filter() || !has_log(db).await? {
         return Ok(false);
     }
     let sql = "SELECT sequence_name, event_type FROM outbox_events WHERE event_id = $1";
     let found =
         autocommit::fetch_optional::<(String, String)>(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await;
     let Some((name, event_type)) = StoreError::unless_denied(found)?.flatten() else { return Ok(false) };
-    Ok(!record.reads(&name) && !record.handles(&event_type))
+    Ok(!record.coverage.reads(&name) && !record.coverage.handles(&event_type))
 }

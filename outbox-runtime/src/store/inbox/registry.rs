@@ -53,12 +53,12 @@ pub(crate) struct Entry {
 impl Entry {
     pub(super) fn decode(row: &QueryResult) -> Result<Self, StoreError> {
         let stored_record: String = row.get("record")?;
-        let record = serde_json::from_str(&stored_record)
+        let record: Record = serde_json::from_str(&stored_record)
             .map_err(|error| StoreError::Corrupt { table: TABLE, found: format!("record: {error}") })?;
         Ok(Self {
             name: row.get("consumer_name")?,
             alias: row.get("alias")?,
-            record: Record { server: row.get("server")?, ..record },
+            record: record.read_from(row.get("server")?),
             stored_record,
             applied_until: row.get("applied_until")?,
             is_paused: row.get("is_paused")?,
@@ -88,7 +88,7 @@ impl Entry {
     }
 
     pub(crate) fn has_caught_up_once(&self) -> bool {
-        self.record.has_caught_up || self.applied_until.is_some()
+        self.record.projection.has_caught_up() || self.applied_until.is_some()
     }
 
     /// Returns the progress, apart from a [halt](super::halts).
@@ -258,9 +258,9 @@ impl Registry {
     }
 
     async fn next_generation(&self, tx: &impl ConnectionTrait, entry: &mut Entry) -> Result<(), DbErr> {
-        entry.record.generation += 1;
+        entry.record.next_generation();
         let sql = "UPDATE consumer_generations SET generation = $2 WHERE consumer_name = $1";
-        tx.execute_raw(self.scope.statement(sql, [entry.record.generation.into()])).await.map(drop)
+        tx.execute_raw(self.scope.statement(sql, [entry.record.generation().into()])).await.map(drop)
     }
 
     /// Like [`write`](Self::write), but also stores an index's next version, higher than all earlier ones.
@@ -300,7 +300,7 @@ impl Registry {
             stored_record.as_str().into(),
             entry.stored_record.as_str().into(),
             index_version.into(),
-            entry.record.server.into(),
+            entry.record.server().into(),
         ];
         let is_written = autocommit::execute(db, &self.scope.statement(sql, values)).await? > 0;
         Ok(is_written.then(|| Entry { stored_record, index_version: index_version.saturating_add(1), ..entry }))
@@ -319,7 +319,7 @@ impl Registry {
              WHERE consumer_name = $1 AND record = $3 AND {} = $4 AND (applied_until IS NULL OR applied_until < $2)",
             dialect.server()
         );
-        let values = [dialect.timestamp(time), entry.stored_record.as_str().into(), entry.record.server.into()];
+        let values = [dialect.timestamp(time), entry.stored_record.as_str().into(), entry.record.server().into()];
         if autocommit::execute(db, &self.scope.statement(sql, values)).await? > 0 {
             entry.applied_until = Some(time);
         }
@@ -338,7 +338,7 @@ impl Registry {
     }
 
     pub(super) fn has_own_version(&self, entry: &Entry) -> bool {
-        entry.record.version() == self.instance.version()
+        entry.record.projection.version() == self.instance.version()
     }
 
     pub(crate) fn lease(&self, entry: &Entry) -> Lease {
@@ -371,7 +371,7 @@ impl Registry {
             // Only a new statement sees the heartbeat of an instance that has claimed the lease during the lock wait.
             *entry = Self::decode(tx.query_one_raw(self.select(WITH_LEASE, "")).await?)?;
             // Another version may have reset the tables and released the lease while this instance was frozen.
-            if !entry.is_leased() && entry.record.is_claimable_by(self.instance.version()) {
+            if !entry.is_leased() && entry.record.projection.is_claimable_by(self.instance.version()) {
                 self.take_over(&tx, entry, ttl).await?;
             }
             tx.commit().await.map_err(TxError::from_commit)?;
@@ -390,7 +390,7 @@ impl Registry {
         if entry.record.is_projection() {
             self.next_generation(tx, entry).await?;
         } else if entry.record.is_index() {
-            entry.record.generation += 1;
+            entry.record.next_generation();
         }
         entry.reader = Some(self.instance.id());
         tx.execute_raw(self.as_instance("UPDATE consumer_registry SET reader_id = $2 WHERE consumer_name = $1"))

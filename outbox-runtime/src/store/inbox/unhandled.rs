@@ -43,7 +43,8 @@ pub(crate) async fn page(
 ) -> Result<Vec<UnhandledRow>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let dialect = scope.dialect();
-    let types = (!record.handles(ANY_EVENT_TYPE)).then(|| dialect.list(record.event_types.keys().cloned()));
+    let types =
+        (!record.coverage.handles(ANY_EVENT_TYPE)).then(|| dialect.list(record.coverage.event_types().keys().cloned()));
     let is_handled = if types.is_some() { dialect.in_list("unhandled_type", "$3") } else { "1 = 1".to_owned() };
     let sql = format!(
         "SELECT event_id, skipped, processed_at FROM consumer_processed e
@@ -82,7 +83,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
         && Registry::new(scope.clone(), InstanceRow::new(scope.clone()))
             .share_generation(tx)
             .await?
-            .is_none_or(|fence| fence.generation != record.generation)
+            .is_none_or(|fence| fence.generation != record.generation())
     {
         return Ok(false);
     }
@@ -92,7 +93,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let sql = "SELECT unhandled_type FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
     let is_owed = match tx.query_one_raw(scope.event_statement(sql, context.event_id, [])).await? {
         Some(row) => late && row.get::<Option<String>>("unhandled_type")?.is_some(),
-        None if late || (is_passed && record.policy.is_unordered) => {
+        None if late || (is_passed && record.policy().is_unordered) => {
             !Positions::new(scope.clone()).evidence(tx, &key, context).await?.may_have_expired
         }
         None => !is_passed,
@@ -105,7 +106,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     if is_erasure(event) {
         Box::pin(erasures.apply(tx, event)).await?;
         // As in a delivery, an erasure must not begin a filtered sequence.
-        if !record.has_always_read(context.ordering_key().name) {
+        if !record.coverage.has_always_read(context.ordering_key().name) {
             Positions::new(scope.clone()).join_after(tx, &key, context.aggregate_sequence).await?;
         }
     }

@@ -172,11 +172,11 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             failing_documents: 0,
             failing_for: None,
             has_rejected_documents: false,
-            uses_broker: entry.is_some_and(|entry| entry.record.input.is_broker()),
+            uses_broker: entry.is_some_and(|entry| entry.record.input().is_broker()),
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
-            unbatched_reason: entry.and_then(|entry| entry.record.unbatched_reason.clone()),
-            lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased()),
+            unbatched_reason: entry.and_then(|entry| entry.record.projection.unbatched_reason().map(str::to_owned)),
+            lacks_reader: entry.is_some_and(|entry| entry.record.stage() == Stage::Reading && !entry.is_leased()),
             mismatch: None,
             state: ConsumerState::Stopped,
             instances: Vec::new(),
@@ -186,16 +186,17 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             last_progress: None,
             last_error: None,
             has_lost_messages: false,
-            verification: entry.and_then(|entry| entry.record.verification.clone()),
+            verification: entry.and_then(|entry| entry.record.verification.latest().cloned()),
             verification_age: entry.and_then(|entry| {
-                entry.record.verification.as_ref().map(|last| (entry.now - last.as_of).to_std().unwrap_or_default())
+                entry.record.verification.latest().map(|last| (entry.now - last.as_of).to_std().unwrap_or_default())
             }),
         });
         add_instance(consumer, row);
     }
     for entry in &entries {
         let Some(consumer) = consumers.get_mut(&entry.name).filter(|consumer| consumer.is_projection) else { continue };
-        consumer.mismatch = Fleet::load(&ConnectionRef::pool(db), &entry.name).await?.mismatch(entry.record.version());
+        consumer.mismatch =
+            Fleet::load(&ConnectionRef::pool(db), &entry.name).await?.mismatch(entry.record.projection.version());
         if let Some(mismatch) = consumer.mismatch.as_ref().filter(|found| !found.is_owner_running) {
             consumer.progress = ConsumerProgress::Waiting { reason: mismatch.describe(&entry.name) };
         } else if let Some(halt) = halts::find(db, entry).await? {
@@ -205,7 +206,7 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
     for entry in &entries {
         let Some(index) = consumers.get_mut(&entry.name).filter(|consumer| consumer.is_index) else { continue };
         let failures = Documents::of(db, &index.name)?.failures(db).await?;
-        let since = failures.oldest.into_iter().chain(entry.record.failing_since).min();
+        let since = failures.oldest.into_iter().chain(entry.record.index.failing_since()).min();
         index.failing_documents = failures.documents;
         index.failing_for = since.map(|since| (entry.now - since).to_std().unwrap_or_default());
         index.has_rejected_documents = failures.has_rejected;
@@ -234,8 +235,8 @@ pub(crate) async fn inputs(db: &DatabaseConnection) -> Result<Vec<Inputs>, Store
     for Entry { name, record, .. } in registry::list(db).await? {
         let received = received_names(db, &name).await?.into_iter().map(|(producer_id, _)| producer_id);
         let producers =
-            received.chain(record.input.feed_producer().cloned()).chain(record.catch_up.logs.into_keys()).collect();
-        all.push(Inputs { consumer: name, uses_broker: record.input.is_broker(), producers });
+            received.chain(record.input().feed_producer().cloned()).chain(record.catch_up.log_ids().cloned()).collect();
+        all.push(Inputs { consumer: name, uses_broker: record.input().is_broker(), producers });
     }
     Ok(all)
 }

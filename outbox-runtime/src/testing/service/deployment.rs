@@ -171,8 +171,8 @@ impl Deployment {
         let mut backlog = unprocessed(stepper.instance(), retained).await?;
         // The inbox also lacks the events of the aggregates that an earlier release has filtered out.
         backlog.retain(|Message { event, .. }| {
-            stepper.record().reads_since(event.context.ordering_key().name) <= Some(event.context.occurred_at)
-                || stepper.record().is_handled_erasure(event)
+            stepper.record().coverage.reads_since(event.context.ordering_key().name) <= Some(event.context.occurred_at)
+                || stepper.record().coverage.is_handled_erasure(event)
         });
         let has_backlog = backlog.iter().any(|message| stepper.handles(&message.event));
         stepper.connect(Subscribed { subscription: None, has_backlog });

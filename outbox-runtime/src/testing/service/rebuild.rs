@@ -111,7 +111,7 @@ async fn compare(worker: &mut Worker, tables: &Tables, excluded: &[String]) -> R
 pub(super) async fn reset(worker: &Worker) -> Result<UsedTables, TestError> {
     let name = worker.name().to_owned();
     let record = worker.stepper().record();
-    if !worker.is_drained() || record.stage == Stage::New || !worker.instance().config.has_version_of(record) {
+    if !worker.is_drained() || record.stage() == Stage::New || !worker.instance().config.has_version_of(record) {
         return Err(TestError::Unchecked { name, reason: "this version of the projection is not live".into() });
     }
     let (refusal, used) = reads::observe(Box::pin(worker.stepper().reset())).await;

@@ -399,8 +399,10 @@ impl Worker {
                 .unwrap_or_else(|| "another instance has its lease".to_owned());
             found.push((ProblemKind::Waiting, reason));
         }
-        found.extend(record.needs_rebuild.iter().map(|reason| (ProblemKind::NeedsRebuild, reason.to_string())));
-        if let Some(error) = record.fill.as_ref().and_then(|fill| fill.error.as_ref()) {
+        found.extend(
+            record.projection.rebuild_reasons().iter().map(|reason| (ProblemKind::NeedsRebuild, reason.to_string())),
+        );
+        if let Some(error) = record.index.fill().and_then(|fill| fill.error.as_ref()) {
             found.push((ProblemKind::Failing, format!("`ids`: {error}")));
         }
         for Deadline { subject, last_error, .. } in &self.documents {

@@ -1,5 +1,6 @@
 //! The part of a record that concerns only an index.
 
+use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
 /// The unfinished pass of an index through all of its IDs.
@@ -16,5 +17,41 @@ impl Fill {
     /// Returns the state after a page with this last ID and size.
     pub(crate) fn advance(&self, last: &str, documents: usize) -> Self {
         Self { after: Some(last.to_owned()), documents: self.documents.saturating_add(documents as u64), error: None }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct IndexState {
+    fill: Option<Fill>,
+    /// When a call first failed, unless one has succeeded since. Only `doctor` reads this.
+    failing_since: Option<DateTime<Utc>>,
+}
+
+impl IndexState {
+    pub(crate) fn fill(&self) -> Option<&Fill> {
+        self.fill.as_ref()
+    }
+
+    /// Stores the position of the fill, or ends it with `None`.
+    pub(crate) fn set_fill(&mut self, fill: Option<Fill>) {
+        self.fill = fill;
+    }
+
+    pub(crate) fn failing_since(&self) -> Option<DateTime<Utc>> {
+        self.failing_since
+    }
+
+    pub(crate) fn record_success(&mut self) {
+        self.failing_since = None;
+    }
+
+    pub(crate) fn record_failure(&mut self, now: DateTime<Utc>) {
+        self.failing_since.get_or_insert(now);
+    }
+
+    #[cfg(feature = "testing")]
+    pub(super) fn times_mut(&mut self) -> impl Iterator<Item = &mut DateTime<Utc>> {
+        self.failing_since.iter_mut()
     }
 }
