@@ -16,6 +16,6 @@ pub use crate::{
         ConsumerBuilder, ProjectionBuilder,
         effects::{EffectOutcome, Effects},
     },
-    transact, transact_with,
+    outside_transaction, transact, transact_with,
     transport::{DatabaseBus, Destination, PublishError, Publisher, Source, StartFrom, Transport},
 };

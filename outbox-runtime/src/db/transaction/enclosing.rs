@@ -68,7 +68,7 @@ impl Enclosing {
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # struct Invoices;
 /// # impl Invoices { async fn create_if_missing(&self, _: i64) -> Result<(), sea_orm::DbErr> { Ok(()) } }
-/// use outbox_runtime::{outside_transaction, prelude::*};
+/// use outbox_runtime::prelude::*;
 ///
 /// async fn invoice(invoices: &Invoices, order_id: i64, effects: Effects) -> anyhow::Result<()> {
 ///     let create = outside_transaction(invoices.create_if_missing(order_id));

@@ -3,7 +3,6 @@
 use outbox_runtime::{
     Consumer, Delivery, RetryPolicy, Tx, TxError, admin,
     aggregate::{IdempotencyKey, find_cause},
-    outside_transaction,
     prelude::*,
     transact_once,
 };
