@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use outbox_runtime::{prelude::*, testing::LocalBus, transport::Destination};
+use outbox_runtime::{prelude::*, transport::Incoming};
+use tokio::sync::{mpsc, oneshot};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
@@ -17,7 +18,7 @@ pub enum Fault {
 
 /// A stand-in for a real broker that delivers events in memory.
 pub struct Broker {
-    pub bus: LocalBus,
+    pub consumer: mpsc::Sender<Incoming>,
     pub fault: Option<Fault>,
 }
 
@@ -30,7 +31,7 @@ impl Publisher for Broker {
     }
 
     fn destination(&self) -> Destination {
-        self.bus.destination()
+        Destination::unchecked()
     }
 
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
@@ -40,6 +41,13 @@ impl Publisher for Broker {
         if event.payload.get("town").is_some_and(|town| town == INVALID_TOWN) {
             return Err(PublishError::rejected("unknown town"));
         }
-        self.bus.publish(event).await
+        // The channel stores nothing, so the event counts as published only once the consumer has acknowledged it.
+        let (acknowledge, acknowledged) = oneshot::channel();
+        let incoming = Incoming::new(event.clone(), async move || {
+            let _ = acknowledge.send(());
+            Ok(())
+        });
+        self.consumer.send(incoming).await.map_err(|_| PublishError::unavailable("the consumer has stopped"))?;
+        acknowledged.await.map_err(PublishError::unavailable)
     }
 }

@@ -10,7 +10,7 @@
 //! alert has a runbook; see `book/src/runbooks.md`.
 //!
 //! `monitoring` implements the endpoints, `fault` simulates faults, and `parcel` and `notice` generate traffic.
-//! `tests/alerts.rs` checks that the faults trigger alerts.
+//! The repository's `tests/suites/alerts.rs` checks that the faults trigger alerts.
 #![allow(unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
 mod fault;
@@ -21,8 +21,11 @@ mod parcel;
 use std::{net::SocketAddr, time::Duration};
 
 use clap::Parser;
-use outbox_runtime::{prelude::*, retention::Retention, testing::LocalBus, transport::StartFrom};
-use tokio::signal::unix::{SignalKind, signal};
+use outbox_runtime::{prelude::*, retention::Retention, transport::StartFrom};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::mpsc,
+};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::fault::{Broker, Fault};
@@ -49,13 +52,12 @@ async fn main() -> anyhow::Result<()> {
     let metrics = monitoring::install_recorder()?;
     let db = parcel::open(&database_url).await?;
 
-    let bus = LocalBus::new(["notices"])?;
+    let (sender, source) = mpsc::channel(64);
     let day = Duration::from_hours(24);
-    let source = bus.source("notices")?;
     let notices = Consumer::builder(db.clone(), "notices").inbox_retention(day).on(notice::write);
     let notices = notices.start_from(StartFrom::Beginning).start(source).await?;
-    // The consumer stops with the last handle of the bus, which must therefore outlive the relay.
-    let broker = Broker { bus: bus.clone(), fault };
+    // The consumer stops with the last sender, which must therefore outlive the relay.
+    let broker = Broker { consumer: sender.clone(), fault };
     let relay = Relay::builder(db.clone(), broker).retention(Retention::For(day)).start().await?;
     let state = monitoring::AppState::new(metrics, &db, relay.status(), notices.status());
     let relay = if fault == Some(Fault::Relay) {

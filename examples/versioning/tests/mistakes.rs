@@ -3,7 +3,7 @@
 //! Run `cargo test -p versioning --test mistakes -- --nocapture` to see the messages.
 #![allow(missing_docs, clippy::print_stdout, clippy::unwrap_used, reason = "example code")]
 
-use outbox_runtime::{event::EventDescriptor, prelude::*, schema::SchemaLock};
+use outbox_runtime::{prelude::*, schema::SchemaLock};
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub enum Currency {
@@ -35,7 +35,7 @@ pub struct GuestRegistered {
 #[test]
 fn changed_values_are_rejected() {
     let lock = SchemaLock::new(concat!(env!("CARGO_MANIFEST_DIR"), "/schemas"));
-    let mut problems = lock.check_events(EventDescriptor::all()).unwrap_err().problems;
+    let mut problems = lock.check().unwrap_err().problems;
     // This file does not declare the other events.
     problems.retain(|problem| !problem.contains("is no longer declared"));
     for problem in &problems {

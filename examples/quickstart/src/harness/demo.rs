@@ -2,26 +2,22 @@
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use anyhow::{Context as _, Result};
-use outbox_runtime::{
-    Envelope,
-    admin::unstable::events::{self, EventFilter},
-    prelude::*,
-};
+use outbox_runtime::prelude::*;
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
+use crate::domain::customer::{Customer, CustomerEvent, PurchaseMade};
+
 /// Prints the latest event of customer 1. It comes from the log, so an earlier run may have stored it.
 pub async fn print_stored_event(db: &DatabaseConnection) -> Result<()> {
-    let mut filter = EventFilter::default();
-    filter.aggregate_type = Some("customer");
-    filter.aggregate_id = Some("1");
-    let latest = events::list(db, &filter, 1).await?.pop().context("the log has no events for customer 1")?;
-    let (event, stored) = events::find(db, latest.event_id).await?.context("the event was deleted from the log")?;
-    println!("event ID:  {}", event.event_id);
-    println!("type:      {}, version {}", event.event_type, event.schema_version);
-    println!("aggregate: {} {}, sequence {}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence);
-    println!("payload:   {}", stored.payload);
-    println!("state:     {}", event.state);
+    let mut page = Customer::history(db, 1, None, 1).await?;
+    let entry = page.entries.pop().context("the log has no events for customer 1")?;
+    let context = entry.context;
+    let CustomerEvent::PurchaseMade(event) = entry.event?;
+    println!("event ID:  {}", context.event_id);
+    println!("type:      {}, version {}", PurchaseMade::TYPE, PurchaseMade::VERSION);
+    println!("aggregate: {} {}, sequence {}", context.aggregate_type, context.aggregate_id, entry.sequence);
+    println!("payload:   {}", serde_json::to_string(&event)?);
     Ok(())
 }
 

@@ -5,13 +5,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
-use outbox_runtime::{admin, consumer::ConsumerStatus, prelude::*, transport::StartFrom};
-use sea_orm::DatabaseConnection;
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-    try_join,
+use outbox_runtime::{
+    admin::{self, WaitError},
+    consumer::ConsumerStatus,
+    prelude::*,
+    transport::StartFrom,
 };
+use sea_orm::DatabaseConnection;
+use tokio::{sync::watch, time::timeout, try_join};
 
 use super::{counter::PurchaseCounter, journal, shop};
 use crate::{
@@ -61,16 +62,19 @@ pub async fn run(
     ];
     let done = async {
         try_join!(shop::run(db, remaining, counter), try_join_all(waits))?;
-        // Ignore a timeout: the final check reports any missing events.
-        timeout(STALL_TIMEOUT, drain(db)).await.unwrap_or(Ok(()))
+        drain(db).await
     };
     Box::pin(service.run_until(done)).await?
 }
 
 /// Waits until no event is pending or unread, so that the check also covers redelivered and unexpected events.
 async fn drain(db: &DatabaseConnection) -> Result<()> {
-    while admin::subscriptions(db).await?.iter().any(|queue| queue.instances > 0 && queue.backlog > 0) {
-        sleep(Duration::from_millis(50)).await;
+    // `tiers` comes last, because it reads the events of `loyalty`.
+    for name in [revenue::NAME, loyalty::NAME, tiers::NAME] {
+        // Ignore a timeout: the final check reports any missing events.
+        if let Err(WaitError::Store(error)) = admin::wait_until_caught_up(db, name, STALL_TIMEOUT).await {
+            return Err(error.into());
+        }
     }
     Ok(())
 }

@@ -5,16 +5,13 @@ mod check;
 pub mod replica;
 mod writers;
 
-use std::{ops::Range, time::Duration};
+use std::{io, ops::Range, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use outbox_runtime::admin::{
-    self, AdminError, WaitError,
-    repair::Audit,
-    unstable::{InboxPolicy, remove_consumer},
-};
+use outbox_cli::{Cli, clap::Parser as _};
+use outbox_runtime::admin::{self, WaitError, repair::Audit};
 use sea_orm::{
-    ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, Schema,
+    ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, Schema, Statement,
     sea_query::Table,
     sqlx::sqlite::{SqliteJournalMode, SqliteSynchronous},
 };
@@ -71,7 +68,7 @@ async fn run_steps(url: &str) -> Result<()> {
 
     println!("\n6. Roll it out again while purchases continue, and remove {OLD}");
     Box::pin(deployment.save_with_kills(remaining, Release::Fixed)).await?;
-    Box::pin(remove_old_revenue(&db)).await?;
+    Box::pin(remove_old_revenue(url, &db)).await?;
     Box::pin(deployment.finish()).await?;
 
     println!("\n7. Compare the tables with the input file");
@@ -178,7 +175,11 @@ impl<'a> Deployment<'a> {
     /// Ends the replicas once they have applied every purchase, and no queued duplicate can change a table.
     async fn finish(mut self) -> Result<()> {
         tokio::try_join!(catch_up(self.db, leaderboard::NAME), catch_up(self.db, NEW))?;
-        while admin::subscriptions(self.db).await?.iter().any(|queue| queue.backlog > 0) {
+        let behind = Statement::from_string(
+            self.db.get_database_backend(),
+            "SELECT 1 FROM outbox_subscriptions WHERE next_position < (SELECT max(next_position) FROM outbox_feed)",
+        );
+        while self.db.query_one_raw(behind.clone()).await?.is_some() {
             sleep(POLL_INTERVAL).await;
         }
         self.replicas.iter_mut().try_for_each(Replica::kill)
@@ -186,11 +187,17 @@ impl<'a> Deployment<'a> {
 }
 
 /// Removes the old projection once its killed instances count as stopped, and drops its table.
-async fn remove_old_revenue(db: &DatabaseConnection) -> Result<()> {
-    while let Err(error) = remove_consumer(db, OLD, InboxPolicy::Delete, AUDIT).await {
-        if !matches!(error, AdminError::ConsumerRunning(_) | AdminError::SubscriptionInUse { .. }) {
-            return Err(error.into());
+async fn remove_old_revenue(url: &str, db: &DatabaseConnection) -> Result<()> {
+    let command = ["outbox", "consumers", "remove", OLD, "--delete-inbox"];
+    let options = ["--database-url", url, "--actor", AUDIT.actor, "--reason", AUDIT.reason, "--yes"];
+    loop {
+        let cli = Cli::try_parse_from(command.into_iter().chain(options))?;
+        let mut error = Vec::new();
+        if Box::pin(outbox_cli::run_to(cli, &mut io::sink(), &mut error)).await == ExitCode::SUCCESS {
+            break;
         }
+        let error = String::from_utf8(error)?;
+        ensure!(error.contains("it is running"), "{error}");
         sleep(LEASE).await;
     }
     let drop_table = Table::drop().table(OLD).to_owned();

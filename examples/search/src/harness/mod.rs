@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use anyhow::{Context as _, Result, bail};
 use chrono::Datelike as _;
 use outbox_runtime::{
-    admin::{self, ConsumerProgress},
+    Projection, admin,
     consumer::{ExternalIndex as _, IndexWrite},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Schema};
@@ -128,10 +128,13 @@ async fn fill_with_kills(
 
 /// Returns the stored progress of the fill. Fails if the fill has ended, because a kill would then not interrupt it.
 async fn filled_documents(db: &DatabaseConnection) -> Result<usize> {
-    match admin::consumer_health(db).await?.pop().map(|health| health.progress) {
-        Some(ConsumerProgress::Filling { documents, .. }) => Ok(documents.try_into()?),
-        Some(ConsumerProgress::Live { .. }) => bail!("the fill ended before the last kill"),
-        _ => Ok(0),
+    let has_caught_up = Projection::has_caught_up_once(db, index::NAME).await?;
+    let query = index::statement("SELECT record ->> '$.fill.documents' FROM consumer_registry", []);
+    let stored = db.query_one_raw(query).await?.map(|row| row.try_get_by_index::<Option<i64>>(0)).transpose()?;
+    match stored.flatten() {
+        Some(documents) => Ok(documents.try_into()?),
+        None if has_caught_up => bail!("the fill ended before the last kill"),
+        None => Ok(0),
     }
 }
 

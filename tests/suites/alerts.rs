@@ -1,4 +1,4 @@
-//! Feeds the example's real metrics to `promtool` and checks which alerts fire.
+//! Feeds the real metrics of `examples/operations` to `promtool` and checks which alerts fire.
 //!
 //! The tests advance the database clock by one minute between scrapes. `tests/run` installs `promtool`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
