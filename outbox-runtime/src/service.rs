@@ -236,7 +236,7 @@ impl ServiceBuilder {
     ///
     /// This adds a relay [beside the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. The relay
     /// publishes the events since its first start. If the call is removed again, they wait for a relay until that is
-    /// [retired](crate::admin::retire_relay).
+    /// retired with `outbox retire relay`.
     ///
     /// ```
     /// # use outbox_runtime::{prelude::*, transport::Transport};
@@ -391,7 +391,7 @@ impl ServiceBuilder {
     /// Times follow the database clock, and are truncated to microseconds. Both functions of [`Recurring`] are called
     /// repeatedly, and should depend only on their argument.
     ///
-    /// The next occurrence is a [timer](crate::admin::timers) that only services with this declaration fire. A changed
+    /// The next occurrence is a timer that only services with this declaration fire. A changed
     /// schedule counts from the start of the service. If its next time is earlier, it replaces the stored occurrence at
     /// once. Otherwise it postpones that occurrence when it is due, at most once, unless one of its earlier times is
     /// nearer than its next one. Releases that run together append the times of both schedules.
@@ -461,7 +461,7 @@ impl ServiceBuilder {
     }
 
     /// Fires the timers of the outbox in `db`. Relays and services do that for their own database, so this is only
-    /// needed with [Debezium](crate::admin::debezium). Any number of processes can fire the timers of one outbox.
+    /// needed with Debezium. Any number of processes can fire the timers of one outbox.
     pub fn add_timers(mut self, db: DatabaseConnection) -> Self {
         #[cfg(feature = "testing")]
         self.components.duties.push(Ok((db.clone(), Duty::Debezium)));

@@ -58,7 +58,7 @@ async fn describe_limits(
         let age = format_duration(age);
         lines.push(format!("A service or relay has a retention of {age}, so newer events are kept."));
     }
-    for subscription in Box::pin(admin::subscriptions(db)).await? {
+    for subscription in Box::pin(admin::unstable::subscriptions(db)).await? {
         let name = escape(&subscription.consumer);
         if let Some(time) = subscription.protects_log_for {
             lines.push(format!(

@@ -57,13 +57,13 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     confirm(&format!("Really {plan}?"), args.yes)?;
     let (is_changed, result) = match command {
         Pause(_) => (
-            admin::pause_consumer(db, &name, audit).await?,
+            admin::unstable::pause_consumer(db, &name, audit).await?,
             "is paused. Its instances notice within about two seconds, and running handlers finish",
         ),
         List | Attempts { .. } | Documents { .. } => (false, ""),
-        Resume(_) => (admin::resume_consumer(db, &name, audit).await?, "is resumed"),
+        Resume(_) => (admin::unstable::resume_consumer(db, &name, audit).await?, "is resumed"),
         Start { from, .. } => {
-            admin::start_consumer(db, &name, *from, audit).await?;
+            admin::unstable::start_consumer(db, &name, *from, audit).await?;
             let was_waiting = consumers
                 .iter()
                 .any(|found| found.name == name && matches!(found.progress, ConsumerProgress::Waiting { .. }));
@@ -71,7 +71,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
             return Ok(Output::new(format!("Consumer `{name}` {result}."), json));
         }
         DropType { event_type, .. } => {
-            let Some(parked) = admin::drop_event_type(db, &name, event_type, audit).await? else {
+            let Some(parked) = admin::unstable::drop_event_type(db, &name, event_type, audit).await? else {
                 return Err(format!("cannot drop `{event_type}`: consumer `{name}` does not handle this type").into());
             };
             let events = plural(parked, "parked event", "parked events");
@@ -88,7 +88,9 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
             request.request(db, audit).await?;
             (true, "has a rebuild requested. Follow it with `outbox consumers list`")
         }
-        KeepTables(_) => (admin::keep_tables(db, &name, audit).await?, "keeps its tables for the running version"),
+        KeepTables(_) => {
+            (admin::unstable::keep_tables(db, &name, audit).await?, "keeps its tables for the running version")
+        }
         Fill(_) => {
             admin::fill_index(db, &name, audit).await?;
             (true, "has a fill requested. Follow it with `outbox consumers list`")
@@ -205,7 +207,9 @@ async fn documents(db: &DatabaseConnection, name: &str, limit: u32, reveal: bool
     let name = names::check_consumer(db, name).await?;
     let mut rows = Vec::new();
     let mut entries = Vec::new();
-    for admin::FailingDocument { id, attempts, error, .. } in admin::failing_documents(db, &name, limit).await? {
+    for admin::unstable::FailingDocument { id, attempts, error, .. } in
+        admin::unstable::failing_documents(db, &name, limit).await?
+    {
         let error = if reveal { error } else { admin::unstable::redacted_error(None, &error) };
         entries.push(json!({ "id": id, "attempts": attempts, "error": error }));
         rows.push(vec![id, attempts.to_string(), error]);
@@ -256,7 +260,7 @@ async fn open_logs(db: &DatabaseConnection, urls: &[String]) -> Result<Vec<Datab
     let mut logs = Vec::new();
     for url in databases::split_urls(urls) {
         let log = databases::connect(databases::options(url, DEFAULT_CONNECTIONS)).await?;
-        admin::check_schema(&log, Schema::Outbox).await?;
+        admin::unstable::check_schema(&log, Schema::Outbox).await?;
         logs.push(log);
     }
     Ok(if logs.is_empty() { vec![db.clone()] } else { logs })

@@ -17,7 +17,7 @@ pub(super) async fn run(db: &DatabaseConnection, is_copy: bool, args: &RepairArg
     };
     if !dry_run {
         confirm(&format!("Mark {database} as {role}? {consequence}"), args.yes)?;
-        admin::set_copy(db, is_copy, args.audit()).await?;
+        admin::unstable::set_copy(db, is_copy, args.audit()).await?;
     }
     let text = format!("{} {database} as {role}. {consequence}", if dry_run { "Would mark" } else { "Marked" });
     Ok(Output::new(text, json!({ "database": database, "is_copy": is_copy, "dry_run": dry_run })))

@@ -1,6 +1,6 @@
 //! `outbox debezium`.
 
-use outbox_runtime::admin::{AdminError, debezium};
+use outbox_runtime::admin::{AdminError, unstable::debezium};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 

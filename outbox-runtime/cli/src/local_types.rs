@@ -13,7 +13,7 @@ pub(super) async fn publish(db: &DatabaseConnection, event_type: &str, args: &Re
         format!("Would let relays and replays publish `{event_type}`, if it is recorded as local.")
     } else {
         confirm(&format!("Let relays and replays publish the payloads of `{event_type}`?"), args.yes)?;
-        admin::publish_event_type(db, event_type, args.audit()).await?;
+        admin::unstable::publish_event_type(db, event_type, args.audit()).await?;
         format!("Relays and replays now publish `{event_type}`, except for the events that were saved with `local`.")
     };
     Ok(Output::new(text, json!({ "event_type": event_type, "dry_run": dry_run })))

@@ -34,7 +34,8 @@ pub(super) async fn first_name(db: &DatabaseConnection, name: &str) -> String {
 /// Checks the recipient of a replay to the destination `to`. Returns a warning if the name cannot be checked.
 pub(super) async fn check_recipient(db: &DatabaseConnection, to: &str, name: &str) -> Result<Option<String>, CliError> {
     if to == DATABASE {
-        let known: BTreeSet<_> = admin::subscriptions(db).await?.into_iter().map(|found| found.consumer).collect();
+        let known: BTreeSet<_> =
+            admin::unstable::subscriptions(db).await?.into_iter().map(|found| found.consumer).collect();
         let name = if known.contains(name) { name.to_owned() } else { first_name(db, name).await };
         check("subscription", &name, &known)?;
         let consumers = Box::pin(admin::consumer_health(db)).await.unwrap_or_default();

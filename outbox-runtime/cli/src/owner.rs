@@ -13,7 +13,7 @@ pub(super) async fn reset(db: &DatabaseConnection, args: &RepairArgs) -> Result<
         "Would let the next relay that starts or retries take over the outbox."
     } else {
         confirm("Let the next relay that starts or retries publish this outbox, whichever broker it uses?", args.yes)?;
-        admin::reset_owner(db, args.audit()).await?;
+        admin::unstable::reset_owner(db, args.audit()).await?;
         "The next relay that starts or retries takes over the outbox."
     };
     Ok(Output::new(text, json!({ "dry_run": dry_run })))

@@ -8,11 +8,11 @@ use super::{error::CliError, output::Output};
 
 pub(super) async fn run(db: &DatabaseConnection, new_id: Option<&str>) -> Result<Output, CliError> {
     if let Some(id) = new_id {
-        admin::set_producer_id(db, id).await.map_err(|error| match error {
+        admin::unstable::set_producer_id(db, id).await.map_err(|error| match error {
             AdminError::InvalidProducerId(_) => CliError::Usage(error.to_string()),
             error => CliError::from(error),
         })?;
     }
-    let id = admin::producer_id(db).await?;
+    let id = admin::unstable::producer_id(db).await?;
     Ok(Output::new(id.as_str(), json!({ "producer_id": id })))
 }

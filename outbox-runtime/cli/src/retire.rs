@@ -39,7 +39,7 @@ async fn relay(db: &DatabaseConnection, discard_backlog: bool, args: &RepairArgs
     let consequence = if discard_backlog { format!(" and discard its backlog of {pending}") } else { String::new() };
     let question = format!("Retire the relay{consequence}, so that the broker receives no further events?");
     confirm(&format!("{RELAY_WARNING} {question}"), args.yes)?;
-    let discarded = admin::retire_relay(db, discard_backlog, args.audit()).await?;
+    let discarded = admin::unstable::retire_relay(db, discard_backlog, args.audit()).await?;
     let events = plural(discarded, "event", "events");
     let text = format!("Retired the relay and discarded {events}. The feed continues.\n{RELAY_WARNING}");
     Ok(Output::new(text, json!({ "discarded": discarded, "dry_run": false })))
@@ -52,7 +52,7 @@ async fn feed(db: &DatabaseConnection, args: &RepairArgs) -> Result<Output, CliE
         "Would retire the feed, unless it has subscriptions."
     } else {
         confirm("Retire the feed, so that only the broker receives further events?", args.yes)?;
-        admin::retire_feed(db, args.audit()).await?;
+        admin::unstable::retire_feed(db, args.audit()).await?;
         "Retired the feed. The relay continues."
     };
     Ok(Output::new(text, json!({ "dry_run": dry_run })))

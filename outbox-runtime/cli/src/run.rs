@@ -410,7 +410,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
 
 /// Checks the version of `schema`. If the database has only the other schema, the error suggests different arguments.
 async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema: Schema) -> Result<(), CliError> {
-    let Err(error) = admin::check_schema(db, schema).await else { return Ok(()) };
+    let Err(error) = admin::unstable::check_schema(db, schema).await else { return Ok(()) };
     // The error is not conclusive, because MySQL reports a missing table to restricted roles as a missing privilege.
     let installed = admin::unstable::installed_schemas(db).await.unwrap_or_default();
     let message = match (schema, installed.as_slice()) {

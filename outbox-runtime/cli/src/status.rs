@@ -19,7 +19,7 @@ const MAX_LISTED_UNCLAIMED: usize = 20;
 pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
     let status = admin::unstable::status(db).await?;
     // Counting a backlog reads all of it, so `top` omits the subscriptions.
-    let list = if status.producer_id.is_some() { admin::subscriptions(db).await? } else { Vec::new() };
+    let list = if status.producer_id.is_some() { admin::unstable::subscriptions(db).await? } else { Vec::new() };
     let mut text = to_text(&status);
     if !list.is_empty() {
         let _ = write!(text, "\n\n{}", subscriptions::to_text(&list));

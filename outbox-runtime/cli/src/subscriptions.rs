@@ -1,6 +1,6 @@
 //! `outbox subscriptions`.
 
-use outbox_runtime::admin::{self, AdminError, SubscriptionInfo};
+use outbox_runtime::admin::{self, AdminError, unstable::SubscriptionInfo};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ const AFTER_SWITCH: &str = "A consumer that has finished switching to the broker
     back to the feed after the removal, it waits if any of its events have expired.";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand) -> Result<Output, CliError> {
-    let subscriptions = admin::subscriptions(db).await?;
+    let subscriptions = admin::unstable::subscriptions(db).await?;
     match command {
         SubscriptionsCommand::List if subscriptions.is_empty() => Ok(Output::new("No subscriptions.", json!([]))),
         SubscriptionsCommand::List => Ok(Output::new(to_text(&subscriptions), to_json(&subscriptions))),
@@ -56,7 +56,7 @@ async fn remove(
         (format!("Would remove {}.{note}", describe("discard", backlog)), backlog)
     } else {
         confirm(format!("{note} Remove {}?", describe("discard", backlog)).trim_start(), args.yes)?;
-        let discarded = admin::unsubscribe(db, consumer, args.audit()).await?;
+        let discarded = admin::unstable::unsubscribe(db, consumer, args.audit()).await?;
         (format!("Removed {}.{note}", describe("discarded", discarded)), discarded)
     };
     Ok(Output::new(text, json!({ "consumer": consumer, "discarded": discarded, "dry_run": dry_run })))

@@ -2,7 +2,10 @@
 
 use outbox_runtime::{
     ServiceBuilder,
-    admin::{AdminError, timers, unstable::redacted_error},
+    admin::{
+        AdminError,
+        unstable::{redacted_error, timers},
+    },
     aggregate::Timer,
 };
 use sea_orm::DatabaseConnection;

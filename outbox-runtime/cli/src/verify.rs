@@ -46,7 +46,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Ou
     }
     // Outboxes are read one after another, so only one needs connections.
     for shard in databases::open(&urls, DEFAULT_CONNECTIONS, Some(Duration::from_secs(1))).await? {
-        let error = match timeout(CHECK_TIMEOUT, admin::check_schema(&shard.db, Schema::Outbox)).await {
+        let error = match timeout(CHECK_TIMEOUT, admin::unstable::check_schema(&shard.db, Schema::Outbox)).await {
             Ok(Ok(())) => {
                 outboxes.push(shard.db);
                 continue;

@@ -205,8 +205,8 @@ pub(super) async fn control(Extension(context): Extension<Context>, Form(form): 
     let is_removing = matches!(action, Action::Remove);
     let audit = context.audit(&reason, confirm || !is_removing).map_err(PageError::Invalid)?;
     let is_changed = match action {
-        Action::Pause => admin::pause_consumer(&context.db, &name, audit).await?,
-        Action::Resume => admin::resume_consumer(&context.db, &name, audit).await?,
+        Action::Pause => admin::unstable::pause_consumer(&context.db, &name, audit).await?,
+        Action::Resume => admin::unstable::resume_consumer(&context.db, &name, audit).await?,
         Action::Remove => {
             admin::unstable::remove_consumer(&context.db, &name, InboxPolicy::Keep, audit).await.map(|()| true)?
         }

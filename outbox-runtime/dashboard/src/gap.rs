@@ -52,7 +52,7 @@ impl<'a> Gap<'a> {
         let mut gap = Self { event, consumer, key, available: None, publisher: context.publisher.clone() };
         // Another service may use the same aggregate names and IDs. A sequence that was moved here keeps its producer.
         if context.has(Schema::Outbox).await?
-            && (admin::producer_id(db).await? == key.producer_id
+            && (admin::unstable::producer_id(db).await? == key.producer_id
                 || Box::pin(admin::unstable::events::find(db, envelope.context.event_id)).await?.is_some())
         {
             gap.available = Some(gap.selection().count(db).await?);
@@ -60,7 +60,10 @@ impl<'a> Gap<'a> {
             let all = consumers::list(context).await?;
             let uses_broker = all.iter().any(|found| found.name == consumer && found.uses_broker);
             if !uses_broker
-                && admin::subscriptions(db).await?.iter().any(|subscription| subscription.consumer == consumer)
+                && admin::unstable::subscriptions(db)
+                    .await?
+                    .iter()
+                    .any(|subscription| subscription.consumer == consumer)
             {
                 gap.publisher = Some(DatabaseBus::new(db.clone()).boxed());
             }

@@ -10,9 +10,9 @@ use maud::{Markup, html};
 use outbox_runtime::{
     StoreError,
     admin::{
-        self, Schema, SubscriptionInfo,
+        self, Schema,
         repair::{Reason, Target},
-        unstable::{Finding, Severity, SlotState, Status, Throughput},
+        unstable::{Finding, Severity, SlotState, Status, SubscriptionInfo, Throughput},
     },
 };
 use serde::Deserialize;
@@ -48,7 +48,7 @@ impl Snapshot {
     async fn take(context: &Context) -> Result<Self, StoreError> {
         let db = &context.db;
         let mut status = admin::unstable::status(db).await?;
-        let subscriptions = if status.uses_feed { admin::subscriptions(db).await? } else { Vec::new() };
+        let subscriptions = if status.uses_feed { admin::unstable::subscriptions(db).await? } else { Vec::new() };
         // A subscription has a current backlog even if no instance is running to report it.
         for consumer in status.consumers.iter_mut().filter(|consumer| !consumer.uses_broker) {
             let subscription = subscriptions.iter().find(|subscription| subscription.consumer == consumer.name);

@@ -251,7 +251,7 @@ async fn limit(
 /// Fails if this build must not write to the database's tables. A dashboard has no startup at which to check that.
 async fn check_revisions(db: &DatabaseConnection) -> Result<(), StoreError> {
     for schema in admin::unstable::installed_schemas(db).await? {
-        admin::check_schema(db, schema).await?;
+        admin::unstable::check_schema(db, schema).await?;
     }
     Ok(())
 }

@@ -90,7 +90,7 @@ async fn summarize(db: &DatabaseConnection) -> Result<Markup, StoreError> {
         Some(Severity::Warning) => badge("warning", "warning"),
         _ => badge("good", "healthy"),
     };
-    let subscriptions = if status.uses_feed { admin::subscriptions(db).await? } else { Vec::new() };
+    let subscriptions = if status.uses_feed { admin::unstable::subscriptions(db).await? } else { Vec::new() };
     let backlog = subscriptions.iter().map(|subscription| subscription.backlog).fold(status.backlog.pending, u64::max);
     let oldest =
         subscriptions.iter().filter_map(|subscription| subscription.oldest).chain(status.backlog.oldest_ready).max();

@@ -15,8 +15,11 @@ use super::{
 };
 
 pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
-    let subscriptions =
-        if context.has(Schema::Outbox).await? { admin::subscriptions(&context.db).await? } else { Vec::new() };
+    let subscriptions = if context.has(Schema::Outbox).await? {
+        admin::unstable::subscriptions(&context.db).await?
+    } else {
+        Vec::new()
+    };
     let all = consumers::list(&context).await?;
     let health = |name: &str| all.iter().find(|consumer| consumer.name == name);
     let has_switched = |name: &str| health(name).is_some_and(ConsumerHealth::has_left_feed);
@@ -84,6 +87,6 @@ pub(super) struct RemoveForm {
 
 pub(super) async fn remove(Extension(context): Extension<Context>, Form(form): Form<RemoveForm>) -> PageResult {
     let audit = context.audit(&form.reason, form.confirm).map_err(PageError::Invalid)?;
-    admin::unsubscribe(&context.db, &form.consumer, audit).await?;
+    admin::unstable::unsubscribe(&context.db, &form.consumer, audit).await?;
     Ok(Redirect::to("subscriptions").into_response())
 }

@@ -7,7 +7,11 @@ use axum::{
 };
 use maud::{Markup, html};
 use outbox_runtime::{
-    admin::{AdminError, Schema, repair::Target, timers, unstable::redacted_error},
+    admin::{
+        AdminError, Schema,
+        repair::Target,
+        unstable::{redacted_error, timers},
+    },
     aggregate::Timer,
 };
 use serde::Deserialize;

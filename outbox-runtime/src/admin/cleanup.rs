@@ -68,7 +68,7 @@ impl Cleanup {
 
     /// Runs the pass now, regardless of the relays' cleanup schedule.
     ///
-    /// If [Debezium](super::debezium) publishes the outbox, the pass first waits up to three minutes for the connector to
+    /// If Debezium publishes the outbox, the pass first waits up to three minutes for the connector to
     /// confirm all earlier commits.
     ///
     /// Dropping the future loses no data, but blocks other cleanups for up to 30 seconds, until its lease expires.

@@ -1,13 +1,13 @@
 //! Monitoring, repair and maintenance of the outbox and inbox tables.
 //!
 //! These operations need only a database connection, so they can run in a different process than relays and consumers.
+//! The `outbox` command line has further ones for operators, such as pausing a consumer or cancelling a timer.
 
 mod activity;
 mod cleanup;
 mod consumers;
 mod consumption;
 mod copy;
-pub mod debezium;
 mod decoding;
 mod doctor;
 pub mod erasure;
@@ -28,7 +28,6 @@ pub mod sagas;
 mod sampler;
 mod status;
 mod subscriptions;
-pub mod timers;
 #[doc(hidden)]
 pub mod unstable;
 pub mod verify;
@@ -36,25 +35,21 @@ mod wait;
 
 #[doc(hidden)]
 pub use cleanup::Cleanup;
-pub use consumers::{drop_event_type, failing_documents, fill_index, pause_consumer, resume_consumer, start_consumer};
+pub use consumers::fill_index;
 pub use consumption::{Consumption, wait_for_consumer};
-pub use copy::set_copy;
 pub use decoding::{DecodeCount, DecodeReport, check_events};
 pub use error::AdminError;
 pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
-pub use local_types::publish_event_type;
-pub use migrations::{check_schema, drop_tables};
-pub use owner::reset_owner;
-pub use producer::{copy_sequence, producer_id, set_producer_id};
-pub use rebuild::{Omission, Rebuild, RebuildError, RebuildReport, keep_tables};
+pub use migrations::drop_tables;
+pub use producer::copy_sequence;
+pub use rebuild::{Rebuild, RebuildError, RebuildReport};
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
-pub use subscriptions::{retire_feed, retire_relay, subscriptions, unsubscribe};
 pub use wait::{WaitError, wait_until_caught_up, wait_until_caught_up_with};
 
 #[doc(hidden)]
 pub use crate::retention::{error::CleanupError, status::CleanupReport};
-pub use crate::store::{inbox::documents::FailingDocument, migrations::Schema, stats::subscriptions::SubscriptionInfo};
+pub use crate::store::migrations::Schema;
 #[doc(hidden)]
 pub use crate::store::{
     inbox::{instances::ConsumerState, record::ConsumerProgress},

@@ -8,13 +8,13 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{error::AdminError, repair::Audit};
-pub use crate::store::inbox::erasure::Omission;
 use crate::{
     backoff::Backoff,
     db::{ConnectionRef, Dialect, StoreError, TxError, begin, is_outage, is_transient, read_committed},
     store::{
         inbox::{
             Inbox,
+            erasure::Omission,
             halts::{self, Halt},
             lookup,
             record::{ConsumerProgress, RebuildRequest, Record, Stage},
@@ -43,7 +43,7 @@ pub struct RebuildReport {
     pub replaced: Vec<Uuid>,
 }
 
-/// An error from a [`Rebuild`] or from [`keep_tables`].
+/// An error from a [`Rebuild`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RebuildError {
@@ -185,6 +185,7 @@ impl Rebuild {
     ///
     /// # Errors
     /// Fails like `run`.
+    #[doc(hidden)]
     pub async fn run_with_progress(
         &self,
         db: &DatabaseConnection,

@@ -1,13 +1,11 @@
-//! Inspection and repair of [saga](crate::saga) instances, in the database of the consumer that runs them.
+//! Inspection of [saga](crate::saga) instances, in the database of the consumer that runs them.
 //!
 //! ```
-//! use outbox_runtime::{admin::{AdminError, repair::Audit, sagas}, saga::Repair};
+//! use outbox_runtime::admin::{AdminError, sagas};
 //!
-//! async fn retry_checkout(db: &sea_orm::DatabaseConnection, key: &str) -> Result<(), AdminError> {
-//!     if let Some(instance) = sagas::find(db, "checkout", key).await? {
-//!         sagas::repair(db, &instance, Repair::Retry, Audit::new("ada", "the payment service is back")).await?;
-//!     }
-//!     Ok(())
+//! async fn is_checked_out(db: &sea_orm::DatabaseConnection, key: &str) -> Result<bool, AdminError> {
+//!     let instance = sagas::find(db, "checkout", key).await?;
+//!     Ok(instance.is_some_and(|instance| instance.progress.phase().is_finished()))
 //! }
 //! ```
 
@@ -91,6 +89,7 @@ pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Resul
 /// # Errors
 /// Returns [`AdminError::SagaChanged`] if `instance` is out of date, [`AdminError::InvalidAudit`],
 /// [`AdminError::SagaRepairNotAllowed`] or [`AdminError::Store`].
+#[doc(hidden)]
 pub async fn repair(
     db: &DatabaseConnection,
     instance: &SagaInstance,

@@ -22,9 +22,9 @@ use crate::{
 #[non_exhaustive]
 #[allow(clippy::struct_excessive_bools, reason = "each flag reports a separate check")]
 pub struct Status {
-    /// The [producer ID](crate::admin::producer_id), or `None` if the database has only the inbox tables.
+    /// The producer ID, or `None` if the database has only the inbox tables.
     pub producer_id: Option<String>,
-    /// The connector's slot, if [Debezium](super::debezium) publishes the outbox. The backlog then excludes new events.
+    /// The connector's slot, if Debezium publishes the outbox. The backlog then excludes new events.
     pub debezium_slot: Option<SlotInfo>,
     /// Whether the [database transport](crate::transport::DatabaseBus) has subscriptions.
     pub uses_feed: bool,
@@ -37,7 +37,7 @@ pub struct Status {
     /// If the relay was added to a feed: it publishes every event that was recorded since this time.
     pub relay_since: Option<DateTime<Utc>>,
     /// The size and age of the backlog. With a relay beside the feed, this is the relay's backlog, and each
-    /// [subscription](crate::admin::subscriptions()) has its own.
+    /// subscription has its own.
     pub backlog: Backlog,
     /// Running and crashed relays. A starting relay removes those whose heartbeat expired over an hour ago.
     pub relays: Vec<RelayInfo>,

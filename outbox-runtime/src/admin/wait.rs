@@ -70,7 +70,7 @@ pub enum WaitError {
     FailingDocuments {
         /// The index's name.
         name: String,
-        /// The number of [failing documents](super::failing_documents).
+        /// The number of failing documents.
         count: u64,
     },
     /// The reader needs a start, a table, or events that its logs lack, or another version owns its tables.
@@ -82,7 +82,7 @@ pub enum WaitError {
         /// The problem and its remedy.
         reason: String,
     },
-    /// The reader is [paused](super::pause_consumer).
+    /// The reader is paused.
     #[error("`{name}` has not caught up, because it is paused; run `outbox consumers resume NAME --reason TEXT`")]
     #[non_exhaustive]
     Paused {

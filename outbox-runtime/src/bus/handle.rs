@@ -50,7 +50,7 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// A consumer subscribes when it first starts. It reads the earlier events after its
 /// [start](crate::consumer::ConsumerBuilder::start_from) in the feed's order, and then live ones.
 ///
-/// A subscription lasts until it is [removed](crate::admin::unsubscribe). Cleanup keeps its unread events, and the
+/// A subscription lasts until `outbox subscriptions remove` ends it. Cleanup keeps its unread events, and the
 /// whole log while its consumer waits for a start or catches up.
 ///
 /// # Adding a broker

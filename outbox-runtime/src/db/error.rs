@@ -81,7 +81,7 @@ pub enum StoreError {
         table: &'static str,
     },
     /// A database setting would make work stall or disappear without an error, or the rules for a
-    /// [copy](crate::admin::set_copy) forbid the work.
+    /// staging copy forbid the work.
     #[error("{problem}; {remedy}")]
     #[non_exhaustive]
     Setting {

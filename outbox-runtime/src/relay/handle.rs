@@ -234,7 +234,7 @@ impl RelayBuilder {
     /// The first relay records its name and destination in `outbox_owner`. Another relay starts only if it has the
     /// same name and destination. Its broker must also have the recorded identity, or the relay claims no lanes.
     ///
-    /// To change the name or the broker, use [`reset_owner`](crate::admin::reset_owner).
+    /// To change the name or the broker, run `outbox reset-owner`.
     pub fn outbox_name(mut self, name: impl Into<String>) -> Self {
         self.config.outbox_name = Some(name.into());
         self
@@ -253,7 +253,7 @@ impl RelayBuilder {
     /// [database transport](crate::transport::DatabaseBus). By default, the two refuse each other.
     ///
     /// Starting the relay stores this choice in the outbox. It then applies to every process, also after a rollback,
-    /// until the [relay](crate::admin::retire_relay) or the [feed](crate::admin::retire_feed) is retired. The first such
+    /// until the relay or the feed is retired. The first such
     /// start makes running relays claim their lanes again, so they may publish some events twice.
     ///
     /// Both sides get every event, and an outage of one does not delay the other. If the feed came first, the relay

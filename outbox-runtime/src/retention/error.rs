@@ -18,7 +18,7 @@ pub enum CleanupError {
          which gives up rebuilds, or remove it if it is obsolete"
     )]
     KeptForProjection(String),
-    /// [Debezium](crate::admin::debezium) publishes the outbox and may still need the events. Nothing was deleted.
+    /// Debezium publishes the outbox and may still need the events. Nothing was deleted.
     #[error("cleanup is paused because Debezium's slot `{slot}` {problem}")]
     #[non_exhaustive]
     Paused {

@@ -3,7 +3,7 @@
 //! A [`Saga`] defines a sequence of steps. Each step sends a command and waits for a reply, or
 //! [waits for an outside event](SagaBuilder::wait_for).
 //! [`ConsumerBuilder::saga`](crate::consumer::ConsumerBuilder::saga) runs it, with one instance per key. Every instance
-//! completes, is compensated in reverse order, or becomes *stuck* until a late reply or a [repair](crate::admin::sagas)
+//! completes, is compensated in reverse order, or becomes *stuck* until a late reply or a repair
 //! resumes it.
 //!
 //! Sagas are not isolated: other transactions see the results of steps that may still be compensated.

@@ -98,7 +98,8 @@ async fn wait_for(db: &DatabaseConnection, replicas: &mut [Replica], sql: &str, 
 async fn drain(db: &DatabaseConnection) -> Result<()> {
     loop {
         let status = admin::unstable::status(db).await?;
-        let queued: u64 = admin::subscriptions(db).await?.iter().map(|subscription| subscription.backlog).sum();
+        let queued: u64 =
+            admin::unstable::subscriptions(db).await?.iter().map(|subscription| subscription.backlog).sum();
         if status.backlog.pending + queued == 0 && status.parked.is_empty() {
             return Ok(());
         }

@@ -7,7 +7,10 @@ use futures_util::future::join_all;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
     MigrateOptions, ServiceError,
-    admin::{self, AdminError, debezium, unstable::Severity},
+    admin::{
+        self, AdminError,
+        unstable::{Severity, debezium},
+    },
     aggregate::{NotCancelSafe, SaveError, Timer, with_tenant},
     event::EventOf,
     prelude::*,
@@ -373,12 +376,12 @@ async fn timer_that_cannot_be_appended_is_reported_while_others_fire(db: TestDb)
     db.run("UPDATE outbox_timers SET schema_version = 0 WHERE name = 'broken'").await;
     advance_clock(&db.conn, HOUR + Duration::from_secs(1)).await.unwrap();
     assert_eq!(logged(&db, "number").await, [(1, 2), (1, 3)]);
-    let timers = admin::timers::list(&db.conn, None, None, 10).await.unwrap();
+    let timers = admin::unstable::timers::list(&db.conn, None, None, 10).await.unwrap();
     assert!(matches!(&timers[..], [timer] if timer.name == "broken" && timer.error.is_some()), "{timers:?}");
     assert_eq!(admin::unstable::backlog(&db.conn).await.unwrap().overdue_timers, 1);
 
     db.run("UPDATE outbox_timers SET schema_version = 2").await;
-    admin::timers::fire(&db.conn, timers[0].timer_id, RETRY).await.unwrap();
+    admin::unstable::timers::fire(&db.conn, timers[0].timer_id, RETRY).await.unwrap();
     advance_clock(&db.conn, Duration::ZERO).await.unwrap();
     assert_eq!(logged(&db, "number").await, [(1, 2), (2, 1), (1, 3)]);
 }

@@ -241,7 +241,7 @@ impl Projection {
 /// [`batch_size`](ConsumerBuilder::batch_size) documents, 256 by default. The
 /// [`handler_timeout`](ConsumerBuilder::handler_timeout) applies to each call of a method. Failed documents are retried
 /// without a limit, with the backoff of [`retries`](ConsumerBuilder::retries). Nothing is sent from a
-/// [copy](crate::admin::set_copy) of the database.
+/// database that `outbox mark-copy` has marked.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Index;
@@ -448,7 +448,7 @@ impl ConsumerBuilder {
     /// for an earlier one. The first start is stored, and can only change while the consumer is waiting.
     ///
     /// There is no default. If older events exist when the consumer first runs, it subscribes and
-    /// [waits](crate::consumer::ConsumerState::Waiting) until this option or [an operator](crate::admin::start_consumer) gives it a
+    /// [waits](crate::consumer::ConsumerState::Waiting) until this option or `outbox consumers start` gives it a
     /// start. Otherwise it processes every event. Older events are any backlog in its broker, and the events of its
     /// handlers' types that were published, have expired or have been pending for over a day. Other events of its
     /// [aggregates](Self::aggregates) count only on a broker, if it lacks the [log](Self::outbox) of its service.
@@ -946,7 +946,7 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Quarantines the events of every outbox whose [producer ID](crate::admin::producer_id) is not in `ids`, without
+    /// Quarantines the events of every outbox whose producer ID is not in `ids`, without
     /// calling a handler. They can be skipped, or retried after adding their producer. By default, all are accepted.
     ///
     /// This detects mistakes, such as a staging service that publishes to the production broker. It does not

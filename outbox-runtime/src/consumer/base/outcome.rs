@@ -18,7 +18,7 @@ pub enum EffectOutcome<T> {
     /// The closure was omitted because the event [is erased](crate::Delivery::is_erased), or an
     /// [erasure](crate::event::Erased) has cleared the result of one of the event's steps.
     Erased,
-    /// The closure did not run because the database is [marked as a copy](crate::admin::set_copy).
+    /// The closure did not run because `outbox mark-copy` has marked the database as a copy.
     DatabaseCopy,
 }
 

@@ -88,7 +88,7 @@ pub enum ConsumerState {
     /// Another instance holds the lease, or another version owns the projection's tables. An instance on a broker also
     /// stands by for those on the feed.
     Standby,
-    /// An operator has [paused](crate::admin::pause_consumer) it.
+    /// An operator has paused it.
     Paused,
     /// It has shut down, or has sent no heartbeat for 30 seconds.
     Stopped,

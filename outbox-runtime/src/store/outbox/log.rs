@@ -55,7 +55,7 @@ pub enum EventState {
     Quarantined,
     /// The broker has acknowledged the event.
     Published,
-    /// The event is left to [Debezium](crate::admin::debezium), which may or may not have published it.
+    /// The event is left to Debezium, which may or may not have published it.
     Delegated,
     /// A state introduced by a newer version of this library.
     #[strum(default, transparent)]

@@ -55,7 +55,7 @@ pub struct Timer {
     #[row(try_with = has_no_owner)]
     pub is_recurring: bool,
     /// Why the last attempt to append its event failed. This may quote the payload, so only
-    /// [`admin::timers`](crate::admin::timers) sets it.
+    /// the command line and the dashboard receive it.
     #[row("last_error")]
     pub error: Option<String>,
 }

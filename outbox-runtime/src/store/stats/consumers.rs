@@ -36,7 +36,7 @@ pub struct ConsumerHealth {
     pub is_projection: bool,
     /// Whether it is an index.
     pub is_index: bool,
-    /// The number of an index's [failing documents](crate::admin::failing_documents).
+    /// The number of an index's failing documents.
     pub failing_documents: u64,
     /// For how long all calls of an index have failed, or a failing document has waited, whichever is longer.
     pub(crate) failing_for: Option<Duration>,

@@ -118,7 +118,7 @@ async fn start_and_positions_of_a_projection_cannot_be_set() {
     run_and_stop(totals.on(book).into(), &events).await;
     let reset = admin::unstable::reset_positions(&db.conn, "totals", slice::from_ref(&db.conn), AUDIT).await;
     assert!(matches!(reset, Err(AdminError::IsProjection(_))), "{reset:?}");
-    let start = admin::start_consumer(&db.conn, "totals", StartFrom::Now, AUDIT).await;
+    let start = admin::unstable::start_consumer(&db.conn, "totals", StartFrom::Now, AUDIT).await;
     assert!(matches!(start, Err(AdminError::IsProjection(_))), "{start:?}");
     assert_eq!(severity_of(&db, "completeness unknown").await, Some(Severity::Warning));
 }
@@ -138,11 +138,11 @@ async fn waiting_consumer_is_reported_until_it_gets_its_start(db: TestDb) {
     assert_eq!(severity_of(&db, "has no start").await, Some(Severity::Problem));
     assert!(matches!(verify(&db).await.progress, Some(ConsumerProgress::Waiting { .. })));
 
-    admin::start_consumer(&db.conn, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
+    admin::unstable::start_consumer(&db.conn, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
     until(&mut consumer.status(), |status| status.caught_up).await;
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2]);
     assert_eq!((severity_of(&db, "has no start").await, verify(&db).await.verdict()), (None, Verdict::Complete));
-    let again = admin::start_consumer(&db.conn, "billing", StartFrom::Now, AUDIT).await;
+    let again = admin::unstable::start_consumer(&db.conn, "billing", StartFrom::Now, AUDIT).await;
     assert!(matches!(again, Err(AdminError::AlreadyStarted(_))), "{again:?}");
     assert_eq!(audited(&db).await, ["start"]);
 
@@ -162,7 +162,7 @@ async fn dropping_a_type_releases_its_parked_events(db: TestDb) {
     assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["2 newer_version 0"]);
     db.run("UPDATE consumer_parked SET retry_at = NULL").await;
     for count in [Some(1), None] {
-        assert_eq!(admin::drop_event_type(&db.conn, "billing", "order.raised", AUDIT).await.unwrap(), count);
+        assert_eq!(admin::unstable::drop_event_type(&db.conn, "billing", "order.raised", AUDIT).await.unwrap(), count);
         db.until("SELECT count(*) FROM consumer_parked", 0).await;
     }
     assert_eq!(audited(&db).await, ["drop_type"]);
@@ -205,7 +205,7 @@ async fn new_name_of_a_renamed_consumer_is_accepted(db: TestDb) {
     assert_eq!(waited.unwrap(), Consumption::Applied);
     let report = Verify::new(db.conn.clone(), "invoicing").outbox(db.conn.clone()).run().await.unwrap();
     assert_eq!((report.verdict(), report.sequences), (Verdict::Complete, 1));
-    assert!(admin::pause_consumer(&db.conn, "invoicing", AUDIT).await.unwrap());
+    assert!(admin::unstable::pause_consumer(&db.conn, "invoicing", AUDIT).await.unwrap());
     let health = admin::consumer_health(&db.conn).await.unwrap().remove(0);
     assert_eq!((health.name.as_str(), health.alias.as_deref()), ("billing", Some("invoicing")));
     assert!(health.paused_for.is_some());

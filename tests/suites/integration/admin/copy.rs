@@ -137,7 +137,7 @@ async fn save_work(db: &TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn copy_runs_handlers_and_timers_without_effects(db: TestDb) {
     save_work(&db).await;
-    admin::set_copy(&db.conn, true, AUDIT).await.unwrap();
+    admin::unstable::set_copy(&db.conn, true, AUDIT).await.unwrap();
     assert_eq!(run(&db, "billing", Some("offline")).await, Ok(0));
     assert_eq!(run(&db, "added", Some("own-broker")).await, Ok(0));
     assert_eq!(run(&db, "feed-replay", Some("offline")).await, Ok(0));
@@ -149,17 +149,17 @@ async fn mismatch_of_mark_and_variable_is_refused_and_loses_no_effect(db: TestDb
     let all = ["billing", "source", "relay", "replay"];
     save_work(&db).await;
     assert_refused(&db, &all, Some("own-broker"), "is not marked as a copy").await;
-    admin::set_copy(&db.conn, true, AUDIT).await.unwrap();
+    admin::unstable::set_copy(&db.conn, true, AUDIT).await.unwrap();
     assert_refused(&db, &all, None, "is marked as a copy").await;
     assert_refused(&db, &all, Some("false"), "invalid `OUTBOX_COPY` value `false`").await;
-    admin::set_copy(&db.conn, false, AUDIT).await.unwrap();
+    admin::unstable::set_copy(&db.conn, false, AUDIT).await.unwrap();
     assert_eq!(run(&db, "billing", None).await, Ok(3));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn copy_uses_only_its_own_broker_and_no_webhooks(db: TestDb) {
     let brokers = ["relay", "replay", "source"];
-    admin::set_copy(&db.conn, true, AUDIT).await.unwrap();
+    admin::unstable::set_copy(&db.conn, true, AUDIT).await.unwrap();
     assert_refused(&db, &brokers, Some("offline"), "can only use the database transport").await;
     assert_refused(&db, &["webhook", "webhook-replay", "undescribed"], Some("own-broker"), "cannot publish").await;
     for component in brokers {
@@ -168,7 +168,7 @@ async fn copy_uses_only_its_own_broker_and_no_webhooks(db: TestDb) {
 }
 
 async fn assert_in_use(db: &TestDb) {
-    let result = admin::set_copy(&db.conn, true, AUDIT).await;
+    let result = admin::unstable::set_copy(&db.conn, true, AUDIT).await;
     assert!(matches!(result, Err(AdminError::DatabaseInUse)), "{result:?}");
 }
 
@@ -182,7 +182,7 @@ async fn database_with_a_running_relay_or_consumer_cannot_be_marked(db: TestDb) 
     db.until("SELECT count(*) FROM consumer_instances", 1).await;
     assert_in_use(&db).await;
     consumer.stop().await.unwrap();
-    admin::set_copy(&db.conn, true, AUDIT).await.unwrap();
+    admin::unstable::set_copy(&db.conn, true, AUDIT).await.unwrap();
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -191,7 +191,7 @@ async fn outbox_cannot_be_marked_while_subscribed_or_subscribed_while_marked(db:
     until_instances(&db, 1).await;
     assert_in_use(&db).await;
     source.disconnect().await;
-    admin::set_copy(&db.conn, true, AUDIT).await.unwrap();
+    admin::unstable::set_copy(&db.conn, true, AUDIT).await.unwrap();
     let error = bus(&db).source().connect(&ConsumerInfo::new("billing")).await.unwrap_err();
     assert!(format!("{error:?}").contains("is marked as a copy"), "{error:?}");
 }
@@ -201,7 +201,7 @@ async fn command_marks_either_schema_and_audits_only_changes() {
     let both = MigrateOptions::default();
     for (options, table) in [(both.outbox_only(), "outbox_meta"), (both.inbox_only(), "consumer_meta")] {
         let db = TestDb::empty(Kind::Sqlite).await;
-        let result = admin::set_copy(&db.conn, true, AUDIT).await;
+        let result = admin::unstable::set_copy(&db.conn, true, AUDIT).await;
         assert!(matches!(result, Err(AdminError::Store(StoreError::NotMigrated))), "{result:?}");
         options.run(&db.conn).await.unwrap();
         for (flag, marked) in [("--dry-run", 0), ("--json", 1), ("--json", 1), ("--undo", 0)] {

@@ -7,10 +7,10 @@ use outbox_runtime::{
     __private::test_hooks::advance_clock,
     Envelope,
     admin::{
-        self, AdminError, Cleanup, CleanupError, Schema, debezium,
+        self, AdminError, Cleanup, CleanupError, Schema,
         repair::{Change, EventRepair, Target},
         unstable::{
-            Severity, SlotState,
+            Severity, SlotState, debezium,
             events::{self, EventFilter, EventState},
         },
     },
@@ -100,7 +100,7 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
     db.run("TRUNCATE outbox_sequences").await;
     debezium::enable(&db.conn, "shop").await.unwrap();
-    admin::set_producer_id(&db.conn, "renamed").await.unwrap();
+    admin::unstable::set_producer_id(&db.conn, "renamed").await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "other").await, Err(AdminError::OtherSlot(slot)) if slot == "shop"));
 }
 

@@ -62,7 +62,7 @@ async fn disk_notes_name_only_installed_tables(kind: Kind) {
 #[databases(sqlite, postgres, mariadb)]
 async fn doctor_warns_about_a_marked_copy(db: TestDb) {
     assert!(findings(&db, "copy").await.is_empty());
-    Box::pin(admin::set_copy(&db.conn, true, Audit::new("ada", "staging"))).await.unwrap();
+    Box::pin(admin::unstable::set_copy(&db.conn, true, Audit::new("ada", "staging"))).await.unwrap();
     let [warning]: [Finding; 1] = findings(&db, "copy").await.try_into().unwrap();
     assert_eq!(warning.severity, Severity::Warning);
     assert!(outbox_ok(&db, &["doctor"]).await.stdout.contains("outbox mark-copy --undo"));

@@ -10,9 +10,9 @@ use std::{
 use futures_util::FutureExt as _;
 use outbox_runtime::{
     admin::{
-        self, AdminError, Cleanup, debezium, erasure,
+        self, AdminError, Cleanup, erasure,
         repair::{Audit, Change, EventRepair, Target},
-        unstable::{InboxPolicy, remove_consumer},
+        unstable::{InboxPolicy, debezium, remove_consumer},
         verify::Verify,
     },
     aggregate::{NotCancelSafe, SaveError, with_tenant},
@@ -646,9 +646,9 @@ async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
     assert_eq!(leaks(&db).await, NOWHERE);
     assert_eq!(publish(&db, 2).await[1].event_type, Erased::TYPE);
 
-    let timer = admin::timers::list(&db.conn, None, None, 1).await.unwrap().remove(0);
+    let timer = admin::unstable::timers::list(&db.conn, None, None, 1).await.unwrap().remove(0);
     assert_eq!(timer.due_at, due_at);
-    admin::timers::fire(&db.conn, timer.timer_id, AUDIT).await.unwrap();
+    admin::unstable::timers::fire(&db.conn, timer.timer_id, AUDIT).await.unwrap();
     let fired = publish(&db, 1).await.remove(0);
     assert!(fired.is_erased());
     assert!(!json!(fired).to_string().contains(SECRET));
@@ -1259,7 +1259,7 @@ async fn unread_event_of_the_feed_is_delivered_erased(db: TestDb) {
     admit(&db, 1, &[1]).await;
     subscribe(&db, "stopped").await.unwrap();
     publish_to_feed(&db).await;
-    admin::set_producer_id(&db.conn, "renamed").await.unwrap();
+    admin::unstable::set_producer_id(&db.conn, "renamed").await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
     let mut source = connect(&bus(&db), "stopped").await;

@@ -154,7 +154,7 @@ async fn redelivery_to_the_feed_ignores_holds_and_repairs(db: TestDb) {
         let line = ["replay", "--to=database", "--consumer=billing", "--from=1970-01-01T00:00:00Z", "--json", flag];
         assert_eq!(within(outbox_ok(&db, &line)).await.json()["events"], 2);
     }
-    assert_eq!(admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 6);
+    assert_eq!(admin::unstable::subscriptions(&db.conn).await.unwrap()[0].backlog, 6);
     let checked = within(admin::check_events(&db.conn, |_, _| {})).await.unwrap();
     assert_eq!(checked.counts.values().map(|count| count.events).sum::<u64>(), 2);
 }
@@ -185,13 +185,13 @@ async fn events_before_the_relay_are_explained_and_replayed(db: TestDb) {
 async fn relay_is_not_retired_until_a_switched_consumer_has_returned(db: TestDb) {
     roll_back_relay(&db).await;
     switch_to_broker(&db).await;
-    let error = admin::retire_relay(&db.conn, true, AUDIT).await.unwrap_err();
+    let error = admin::unstable::retire_relay(&db.conn, true, AUDIT).await.unwrap_err();
     assert!(matches!(&error, admin::AdminError::NotRetired(why) if why.contains("`billing`")), "{error}");
     assert_eq!(finding(&db, "`billing` reads this outbox").await.unwrap().severity, Severity::Warning);
 
     let _ = open(&db, 2, 1).await;
     read_feed(&db, 4).await;
-    admin::retire_relay(&db.conn, true, AUDIT).await.unwrap();
+    admin::unstable::retire_relay(&db.conn, true, AUDIT).await.unwrap();
     assert_eq!(finding(&db, "`billing` reads this outbox").await, None);
     assert!(!finding(&db, "has not been verified").await.unwrap().remedy.contains("--outbox"));
 }
@@ -221,5 +221,5 @@ async fn consumer_of_another_producer_needs_no_relay(db: TestDb) {
     assert!(finding(&db, "no consumer has subscribed").await.is_some());
     assert!(finding(&db, "has not been verified").await.unwrap().remedy.contains("--outbox"));
     run_relay(&db).await;
-    admin::retire_relay(&db.conn, false, AUDIT).await.unwrap();
+    admin::unstable::retire_relay(&db.conn, false, AUDIT).await.unwrap();
 }

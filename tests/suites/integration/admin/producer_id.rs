@@ -3,7 +3,10 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{
-    admin::{self, AdminError, producer_id, set_producer_id},
+    admin::{
+        self, AdminError,
+        unstable::{producer_id, set_producer_id},
+    },
     aggregate::NotCancelSafe,
 };
 use outbox_test_support::{

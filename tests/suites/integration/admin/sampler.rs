@@ -52,7 +52,7 @@ async fn lanes_need_no_relay_until_one_is_added_to_the_feed(db: TestDb) {
     run_relay(&db).await;
     sample(&sampler, &recorder).await;
     assert!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"] > 0.0);
-    admin::retire_relay(&db.conn, false, AUDIT).await.unwrap();
+    admin::unstable::retire_relay(&db.conn, false, AUDIT).await.unwrap();
     sample(&sampler, &recorder).await;
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
 }

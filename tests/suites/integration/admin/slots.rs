@@ -25,7 +25,7 @@ async fn doctor_and_gauges_report_an_abandoned_slot() {
     let db = TestDb::empty_on(Kind::Postgres, server.url()).await;
     db.migrate().await;
     set(&db, "max_slot_wal_keep_size", "64MB").await;
-    admin::debezium::enable(&db.conn, "abandoned").await.unwrap();
+    admin::unstable::debezium::enable(&db.conn, "abandoned").await.unwrap();
     db.run("SELECT pg_create_logical_replication_slot('abandoned', 'pgoutput')").await;
     let check = async |expected: &str, gauge: &str, minimum: f64| {
         let findings = admin::unstable::examine(&db.conn).await.unwrap();

@@ -6,8 +6,11 @@ use outbox_runtime::{
     admin::{
         erasure::{self, EraseOptions},
         repair::{Audit, Change, EventRepair, Target},
-        sagas, timers,
-        unstable::events::{self, EventFilter},
+        sagas,
+        unstable::{
+            events::{self, EventFilter},
+            timers,
+        },
     },
     aggregate::{IdempotencyError, IdempotencyKey, with_tenant},
     event::TENANT_HEADER,

@@ -110,7 +110,7 @@ async fn release_without_a_handler_hides_no_event(db: TestDb) {
     run_and_stop(old_release(&db), &live[1..]).await;
     assert_report(&verify(&db).await, Verdict::Unknown, &["2 pending"]);
 
-    admin::drop_event_type(&db.conn, "billing", "order.raised", AUDIT).await.unwrap();
+    admin::unstable::drop_event_type(&db.conn, "billing", "order.raised", AUDIT).await.unwrap();
     run_parked(&db, old_release(&db)).await;
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
     run_and_stop(new_release(&db), &live[..1]).await;

@@ -212,7 +212,7 @@ async fn dead_consumer_of_the_feed_does_not_pass(db: TestDb) {
     assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["1 pending"]);
     db.run("UPDATE outbox_subscriptions SET next_position = next_position + 1").await;
     assert_report(&observe(&db, Duration::ZERO).await, Verdict::Lost, &["1 missing"]);
-    admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     assert_eq!(observe(&db, Duration::ZERO).await.verdict(), Verdict::Unknown);
 }
 
@@ -413,7 +413,7 @@ async fn events_may_be_in_the_broker_until_the_consumer_has_drained_it(db: TestD
 async fn omitted_outbox_is_not_a_success() {
     let db = TestDb::new(Kind::Sqlite).await;
     let inbox = TestDb::new(Kind::Sqlite).await;
-    admin::set_producer_id(&db.conn, "orders").await.unwrap();
+    admin::unstable::set_producer_id(&db.conn, "orders").await.unwrap();
     let (_, live) = shop(&db, 1, 2).await;
     run_and_stop(billing(&inbox), &numbered(&live, &[1])).await;
     let report = verify(&inbox).await;
@@ -514,7 +514,7 @@ async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
     let inbox = TestDb::new(Kind::Sqlite).await;
     let other = TestDb::new(Kind::Sqlite).await;
     run_and_stop(billing(&inbox), &shop(&other, 1, 1).await.1).await;
-    admin::set_producer_id(&db.conn, "notes").await.unwrap();
+    admin::unstable::set_producer_id(&db.conn, "notes").await.unwrap();
     if db.kind == Kind::MariaDb {
         db.run("ALTER TABLE outbox_sequences MODIFY sequence_id varchar(255) COLLATE utf8mb4_general_ci NOT NULL")
             .await;

@@ -41,7 +41,7 @@ async fn writes_on_the_pool_are_refused_inside_a_transaction(db: TestDb) {
         assert!(matches!(find_cause::<TxError>(&*error), Some(TxError::Nested)), "{write}: {error:?}");
         assert!(format!("{error:#}").contains("pass `tx`"), "{write}: {error:#}");
     }
-    let error = in_tx(&db, async |_: &Tx| Ok(admin::reset_owner(&db.conn, RETRY).await?)).await.unwrap_err();
+    let error = in_tx(&db, async |_: &Tx| Ok(admin::unstable::reset_owner(&db.conn, RETRY).await?)).await.unwrap_err();
     assert!(format!("{error:#}").contains("pass `tx`"), "{error:#}");
     assert_eq!(db.stored("tallies").await, [1; 4]);
 }

@@ -151,7 +151,7 @@ async fn emptied_redis_is_refused_until_the_owner_is_reset(db: TestDb) {
     until_refused(&relay).await;
     assert_eq!(pending(&db).await, 20);
 
-    admin::reset_owner(&db.conn, Audit::new("ada", "Redis lost its data")).await.unwrap();
+    admin::unstable::reset_owner(&db.conn, Audit::new("ada", "Redis lost its data")).await.unwrap();
     db.until(PENDING, 0).await;
     receive(&redis, 20).await;
     drop(within(relay.status().wait_for(|status| status.health().ready)).await.unwrap());
@@ -168,7 +168,7 @@ async fn resetting_the_owner_switches_to_another_redis() {
     publish_one(&db).await;
     relay.stop().await.unwrap();
 
-    admin::reset_owner(&db.conn, Audit::new("ada", "new server")).await.unwrap();
+    admin::unstable::reset_owner(&db.conn, Audit::new("ada", "new server")).await.unwrap();
     let relay = start_relay(&db, new.client()).await;
     publish_one(&db).await;
     relay.stop().await.unwrap();
@@ -279,7 +279,7 @@ async fn relay_with_a_changed_webhook_path_stands_by_until_the_owner_is_reset() 
     drop(within(relay.status().wait_for(|status| status.lanes == 0)).await.unwrap());
     assert_eq!(finding(&db, "identity is not the recorded one").await.unwrap().severity, Severity::Problem);
 
-    admin::reset_owner(&db.conn, Audit::new("ada", "new URL")).await.unwrap();
+    admin::unstable::reset_owner(&db.conn, Audit::new("ada", "new URL")).await.unwrap();
     publish_one(&db).await;
     assert_eq!(receiver.requests().len(), 1);
     assert_eq!(finding(&db, "identity is not the recorded one").await, None);

@@ -25,7 +25,7 @@ async fn assert_resumes_without_loss(broker: &impl Broker, disconnect: bool) {
     until(&mut status, |status| status.health().ready && status.state() != ConsumerState::Standby).await;
     for sequence in 1..=20 {
         if sequence == 17 {
-            admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
+            admin::unstable::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
             until(&mut status, |status| status.state() == ConsumerState::Paused).await;
         }
         within(publisher.publish(&event("a", sequence))).await.unwrap();
@@ -40,7 +40,7 @@ async fn assert_resumes_without_loss(broker: &impl Broker, disconnect: bool) {
     let paused = *status.borrow();
     assert!(paused.applied <= 16 && paused.health().ready, "{paused:?}");
 
-    admin::resume_consumer(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::resume_consumer(&db.conn, "billing", AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 20).await;
     assert_eq!(effects(&db.conn, "a").await, (1..=20).collect::<Vec<_>>());
     within(consumer.stop()).await.unwrap();

@@ -46,7 +46,7 @@ async fn only_a_late_consumer_waits_for_a_start(broker: &impl Broker, db: &TestD
     publish(broker, 2).await;
     until(&mut first.status(), |status| status.applied == 2).await;
     assert_eq!(late.status().borrow().applied, 0);
-    admin::start_consumer(&db.conn, "mail", StartFrom::Beginning, AUDIT).await.unwrap();
+    admin::unstable::start_consumer(&db.conn, "mail", StartFrom::Beginning, AUDIT).await.unwrap();
     until(&mut late.status(), |status| status.state() != ConsumerState::Waiting && status.applied == 2).await;
 }
 

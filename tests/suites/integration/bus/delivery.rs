@@ -90,7 +90,7 @@ async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: T
     let expire = async || Box::pin(Cleanup::older_than(Duration::ZERO).run(&db.conn)).await.unwrap().deleted;
     assert_eq!(expire().await, 0);
 
-    let listed = admin::subscriptions(&db.conn).await.unwrap();
+    let listed = admin::unstable::subscriptions(&db.conn).await.unwrap();
     let backlogs: Vec<_> = listed.iter().map(|s| (&*s.consumer, s.backlog > 0, s.oldest.is_some())).collect();
     assert_eq!(backlogs, [("billing", false, false), ("stopped", true, true)]);
     let stopped = consumer(&db.conn, "stopped").start(bus(&db).source()).await.unwrap();

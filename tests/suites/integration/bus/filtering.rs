@@ -206,7 +206,7 @@ async fn only_unhandled_events_share_transactions_by_default(db: TestDb) {
 async fn second_catch_up_does_not_run_an_added_handler_on_earlier_events(db: TestDb) {
     start_and_seed(&db, old_release(&db), 2).await.stop().await.unwrap();
     catch_up(&db, new_release(&db)).await;
-    admin::unsubscribe(&db.conn, "billing", RETRY).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "billing", RETRY).await.unwrap();
     order(&db, 1..=1).await;
     publish_to_feed(&db).await;
     let running = start(&db, new_release(&db).batch_size(8)).await;
@@ -330,7 +330,7 @@ async fn filtered_erasure_halts_a_projection_and_its_skip_survives_rebuilds(db: 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn second_catch_up_applies_only_the_erasures_from_before_an_aggregate_was_added(db: TestDb) {
     seed_for_erasures(&db, old_release(&db).on(forget)).await;
-    admin::unsubscribe(&db.conn, "billing", RETRY).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "billing", RETRY).await.unwrap();
     erase_twice(&db).await;
     publish_to_feed(&db).await;
     advance_clock(&db.conn, Duration::from_secs(1)).await.unwrap();

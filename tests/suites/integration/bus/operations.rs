@@ -5,9 +5,9 @@ use std::sync::Arc;
 use outbox_runtime::{
     Envelope,
     admin::{
-        self, AdminError, debezium,
+        self, AdminError,
         repair::Audit,
-        unstable::{Finding, Severity},
+        unstable::{Finding, Severity, debezium},
     },
     relay::RelayError,
     transport::{Destination, PublishError, Publisher, Source as _, SourceError},
@@ -62,7 +62,7 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
     create_tables(&db).await;
     let mut source = connect(&bus(&db), "legacy").await;
     until_instance(&db).await;
-    let refused = admin::unsubscribe(&db.conn, "legacy", AUDIT).await;
+    let refused = admin::unstable::unsubscribe(&db.conn, "legacy", AUDIT).await;
     assert!(matches!(refused, Err(AdminError::SubscriptionInUse(_))), "{refused:?}");
     source.disconnect().await;
     let mut tally = open(&db, 1, 1).await;
@@ -74,10 +74,10 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
 
     subscribe(&db, "billing").await.unwrap();
     raise(&db, &mut tally).await;
-    assert_eq!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await.unwrap(), 2);
-    let remaining = admin::subscriptions(&db.conn).await.unwrap();
+    assert_eq!(admin::unstable::unsubscribe(&db.conn, "legacy", AUDIT).await.unwrap(), 2);
+    let remaining = admin::unstable::subscriptions(&db.conn).await.unwrap();
     assert_eq!((remaining.len(), remaining[0].backlog), (1, 1));
-    assert!(matches!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await, Err(AdminError::NotSubscribed(_))));
+    assert!(matches!(admin::unstable::unsubscribe(&db.conn, "legacy", AUDIT).await, Err(AdminError::NotSubscribed(_))));
     let entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
     assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "unsubscribe", "ada"));
     assert_eq!(entries[0].consumer.as_deref(), Some("legacy"));
@@ -113,7 +113,7 @@ async fn relays_and_subscriptions_exclude_each_other(db: TestDb) {
     relay.stop().await.unwrap();
     assert!(messages(subscribe(&db, "billing").await.unwrap_err()).contains("outbox reset-owner"));
 
-    admin::reset_owner(&db.conn, AUDIT).await.unwrap();
+    admin::unstable::reset_owner(&db.conn, AUDIT).await.unwrap();
     subscribe(&db, "billing").await.unwrap();
     assert!(matches!(fast_relay(&db.conn, Recorder::new()).start().await, Err(RelayError::OtherTransport(_))));
 }
@@ -145,7 +145,7 @@ async fn subscriptions_and_debezium_exclude_each_other() {
     let db = TestDb::new(Kind::Postgres).await;
     subscribe(&db, "billing").await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "bus_test").await, Err(AdminError::Subscriptions)));
-    admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     debezium::enable(&db.conn, "bus_test").await.unwrap();
     assert_other_transport(&db).await;
 }

@@ -165,7 +165,7 @@ async fn wait_reports_a_consumer_that_is_stopped_paused_or_waiting(db: TestDb) {
         assert!(matches!(error, WaitError::Behind { .. }), "{error:?}");
     }
 
-    admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
     let error = time_out(&db, "billing").await;
     assert!(matches!(error, WaitError::Paused { .. }), "{error:?}");
 

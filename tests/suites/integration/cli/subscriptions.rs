@@ -81,7 +81,8 @@ async fn replay_publishes_to_the_database_transport() {
         outbox_ok(&db, &["replay", "--all-consumers", "--to", "database", "--yes", "--json"]).await.json()["events"],
         3
     );
-    let backlogs: Vec<_> = admin::subscriptions(&db.conn).await.unwrap().iter().map(|found| found.backlog).collect();
+    let backlogs: Vec<_> =
+        admin::unstable::subscriptions(&db.conn).await.unwrap().iter().map(|found| found.backlog).collect();
     assert_eq!(backlogs, [3, 6]);
 }
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use chrono::{TimeDelta, Utc};
-use outbox_runtime::admin::timers;
+use outbox_runtime::admin::unstable::timers;
 use outbox_test_support::{
     TestDb,
     cli::{outbox, outbox_ok},

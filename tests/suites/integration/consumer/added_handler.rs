@@ -86,7 +86,7 @@ async fn stored_type_is_parked_after_a_rollback_until_it_is_dropped(db: TestDb) 
         broker.settle(&event(aggregate, 2)).await;
         assert_eq!(parked(&db.conn, aggregate).await, ["1 newer_version 0", "2 behind_parked 0"]);
         if aggregate == "operator" {
-            admin::drop_event_type(&db.conn, "billing", "ledger.refunded", AUDIT).await.unwrap();
+            admin::unstable::drop_event_type(&db.conn, "billing", "ledger.refunded", AUDIT).await.unwrap();
             advance_clock(&db.conn, INTERVAL).await.unwrap();
         } else {
             old.stop().await.unwrap();

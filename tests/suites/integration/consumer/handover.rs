@@ -128,13 +128,13 @@ async fn paused_instance_holds_no_slots_and_rereads_its_events(db: TestDb) {
     let gate = Gate::new(|_| true);
     let instance = start_on_feed(&db, mailer(&db.conn, Call::AtLeastOnce, &gate).concurrency(1)).await;
     gate.wait_for_arrivals(1).await;
-    admin::pause_consumer(&db.conn, "mailer", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "mailer", AUDIT).await.unwrap();
     until(&mut instance.status(), |status| status.state() == ConsumerState::Paused).await;
     until_instances(&db, 0).await;
     gate.open();
     until_applied(&db, "mailer", 1).await;
 
-    admin::resume_consumer(&db.conn, "mailer", AUDIT).await.unwrap();
+    admin::unstable::resume_consumer(&db.conn, "mailer", AUDIT).await.unwrap();
     until_applied(&db, "mailer", 20).await;
     assert_eq!(gate.arrivals(), 20);
     assert_eq!(instance.status().borrow().parked, 0);

@@ -24,14 +24,14 @@ async fn until_paused(db: &TestDb) {
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn pause_survives_a_restart_and_loses_nothing(db: TestDb) {
     make_ledger(&db.conn).await;
-    let unknown = admin::pause_consumer(&db.conn, "billing", AUDIT).await;
+    let unknown = admin::unstable::pause_consumer(&db.conn, "billing", AUDIT).await;
     assert!(matches!(unknown, Err(AdminError::UnknownConsumer(_))), "{unknown:?}");
     let (mut broker, source) = Broker::new();
     let old = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap();
     broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
     let command = |verb| ["consumers", verb, "billing", "--actor", "ada", "--reason", "migration", "--yes"];
     assert!(outbox_ok(&db, &command("pause")).await.stdout.contains("running handlers finish"));
-    assert!(!admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap());
+    assert!(!admin::unstable::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap());
     until(&mut old.status(), |status| status.state() == ConsumerState::Paused).await;
     within(old.stop()).await.unwrap();
 
@@ -58,7 +58,7 @@ async fn reply_that_arrives_during_a_pause_precedes_its_deadline(db: TestDb) {
     for order in [1, 2] {
         shop.send(saga::placed(order)).await;
     }
-    admin::pause_consumer(&db.conn, "shop", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "shop", AUDIT).await.unwrap();
     until_paused(&db).await;
     let reply = shop.reply(&StockReserved { order: 1 }).await;
     shop.broker.deliver(&reply).await;
@@ -67,7 +67,7 @@ async fn reply_that_arrives_during_a_pause_precedes_its_deadline(db: TestDb) {
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     saga::wait_for(&db.conn, 2, "running reserve").await;
 
-    admin::resume_consumer(&db.conn, "shop", AUDIT).await.unwrap();
+    admin::unstable::resume_consumer(&db.conn, "shop", AUDIT).await.unwrap();
     saga::wait_for(&db.conn, 2, "compensating reserve").await;
     saga::wait_for(&db.conn, 1, "running charge").await;
     shop.stop().await;
@@ -80,7 +80,7 @@ async fn paused_service_stays_ready_and_has_a_gauge() {
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
     let mut status = consumer.status();
     let service = within(ServiceBuilder::default().add_consumer(consumer, source).start()).await.unwrap();
-    admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap();
     until(&mut status, |status| status.state() == ConsumerState::Paused).await;
     assert!(service.status().health().ready);
 

@@ -146,7 +146,7 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
         'subscription', (SELECT subscription_id FROM outbox_subscriptions)))";
     db.run(&format!("UPDATE consumer_registry SET record = json_set(record, '$.input', {input})")).await;
     Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(200, "Events sent: 1.");
-    assert_eq!(outbox_runtime::admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
+    assert_eq!(outbox_runtime::admin::unstable::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }
 
 #[tokio::test]

@@ -511,10 +511,10 @@ impl Pipeline {
 
     async fn change_timer(&self, id: Uuid, change: TimerChange) {
         let db = &self.db.conn;
-        let timer_id = admin::timers::list(db, Some(&id.to_string()), None, 1).await.unwrap()[0].timer_id;
+        let timer_id = admin::unstable::timers::list(db, Some(&id.to_string()), None, 1).await.unwrap()[0].timer_id;
         let due = match change {
-            TimerChange::OperatorCancel => return admin::timers::cancel(db, timer_id, AUDIT).await.unwrap(),
-            TimerChange::OperatorFire => return admin::timers::fire(db, timer_id, AUDIT).await.unwrap(),
+            TimerChange::OperatorCancel => return admin::unstable::timers::cancel(db, timer_id, AUDIT).await.unwrap(),
+            TimerChange::OperatorFire => return admin::unstable::timers::fire(db, timer_id, AUDIT).await.unwrap(),
             TimerChange::Advance => Some(Utc::now() - TimeDelta::days(1)),
             TimerChange::Cancel | TimerChange::CancelAndRollBack => None,
         };
@@ -623,9 +623,9 @@ impl Pipeline {
     /// Pauses or resumes a consumer, and waits until its instance has noticed.
     async fn set_paused(&self, role: Role, paused: bool) {
         let is_changed = if paused {
-            admin::pause_consumer(&self.db.conn, name(role), AUDIT).await
+            admin::unstable::pause_consumer(&self.db.conn, name(role), AUDIT).await
         } else {
-            admin::resume_consumer(&self.db.conn, name(role), AUDIT).await
+            admin::unstable::resume_consumer(&self.db.conn, name(role), AUDIT).await
         };
         assert!(is_changed.unwrap());
         if let Some((consumer, _)) = self.consumers.get(&role) {

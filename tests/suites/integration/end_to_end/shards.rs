@@ -37,7 +37,7 @@ use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 async fn shard(kind: Kind, producer_id: &str) -> TestDb {
     let db = TestDb::new(kind).await;
     db.create_table(tally::Entity).await;
-    admin::set_producer_id(&db.conn, producer_id).await.unwrap();
+    admin::unstable::set_producer_id(&db.conn, producer_id).await.unwrap();
     db
 }
 
@@ -275,7 +275,7 @@ async fn sequences_continue_in_a_copy_without_the_meta_table(kind: Kind) {
     assert_eq!(inbox.consume(&publish(&new).await, 2).await, ["old/tally/1 1", "old/tally/1 2"]);
     inbox.assert_complete(&[&new], 1).await;
 
-    admin::set_producer_id(&new.conn, "old").await.unwrap();
+    admin::unstable::set_producer_id(&new.conn, "old").await.unwrap();
     let _ = open(&new, 2, 1).await;
     assert_eq!(inbox.consume(&publish(&new).await, 3).await[2], "old/tally/2 1");
 }
@@ -283,7 +283,7 @@ async fn sequences_continue_in_a_copy_without_the_meta_table(kind: Kind) {
 /// Leaves tally 1 in `a`, and tally 2 in its copy `b`.
 async fn split(a: &TestDb, b: &TestDb) {
     copy_tables(a, b).await;
-    admin::set_producer_id(&b.conn, "b").await.unwrap();
+    admin::unstable::set_producer_id(&b.conn, "b").await.unwrap();
     for (db, other) in [(a, 2), (b, 1)] {
         let filter = format!("sequence_name = 'tally' AND sequence_id = '{other}'");
         db.run(&format!("DELETE FROM tallies WHERE id = {other}")).await;
@@ -585,7 +585,7 @@ async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
 async fn sql_append_continues_the_sequence_of_a_tenant() {
     let db = shard(Kind::Postgres, "a").await;
     append_as(&db, "acme/~").await.unwrap();
-    admin::set_producer_id(&db.conn, "b").await.unwrap();
+    admin::unstable::set_producer_id(&db.conn, "b").await.unwrap();
     db.run(r#"SELECT outbox_append('tally', '1', 'tally.raised', 1, '{}', '{"outbox-tenant": "acme/~"}')"#).await;
     let keys = "SELECT concat_ws(' ', producer_id, sequence_id, aggregate_sequence) FROM outbox_events ORDER BY 1";
     assert_eq!(db.texts(keys).await, ["a acme~1~0/1 1", "a acme~1~0/1 2"]);
@@ -650,7 +650,7 @@ async fn stopped_relay_keeps_its_outbox_until_the_owner_is_reset(db: TestDb) {
     assert!(refusal(&db, To("Kafka", None), None).await.is_some());
     outbox_ok(&db, &reset("--yes")).await;
     // Without an owner, nothing is recorded.
-    admin::reset_owner(&db.conn, Audit::new("bob", "again")).await.unwrap();
+    admin::unstable::reset_owner(&db.conn, Audit::new("bob", "again")).await.unwrap();
     let entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
     assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "reset_owner", "ada"));
     assert!(entries[0].event_id.is_nil() && entries[0].consumer.is_none());

@@ -251,7 +251,7 @@ async fn recreated_subscription_reads_the_events_that_it_missed(db: TestDb) {
     catch_up(&db, totals(&db.conn)).await;
     order(&db, 1..=3).await;
     publish_to_feed(&db).await;
-    assert_eq!(admin::unsubscribe(&db.conn, "totals", AUDIT).await.unwrap(), 3);
+    assert_eq!(admin::unstable::unsubscribe(&db.conn, "totals", AUDIT).await.unwrap(), 3);
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!(model(&db).await, (3, 6));
 }

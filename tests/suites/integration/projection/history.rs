@@ -1,7 +1,7 @@
 //! A catch-up reads history in the feed's order, and cleanup keeps the history that a reader needs.
 
 use outbox_runtime::{
-    admin::{self, ConsumerProgress, RebuildError, debezium, repair::Reason},
+    admin::{self, ConsumerProgress, RebuildError, repair::Reason, unstable::debezium},
     aggregate::NotCancelSafe,
     prelude::*,
     replay::{Replay, Selection},
@@ -55,8 +55,8 @@ async fn events_outside_the_feed_are_read_by_time_and_the_others_by_position(db:
     subscribe(&db, "other").await.unwrap();
     join_in_reverse(&db, 4).await;
     enable_fanout(&db).await;
-    admin::unsubscribe(&db.conn, "other", AUDIT).await.unwrap();
-    admin::retire_feed(&db.conn, AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "other", AUDIT).await.unwrap();
+    admin::unstable::retire_feed(&db.conn, AUDIT).await.unwrap();
     join(&db, 6..=7).await;
     publish_all(&db, Recorder::new()).await;
     enable_fanout(&db).await;
@@ -129,11 +129,11 @@ async fn only_a_prefix_of_deleted_events_is_trimmed(db: TestDb) {
 /// Checks that cleanup deletes the old log only after an instance has finished reading it.
 async fn assert_protected_until_read(db: &TestDb) {
     assert_eq!(expire(db).await, 0);
-    assert!(admin::subscriptions(&db.conn).await.unwrap()[0].protects_log_for.is_some());
+    assert!(admin::unstable::subscriptions(&db.conn).await.unwrap()[0].protects_log_for.is_some());
     let _instance = start(db, journal(db)).await;
     db.until(PROTECTIONS, 0).await;
     assert_eq!(applied(db).await, "1 2 3");
-    assert_eq!(admin::subscriptions(&db.conn).await.unwrap()[0].protects_log_for, None);
+    assert_eq!(admin::unstable::subscriptions(&db.conn).await.unwrap()[0].protects_log_for, None);
     assert_eq!(expire(db).await, 3);
 }
 
@@ -168,7 +168,7 @@ async fn consumer_that_waits_for_a_start_protects_the_log(db: TestDb) {
     let _instance = start(&db, Consumer::builder(db.conn.clone(), "archive").on(record::<Joined>)).await;
     assert_waits_for(&db, "start_from").await;
     assert_eq!(expire(&db).await, 0);
-    admin::start_consumer(&db.conn, "archive", StartFrom::Beginning, AUDIT).await.unwrap();
+    admin::unstable::start_consumer(&db.conn, "archive", StartFrom::Beginning, AUDIT).await.unwrap();
     db.until(PROTECTIONS, 0).await;
     assert_eq!((db.rows("ledger").await, expire(&db).await), (3, 3));
 }

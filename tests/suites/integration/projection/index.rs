@@ -263,7 +263,7 @@ async fn erase(db: &TestDb, id: i64) {
 }
 
 async fn failing_ids(db: &TestDb) -> Vec<String> {
-    let documents = admin::failing_documents(&db.conn, "journal", 100).await.unwrap();
+    let documents = admin::unstable::failing_documents(&db.conn, "journal", 100).await.unwrap();
     let mut ids: Vec<_> = documents.into_iter().map(|document| document.id).collect();
     ids.sort();
     ids
@@ -803,7 +803,7 @@ async fn lost_subscription_needs_no_operator_although_events_have_expired(db: Te
     create_people(&db, 1..=3).await;
     let search = Search::new(Mode::Up);
     within(search.fill(&db).await.stop()).await.unwrap();
-    admin::unsubscribe(&db.conn, "journal", AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "journal", AUDIT).await.unwrap();
     rename(&db, 1..=1, "Ada").await;
     published_long_ago(&db).await;
     assert_eq!(expire(&db).await, 1);
@@ -833,12 +833,12 @@ async fn paused_index_sends_nothing(db: TestDb) {
     let search = Search::new(Mode::Gated(0));
     let instance = start(&db, search.builder(&db.conn).batch_size(10)).await;
     search.until_calls(1).await;
-    admin::pause_consumer(&db.conn, "journal", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "journal", AUDIT).await.unwrap();
     until(&mut instance.status(), |status| status.state() == ConsumerState::Paused).await;
     search.set_mode(Mode::Up);
     assert!(matches!(assert_stays_behind(&db).await, WaitError::Paused { .. }));
     assert_eq!(search.call_sizes(), [10]);
-    admin::resume_consumer(&db.conn, "journal", AUDIT).await.unwrap();
+    admin::unstable::resume_consumer(&db.conn, "journal", AUDIT).await.unwrap();
     search.assert_equals_table(&db).await;
 }
 

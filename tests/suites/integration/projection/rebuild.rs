@@ -170,10 +170,10 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
 
     let projection = || totals(&db.conn).drop_event_type("user.visited");
     let instance = start_live(&db, projection()).await;
-    admin::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     let error = refusal(&db, "totals").await;
     assert!(matches!(error, RebuildError::Paused), "{error:?}");
-    admin::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
+    admin::unstable::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     within(instance.stop()).await.unwrap();
 
     assert_eq!(expire(&db).await, 4);

@@ -25,13 +25,13 @@ async fn request_needs_exactly_one_running_version(db: TestDb) {
     run_first_version(&db).await;
     db.run("UPDATE totals SET orders = 7").await;
     assert!(matches!(refusal(&db).await, RebuildError::NotRunning(_)));
-    assert!(matches!(admin::keep_tables(&db.conn, "totals", AUDIT).await, Err(RebuildError::NotRunning(_))));
+    assert!(matches!(admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await, Err(RebuildError::NotRunning(_))));
 
     let old = start(&db, release(&db.conn, 1)).await;
     caught_up(&old).await;
     let canary = start(&db, release(&db.conn, 2)).await;
     until_standby(&db, &canary, 2).await;
-    for error in [refusal(&db).await, admin::keep_tables(&db.conn, "totals", AUDIT).await.unwrap_err()] {
+    for error in [refusal(&db).await, admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await.unwrap_err()] {
         assert!(matches!(&error, RebuildError::SeveralVersions(versions) if *versions == [1, 2]), "{error:?}");
     }
     assert_eq!(model(&db).await, (2, 14));

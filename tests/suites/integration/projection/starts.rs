@@ -52,8 +52,8 @@ async fn late_consumer_waits_until_it_is_given_a_start(db: TestDb) {
     order(&db, 3..=3).await;
     publish_to_feed(&db).await;
     assert!(until(&mut instance.status(), |status| status.state() == ConsumerState::Waiting).await.health().ready);
-    assert_eq!((db.count(BILLS).await, admin::subscriptions(&db.conn).await.unwrap()[0].backlog), (0, 1));
-    admin::start_consumer(&db.conn, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
+    assert_eq!((db.count(BILLS).await, admin::unstable::subscriptions(&db.conn).await.unwrap()[0].backlog), (0, 1));
+    admin::unstable::start_consumer(&db.conn, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
     assert_billed(&db, 3).await;
 }
 
@@ -73,7 +73,7 @@ async fn assert_start(db: &TestDb, first: StartFrom, second: StartFrom, earlier:
     assert_eq!(db.count(BILLS).await, earlier);
     order(db, 1..=3).await;
     // A new subscription reads the log again, from the stored start.
-    admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     let instance = start(db, worker(db, "billing").start_from(second)).await;
     caught_up(&instance).await;
     assert_billed(db, earlier + 3).await;
@@ -101,7 +101,7 @@ async fn consumer_whose_events_have_expired_accepts_a_later_start(db: TestDb) {
     order(&db, 1..=1).await;
     let _instance = start(&db, worker(&db, "billing").start_from(StartFrom::Beginning)).await;
     assert_waits_for(&db, "a later start").await;
-    admin::start_consumer(&db.conn, "billing", StartFrom::At(Utc::now() - HOUR), AUDIT).await.unwrap();
+    admin::unstable::start_consumer(&db.conn, "billing", StartFrom::At(Utc::now() - HOUR), AUDIT).await.unwrap();
     assert_billed(&db, 1).await;
 }
 
@@ -135,7 +135,7 @@ async fn renamed_consumer_bills_each_order_once_through_a_rollout_and_a_rollback
 async fn returning_consumer_keeps_its_start_while_it_waits(db: TestDb) {
     let mailer = || worker(&db, "mailer").start_from(StartFrom::Now);
     catch_up(&db, mailer()).await;
-    admin::unsubscribe(&db.conn, "mailer", AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "mailer", AUDIT).await.unwrap();
     order(&db, 1..=2).await;
     publish_to_feed(&db).await;
     db.run("INSERT INTO outbox_expired SELECT event_type, max(recorded_at) FROM outbox_events GROUP BY event_type")

@@ -144,7 +144,7 @@ async fn consumer_with_its_own_database_needs_the_log_and_returns_without_its_su
     switched.stop().await.unwrap();
     assert_applied_once(&inbox, 3).await;
 
-    admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     join(&db, 4..=4).await;
     publish(&db).await;
     return_to_feed(&db, billing(&inbox)).await;
@@ -175,7 +175,7 @@ async fn switch_waits_for_a_relay_and_keeps_its_start(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn switch_without_a_subscription_waits_if_events_have_expired(db: TestDb) {
     start_on_feed(&db, &db, billing(&db)).await.stop().await.unwrap();
-    admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
+    admin::unstable::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     published_long_ago(&db).await;
     assert_eq!(expire(&db).await, 1);
     join(&db, 2..=2).await;

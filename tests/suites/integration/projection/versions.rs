@@ -244,11 +244,11 @@ async fn fix_continues_at_the_failed_event_and_a_higher_version_starts_again(db:
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn paused_projection_is_reset_only_after_it_is_resumed(db: TestDb) {
     run_first_version(&db).await;
-    admin::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     let _new = start(&db, release(&db.conn, 2).lease(LEASE)).await;
     sleep(PAST_WINDOW).await;
     assert_eq!(model(&db).await, (2, 2));
-    admin::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
+    admin::unstable::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     until_model(&db, (2, 4)).await;
 }
 
@@ -290,8 +290,8 @@ async fn higher_version_without_a_log_can_keep_the_tables(db: TestDb) {
 
     let (_new, mut broker) = start_on_broker(release(&db.conn, 2)).await;
     until_reported(&db, "version 2 cannot rebuild").await;
-    assert!(admin::keep_tables(&db.conn, "totals", AUDIT).await.unwrap());
-    assert!(!admin::keep_tables(&db.conn, "totals", AUDIT).await.unwrap());
+    assert!(admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await.unwrap());
+    assert!(!admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await.unwrap());
     order(&db, 2..=2).await;
     broker.settle(&shop::publish(&db).await[0]).await;
     assert_eq!(model(&db).await, (1, 2));

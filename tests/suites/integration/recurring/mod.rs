@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
     ServiceError,
-    admin::{repair::Audit, timers},
+    admin::{repair::Audit, unstable::timers},
     aggregate::{NotCancelSafe, with_tenant},
     prelude::*,
     testing::{ProblemKind, TestService},

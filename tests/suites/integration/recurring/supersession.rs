@@ -8,8 +8,8 @@ use std::{
 use outbox_runtime::{
     RetryPolicy,
     admin::{
-        self, Consumption, timers,
-        unstable::{Severity, examine_quickly},
+        self, Consumption,
+        unstable::{Severity, examine_quickly, timers},
         verify::Verify,
     },
     consumer::{permanent, unavailable},
@@ -88,11 +88,11 @@ async fn append(db: &TestDb, hour: i64) {
 /// Pauses these consumers for three hours.
 async fn pause(db: &TestDb, app: &TestService, names: &[&str]) {
     for name in names {
-        admin::pause_consumer(&db.conn, name, AUDIT).await.unwrap();
+        admin::unstable::pause_consumer(&db.conn, name, AUDIT).await.unwrap();
     }
     app.advance(3 * HOUR).await.unwrap();
     for name in names {
-        admin::resume_consumer(&db.conn, name, AUDIT).await.unwrap();
+        admin::unstable::resume_consumer(&db.conn, name, AUDIT).await.unwrap();
     }
 }
 
@@ -242,13 +242,13 @@ async fn other_events_and_schedules_are_never_superseded(db: TestDb) {
     let release =
         hourly(hourly(sweep(&db, |consumer| runs.attach(consumer)), "dust", Missed::Last), "bill", Missed::All);
     let app = run(vec![release], 0, 0).await;
-    admin::pause_consumer(&db.conn, "sweeper", AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "sweeper", AUDIT).await.unwrap();
     // The application's events lie before, between and after them.
     for hour in 101..=103 {
         append(&db, hour).await;
         app.advance(if hour < 103 { HOUR } else { Duration::ZERO }).await.unwrap();
     }
-    admin::resume_consumer(&db.conn, "sweeper", AUDIT).await.unwrap();
+    admin::unstable::resume_consumer(&db.conn, "sweeper", AUDIT).await.unwrap();
     let trace = app.settle().await.unwrap();
     let applied = |name: &str| -> Vec<i64> {
         let events = trace.deliveries().into_iter().map(|delivery| &delivery.event.context);

@@ -302,8 +302,8 @@ async fn disabled_autocommit_is_refused_before_any_write() {
     let audit = Audit::new("operator", "test");
     let everything = RepairFilter::default();
     assert_refused(admin::Cleanup::older_than(Duration::ZERO).run(&pool).await.map(drop).map_err(Into::into));
-    assert_refused(admin::set_producer_id(&pool, "eu").await.map_err(Into::into));
-    assert_refused(admin::unsubscribe(&pool, "billing", audit).await.map(drop).map_err(Into::into));
+    assert_refused(admin::unstable::set_producer_id(&pool, "eu").await.map_err(Into::into));
+    assert_refused(admin::unstable::unsubscribe(&pool, "billing", audit).await.map(drop).map_err(Into::into));
     assert_refused(admin::delete_expired_idempotency_keys(&pool, Duration::ZERO).await.map(drop).map_err(Into::into));
     assert_refused(retry_all(&pool, Target::Outbox, &everything, audit).await.map(drop).map_err(Into::into));
     // This would wait for the lock of an uncommitted cleanup lease.

@@ -203,7 +203,7 @@ async fn cleanup_names_a_paused_subscription() {
     let readers = "SELECT count(DISTINCT subscription_id) FROM outbox_subscribers
                    WHERE slots <> 0 AND heartbeat_until > unixepoch('subsec') * 1000000";
     db.until(readers, 1).await;
-    admin::pause_consumer(&db.conn, "mail", outbox_test_support::consumer::AUDIT).await.unwrap();
+    admin::unstable::pause_consumer(&db.conn, "mail", outbox_test_support::consumer::AUDIT).await.unwrap();
     db.until(readers, 0).await;
     let _ = open(&db, 1, 2).await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();

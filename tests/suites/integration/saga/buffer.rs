@@ -304,7 +304,7 @@ async fn saga_moves_once_its_consumer_has_dropped_the_types_or_is_removed(db: Te
     for event_type in [Paid::TYPE, Declined::TYPE] {
         let error = run("second").await.unwrap_err().to_string();
         assert!(error.contains("drop-type shop") && error.contains(event_type), "{error}");
-        admin::drop_event_type(&db.conn, "shop", event_type, AUDIT).await.unwrap();
+        admin::unstable::drop_event_type(&db.conn, "shop", event_type, AUDIT).await.unwrap();
     }
     run("second").await.unwrap();
     assert_eq!(db.count(&format!("{BUFFERED} WHERE consumer_name = 'second'")).await, 1);

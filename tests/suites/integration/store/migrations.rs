@@ -202,7 +202,10 @@ async fn printed_sql_creates_an_up_to_date_schema(kind: Kind) {
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         assert_eq!((db.rows("outbox_lanes").await, db.rows("outbox_events").await), (8, 1));
     }
-    assert_ne!(admin::producer_id(&first.conn).await.unwrap(), admin::producer_id(&second.conn).await.unwrap());
+    assert_ne!(
+        admin::unstable::producer_id(&first.conn).await.unwrap(),
+        admin::unstable::producer_id(&second.conn).await.unwrap()
+    );
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     MigrateError, MigrateOptions,
-    admin::{self, Schema, debezium},
+    admin::{self, Schema, unstable::debezium},
     migrate,
     notify::Notifier,
     testing::reset,

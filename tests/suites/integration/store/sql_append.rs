@@ -66,7 +66,7 @@ async fn renamed_aggregate_keeps_its_order_whichever_writes_first() {
     recorder.wait_for(22).await;
     relay.stop().await.unwrap();
     let published = recorder.log();
-    let producer = admin::producer_id(&db.conn).await.unwrap();
+    let producer = admin::unstable::producer_id(&db.conn).await.unwrap();
     for id in [1, 2] {
         let key = format!("{producer}/dial/{id}");
         let events = published.iter().filter(|event| event.context.ordering_key().to_string() == key);

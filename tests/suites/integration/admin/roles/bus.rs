@@ -64,8 +64,8 @@ async fn database_transport_privileges_are_sufficient() {
 
         let redelivery = Replay::publish(operator.clone(), Selection::all(), DatabaseBus::new(operator.clone()));
         assert_eq!(within(redelivery.run()).await.unwrap().sent, 2);
-        assert_eq!(admin::subscriptions(&operator).await.unwrap().len(), 2);
-        assert!(admin::unsubscribe(&operator, "obsolete", RETRY).await.unwrap() >= 2);
+        assert_eq!(admin::unstable::subscriptions(&operator).await.unwrap().len(), 2);
+        assert!(admin::unstable::unsubscribe(&operator, "obsolete", RETRY).await.unwrap() >= 2);
     })
     .await;
 }
@@ -90,7 +90,7 @@ async fn privileges_are_sufficient_to_add_and_retire_either_side() {
             running.stop().await.unwrap();
         };
         publish_one().await;
-        within(admin::retire_feed(&operator, RETRY)).await.unwrap();
+        within(admin::unstable::retire_feed(&operator, RETRY)).await.unwrap();
         // The feed now starts after a published event.
         publish_one().await;
 
@@ -101,7 +101,7 @@ async fn privileges_are_sufficient_to_add_and_retire_either_side() {
         db.until("SELECT count(*) FROM outbox_pending WHERE in_feed", 1).await;
         billing.stop().await.unwrap();
         assert!(admin::unstable::status(&operator).await.unwrap().has_relay_beside_feed);
-        assert_eq!(within(admin::retire_relay(&operator, true, RETRY)).await.unwrap(), 1);
+        assert_eq!(within(admin::unstable::retire_relay(&operator, true, RETRY)).await.unwrap(), 1);
         assert_eq!(db.rows("outbox_pending").await, 0);
     })
     .await;

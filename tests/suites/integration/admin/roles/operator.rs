@@ -158,10 +158,10 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
         .unwrap();
     drop(broker);
     within(running).await.unwrap().unwrap();
-    admin::start_consumer(db, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
-    assert!(admin::drop_event_type(db, "billing", "order.raised", AUDIT).await.unwrap().is_some());
+    admin::unstable::start_consumer(db, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
+    assert!(admin::unstable::drop_event_type(db, "billing", "order.raised", AUDIT).await.unwrap().is_some());
     admin::unstable::reset_positions(db, "billing", std::slice::from_ref(db), AUDIT).await.unwrap();
-    assert!(admin::pause_consumer(db, "billing", AUDIT).await.unwrap());
+    assert!(admin::unstable::pause_consumer(db, "billing", AUDIT).await.unwrap());
     // The last heartbeat is not guaranteed.
     age(&fixture.db, "consumer_instances", "heartbeat_at", 1, "1 = 1").await;
     admin::unstable::remove_consumer(db, "billing", admin::unstable::InboxPolicy::Keep, AUDIT).await.unwrap();
@@ -210,9 +210,9 @@ async fn change_timer(fixture: &RoleFixture, db: &DatabaseConnection) {
     let mut order = Order::place(1);
     order.schedule_timer("raise", chrono::Utc::now() + HOUR, OrderRaised { by_cents: 1 });
     order.save(&fixture.db.conn).await.unwrap();
-    let timer_id = admin::timers::list(db, None, None, 1).await.unwrap()[0].timer_id;
-    admin::timers::fire(db, timer_id, AUDIT).await.unwrap();
-    admin::timers::cancel(db, timer_id, AUDIT).await.unwrap();
+    let timer_id = admin::unstable::timers::list(db, None, None, 1).await.unwrap()[0].timer_id;
+    admin::unstable::timers::fire(db, timer_id, AUDIT).await.unwrap();
+    admin::unstable::timers::cancel(db, timer_id, AUDIT).await.unwrap();
 }
 
 async fn report_erasure(fixture: &RoleFixture, db: &DatabaseConnection) {

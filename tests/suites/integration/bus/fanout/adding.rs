@@ -4,7 +4,7 @@ use std::{cell::Cell, time::Duration};
 
 use outbox_runtime::{
     Projection, Service,
-    admin::{self, AdminError, Cleanup, debezium, repair::Change},
+    admin::{self, AdminError, Cleanup, repair::Change, unstable::debezium},
     aggregate::{Append as _, NotCancelSafe},
     relay::{RelayBuilder, RelayError},
     replay::{Replay, Selection},
@@ -149,7 +149,7 @@ async fn rollback_keeps_and_reports_the_backlog_of_the_relay(db: TestDb) {
     until_empty(&db, "outbox_subscriptions WHERE protected_at IS NOT NULL").await;
     assert_eq!(within(Cleanup::older_than(Duration::ZERO).run(&db.conn)).await.unwrap().deleted, 1);
     assert_eq!(admin::unstable::status(&db.conn).await.unwrap().backlog.pending, 2);
-    assert_eq!(admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 0);
+    assert_eq!(admin::unstable::subscriptions(&db.conn).await.unwrap()[0].backlog, 0);
     old.stop().await.unwrap();
 
     let new = deploy(&db, Some(&broker)).await;
@@ -204,7 +204,7 @@ async fn refused_relay_does_not_store_the_setting(db: TestDb) {
 async fn setting_and_debezium_exclude_each_other(db: TestDb) {
     enable_fanout(&db).await;
     assert!(matches!(debezium::enable(&db.conn, "fanout_test").await, Err(AdminError::Subscriptions)));
-    admin::retire_feed(&db.conn, AUDIT).await.unwrap();
+    admin::unstable::retire_feed(&db.conn, AUDIT).await.unwrap();
     debezium::enable(&db.conn, "fanout_test").await.unwrap();
 
     let relay = fast_relay(&db.conn, Broker::new(State::Up)).beside_feed();

@@ -41,14 +41,14 @@ async fn relay_is_retired_once_it_has_stopped_without_a_backlog_and_can_return(d
     let broker = Broker::new(State::Up);
     let relay = long_lease_relay(&db.conn, broker.clone()).beside_feed().start().await.unwrap();
     for discards in [false, true] {
-        assert_refused(admin::retire_relay(&db.conn, discards, AUDIT).await, relay.id());
+        assert_refused(admin::unstable::retire_relay(&db.conn, discards, AUDIT).await, relay.id());
     }
     relay.stop().await.unwrap();
     join(&db, 1..=1).await;
     assert_applies(&db, "1").await;
-    assert_refused(admin::retire_relay(&db.conn, false, AUDIT).await, "--discard-backlog");
+    assert_refused(admin::unstable::retire_relay(&db.conn, false, AUDIT).await, "--discard-backlog");
     publish_all(&db, broker.clone()).await;
-    assert_eq!(admin::retire_relay(&db.conn, false, AUDIT).await.unwrap(), 0);
+    assert_eq!(admin::unstable::retire_relay(&db.conn, false, AUDIT).await.unwrap(), 0);
     assert_eq!(audited(&db).await, ["retire_relay"]);
 
     join(&db, 2..=2).await;
@@ -77,10 +77,10 @@ async fn discarding_the_backlog_is_audited_and_takes_nothing_from_the_feed(db: T
     quarantine(&db, 1).await;
     // Both sides still need this event.
     join(&db, 1..=1).await;
-    assert_refused(admin::retire_relay(&db.conn, false, AUDIT).await, "--discard-backlog");
+    assert_refused(admin::unstable::retire_relay(&db.conn, false, AUDIT).await, "--discard-backlog");
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await, db.rows("outbox_audit").await), (3, 1, 0));
 
-    assert_eq!(admin::retire_relay(&db.conn, true, AUDIT).await.unwrap(), 3);
+    assert_eq!(admin::unstable::retire_relay(&db.conn, true, AUDIT).await.unwrap(), 3);
     assert_eq!(audited(&db).await, ["discard_backlog", "retire_relay"]);
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (1, 0));
     let mut source = connect(&bus(&db), "billing").await;
@@ -101,7 +101,7 @@ async fn reader_finishes_an_interrupted_discard(db: TestDb) {
     subscribe(&db, "billing").await.unwrap();
     join(&db, 1..=3).await;
     publish_to_feed(&db).await;
-    admin::retire_relay(&db.conn, true, AUDIT).await.unwrap();
+    admin::unstable::retire_relay(&db.conn, true, AUDIT).await.unwrap();
     db.run("INSERT INTO outbox_pending (lane, event_id, in_feed) SELECT 0, event_id, true FROM outbox_events").await;
     let _source = connect(&bus(&db).lease(Duration::from_millis(200)), "billing").await;
     until_empty(&db, "outbox_pending").await;
@@ -117,11 +117,11 @@ async fn feed_is_retired_once_it_has_no_subscription_and_can_return(db: TestDb) 
     join(&db, 1..=2).await;
     assert_applies(&db, "1 2").await;
     until_read(&db).await;
-    assert_refused(admin::retire_feed(&db.conn, AUDIT).await, "journal");
+    assert_refused(admin::unstable::retire_feed(&db.conn, AUDIT).await, "journal");
     instance.stop().await.unwrap();
-    assert_refused(admin::retire_feed(&db.conn, AUDIT).await, "journal");
-    admin::unsubscribe(&db.conn, "journal", AUDIT).await.unwrap();
-    admin::retire_feed(&db.conn, AUDIT).await.unwrap();
+    assert_refused(admin::unstable::retire_feed(&db.conn, AUDIT).await, "journal");
+    admin::unstable::unsubscribe(&db.conn, "journal", AUDIT).await.unwrap();
+    admin::unstable::retire_feed(&db.conn, AUDIT).await.unwrap();
     assert_eq!(audited(&db).await, ["retire_feed", "unsubscribe"]);
     assert!(messages(subscribe(&db, "billing").await.unwrap_err()).contains("relay"));
 
@@ -149,8 +149,8 @@ async fn backlog_survives_the_retirement_and_return_of_the_feed(db: TestDb) {
     enable_fanout(&db).await;
     join(&db, 1..=2).await;
     publish_to_feed(&db).await;
-    admin::retire_feed(&db.conn, AUDIT).await.unwrap();
-    assert_refused(admin::retire_relay(&db.conn, true, AUDIT).await, "does not have both");
+    admin::unstable::retire_feed(&db.conn, AUDIT).await.unwrap();
+    assert_refused(admin::unstable::retire_relay(&db.conn, true, AUDIT).await, "does not have both");
     // The relay has named no destination, so a reader can start. It trims the feed after it has looked for waste.
     let mut source = connect(&bus(&db).lease(Duration::from_millis(200)), "billing").await;
     age(&db, "outbox_feed", "published_at", 2, "1 = 1").await;

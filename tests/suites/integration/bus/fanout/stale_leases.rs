@@ -64,7 +64,7 @@ async fn retired_relay_takes_nothing_from_the_feed(db: TestDb) {
     subscribe(&db, "billing").await.unwrap();
     let stale = StaleRelay::start(&db).await;
     within(async {
-        while admin::retire_relay(&db.conn, true, AUDIT).await.is_err() {
+        while admin::unstable::retire_relay(&db.conn, true, AUDIT).await.is_err() {
             age(&db, "outbox_relays", "heartbeat_until", 2, "1 = 1").await;
         }
     })
@@ -81,7 +81,7 @@ async fn retired_relay_takes_nothing_from_the_feed(db: TestDb) {
 async fn stale_relay_publishes_nothing_to_a_retired_feed(db: TestDb) {
     enable_fanout(&db).await;
     let stale = StaleRelay::start(&db).await;
-    admin::retire_feed(&db.conn, AUDIT).await.unwrap();
+    admin::unstable::retire_feed(&db.conn, AUDIT).await.unwrap();
     let length = feed_length(&db).await;
     // The flag hides this event from the relay. Without the setting, a feed writer would delete it.
     let tx = db.begin().await;

@@ -112,7 +112,7 @@ async fn rejected_document_is_reported_and_delays_no_other(db: TestDb) {
     assert_eq!((documents.len(), &documents[&7]), (50, &customer::document(&row(7))));
 
     let health = until_health(&db, |health| health.failing_documents > 0).await;
-    let failing = admin::failing_documents(&db.conn, NAME, 100).await.unwrap();
+    let failing = admin::unstable::failing_documents(&db.conn, NAME, 100).await.unwrap();
     let [failing] = failing.as_slice() else { panic!("{failing:?}") };
     assert_eq!((health.failing_documents, failing.id.as_str()), (1, "7"));
     assert!(failing.error.contains("invalid_document_geo_field"), "{failing:?}");
@@ -134,7 +134,7 @@ async fn restart_of_the_server_loses_and_rejects_nothing(db: TestDb) {
     change(&db, 1, "Lovelace", LATITUDE).await;
     erase(&db, 2).await;
     let health = until_health(&db, |health| health.failing_documents > 0).await;
-    let failing = admin::failing_documents(&db.conn, NAME, 100).await.unwrap();
+    let failing = admin::unstable::failing_documents(&db.conn, NAME, 100).await.unwrap();
     assert!(!failing.is_empty() && failing.iter().all(|document| !document.error.contains("permanent")), "{failing:?}");
     assert!(matches!(health.progress, ConsumerProgress::Filling { .. }), "{health:?}");
 

@@ -3,8 +3,8 @@
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-use super::{error::AdminError, repair::Audit};
 use crate::{
+    admin::{error::AdminError, repair::Audit},
     db::StoreError,
     notify::signal,
     store::outbox::timers::{self, Intervention, Timer},

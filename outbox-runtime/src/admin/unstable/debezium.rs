@@ -4,7 +4,7 @@
 //! [`connector_config`] publishes them to Kafka. In this mode:
 //!
 //! - Events have the state `delegated`, because the library cannot know whether they have reached Kafka.
-//! - [`Cleanup`](super::Cleanup) deletes only events that the connector has confirmed.
+//! - [`Cleanup`](crate::admin::Cleanup) deletes only events that the connector has confirmed.
 //! - Timers fire only while a process runs a service on this database,
 //!   [`add_timers`](crate::ServiceBuilder::add_timers) or `outbox timers run`.
 //! - Events are never retried, quarantined or repaired on the producer's side.
@@ -13,10 +13,12 @@ use std::collections::BTreeMap;
 
 use sea_orm::{DatabaseConnection, DbBackend};
 
-use super::error::AdminError;
-use crate::store::outbox::{
-    debezium::{self, Obstacle},
-    producer,
+use crate::{
+    admin::error::AdminError,
+    store::outbox::{
+        debezium::{self, Obstacle},
+        producer,
+    },
 };
 
 /// Leaves publishing to the connector that uses the replication slot `slot`, and creates a publication of that name.
