@@ -124,14 +124,13 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
 fn check_applies(command: &ConsumersCommand, name: &str, found: Option<&ConsumerHealth>) -> Result<(), AdminError> {
     use ConsumersCommand::{Fill, Pause, Remove, Resume, Start};
 
-    let name = name.to_owned();
     match (command, found) {
-        (Pause(_) | Resume(_) | Remove { delete_inbox: false, .. }, None) => Err(AdminError::UnknownConsumer(name)),
-        (Remove { .. }, Some(found)) if !found.instances.is_empty() => Err(AdminError::ConsumerRunning(name)),
+        (Pause(_) | Resume(_) | Remove { delete_inbox: false, .. }, None) => Err(AdminError::unknown_consumer(name)),
+        (Remove { .. }, Some(found)) if !found.instances.is_empty() => Err(AdminError::consumer_running(name)),
         (Start { .. } | ConsumersCommand::ResetPositions { .. }, Some(found)) if found.is_projection => {
-            Err(AdminError::IsProjection(name))
+            Err(AdminError::not_for_projection(name))
         }
-        (Fill(_), Some(found)) if !found.is_index => Err(AdminError::NotAnIndex(name)),
+        (Fill(_), Some(found)) if !found.is_index => Err(AdminError::not_an_index(name)),
         _ => Ok(()),
     }
 }

@@ -15,7 +15,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &DebeziumCommand) -> R
     match command {
         DebeziumCommand::Enable { slot } => {
             debezium::enable(db, slot).await.map_err(|error| match error {
-                AdminError::InvalidSlot(_) => CliError::Usage(error.to_string()),
+                AdminError::Invalid(why) => CliError::Usage(why),
                 error => CliError::from(error),
             })?;
             let text = "New events are left to Debezium. Once relays have published the pending ones, start a connector \

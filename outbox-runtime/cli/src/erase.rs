@@ -157,7 +157,7 @@ async fn erase_all<'a>(
                     summary.total.cleared.entry(event_type).or_default().extend(fields);
                 }
             }
-            Err(AdminError::SagaRunning { .. }) if args.from.is_some() => summary.running_sagas.push(target),
+            Err(AdminError::InUse(_)) if args.from.is_some() => summary.running_sagas.push(target),
             Err(error) if dry_run => return Err(error.into()),
             Err(error) => {
                 let done = summary.aggregates;

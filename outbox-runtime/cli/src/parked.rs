@@ -352,7 +352,7 @@ async fn replace(
     let event = find(db, target, event_id).await?;
     let Some(stored) = repair::envelope(db, target, event_id).await? else {
         let error =
-            if target == Target::Outbox { AdminError::NotInLog(event_id) } else { AdminError::Corrupt(event_id) };
+            if target == Target::Outbox { AdminError::not_in_log(event_id) } else { AdminError::corrupt(event_id) };
         return Err(error.into());
     };
     // Reject an invalid payload before prompting, and in a dry run.

@@ -9,7 +9,7 @@ use super::{error::CliError, output::Output};
 pub(super) async fn run(db: &DatabaseConnection, new_id: Option<&str>) -> Result<Output, CliError> {
     if let Some(id) = new_id {
         admin::unstable::set_producer_id(db, id).await.map_err(|error| match error {
-            AdminError::InvalidProducerId(_) => CliError::Usage(error.to_string()),
+            AdminError::Invalid(why) => CliError::Usage(why),
             error => CliError::from(error),
         })?;
     }

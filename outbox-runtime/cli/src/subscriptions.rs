@@ -37,9 +37,9 @@ async fn remove(
     args.audit().validate()?;
     let dry_run = args.mode.dry_run;
     let backlog = match subscriptions.iter().find(|subscription| subscription.consumer == consumer) {
-        Some(found) if found.instances > 0 => return Err(AdminError::SubscriptionInUse(consumer.to_owned()).into()),
+        Some(found) if found.instances > 0 => return Err(AdminError::subscription_in_use(consumer).into()),
         Some(found) => found.backlog,
-        None => return Err(AdminError::NotSubscribed(consumer.to_owned()).into()),
+        None => return Err(AdminError::not_subscribed(consumer).into()),
     };
     // The inbox may be in another database, so it is unknown whether the consumer has switched.
     let has_broker = Box::pin(admin::unstable::status(db)).await?.has_relay_beside_feed;

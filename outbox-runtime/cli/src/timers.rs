@@ -65,7 +65,7 @@ async fn change(
     apply: impl Future<Output = Result<(), AdminError>>,
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
-    let timer = timers::find(db, timer_id).await?.ok_or(AdminError::NoTimer(timer_id))?;
+    let timer = timers::find(db, timer_id).await?.ok_or_else(|| AdminError::no_timer(timer_id))?;
     let subject = escape(&format!("Timer `{}` of {}", timer.name, aggregate(&timer)));
     let dry_run = args.mode.dry_run;
     let note = if timer.is_recurring { if_recurring } else { "" };

@@ -132,7 +132,7 @@ pub(super) async fn redeliver(
     let db = &context.db;
     let target = Target::Consumer(&consumer);
     context.require(target).await?;
-    let event = Box::pin(repair::find(db, target, id)).await?.ok_or(AdminError::Changed(id))?;
+    let event = Box::pin(repair::find(db, target, id)).await?.ok_or_else(|| AdminError::changed(id))?;
     let envelope = Box::pin(repair::envelope(db, target, id)).await?;
     let gap = Box::pin(Gap::find(&context, &consumer, &event, envelope.as_ref())).await?;
     let gap = gap.filter(|gap| gap.available.is_some_and(|available| available > 0));

@@ -212,16 +212,7 @@ impl From<AdminError> for PageError {
     fn from(error: AdminError) -> Self {
         match error {
             AdminError::Store(error) => error.into(),
-            AdminError::Changed(_)
-            | AdminError::CountChanged
-            | AdminError::SagaChanged { .. }
-            | AdminError::NotHeld(_)
-            | AdminError::NotSubscribed(_)
-            | AdminError::SubscriptionInUse(_)
-            | AdminError::NoTimer(_)
-            | AdminError::NotParked { .. }
-            | AdminError::UnknownConsumer(_)
-            | AdminError::ConsumerRunning(_) => Self::Conflict(error.to_string()),
+            AdminError::NotFound(why) | AdminError::InUse(why) | AdminError::Changed(why) => Self::Conflict(why),
             error => Self::Invalid(error.to_string()),
         }
     }

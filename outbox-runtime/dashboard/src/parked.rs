@@ -160,7 +160,7 @@ async fn apply(context: &Context, form: &RepairForm) -> PageResult {
     let visibility = Visibility::new(context, form.action == Action::Replace, form.id)?;
     context.require(target).await?;
     let current = repair::find(db, target, form.id).await?.filter(|event| event.revision == form.revision);
-    let event = current.ok_or(AdminError::Changed(form.id))?;
+    let event = current.ok_or_else(|| AdminError::changed(form.id))?;
     let envelope = if form.action == Action::Replace { repair::envelope(db, target, form.id).await? } else { None };
     let request = context.audit(&form.reason, form.confirm || form.action == Action::Retry).and_then(|audit| {
         let change = match form.action {

@@ -71,8 +71,9 @@ pub(super) async fn show(
     Query(Selection { id }): Query<Selection>,
 ) -> PageResult {
     context.require(Target::Outbox).await?;
-    let timer =
-        timers::find(&context.db, id).await?.ok_or_else(|| PageError::NotFound(AdminError::NoTimer(id).to_string()))?;
+    let timer = timers::find(&context.db, id)
+        .await?
+        .ok_or_else(|| PageError::NotFound(AdminError::no_timer(id).to_string()))?;
     let [firing, cancelling] = if timer.is_recurring {
         [
             "Request an extra occurrence from a service that declares this timer, unless it is due or failing",

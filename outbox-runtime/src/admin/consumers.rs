@@ -43,7 +43,7 @@ pub enum InboxPolicy {
 /// must outlast the pause.
 ///
 /// # Errors
-/// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 #[doc(alias = "suspend")]
 pub async fn pause_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
     Box::pin(set_paused(db, name, true, audit)).await
@@ -53,7 +53,7 @@ pub async fn pause_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_
 /// consumer is not paused.
 ///
 /// # Errors
-/// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn resume_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
     Box::pin(set_paused(db, name, false, audit)).await
 }
@@ -68,7 +68,7 @@ async fn set_paused(
     let name = find(db, name).await?.name;
     // The pause of a removed consumer would be invisible.
     if !list(db).await?.iter().any(|consumer| consumer.name == name) {
-        return Err(AdminError::UnknownConsumer(name));
+        return Err(AdminError::unknown_consumer(&name));
     }
     let statements = vec![registry::set_paused(Dialect::of(db)?, &name, is_paused)];
     Ok(execute(db, &name, if is_paused { "pause" } else { "resume" }, audit, statements).await?)
@@ -78,8 +78,8 @@ async fn set_paused(
 /// instances begin within about a second. Changes nothing if the consumer already has this start.
 ///
 /// # Errors
-/// Returns [`AdminError::AlreadyStarted`] if it has begun at another start, [`AdminError::IsProjection`],
-/// [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::Refused`] if it has begun at another start or is a projection,
+/// [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn start_consumer(
     db: &DatabaseConnection,
     name: &str,
@@ -89,11 +89,15 @@ pub async fn start_consumer(
     audit.validate_for(db)?;
     let entry = find(db, name).await?;
     if !matches!(entry.record.kind(), Kind::Consumer | Kind::Index) {
-        return Err(AdminError::IsProjection(name.to_owned()));
+        return Err(AdminError::not_for_projection(name));
     }
     let change = |record: &mut Record, now| record.set_start(start.resolve(now));
     let is_set = Box::pin(update(db, &entry.name, ["start", &format!("{start:?}")], audit, &change)).await?;
-    if is_set { Ok(()) } else { Err(AdminError::AlreadyStarted(name.to_owned())) }
+    if is_set {
+        Ok(())
+    } else {
+        Err(AdminError::Refused(format!("cannot change the start of consumer `{name}`: it has already started")))
+    }
 }
 
 /// Declares that a consumer or projection no longer handles an event type, and records this in the audit log. Returns
@@ -103,7 +107,7 @@ pub async fn start_consumer(
 /// stores it again, and a [verification](super::verify) then reports those events as unhandled.
 ///
 /// # Errors
-/// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn drop_event_type(
     db: &DatabaseConnection,
     name: &str,
@@ -126,8 +130,8 @@ pub async fn drop_event_type(
 /// meanwhile. A document that has no row stays in the index.
 ///
 /// # Errors
-/// Returns [`AdminError::NotAnIndex`], [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or
-/// [`AdminError::Store`].
+/// Returns [`AdminError::NotFound`] for an unknown name, [`AdminError::Refused`] if it is not an index,
+/// [`AdminError::Invalid`] for a blank actor or reason, or [`AdminError::Store`].
 #[doc(alias("reindex", "backfill"))]
 pub async fn fill_index(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
@@ -145,7 +149,7 @@ pub async fn fill_index(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -
 /// A document leaves the list once it is sent or deleted. An outage also adds a document every few seconds.
 ///
 /// # Errors
-/// Returns [`AdminError::NotAnIndex`], [`AdminError::UnknownConsumer`] or [`AdminError::Store`].
+/// Returns [`AdminError::Refused`], [`AdminError::NotFound`] or [`AdminError::Store`].
 pub async fn failing_documents(
     db: &DatabaseConnection,
     name: &str,
@@ -158,7 +162,7 @@ pub async fn failing_documents(
 /// Returns the stored name of an index.
 async fn find_index(db: &DatabaseConnection, name: &str) -> Result<String, AdminError> {
     let entry = find(db, name).await?;
-    if entry.record.is_index() { Ok(entry.name) } else { Err(AdminError::NotAnIndex(name.to_owned())) }
+    if entry.record.is_index() { Ok(entry.name) } else { Err(AdminError::not_an_index(name)) }
 }
 
 /// Removes a stopped consumer or projection, and records this in the audit log.
@@ -169,8 +173,8 @@ async fn find_index(db: &DatabaseConnection, name: &str) -> Result<String, Admin
 /// deleted, because its documents may be gone when it returns.
 ///
 /// # Errors
-/// Returns [`AdminError::ConsumerRunning`] or [`AdminError::SubscriptionInUse`] until all instances count as stopped,
-/// [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::InUse`] until all instances count as stopped,
+/// [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn remove_consumer(
     db: &DatabaseConnection,
     name: &str,
@@ -182,7 +186,7 @@ pub async fn remove_consumer(
     let is_leased = entry.is_leased();
     let Entry { name, record, .. } = entry;
     if is_leased || list(db).await?.iter().any(|consumer| consumer.name == name && !consumer.instances.is_empty()) {
-        return Err(AdminError::ConsumerRunning(name));
+        return Err(AdminError::consumer_running(&name));
     }
     // The subscription may belong to a consumer of the same name in another database.
     if installed_schemas(db).await?.contains(&Schema::Outbox)
@@ -202,7 +206,7 @@ pub async fn remove_consumer(
 /// Returns the consumer with this name or alias.
 pub(super) async fn find(db: &DatabaseConnection, name: &str) -> Result<Entry, AdminError> {
     let found = Box::pin(registry::find(db, name)).await?;
-    found.ok_or_else(|| AdminError::UnknownConsumer(name.to_owned()))
+    found.ok_or_else(|| AdminError::unknown_consumer(name))
 }
 
 /// Passes the record and the database's time to `change`, and returns its result. Audits any change.

@@ -12,7 +12,7 @@ use crate::{db::StoreError, store::copy};
 /// A process with this variable does not start on an unmarked database. Call this as the owner of the tables.
 ///
 /// # Errors
-/// Returns [`AdminError::DatabaseInUse`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::InUse`], [`AdminError::Invalid`] or [`AdminError::Store`].
 #[doc(alias("staging", "OUTBOX_COPY"))]
 pub async fn set_copy(db: &DatabaseConnection, is_copy: bool, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
@@ -22,7 +22,11 @@ pub async fn set_copy(db: &DatabaseConnection, is_copy: bool, audit: Audit<'_>) 
     }
     for schema in &schemas {
         if Box::pin(copy::is_in_use(db, *schema)).await? {
-            return Err(AdminError::DatabaseInUse);
+            return Err(AdminError::InUse(
+                "cannot mark the database: a relay or consumer is running; stop it, or wait 30 seconds after a \
+                 restore"
+                    .into(),
+            ));
         }
     }
     Ok(Box::pin(copy::set(db, &schemas, is_copy, [audit.actor, audit.reason])).await?)

@@ -94,8 +94,8 @@ pub struct ConsumerErasure {
 /// finished instance remains, so that a duplicate cannot start it again.
 ///
 /// # Errors
-/// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::SagaRunning`],
-/// [`AdminError::SagaTenant`], [`AdminError::Erase`] or [`AdminError::Store`].
+/// Returns [`AdminError::Invalid`], [`AdminError::NotFound`], [`AdminError::InUse`],
+/// [`AdminError::Refused`], [`AdminError::Erase`] or [`AdminError::Store`].
 #[doc(hidden)]
 pub async fn erase(
     db: &DatabaseConnection,
@@ -258,7 +258,9 @@ async fn resolve(
             return Ok((name, name, Some(store)));
         }
     }
-    Err(AdminError::UnknownAggregate(name.to_owned()))
+    Err(AdminError::NotFound(format!(
+        "unknown aggregate type `{name}`: it is neither declared nor a saga that this role can read"
+    )))
 }
 
 /// Locks and clears a saga instance.
@@ -267,11 +269,20 @@ async fn erase_instance(tx: &Tx, store: &Sagas, name: &str, key: &str, is_partia
     let scope = propagation::headers();
     store.erase_reasons(tx, key, scope.headers()).await.map_err(StoreError::from)?;
     let has_buffered = store.has_buffered(tx, key).await.map_err(StoreError::from)?;
-    let running = || AdminError::SagaRunning { name: name.to_owned(), key: key.to_owned() };
+    let running = || {
+        AdminError::InUse(format!(
+            "cannot erase saga `{name}` with key `{key}`: it is running or has buffered events; let it finish or \
+             abandon it, and wait until `outbox saga buffered` no longer lists the key"
+        ))
+    };
     let Some(mut instance) = instance else { return if has_buffered { Err(running()) } else { Ok(()) } };
     if instance.headers.get(TENANT_HEADER) != scope.headers().get(TENANT_HEADER) {
         // Another tenant can reuse the key of a deleted instance, whose commands must remain erasable.
-        let error = AdminError::SagaTenant { name: instance.name, key: instance.key };
+        let error = AdminError::Refused(format!(
+            "cannot erase saga `{name}` with key `{key}`: it belongs to another tenant, or to none; check the tenant",
+            name = instance.name,
+            key = instance.key
+        ));
         return if is_partial { Ok(()) } else { Err(error) };
     }
     if has_buffered || !instance.progress.phase().is_finished() {

@@ -12,9 +12,15 @@ use crate::store::outbox::local_types;
 /// `DELETE` on `outbox_local_types`, and `INSERT` on `outbox_audit`.
 ///
 /// # Errors
-/// Returns [`AdminError::NotLocal`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn publish_event_type(db: &DatabaseConnection, event_type: &str, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     let was_local = Box::pin(local_types::remove(db, event_type, audit.actor, audit.reason)).await?;
-    if was_local { Ok(()) } else { Err(AdminError::NotLocal(event_type.to_owned())) }
+    if was_local {
+        Ok(())
+    } else {
+        Err(AdminError::NotFound(format!(
+            "event type `{event_type}` is not recorded as local; `outbox doctor` lists the local types"
+        )))
+    }
 }

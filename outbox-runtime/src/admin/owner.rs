@@ -12,7 +12,7 @@ use crate::store::outbox::owner::delete_owner;
 /// `outbox_owner` and `INSERT` on `outbox_audit`.
 ///
 /// # Errors
-/// Returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn reset_owner(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     Ok(Box::pin(delete_owner(db, audit.actor, audit.reason)).await?)

@@ -46,7 +46,7 @@ pub struct ResetPositions {
 /// has its own transaction, so repeat the call if it is interrupted.
 ///
 /// # Errors
-/// Returns [`AdminError::UnknownConsumer`], [`AdminError::IsProjection`], [`AdminError::InvalidAudit`] or
+/// Returns [`AdminError::NotFound`], [`AdminError::Refused`], [`AdminError::Invalid`] or
 /// [`AdminError::Store`].
 pub async fn reset_positions(
     db: &DatabaseConnection,
@@ -58,7 +58,7 @@ pub async fn reset_positions(
     autocommit::check_enabled(db).await?;
     let entry = find(db, name).await?;
     if !matches!(entry.record.kind(), Kind::Consumer | Kind::Index) {
-        return Err(AdminError::IsProjection(name.to_owned()));
+        return Err(AdminError::not_for_projection(name));
     }
     let consumer = entry.name.as_str();
     let fields = ["reset_positions", audit.actor, audit.reason];

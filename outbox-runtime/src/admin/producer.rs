@@ -33,7 +33,9 @@ pub async fn producer_id(db: &DatabaseConnection) -> Result<String, StoreError> 
 pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), AdminError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !(1..=MAX_PRODUCER_ID).contains(&id.len()) || !id.bytes().all(is_allowed) {
-        return Err(AdminError::InvalidProducerId(id.to_owned()));
+        return Err(AdminError::Invalid(format!(
+            "invalid producer ID {id:?}; use 1 to {MAX_PRODUCER_ID} ASCII letters, digits, `.`, `_` or `-`"
+        )));
     }
     if producer::id(db).await? == id {
         return Ok(());
@@ -56,7 +58,7 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
 /// Stored events stay in the first outbox, whose relay publishes them. Consumers park the events that overtake them.
 ///
 /// # Errors
-/// Returns [`AdminError::SequenceNotCopied`] if the aggregate belongs to a shared sequence, has a timer or
+/// Returns [`AdminError::Refused`] if the aggregate belongs to a shared sequence, has a timer or
 /// has already moved, if its required tenant is missing, or if the target has another aggregate with this ID. Returns
 /// [`AdminError::Store`] if a statement fails.
 #[doc(alias("shard", "move"))]
@@ -66,7 +68,12 @@ pub async fn copy_sequence<A: Append>(
     id: A::Key,
 ) -> Result<Option<i64>, AdminError> {
     let name = A::__SEQUENCE_NAME;
-    let refuse = |reason: String| AdminError::SequenceNotCopied { aggregate: A::__NAME, reason };
+    let refuse = |reason: String| {
+        AdminError::Refused(format!(
+            "cannot copy the sequence of aggregate `{aggregate}`: {reason}",
+            aggregate = A::__NAME
+        ))
+    };
     if is_shared_sequence(name) {
         return Err(refuse("other aggregates share it, and it can continue in only one outbox".to_owned()));
     }

@@ -72,12 +72,16 @@ pub async fn find(db: &DatabaseConnection, name: &str, key: &str) -> Result<Opti
 /// Checks that `instance` allows a repair, without accessing the database.
 ///
 /// # Errors
-/// Returns [`AdminError::InvalidAudit`] or [`AdminError::SagaRepairNotAllowed`].
+/// Returns [`AdminError::Invalid`] or [`AdminError::Refused`].
 #[doc(hidden)]
 pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate()?;
     let Some(reason) = instance.progress.repair_obstacle(repair) else { return Ok(()) };
-    Err(AdminError::SagaRepairNotAllowed { name: instance.name.clone(), key: instance.key.clone(), repair, reason })
+    Err(AdminError::Refused(format!(
+        "cannot {repair} saga `{name}` with key `{key}`: {reason}",
+        name = instance.name,
+        key = instance.key
+    )))
 }
 
 /// Requests a repair and records `audit` in the instance's history and the audit log. Returns without waiting for a consumer.
@@ -87,8 +91,8 @@ pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Resul
 /// reports the instance's buffered events as unused.
 ///
 /// # Errors
-/// Returns [`AdminError::SagaChanged`] if `instance` is out of date, [`AdminError::InvalidAudit`],
-/// [`AdminError::SagaRepairNotAllowed`] or [`AdminError::Store`].
+/// Returns [`AdminError::Changed`] if `instance` is out of date, [`AdminError::Invalid`],
+/// [`AdminError::Refused`] or [`AdminError::Store`].
 #[doc(hidden)]
 pub async fn repair(
     db: &DatabaseConnection,
@@ -105,7 +109,9 @@ pub async fn repair(
         let is_unchanged =
             |found: &SagaInstance| (found.revision, found.started_at) == (*revision, instance.started_at);
         let Some(SagaInstance { mut progress, headers, .. }) = store.lock(&tx, key).await?.filter(is_unchanged) else {
-            return Err(AdminError::SagaChanged { name: name.clone(), key: key.clone() });
+            return Err(AdminError::Changed(format!(
+                "cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again"
+            )));
         };
         progress.request(repair, audit.actor, audit.reason, clock::now());
         let kind = format!("saga_{repair}");

@@ -32,15 +32,15 @@ pub async fn subscriptions(db: &DatabaseConnection) -> Result<Vec<SubscriptionIn
 /// the log, unless cleanup has deleted them.
 ///
 /// # Errors
-/// Returns [`AdminError::NotSubscribed`], [`AdminError::SubscriptionInUse`] while an instance has a current heartbeat,
-/// [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::NotFound`], [`AdminError::InUse`] while an instance has a current heartbeat,
+/// [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'_>) -> Result<u64, AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     let found = Box::pin(list(db)).await?.into_iter().find(|found| found.consumer == consumer);
-    let backlog = found.ok_or_else(|| AdminError::NotSubscribed(consumer.to_owned()))?.backlog;
+    let backlog = found.ok_or_else(|| AdminError::not_subscribed(consumer))?.backlog;
     let is_removed = Box::pin(store::remove(db, consumer, audit.actor, audit.reason)).await?;
-    if is_removed { Ok(backlog) } else { Err(AdminError::SubscriptionInUse(consumer.to_owned())) }
+    if is_removed { Ok(backlog) } else { Err(AdminError::subscription_in_use(consumer)) }
 }
 
 /// Stops keeping events for a relay that ran [beside the feed](crate::relay::RelayBuilder::beside_feed), forgets its
@@ -51,9 +51,9 @@ pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'
 /// discards them, the feed's readers finish that.
 ///
 /// # Errors
-/// Returns [`AdminError::NotRetired`] if the outbox does not have both, if a consumer in this database reads its
+/// Returns [`AdminError::Refused`] if the outbox does not have both, if a consumer in this database reads its
 /// events from the broker, if a relay is running, or if it has a backlog and `discard_backlog` is `false`.
-/// Otherwise returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Otherwise returns [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit: Audit<'_>) -> Result<u64, AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
@@ -62,7 +62,7 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
         let inputs = Box::pin(consumers::inputs(db)).await?;
         if let Some(name) = inputs.iter().find(|one| one.needs_relay_of(&producer_id)).map(|one| &one.consumer) {
             let quoted = shell_word(name);
-            return Err(AdminError::NotRetired(format!(
+            return Err(AdminError::not_retired(&format!(
                 "consumer `{name}` reads this outbox through the broker; switch it to the feed, or stop it and run \
                  `outbox consumers remove {quoted} --reason TEXT`"
             )));
@@ -70,7 +70,7 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
     }
     Box::pin(fanout::retire_relay(db, discard_backlog, audit.actor, audit.reason))
         .await?
-        .map_err(AdminError::NotRetired)
+        .map_err(|reason| AdminError::not_retired(&reason))
 }
 
 /// Stops adding events to a feed that ran [beside a relay](crate::relay::RelayBuilder::beside_feed), and records this
@@ -79,10 +79,12 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
 /// First deploy a release without `publish_to` and `beside_feed`, because starting such a relay undoes this call.
 ///
 /// # Errors
-/// Returns [`AdminError::NotRetired`] if the outbox does not have both, or until every subscription has been
-/// [removed](unsubscribe). Otherwise returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::Refused`] if the outbox does not have both, or until every subscription has been
+/// [removed](unsubscribe). Otherwise returns [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn retire_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
-    Box::pin(fanout::retire_feed(db, audit.actor, audit.reason)).await?.map_err(AdminError::NotRetired)
+    Box::pin(fanout::retire_feed(db, audit.actor, audit.reason))
+        .await?
+        .map_err(|reason| AdminError::not_retired(&reason))
 }

@@ -352,7 +352,7 @@ async fn aggregate_moves_only_without_timers(db: TestDb) {
         let from = db.begin().await;
         let to = target.begin().await;
         match admin::copy_sequence::<Alarm>(&NotCancelSafe(&from), &NotCancelSafe(&to), 1).await {
-            Err(AdminError::SequenceNotCopied { reason, .. }) if has_timer => assert!(reason.contains("timer `wake`")),
+            Err(AdminError::Refused(reason)) if has_timer => assert!(reason.contains("timer `wake`")),
             result => assert!(!has_timer && matches!(result, Ok(Some(1))), "{result:?}"),
         }
         from.commit().await.unwrap();

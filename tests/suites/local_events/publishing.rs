@@ -79,10 +79,8 @@ async fn recorded_type_is_withheld_until_an_operator_publishes_it(db: TestDb) {
     relay.stop().await.unwrap();
     assert_eq!(markers(&broker.log()), [2, 3]);
     assert_eq!(db.rows("outbox_audit WHERE kind = 'publish_type' AND event_type = 'patron.paid'").await, 1);
-    assert!(matches!(
-        admin::unstable::publish_event_type(&db.conn, Paid::TYPE, RETRY).await,
-        Err(AdminError::NotLocal(_))
-    ));
+    assert!(matches!(&admin::unstable::publish_event_type(&db.conn, Paid::TYPE, RETRY).await,
+        Err(AdminError::NotFound(why)) if why.contains("not recorded as local")));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -119,7 +117,9 @@ async fn migrations_services_relays_and_replays_record_every_name(db: TestDb) {
 
 #[databases(postgres)]
 async fn debezium_is_refused_in_both_orders(db: TestDb) {
-    assert!(matches!(admin::unstable::debezium::enable(&db.conn, "shop").await, Err(AdminError::LocalTypes)));
+    assert!(
+        matches!(&admin::unstable::debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused(why)) if why.contains("local event types"))
+    );
 
     db.run("DELETE FROM outbox_local_types; UPDATE outbox_meta SET debezium_slot = 'shop'").await;
     let error = outbox_runtime::migrate(&db.conn).await.unwrap_err();

@@ -73,7 +73,7 @@ pub(super) async fn begin(
     let must_skip = matches!(change, Change::Discard)
         && registry::find(db, consumer).await?.is_some_and(|entry| entry.record.keeps_feed_order());
     let tx = ParkedRepair::begin(db, consumer, event_id).await?;
-    let tx = tx.ok_or_else(|| AdminError::NotParked { consumer: consumer.to_owned(), event_id })?;
+    let tx = tx.ok_or_else(|| AdminError::not_parked(consumer, event_id))?;
     let result = match change {
         Change::Retry => check_applicable(&tx),
         Change::Replace(replacement) => check_applicable(&tx)
@@ -81,7 +81,9 @@ pub(super) async fn begin(
         Change::Skip => check_skippable(&tx).await,
         Change::AcceptGap => check_gap(&tx, consumer).await,
         Change::Discard if must_skip && tx.row().aggregate_sequence == tx.position().saturating_add(1) => {
-            Err(AdminError::SkipRequired(event_id))
+            Err(AdminError::Refused(format!(
+                "cannot discard event {event_id}: the projection would lose its order; skip the event instead"
+            )))
         }
         Change::Discard => check_discardable(&tx).await,
     };
@@ -97,7 +99,11 @@ fn check_applicable(tx: &ParkedRepair) -> Result<(), AdminError> {
     let row = tx.row();
     // The sequence alone is not enough: an unordered consumer advances past failed events and can still retry them.
     if row.aggregate_sequence <= tx.position() && row.reason == Reason::SequenceConflict {
-        return Err(AdminError::SequenceConflict(row.event_id));
+        return Err(AdminError::Refused(format!(
+            "cannot apply event {}: the consumer is already past its sequence; skip it, reset the consumer's positions \
+             or rebuild the projection",
+            row.event_id
+        )));
     }
     Ok(())
 }
@@ -114,7 +120,7 @@ async fn check_skippable(tx: &ParkedRepair) -> Result<(), AdminError> {
     };
     let follows_gap = is_out_of_order && row.aggregate_sequence > missing;
     if follows_gap && tx.is_head().await? && !tx.has_duplicate_sequence().await? {
-        return Err(AdminError::BlockedByGap { event_id: row.event_id, missing });
+        return Err(AdminError::blocked_by_gap(row.event_id, missing));
     }
     Ok(())
 }
@@ -128,7 +134,7 @@ async fn check_discardable(tx: &ParkedRepair) -> Result<(), AdminError> {
         && row.aggregate_sequence > missing
         && !tx.has_duplicate_sequence().await?
     {
-        return Err(AdminError::BlockedByGap { event_id: row.event_id, missing });
+        return Err(AdminError::blocked_by_gap(row.event_id, missing));
     }
     Ok(())
 }
@@ -137,16 +143,16 @@ async fn check_discardable(tx: &ParkedRepair) -> Result<(), AdminError> {
 async fn check_gap(tx: &ParkedRepair, consumer: &str) -> Result<(), AdminError> {
     let event_id = tx.row().event_id;
     if tx.row().aggregate_sequence <= tx.position().saturating_add(1) {
-        return Err(AdminError::NoGap(event_id));
+        return Err(AdminError::no_gap(event_id));
     }
     if !tx.is_head().await? {
-        return Err(AdminError::NotParked { consumer: consumer.to_owned(), event_id });
+        return Err(AdminError::not_parked(consumer, event_id));
     }
     Ok(())
 }
 
 fn stored_envelope(row: &ParkedRow) -> Result<&Envelope, AdminError> {
-    row.envelope.as_ref().map_err(|_| AdminError::Corrupt(row.event_id))
+    row.envelope.as_ref().map_err(|_| AdminError::corrupt(row.event_id))
 }
 
 fn skip_marker(row: &ParkedRow, reason: &str) -> Envelope {

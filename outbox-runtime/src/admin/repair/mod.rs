@@ -181,9 +181,9 @@ impl<'a> EventRepair<'a> {
     /// # Errors
     /// In addition to the errors listed for each [`Change`], returns:
     ///
-    /// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the change needs a parked event,
+    /// - [`AdminError::NotFound`] if the change needs a parked event,
     /// - [`AdminError::Changed`] if the revision differs,
-    /// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
+    /// - [`AdminError::Invalid`] if the [`Audit`] is invalid,
     /// - [`AdminError::Store`] if a database operation fails.
     pub async fn apply(self, db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
         audit.validate_for(db)?;
@@ -235,7 +235,7 @@ pub async fn blocked_by(
 /// repaired are left out.
 ///
 /// # Errors
-/// Returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn retry_all(
     db: &DatabaseConnection,
     target: Target<'_>,
@@ -260,7 +260,7 @@ pub async fn retry_all(
 /// entry, so cancelling this future keeps the earlier skips.
 ///
 /// # Errors
-/// Returns [`AdminError::InvalidAudit`], [`AdminError::CountChanged`] or [`AdminError::Store`] before skipping any
+/// Returns [`AdminError::Invalid`], [`AdminError::Changed`] or [`AdminError::Store`] before skipping any
 /// event. The report has all later errors. A database error ends the operation.
 #[doc(hidden)]
 pub async fn skip_all(
@@ -275,7 +275,9 @@ pub async fn skip_all(
     let events = parked::revisions(db, &selection).await?;
     // A failure can commit after the count although its timestamp is earlier.
     if events.len() as u64 > counted.events {
-        return Err(AdminError::CountChanged);
+        return Err(AdminError::Changed(
+            "cannot skip the events: more of them match than were counted; count them again".into(),
+        ));
     }
     let mut skipped = 0;
     let mut errors = Vec::new();

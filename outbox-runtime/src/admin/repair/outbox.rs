@@ -43,9 +43,11 @@ pub(super) async fn begin(
     let is_corrupt = matches!(change, Change::Skip) && Box::pin(repair::find_corrupt(db, event_id)).await?.is_some();
     let tx = RepairTransaction::begin(db, event_id).await?;
     let result = match change {
-        Change::AcceptGap => Err(AdminError::NoGap(event_id)),
-        Change::Discard => Err(AdminError::NotDiscardable(event_id)),
-        _ if !tx.is_held() && !is_corrupt => Err(AdminError::NotHeld(event_id)),
+        Change::AcceptGap => Err(AdminError::no_gap(event_id)),
+        Change::Discard => Err(AdminError::Refused(format!(
+            "cannot discard event {event_id} from the outbox, because that would leave a gap; skip it instead"
+        ))),
+        _ if !tx.is_held() && !is_corrupt => Err(AdminError::not_held(event_id)),
         _ => request.check_revision(tx.revision()).and_then(|()| check_content(&tx, request, change)),
     };
     if let Err(error) = result {
@@ -61,9 +63,9 @@ fn check_content(tx: &RepairTransaction, request: Request<'_>, change: &Change) 
     match change {
         // Retrying a published event releases the events behind its hold.
         Change::Retry => Ok(()),
-        _ if !tx.is_pending() => Err(AdminError::NotHeld(event_id)),
+        _ if !tx.is_pending() => Err(AdminError::not_held(event_id)),
         Change::Replace(replacement) => {
-            let (stored, _) = tx.original().ok_or(AdminError::NotInLog(event_id))?;
+            let (stored, _) = tx.original().ok_or_else(|| AdminError::not_in_log(event_id))?;
             replacement.check_type(event_id, stored)
         }
         _ => Ok(()),

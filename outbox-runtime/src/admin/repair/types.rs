@@ -12,8 +12,8 @@ use crate::{
     admin::error::AdminError,
     db::{StoreError, check_not_nested},
     event::{
-        DecodeError, DomainEvent, Envelope, EventDescriptor, check_decodable, find_redaction_placeholder, to_payload,
-        to_validated_json,
+        DecodeError, DomainEvent, Envelope, EventDescriptor, REDACTED, check_decodable, find_redaction_placeholder,
+        to_payload, to_validated_json,
     },
 };
 
@@ -45,10 +45,14 @@ impl<'a> Audit<'a> {
     /// Checks that both fields can be stored. Repairs do this automatically.
     ///
     /// # Errors
-    /// Returns [`AdminError::InvalidAudit`] if a field is blank or contains U+0000.
+    /// Returns [`AdminError::Invalid`] if a field is blank or contains U+0000.
     pub fn validate(&self) -> Result<(), AdminError> {
         let is_valid = |text: &str| !text.trim().is_empty() && !text.contains('\0');
-        if is_valid(self.actor) && is_valid(self.reason) { Ok(()) } else { Err(AdminError::InvalidAudit) }
+        if is_valid(self.actor) && is_valid(self.reason) {
+            Ok(())
+        } else {
+            Err(AdminError::Invalid("actor and reason must not be blank or contain U+0000".into()))
+        }
     }
 
     /// Like [`validate`](Self::validate), and also refuses a change on `db` inside one of its handlers or transactions.
@@ -64,12 +68,12 @@ impl<'a> Audit<'a> {
 pub enum Change {
     /// Resets the event's attempt count and makes it due immediately.
     ///
-    /// Fails with [`AdminError::SequenceConflict`] if the consumer can no longer apply the event.
+    /// Fails with [`AdminError::Refused`] if the consumer can no longer apply the event.
     Retry,
     /// Replaces the event's payload and retries it.
     ///
-    /// Fails like a retry, with [`AdminError::TypeMismatch`] if the original has another event type, and with
-    /// [`AdminError::NotInLog`] or [`AdminError::Corrupt`] if that type cannot be determined.
+    /// Fails like a retry, with [`AdminError::Invalid`] if the original has another event type, and with
+    /// [`AdminError::Refused`] if that type cannot be determined.
     Replace(Replacement),
     /// Replaces the event with a [`SKIPPED_EVENT`](crate::event::SKIPPED_EVENT) marker that contains its type and the
     /// reason.
@@ -77,21 +81,21 @@ pub enum Change {
     /// Consumers advance past the marker without calling a handler. A parked event is removed instead if the consumer
     /// is already past its sequence, or if another parked event has the same sequence. Retry or skip that event next.
     ///
-    /// Fails with [`AdminError::BlockedByGap`] if the consumer is waiting for an earlier event.
+    /// Fails with [`AdminError::Refused`] if the consumer is waiting for an earlier event.
     Skip,
     /// Makes a consumer apply the event without waiting for the missing events before it. If those arrive later, they
     /// are parked as [`Reason::SequenceConflict`](super::Reason::SequenceConflict). Check
     /// [`missing_events`](super::ParkedEvent::missing_events) first.
     ///
-    /// Fails with [`AdminError::NoGap`] for the outbox or if no event is missing, and with [`AdminError::NotParked`]
+    /// Fails with [`AdminError::Refused`] for the outbox or if no event is missing, and with [`AdminError::NotFound`]
     /// if an earlier event of the aggregate is parked.
     AcceptGap,
     /// Removes a parked event without moving the consumer's position, for a message whose sequence is wrong.
     ///
     /// The event counts as processed. Later events still wait for one with its sequence.
     ///
-    /// Fails with [`AdminError::NotDiscardable`] for the outbox, and with [`AdminError::BlockedByGap`] for an erasure
-    /// that follows an event which is not applied yet. Fails with [`AdminError::SkipRequired`] for the event at which a
+    /// Fails with [`AdminError::Refused`] for the outbox, for an erasure that follows an event which is not applied
+    /// yet, and for the event at which a
     /// projection has halted.
     Discard,
 }
@@ -110,7 +114,7 @@ impl Request<'_> {
         if self.revision.is_none_or(|revision| revision == current) {
             Ok(())
         } else {
-            Err(AdminError::Changed(self.event_id))
+            Err(AdminError::changed(self.event_id))
         }
     }
 }
@@ -141,12 +145,15 @@ impl Replacement {
     /// default context.
     ///
     /// # Errors
-    /// Returns [`AdminError::UnknownType`], [`AdminError::Undecodable`] or an error of [`Self::unchecked`].
+    /// Returns [`AdminError::Invalid`], [`AdminError::Undecodable`] or an error of [`Self::unchecked`].
     pub fn from_json(event_type: &str, version: u16, payload: &Value) -> Result<Self, AdminError> {
         let replacement = Self::unchecked(event_type, version, payload)?;
         match check_decodable(&Envelope::new(event_type, version, replacement.payload.clone())) {
             Ok(()) => Ok(replacement),
-            Err(DecodeError::UnknownType { event_type }) => Err(AdminError::UnknownType(event_type)),
+            Err(DecodeError::UnknownType { event_type }) => Err(AdminError::Invalid(format!(
+                "cannot validate the replacement: event type `{event_type}` is unknown to this program; link the crate \
+                 that defines it"
+            ))),
             Err(error) => Err(AdminError::Undecodable(error)),
         }
     }
@@ -157,11 +164,13 @@ impl Replacement {
     /// locked schema.
     ///
     /// # Errors
-    /// Returns [`AdminError::Redacted`] if `payload` was copied from redacted output, or [`AdminError::Payload`] if
+    /// Returns [`AdminError::Invalid`] if `payload` was copied from redacted output, or [`AdminError::Payload`] if
     /// it cannot be stored.
     pub fn unchecked(event_type: &str, version: u16, payload: &Value) -> Result<Self, AdminError> {
         if let Some(field) = find_redaction_placeholder(event_type, version, payload) {
-            return Err(AdminError::Redacted(field));
+            return Err(AdminError::Invalid(format!(
+                "replacement field `{field}` contains the placeholder `{REDACTED}`; provide the actual value"
+            )));
         }
         let payload = to_validated_json(payload).map_err(AdminError::Payload)?;
         let formerly = EventDescriptor::find(event_type).map(|known| known.formerly).unwrap_or_default();
@@ -173,7 +182,10 @@ impl Replacement {
         if stored == self.event_type || self.formerly.contains(&stored) {
             return Ok(());
         }
-        Err(AdminError::TypeMismatch { event_id, stored: stored.to_owned(), given: self.event_type.clone() })
+        Err(AdminError::Invalid(format!(
+            "cannot replace event {event_id}: its type is `{stored}`, but the replacement is `{given}`",
+            given = self.event_type
+        )))
     }
 }
 

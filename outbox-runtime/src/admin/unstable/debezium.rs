@@ -37,16 +37,34 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminErro
     require_postgres(db)?;
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if !(1..=63).contains(&slot.len()) || !slot.bytes().all(is_allowed) {
-        return Err(AdminError::InvalidSlot(slot.to_owned()));
+        return Err(AdminError::Invalid(format!(
+            "invalid slot name {slot:?}; use 1 to 63 lowercase ASCII letters, digits or `_`"
+        )));
     }
     match Box::pin(debezium::enable(db, slot)).await? {
         None => Ok(()),
-        Some(Obstacle::OtherSlot(current)) => Err(AdminError::OtherSlot(current)),
-        Some(Obstacle::SlotExists) => Err(AdminError::SlotExists(slot.to_owned())),
-        Some(Obstacle::LocalTypes) => Err(AdminError::LocalTypes),
-        Some(Obstacle::HeldEvents) => Err(AdminError::HeldEvents),
-        Some(Obstacle::Subscriptions) => Err(AdminError::Subscriptions),
-        Some(Obstacle::RepairedEvents) => Err(AdminError::RepairedEvents),
+        Some(Obstacle::OtherSlot(current)) => Err(AdminError::Refused(format!(
+            "Debezium already publishes this outbox through slot `{current}`; disable it first"
+        ))),
+        Some(Obstacle::SlotExists) => Err(AdminError::Refused(format!(
+            "replication slot `{slot}` already exists; choose another name, or drop the slot if it is unused"
+        ))),
+        Some(Obstacle::LocalTypes) => Err(AdminError::Refused(
+            "cannot enable Debezium, which would publish the payloads of local event types; publish with a \
+             relay"
+                .into(),
+        )),
+        Some(Obstacle::HeldEvents) => Err(AdminError::Refused(
+            "cannot enable Debezium while events are parked; let a relay publish them, or repair them".into(),
+        )),
+        Some(Obstacle::Subscriptions) => Err(AdminError::Refused(
+            "cannot enable Debezium while consumers subscribe to the database transport; remove their subscriptions, \
+             and retire the feed if it runs beside a relay"
+                .into(),
+        )),
+        Some(Obstacle::RepairedEvents) => Err(AdminError::Refused(
+            "cannot enable Debezium while the log contains repaired events; let cleanup delete them".into(),
+        )),
     }
 }
 
@@ -71,7 +89,7 @@ pub async fn disable(db: &DatabaseConnection) -> Result<u64, AdminError> {
 /// [event router]: https://debezium.io/documentation/reference/stable/transformations/outbox-event-router.html
 ///
 /// # Errors
-/// Returns [`AdminError::DebeziumNotEnabled`] before [`enable`], or [`AdminError::Store`] if a query fails.
+/// Returns [`AdminError::Refused`] before [`enable`], or [`AdminError::Store`] if a query fails.
 pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BTreeMap<String, String>, AdminError> {
     const STRING_CONVERTER: &str = "org.apache.kafka.connect.storage.StringConverter";
     const INSERT_HEADER: &str = "org.apache.kafka.connect.transforms.InsertHeader";
@@ -90,7 +108,9 @@ pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BT
     ];
 
     require_postgres(db)?;
-    let slot = debezium::slot(db).await?.ok_or(AdminError::DebeziumNotEnabled)?;
+    let slot = debezium::slot(db).await?.ok_or_else(|| {
+        AdminError::Refused("Debezium is not enabled for this outbox; run `outbox debezium enable`".into())
+    })?;
     let (database, schema) = debezium::location(db).await?;
     let table = format!("{schema}.outbox_events");
     let headers = HEADERS.map(|(column, attribute)| format!("{column}:header:ce_{attribute}"));
@@ -145,5 +165,9 @@ pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BT
 }
 
 fn require_postgres(db: &DatabaseConnection) -> Result<(), AdminError> {
-    if db.get_database_backend() == DbBackend::Postgres { Ok(()) } else { Err(AdminError::NotPostgres) }
+    if db.get_database_backend() == DbBackend::Postgres {
+        Ok(())
+    } else {
+        Err(AdminError::Refused("publishing with Debezium requires PostgreSQL".into()))
+    }
 }

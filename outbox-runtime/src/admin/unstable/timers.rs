@@ -40,7 +40,7 @@ pub async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Time
 /// the schedule restarts it from the current time, which can store the same occurrence again.
 ///
 /// # Errors
-/// Returns [`AdminError::NoTimer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn cancel(db: &DatabaseConnection, timer_id: Uuid, audit: Audit<'_>) -> Result<(), AdminError> {
     intervene(db, timer_id, Intervention::Cancel, audit).await
 }
@@ -64,5 +64,5 @@ async fn intervene(
 ) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     let is_changed = Box::pin(timers::intervene(db, timer_id, intervention, audit.actor, audit.reason)).await?;
-    is_changed.then_some(()).ok_or(AdminError::NoTimer(timer_id))
+    is_changed.then_some(()).ok_or_else(|| AdminError::no_timer(timer_id))
 }

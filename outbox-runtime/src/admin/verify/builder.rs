@@ -152,8 +152,8 @@ impl Verify {
     /// Some events may have been changed. Repeating the action runs no event twice.
     ///
     /// # Errors
-    /// Returns [`AdminError::RebuildRequired`] or [`AdminError::StartRequired`] if unhandled events cannot be run,
-    /// [`AdminError::OutdatedReport`], [`AdminError::InvalidAudit`], or an error of [`run`](Self::run).
+    /// Returns [`AdminError::Refused`] or [`AdminError::Invalid`] if unhandled events cannot be run,
+    /// [`AdminError::Changed`] if the report is outdated, or an error of [`run`](Self::run).
     #[doc(hidden)]
     pub async fn resolve(&self, report: &Report, action: Action, audit: Audit<'_>) -> Result<u64, AdminError> {
         audit.validate_for(&self.db)?;
@@ -161,19 +161,31 @@ impl Verify {
         let found = &report.candidates;
         let would_reorder = action == Action::Repair && subject.record.keeps_feed_order() && !found.missing.is_empty();
         if would_reorder || (action == Action::RunUnhandled && subject.record.is_projection()) {
-            Err(AdminError::RebuildRequired)
+            Err(AdminError::Refused(
+                "cannot run a projection's missing or unhandled events out of order; rebuild the projection with \
+                 `outbox consumers rebuild NAME --reason TEXT`"
+                    .into(),
+            ))
         } else if action == Action::RunUnhandled && self.since.is_none() {
-            Err(AdminError::StartRequired)
+            Err(AdminError::Invalid(
+                "cannot run unhandled events without a start time; set one with `Verify::since`".into(),
+            ))
         } else if action == Action::AcceptLoss && found.expired > 0 && found.missing.len() + found.unhandled.len() > 0 {
-            Err(AdminError::UnresolvedEvents)
+            Err(AdminError::Refused(
+                "cannot accept expired evidence while other events are recoverable; repair, run or dismiss them \
+                 first"
+                    .into(),
+            ))
         } else if self.outboxes.is_empty() {
-            Err(AdminError::NoOutbox)
+            Err(AdminError::no_outbox())
         } else if report.affected(action) == 0 {
             Ok(0)
         } else if found.owner == (subject.name.clone(), subject.record.catch_up.finished_at()) {
             Ok(Box::pin(resolve::apply(&subject, &self.outboxes, report, action, audit)).await?)
         } else {
-            Err(AdminError::OutdatedReport)
+            Err(AdminError::Changed(
+                "cannot resolve a report that is outdated or belongs to another consumer; verify again".into(),
+            ))
         }
     }
 
@@ -228,11 +240,14 @@ impl Verify {
         for db in &self.outboxes {
             let origin = Box::pin(Origin::load(db)).await?;
             if origins.iter().any(|other| other.producer_id == origin.producer_id) {
-                return Err(AdminError::DuplicateProducer(origin.producer_id));
+                return Err(AdminError::Invalid(format!(
+                    "two outboxes have the producer ID `{}`; pass each outbox once",
+                    origin.producer_id
+                )));
             }
             origins.push(origin);
         }
-        if origins.is_empty() { Err(AdminError::NoOutbox) } else { Ok(origins) }
+        if origins.is_empty() { Err(AdminError::no_outbox()) } else { Ok(origins) }
     }
 
     /// Returns the producer IDs and sequence names to verify, and reports what that omits.
@@ -281,6 +296,8 @@ impl Verify {
                 selected.extend(found);
             }
         }
-        unknown.pop_first().map_or(Ok(selected), |name| Err(AdminError::UnknownAggregateType(name)))
+        unknown.pop_first().map_or(Ok(selected), |name| {
+            Err(AdminError::NotFound(format!("no outbox has events of the aggregate type `{name}`; check its name")))
+        })
     }
 }

@@ -43,7 +43,7 @@ impl Subject {
         Schema::Inbox.check(db).await?;
         Schema::Inbox.check_settings(db).await?;
         let found = registry::find(db, consumer).await?;
-        let Entry { name, record, now, .. } = found.ok_or_else(|| AdminError::UnknownConsumer(consumer.to_owned()))?;
+        let Entry { name, record, now, .. } = found.ok_or_else(|| AdminError::unknown_consumer(consumer))?;
         Ok(Self { db: db.clone(), name, record, as_of: now, since })
     }
 

@@ -35,7 +35,7 @@ pub(super) async fn erase_all(outbox: &Outbox, unchecked: &[String]) -> Result<b
         };
         match result {
             Ok(_) => has_erased = true,
-            Err(AdminError::SagaRunning { .. }) => {}
+            Err(AdminError::InUse(_)) => {}
             Err(error) => {
                 let reason = format!("failed to erase {name} {id}: {}", chain(&error));
                 return Err(TestError::Unchecked { name: name.clone(), reason });

@@ -169,7 +169,7 @@ async fn copy_uses_only_its_own_broker_and_no_webhooks(db: TestDb) {
 
 async fn assert_in_use(db: &TestDb) {
     let result = admin::unstable::set_copy(&db.conn, true, AUDIT).await;
-    assert!(matches!(result, Err(AdminError::DatabaseInUse)), "{result:?}");
+    assert!(matches!(&result, Err(AdminError::InUse(why)) if why.contains("cannot mark the database")), "{result:?}");
 }
 
 #[databases(sqlite, postgres, mariadb)]

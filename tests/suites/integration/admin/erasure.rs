@@ -1350,7 +1350,10 @@ async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
     let result = EventRepair::new(target, marker, Change::Discard).apply(&clinic.db.conn, AUDIT).await;
     clinic.consume(&events[..1], &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 1, .. })), "{result:?}");
+    assert!(
+        matches!(&result, Err(AdminError::Refused(why)) if why.contains("cannot remove event") && why.contains("sequence 1 of")),
+        "{result:?}"
+    );
 }
 
 /// Without a tenant, the ID `acme/1` names the sequence of that tenant's ID `1`.

@@ -186,7 +186,7 @@ async fn relay_is_not_retired_until_a_switched_consumer_has_returned(db: TestDb)
     roll_back_relay(&db).await;
     switch_to_broker(&db).await;
     let error = admin::unstable::retire_relay(&db.conn, true, AUDIT).await.unwrap_err();
-    assert!(matches!(&error, admin::AdminError::NotRetired(why) if why.contains("`billing`")), "{error}");
+    assert!(matches!(&error, admin::AdminError::Refused(why) if why.contains("`billing`")), "{error}");
     assert_eq!(finding(&db, "`billing` reads this outbox").await.unwrap().severity, Severity::Warning);
 
     let _ = open(&db, 2, 1).await;

@@ -39,7 +39,7 @@ async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
     let health = until_health(&db, |health| health.instances.len() == 1).await;
     assert_eq!((health.state, health.stopped_for), (ConsumerState::Running, None));
     let refused = admin::unstable::remove_consumer(&db.conn, "billing", InboxPolicy::Keep, AUDIT).await;
-    assert!(matches!(refused, Err(AdminError::ConsumerRunning(_))), "{refused:?}");
+    assert!(matches!(&refused, Err(AdminError::InUse(why)) if why.contains("cannot remove consumer")), "{refused:?}");
 
     within(new.stop()).await.unwrap();
     until_health(&db, |health| health.state == ConsumerState::Stopped).await;

@@ -35,7 +35,10 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     let result = EventRepair::new(Target::Consumer("billing"), three.context.event_id, Change::Skip)
         .apply(&db.conn, audit)
         .await;
-    assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 2, .. })), "{result:?}");
+    assert!(
+        matches!(&result, Err(AdminError::Refused(why)) if why.contains("cannot remove event") && why.contains("sequence 2 of")),
+        "{result:?}"
+    );
     // A retry is rejected again while the gap remains.
     EventRepair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
         .apply(&db.conn, RETRY)

@@ -183,7 +183,7 @@ async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
     }
     assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 3).await.unwrap(), None);
     let shared = admin::copy_sequence::<Wallet>(&from, &to, 1).await;
-    assert!(matches!(shared, Err(AdminError::SequenceNotCopied { .. })), "{shared:?}");
+    assert!(matches!(&shared, Err(AdminError::Refused(why)) if why.contains("cannot copy the sequence")), "{shared:?}");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -461,7 +461,7 @@ async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
 
     let tx = db.begin().await;
     let copied = Box::pin(admin::copy_sequence::<TenantTally>(&tx, &tx, 1)).await;
-    assert!(matches!(copied, Err(AdminError::SequenceNotCopied { .. })), "{copied:?}");
+    assert!(matches!(&copied, Err(AdminError::Refused(why)) if why.contains("cannot copy the sequence")), "{copied:?}");
     with_tenant("acme", TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 })).await.unwrap();
     assert_eq!(with_tenant("acme", TenantTally::erase(&NotCancelSafe(&tx), 1_i64)).await.unwrap().events, 1);
     tx.commit().await.unwrap();

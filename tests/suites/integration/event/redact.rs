@@ -152,7 +152,7 @@ fn secret_in_a_field_of_another_type_is_not_quoted() {
     let mut copied = redacted("passport.shown", 4, &json!({ "country": "IN" }));
     copied["documentNumber"] = "P1".into();
     let result = repair::Replacement::unchecked("passport.shown", 4, &copied);
-    assert!(matches!(&result, Err(AdminError::Redacted(name)) if name == "country"), "{result:?}");
+    assert!(matches!(&result, Err(AdminError::Invalid(why)) if why.contains("field `country` contains")), "{result:?}");
 }
 
 /// Uses a current-thread runtime because the subscriber is thread-local.
@@ -277,7 +277,10 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
     let version = EventDescriptor::find("passport.shown").unwrap().latest_version;
     let result =
         repair::Replacement::from_json("passport.shown", version, &redacted("passport.shown", 3, &event.payload));
-    assert!(matches!(&result, Err(AdminError::Redacted(name)) if name == "documentNumber"), "{result:?}");
+    assert!(
+        matches!(&result, Err(AdminError::Invalid(why)) if why.contains("field `documentNumber` contains")),
+        "{result:?}"
+    );
     let payload = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
     let change = replace_json("passport.shown", version, &payload);
     EventRepair::new(Target::Consumer("border"), id, change).apply(&db.conn, audit).await.unwrap();

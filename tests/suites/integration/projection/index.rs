@@ -872,7 +872,9 @@ async fn unsupported_combinations_are_refused(db: TestDb) {
     within(consumer.stop()).await.unwrap();
     let error = Box::pin(new().start(bus(&db).source())).await.unwrap_err();
     assert!(error.to_string().contains("has run as a consumer"), "{error}");
-    assert!(matches!(admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::NotAnIndex(_))));
+    assert!(
+        matches!(&admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::Refused(why)) if why.contains("is not an index"))
+    );
 }
 
 #[databases(sqlite, postgres, mariadb)]

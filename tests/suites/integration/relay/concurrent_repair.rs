@@ -189,9 +189,9 @@ async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
         EventRepair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
             .apply(&db.conn, AUDIT)
             .await;
-    assert!(matches!(replaced, Err(AdminError::NotHeld(_))), "{replaced:?}");
+    assert!(matches!(&replaced, Err(AdminError::NotFound(why)) if why.contains("not quarantined")), "{replaced:?}");
     let skipped = EventRepair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, AUDIT).await;
-    assert!(matches!(skipped, Err(AdminError::NotHeld(_))), "{skipped:?}");
+    assert!(matches!(&skipped, Err(AdminError::NotFound(why)) if why.contains("not quarantined")), "{skipped:?}");
     assert_eq!(db.rows("outbox_repairs").await, 0);
     // A retry still releases the blocked event.
     EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();

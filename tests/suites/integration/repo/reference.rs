@@ -1,6 +1,6 @@
 //! Checks that the book documents every option, attribute key, metric, table and error.
 
-use std::{fs, path::Path};
+use std::{fs, mem, path::Path};
 
 use outbox_runtime::metrics;
 use outbox_test_support::{Kind, TestDb};
@@ -139,6 +139,7 @@ fn every_error_variant_is_documented() {
     let errors = page("errors.md");
     let mut found = 0;
     let mut missing = Vec::new();
+    let mut removed = Vec::new();
     visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime"), &mut |_, text| {
         for (_, after) in text.match_indices("thiserror::Error)]\n").map(|(at, _)| text.split_at(at)) {
             let (attributes, after) = after.split_once("pub ").unwrap_or_default();
@@ -151,9 +152,21 @@ fn every_error_variant_is_documented() {
             let body = section(&errors, &format!("`{name}`"));
             let variants =
                 after.lines().skip(1).take_while(|line| *line != "}").filter_map(|line| line.strip_prefix("    "));
-            let variants = variants.filter(|line| line.starts_with(char::is_uppercase)).map(identifier);
+            let mut is_hidden = false;
+            let variants = variants.filter(|line| {
+                is_hidden |= *line == "#[doc(hidden)]";
+                line.starts_with(char::is_uppercase) && !mem::take(&mut is_hidden)
+            });
+            let variants: Vec<_> = variants.map(identifier).collect();
+            // The first cell of each row names variants.
+            let cells = body.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
+            let listed = cells.flat_map(|cell| cell.split(", `")).map(identifier);
+            removed.extend(
+                listed.filter(|variant| !variants.contains(variant)).map(|variant| format!("{name}::{variant}")),
+            );
             missing.extend(
                 variants
+                    .iter()
                     .filter(|variant| !body.contains(&format!("`{variant}`")))
                     .map(|variant| format!("{name}::{variant}")),
             );
@@ -161,4 +174,5 @@ fn every_error_variant_is_documented() {
     });
     assert!(found > 15, "found only {found} error types; the source pattern may be outdated");
     assert!(missing.is_empty(), "not in book/src/errors.md: {missing:?}");
+    assert!(removed.is_empty(), "only in book/src/errors.md: {removed:?}");
 }

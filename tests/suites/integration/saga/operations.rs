@@ -79,12 +79,10 @@ async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
     shop.stop().await;
     let seen = find(&db.conn, 1).await;
     let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit::new(AUDIT.actor, " ")).await;
-    assert!(matches!(blank, Err(AdminError::InvalidAudit)));
+    assert!(matches!(&blank, Err(AdminError::Invalid(why)) if why.contains("actor and reason")));
     sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await.unwrap();
-    assert!(matches!(
-        sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await,
-        Err(AdminError::SagaChanged { .. })
-    ));
+    assert!(matches!(&sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await,
+        Err(AdminError::Changed(why)) if why.contains("cannot repair saga")));
 
     // Let a reply come first. The request must not resolve the next step.
     db.run("UPDATE consumer_sagas SET deadline = NULL").await;
@@ -105,7 +103,7 @@ async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
     assert_eq!(outbox_ok(&db, &words("saga list --json")).await.json().as_array().unwrap().len(), 2);
     assert!(outbox_ok(&db, &words("saga show checkout 1")).await.stdout.contains("cannot be decoded"));
     let retry = sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Retry, AUDIT).await;
-    assert!(matches!(retry, Err(AdminError::SagaRepairNotAllowed { .. })));
+    assert!(matches!(&retry, Err(AdminError::Refused(why)) if why.contains("cannot retry saga")));
 
     outbox_ok(&db, &words("saga abandon checkout 1 --actor ada --reason corrupt --yes")).await;
     wait_for(&db.conn, 1, "abandoned reserve").await;

@@ -203,7 +203,9 @@ async fn refused_relay_does_not_store_the_setting(db: TestDb) {
 #[databases(postgres)]
 async fn setting_and_debezium_exclude_each_other(db: TestDb) {
     enable_fanout(&db).await;
-    assert!(matches!(debezium::enable(&db.conn, "fanout_test").await, Err(AdminError::Subscriptions)));
+    assert!(
+        matches!(&debezium::enable(&db.conn, "fanout_test").await, Err(AdminError::Refused(why)) if why.contains("consumers subscribe"))
+    );
     admin::unstable::retire_feed(&db.conn, AUDIT).await.unwrap();
     debezium::enable(&db.conn, "fanout_test").await.unwrap();
 

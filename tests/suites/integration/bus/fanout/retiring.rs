@@ -27,7 +27,7 @@ use super::fixture::*;
 
 #[track_caller]
 fn assert_refused(result: Result<impl Debug, AdminError>, expected: &str) {
-    assert!(matches!(&result, Err(AdminError::NotRetired(why)) if why.contains(expected)), "{result:?}");
+    assert!(matches!(&result, Err(AdminError::Refused(why)) if why.contains(expected)), "{result:?}");
 }
 
 async fn audited(db: &TestDb) -> Vec<String> {
