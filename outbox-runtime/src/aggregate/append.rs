@@ -168,7 +168,7 @@ pub trait Append: Sized {
     /// sequence, it scans that sequence and appends an event for the aggregate's `name` and for each `formerly`.
     /// On PostgreSQL, it also takes an advisory lock, so erase at most a few thousand aggregates per transaction.
     ///
-    /// Erase at `READ COMMITTED`. A higher level fails with [`SaveError::ErasureIsolation`] on PostgreSQL. On MySQL, it
+    /// Erase at `READ COMMITTED`. A higher level fails with [`SaveError::Refused`] on PostgreSQL. On MySQL, it
     /// takes gap locks, so relays wait for the transaction before they hold or skip an event.
     ///
     /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). If the aggregate has
@@ -177,10 +177,10 @@ pub trait Append: Sized {
     ///
     /// # Errors
     ///
-    /// Returns [`SaveError::NotErasable`] if an event has a type or version that this program does not declare, or if
-    /// no erased value decodes. Returns [`SaveError::EventsWithoutTenant`] if the aggregate is declared with `tenant`
-    /// and the ID has unerased events from before that. Otherwise fails like [`append`](Self::append). An error or a
-    /// cancellation has the same effect on the transaction as there.
+    /// Returns [`SaveError::Refused`] if an event has a type or version that this program does not declare, if no
+    /// erased value decodes, or if the aggregate is declared with `tenant` and the ID has unerased events from before
+    /// that. Nothing is then erased. Otherwise fails like [`append`](Self::append). An error or a cancellation has the
+    /// same effect on the transaction as there.
     #[doc(alias("GDPR", "forget", "anonymize"))]
     fn erase<C: OutboxTransaction>(tx: &C, id: Self::Key) -> BoxFuture<'_, Result<Erasure, SaveError>> {
         let id: ValueTuple = id.into();
@@ -260,19 +260,22 @@ pub(crate) fn build_appended(
 ) -> Result<Vec<NewEvent>, SaveError> {
     let mut declared = AggregateDescriptor::all();
     if let Some(other) = declared.find(|other| other.name == aggregate && other.sequence_name != sequence_name) {
-        return Err(SaveError::AmbiguousName { aggregate, other: other.rust_path });
+        return Err(SaveError::Refused(format!(
+            "cannot append to aggregate `{aggregate}`: `{other}` has the same `name`; give both the same `formerly`",
+            other = other.rust_path
+        )));
     }
     let mut built = Vec::with_capacity(events.len());
     for Appended { id, emit } in events {
         if id.iter().any(|part| Placeholders::default().is_in_column(part)) {
-            return Err(SaveError::Placeholder { aggregate, place: "the key".into() });
+            return Err(SaveError::placeholder(aggregate, "the key"));
         }
         let pending = emit();
         pending.check(aggregate, &Placeholders::default())?;
         built.extend(build_events(aggregate, sequence_name, &[pending], &key::encode(aggregate, id)?)?);
     }
     if propagation::is_tenant_missing(aggregate) {
-        return Err(SaveError::TenantRequired { aggregate });
+        return Err(SaveError::tenant_required(aggregate));
     }
     Ok(built)
 }

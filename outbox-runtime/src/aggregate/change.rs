@@ -122,7 +122,7 @@ impl Change {
         let copy =
             columns.find_copy(&placeholders, &node.row, old.map(|old| &old.row), |column| omitted.contains(&column));
         if let Some(place) = copy.or_else(|| plans.iter().find_map(|plan| plan.find_copy(&placeholders))) {
-            return Err(SaveError::Placeholder { aggregate, place });
+            return Err(SaveError::placeholder(aggregate, &place));
         }
         let is_empty =
             old.is_some() && !state.has_pending() && !writer.has_changes(&row) && plans.iter().all(Plan::is_empty);
@@ -135,7 +135,13 @@ impl Change {
         let is_replaced = |column| self.loaded.is_some() || self.row.value(column).is_not_set();
         match self.writer.columns.find_supplied(is_replaced).or_else(|| self.plans.iter().find_map(Plan::find_supplied))
         {
-            Some((table, column)) => Err(SaveError::Generated { aggregate: self.table.aggregate, table, column }),
+            Some((table, column)) => Err(SaveError::Refused(format!(
+                "cannot insert aggregate `{aggregate}`: `{table}.{column}` is listed in `generated`, but has a value; \
+                 if the application chooses it, remove the column from that list and always set it; otherwise use \
+                 `Generated::generated()`, `None` or an empty value; to import rows, insert an `ActiveModel` and call \
+                 `append`",
+                aggregate = self.table.aggregate
+            ))),
             None => Ok(()),
         }
     }
@@ -201,7 +207,7 @@ impl Change {
         if let Some(table) = written.unresolved.get() {
             let problem = "an event or timer needs a new child that was removed again, or that shares its key with \
                            another; save before removing it, and give each child its own `generated()` key";
-            return Err(SaveError::Children { aggregate: self.table.aggregate, table, problem });
+            return Err(SaveError::children(self.table.aggregate, table, problem));
         }
         resolved.check(self.table.aggregate, &self.placeholders)?;
         Ok(Some(resolved))
@@ -275,7 +281,7 @@ pub(crate) fn preview(root: &mut dyn AnyRoot, is_stored: bool, last_key: &mut i1
     let mut keys = ChildKeys::default();
     change.collect_child_keys(&mut keys);
     if let Some(table) = keys.find_reparented(&keys) {
-        return Err(SaveError::ChildReparented { aggregate, table });
+        return Err(SaveError::child_reparented(aggregate, table));
     }
     if !is_stored {
         change.check_generated()?;
@@ -307,7 +313,7 @@ fn check_key_and_version(row: &UntypedRow, state: &State) -> Result<(), SaveErro
         let problem = "the key was changed; delete the root and create another".into();
         return Err(SaveError::Key { aggregate, problem });
     }
-    if version_of(row) == loaded_version { Ok(()) } else { Err(SaveError::Version { aggregate }) }
+    if version_of(row) == loaded_version { Ok(()) } else { Err(SaveError::version(aggregate)) }
 }
 
 fn save_error(aggregate: &'static str, error: WriteError) -> SaveError {

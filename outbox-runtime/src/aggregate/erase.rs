@@ -45,7 +45,7 @@ pub(crate) fn erase_aggregate(
             check_may_append(tx, aggregate)?;
             let marker = new_marker(aggregate, sequence_name, id)?;
             if !is_partial && propagation::is_tenant_missing(aggregate) {
-                return Err(SaveError::TenantRequired { aggregate });
+                return Err(SaveError::tenant_required(aggregate));
             }
             Ok(marker)
         });
@@ -108,7 +108,11 @@ fn erase_on(
             tenant: marker.headers.get(TENANT_HEADER).cloned(),
         };
         if erasure.has_fixed_snapshot().await.map_err(failed)? {
-            return Err(SaveError::ErasureIsolation { aggregate }.into());
+            return Err(SaveError::Refused(format!(
+                "cannot erase aggregate `{aggregate}` above READ COMMITTED; set `TxPolicy::isolation` in \
+                 `transact_with`"
+            ))
+            .into());
         }
         if starts_sequence {
             Box::pin(erasure.ensure_sequence()).await.map_err(failed)?;
@@ -122,9 +126,9 @@ fn erase_on(
             let cleared =
                 erasure.run(declared_rules(aggregate), &mut result).await.map_err(|failure| match failure {
                     EraseFailure::Db(source) => failed(source),
-                    EraseFailure::Event { event_id, event_type, schema_version, problem } => {
-                        SaveError::NotErasable { event_id, event_type, schema_version, problem }
-                    }
+                    EraseFailure::Event { event_id, event_type, schema_version, problem } => SaveError::Refused(
+                        format!("cannot erase event `{event_type}` version {schema_version} ({event_id}): {problem}"),
+                    ),
                 })?;
             last_without_tenant = last_without_tenant.max(cleared.last_without_tenant);
             if let Some(erased) = &cleared.marker {
@@ -140,7 +144,12 @@ fn erase_on(
             && propagation::requires_tenant(aggregate)
             && erasure.has_events_without_tenant(&names, last_without_tenant).await.map_err(failed)?
         {
-            return Err(SaveError::EventsWithoutTenant { aggregate }.into());
+            return Err(SaveError::Refused(format!(
+                "cannot erase aggregate `{aggregate}`: its ID also has events without a tenant; if they are this \
+                 tenant's, first run `outbox erase {aggregate} ID --no-tenant --reason TEXT`; to keep them, pass \
+                 `--tenant` and `--partial` instead"
+            ))
+            .into());
         }
         erasure.aggregate_type = aggregate;
         erasure.record(event_id, &actor, &reason, &result).await.map_err(failed)?;

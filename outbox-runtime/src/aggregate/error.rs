@@ -91,144 +91,18 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// Since the root was loaded, the same transaction has saved another root of its row, or a statement has changed a
-    /// column that this save would overwrite. `transact` does not retry, because it would fail again.
-    #[error(
-        "cannot save aggregate `{aggregate}`: {}; make all changes on one root, or load it again after the other change",
-        other_change(.column.as_deref())
-    )]
-    #[non_exhaustive]
-    Superseded {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The column that a statement has changed, as `table.column`.
-        column: Option<String>,
-    },
-    /// The version column was assigned or would overflow.
-    #[error(
-        "version column of aggregate `{aggregate}` was assigned or would overflow; call `expect_version` instead of \
-         assigning it, or use a wider integer type"
-    )]
-    #[non_exhaustive]
-    Version {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// A value of the root or a child has more decimal places than its column, so the row would differ from an event.
-    #[error("cannot save aggregate `{aggregate}`: `{column}` has more than {scale} decimal places; round it first")]
-    #[non_exhaustive]
-    Scale {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The column's name.
-        column: &'static str,
-        /// The number of decimal places that it stores.
-        scale: u32,
-    },
-    /// The relation to a child is not supported, or the children do not fit it.
-    #[error("cannot save children `{table}` of aggregate `{aggregate}`: {problem}")]
-    #[non_exhaustive]
-    Children {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The children's table.
-        table: &'static str,
-        /// The cause.
-        problem: &'static str,
-    },
-    /// A child was removed from one parent and added to another, which would delete and insert its row. The rows that
-    /// refer to it would be lost, so the transaction cannot commit.
+    /// A value of this root cannot be stored: a number with too many decimal places, an assigned version, children that
+    /// do not fit their relation, a copied [placeholder](crate::aggregate::Generated), or a timer's name.
+    #[error("{0}")]
+    Invalid(String),
+    /// The operation is not allowed here, which usually means that the calling code has to change. `transact` does not
+    /// retry it.
     ///
-    /// A child can be reparented within one aggregate, unless its primary key includes its foreign key.
-    #[error(
-        "cannot save aggregate `{aggregate}`: reparenting a row of `{table}` would delete it and the rows that refer \
-         to it; update its foreign key with SeaORM instead of changing the lists, or make it an aggregate of its own"
-    )]
-    #[non_exhaustive]
-    ChildReparented {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The child's table.
-        table: &'static str,
-    },
-    /// The [placeholder](crate::aggregate::Generated) of a value that the database generates was copied to a place
-    /// where the save does not replace it.
-    #[error(
-        "cannot save aggregate `{aggregate}`: {place} contains the placeholder of a generated value; take it from the \
-         argument of `emit_with` or `schedule_timer_with`, save its row first, use `now()` for a time, or write a \
-         constant default in Rust; list a column in `generated` only if the application never chooses its first value"
-    )]
-    #[non_exhaustive]
-    Placeholder {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// Describes the event, header, timer or column.
-        place: String,
-    },
-    /// A new root or child has a value for a column in `generated(…)`. Only keys may be supplied.
-    ///
-    /// A supplied zero cannot be told from a placeholder, so a column that the application ever sets in a new row must
-    /// not be listed.
-    #[error(
-        "cannot insert aggregate `{aggregate}`: `{table}.{column}` is listed in `generated`, but has a value; if the \
-         application chooses it, remove the column from that list and always set it; otherwise use \
-         `Generated::generated()`, `None` or an empty value; to import rows, insert an `ActiveModel` and call `append`"
-    )]
-    #[non_exhaustive]
-    Generated {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The table of the root or child.
-        table: &'static str,
-        /// The column's name.
-        column: &'static str,
-    },
-    /// The root's last save was rolled back or is not known to have committed. Load the root again.
-    #[error("aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it")]
-    #[non_exhaustive]
-    Spent {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// The [`Tx`](crate::Tx) has an open savepoint. Rolling it back would undo the save while the root still appeared
-    /// saved. Save on the savepoint, or end it first.
-    #[error(
-        "cannot save aggregate `{aggregate}` on a transaction with an open savepoint; save on the savepoint, or end \
-         it first"
-    )]
-    #[non_exhaustive]
-    SavepointOpen {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// The save used a plain `DatabaseTransaction` on MySQL or MariaDB, where a cancellation could commit only part of
-    /// it. No statement was sent. See also [`NotCancelSafe`](crate::aggregate::NotCancelSafe).
-    #[error(
-        "cannot save aggregate `{aggregate}` on a plain `DatabaseTransaction`, which is not cancel safe on MySQL and \
-         MariaDB; use `transact`"
-    )]
-    #[non_exhaustive]
-    PlainTransaction {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// A handler or the reset of a [`Projection`](crate::Projection) tried to emit an event, change a timer or erase an
-    /// aggregate, which every rebuild would repeat. Nothing was written.
-    ///
-    /// A projection can save and delete roots without events or timer changes. Its deletes do not cancel timers.
-    #[error("cannot emit events, change timers or erase aggregate `{aggregate}` in a projection; use a consumer")]
-    #[non_exhaustive]
-    InProjection {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// The root was deleted.
-    #[error("cannot save aggregate `{aggregate}` after it was deleted")]
-    #[non_exhaustive]
-    Deleted {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
+    /// For example, the root was deleted, its last save may have rolled back, or the same transaction has changed its row
+    /// in another way. The tenant may be missing, or an erasure may be unable to clear an event. The message gives the
+    /// reason and the remedy.
+    #[error("{0}")]
+    Refused(String),
     /// The events were already stored by an earlier attempt or by a clone of the root. Nothing was written twice. Load
     /// the root again.
     ///
@@ -243,27 +117,10 @@ pub enum SaveError {
         /// The ID of the first event in the save.
         event_id: Uuid,
     },
-    /// A timer's name is empty, too long or contains a control character.
-    #[error("invalid timer name {name:?}: use 1 to 128 characters, without control characters")]
-    #[non_exhaustive]
-    TimerName {
-        /// The name.
-        name: String,
-    },
     /// The aggregate's sequence [continues in another outbox](crate::admin::copy_sequence).
     #[error("cannot append to aggregate `{aggregate}`: it has moved to another shard; repeat the change there")]
     #[non_exhaustive]
     Moved {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// The aggregate is declared with `tenant`, but the operation ran outside
-    /// [`with_tenant`](crate::aggregate::with_tenant). Nothing was written.
-    #[error(
-        "cannot use aggregate `{aggregate}` without a tenant; use `with_tenant`, or `--tenant` on the command line"
-    )]
-    #[non_exhaustive]
-    TenantRequired {
         /// The aggregate's name.
         aggregate: &'static str,
     },
@@ -277,50 +134,56 @@ pub enum SaveError {
         /// The reason the key is invalid.
         problem: String,
     },
-    /// Two aggregates have the same `name` but different original names, so `append` would start a second sequence.
-    #[error("cannot append to aggregate `{aggregate}`: `{other}` has the same `name`; give both the same `formerly`")]
-    #[non_exhaustive]
-    AmbiguousName {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The Rust path of the other aggregate.
-        other: &'static str,
-    },
-    /// [`erase`](crate::aggregate::Append::erase) cannot determine or clear the sensitive fields of an event or of its
-    /// replacement. Nothing was erased.
-    #[error("cannot erase event `{event_type}` version {schema_version} ({event_id}): {problem}")]
-    #[non_exhaustive]
-    NotErasable {
-        /// The event's ID.
-        event_id: Uuid,
-        /// The event's type.
-        event_type: String,
-        /// The event's schema version.
-        schema_version: u16,
-        /// The cause and its remedy.
-        problem: String,
-    },
-    /// [`erase`](crate::aggregate::Append::erase) has found events of the same ID from before the aggregate was
-    /// declared with `tenant`. They could belong to any tenant, so nothing was erased. Use
-    /// `outbox erase` with `--no-tenant` to erase them, or with `--tenant` and `--partial` to keep them.
-    #[error(
-        "cannot erase aggregate `{aggregate}`: its ID also has events without a tenant; if they are this tenant's, \
-         first run `outbox erase {aggregate} ID --no-tenant --reason TEXT`; to keep them, pass `--tenant` and \
-         `--partial` instead"
-    )]
-    #[non_exhaustive]
-    EventsWithoutTenant {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// [`erase`](crate::aggregate::Append::erase) ran above `READ COMMITTED` on PostgreSQL, where it would miss rows
-    /// that are newer than the transaction's snapshot. Nothing was erased.
-    #[error("cannot erase aggregate `{aggregate}` above READ COMMITTED; set `TxPolicy::isolation` in `transact_with`")]
-    #[non_exhaustive]
-    ErasureIsolation {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
+}
+
+impl SaveError {
+    pub(crate) fn superseded(aggregate: &str, change: &str) -> Self {
+        Self::Refused(format!(
+            "cannot save aggregate `{aggregate}`: {change}; make all changes on one root, or load it again after the \
+             other change"
+        ))
+    }
+
+    pub(crate) fn version(aggregate: &str) -> Self {
+        Self::Invalid(format!(
+            "version column of aggregate `{aggregate}` was assigned or would overflow; call `expect_version` instead \
+             of assigning it, or use a wider integer type"
+        ))
+    }
+
+    pub(crate) fn children(aggregate: &str, table: &str, problem: &str) -> Self {
+        Self::Invalid(format!("cannot save children `{table}` of aggregate `{aggregate}`: {problem}"))
+    }
+
+    pub(crate) fn child_reparented(aggregate: &str, table: &str) -> Self {
+        Self::Refused(format!(
+            "cannot save aggregate `{aggregate}`: reparenting a row of `{table}` would delete it and the rows that \
+             refer to it; update its foreign key with SeaORM instead of changing the lists, or make it an aggregate of \
+             its own"
+        ))
+    }
+
+    pub(crate) fn placeholder(aggregate: &str, place: &str) -> Self {
+        Self::Invalid(format!(
+            "cannot save aggregate `{aggregate}`: {place} contains the placeholder of a generated value; take it from \
+             the argument of `emit_with` or `schedule_timer_with`, save its row first, use `now()` for a time, or \
+             write a constant default in Rust; list a column in `generated` only if the application never chooses its \
+             first value"
+        ))
+    }
+
+    pub(crate) fn savepoint_open(aggregate: &str) -> Self {
+        Self::Refused(format!(
+            "cannot save aggregate `{aggregate}` on a transaction with an open savepoint; save on the savepoint, or \
+             end it first"
+        ))
+    }
+
+    pub(crate) fn tenant_required(aggregate: &str) -> Self {
+        Self::Refused(format!(
+            "cannot use aggregate `{aggregate}` without a tenant; use `with_tenant`, or `--tenant` on the command line"
+        ))
+    }
 }
 
 /// Returns the error of the database or hook unchanged, so that [`DbErr::sql_err`] works. A missing row becomes
@@ -338,13 +201,6 @@ impl From<SaveError> for DbErr {
             SaveError::NotFound { .. } => Self::RecordNotUpdated,
             error => wrap_in_db_err("SaveError", error),
         }
-    }
-}
-
-fn other_change(column: Option<&str>) -> String {
-    match column {
-        Some(column) => format!("it would overwrite `{column}`, which another statement has changed since the load"),
-        None => "this transaction has since changed it through `modify` or another root".to_owned(),
     }
 }
 
@@ -383,51 +239,13 @@ pub enum LoadError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The [`Tx`](crate::Tx) has an open savepoint. Rolling it back would release the row lock, so a later `save` could
-    /// overwrite concurrent changes. Load on the savepoint, or end it first.
-    #[error(
-        "cannot lock aggregate `{aggregate}` on a transaction with an open savepoint; load it on the savepoint, or \
-         end the savepoint first"
-    )]
-    #[non_exhaustive]
-    SavepointOpen {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// The relation to a child is not supported, or the children do not fit it.
-    #[error("cannot load children `{table}` of aggregate `{aggregate}`: {problem}")]
-    #[non_exhaustive]
-    Children {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The children's table.
-        table: &'static str,
-        /// The cause.
-        problem: &'static str,
-    },
-    /// `history` was called for an aggregate in a shared sequence, whose events are not indexed by aggregate.
-    #[error("cannot read the history of aggregate `{aggregate}`, which is in a shared sequence; use a projection")]
-    #[non_exhaustive]
-    SharedSequence {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// `history` was called without a tenant for an aggregate that is declared with `tenant`.
-    #[error("cannot read the history of aggregate `{aggregate}` without a tenant; wrap the call in `with_tenant`")]
-    #[non_exhaustive]
-    TenantRequired {
-        /// The aggregate's name.
-        aggregate: &'static str,
-    },
-    /// The key that was passed to `history` cannot be encoded, or a header of the scope, such as the tenant, is invalid.
-    #[error("cannot read the history of aggregate `{aggregate}`: {problem}")]
-    #[non_exhaustive]
-    Key {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The cause.
-        problem: String,
-    },
+    /// The children do not fit their relation, or the key or tenant that was passed to `history` is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The [`Tx`](crate::Tx) has an open savepoint, whose rollback would release the row lock. Or `history` was called
+    /// without a required tenant, or for an aggregate in a shared sequence.
+    #[error("{0}")]
+    Refused(String),
     /// The transaction of a `read` or of `transact` could not begin or commit.
     #[error(transparent)]
     Tx(#[from] TxError),

@@ -55,7 +55,9 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
 ) -> Result<History<E>, LoadError> {
     let aggregate = A::__NAME;
     if is_shared_sequence(A::__SEQUENCE_NAME) {
-        return Err(LoadError::SharedSequence { aggregate });
+        return Err(LoadError::Refused(format!(
+            "cannot read the history of aggregate `{aggregate}`, which is in a shared sequence; use a projection"
+        )));
     }
     let id = aggregate_id(aggregate, id.into())?;
     let sequence_id = propagation::tenant_sequence_id(&id);
@@ -80,12 +82,15 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
 
 /// Encodes the aggregate's ID. Fails if the current tenant is invalid, or is required and missing.
 fn aggregate_id(aggregate: &'static str, id: ValueTuple) -> Result<String, LoadError> {
-    let invalid = |problem| LoadError::Key { aggregate, problem };
+    let invalid =
+        |problem| LoadError::Invalid(format!("cannot read the history of aggregate `{aggregate}`: {problem}"));
     // Ignoring an invalid tenant would return the events of another aggregate.
     let scope = propagation::headers();
     scope.validate(&scope).map_err(|error| invalid(error.to_string()))?;
     if propagation::is_tenant_missing(aggregate) {
-        return Err(LoadError::TenantRequired { aggregate });
+        return Err(LoadError::Refused(format!(
+            "cannot read the history of aggregate `{aggregate}` without a tenant; wrap the call in `with_tenant`"
+        )));
     }
     key::encode(aggregate, id).map_err(|error| match error {
         SaveError::Key { problem, .. } => invalid(problem),

@@ -161,7 +161,10 @@ impl Lookup {
         let &Table { aggregate, sequence_name, name, .. } = self.table;
         let tx = db.as_tx();
         if tx.is_some_and(Tx::has_open_savepoint) {
-            return Err(LoadError::SavepointOpen { aggregate });
+            return Err(LoadError::Refused(format!(
+                "cannot lock aggregate `{aggregate}` on a transaction with an open savepoint; load it on the \
+                 savepoint, or end the savepoint first"
+            )));
         }
         lock_shared_sequence(&db, sequence_name).await.map_err(|error| self.failed(error))?;
         let is_postgres = db.get_database_backend() == DbBackend::Postgres;
@@ -193,7 +196,9 @@ impl Lookup {
         let aggregate = self.table.aggregate;
         let nodes = self.table.load(rows, db, is_locked).await.map_err(|error| match error {
             WriteError::Db(source) => self.failed(source),
-            WriteError::Children { table, problem } => LoadError::Children { aggregate, table, problem },
+            WriteError::Children { table, problem } => {
+                LoadError::Invalid(format!("cannot load children `{table}` of aggregate `{aggregate}`: {problem}"))
+            }
             // Only writes return the other variants.
             other => self.failed(DbErr::Custom(format!("{other:?}"))),
         })?;

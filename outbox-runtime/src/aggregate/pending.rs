@@ -177,7 +177,7 @@ impl PendingEvent {
         } else {
             return Ok(());
         };
-        Err(SaveError::Placeholder { aggregate, place })
+        Err(SaveError::placeholder(aggregate, &place))
     }
 
     /// Returns the valid headers captured by `emit` or set by `with_header`. Excludes those that `save` adds from its
@@ -294,7 +294,7 @@ impl Queue {
     pub(super) fn check(&self, aggregate: &'static str, placeholders: &Placeholders) -> Result<(), SaveError> {
         for PendingTimer { name, due_at, .. } in &self.timers {
             if placeholders.is_in_text(name) || due_at.is_some_and(|due_at| is_derived_time(&due_at)) {
-                return Err(SaveError::Placeholder { aggregate, place: format!("timer `{name}`") });
+                return Err(SaveError::placeholder(aggregate, &format!("timer `{name}`")));
             }
         }
         self.all_events().try_for_each(|event| event.check(aggregate, placeholders))

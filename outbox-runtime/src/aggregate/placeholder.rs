@@ -43,7 +43,7 @@ pub trait Generated {
     /// Consecutive calls return different integers and UUIDs, so a method can find a new child by its key. A time is in
     /// the year 7654.
     ///
-    /// A save fails with [`SaveError::Placeholder`](super::SaveError::Placeholder) if the placeholder was copied into an
+    /// A save fails with [`SaveError::Invalid`](super::SaveError::Invalid) if the placeholder was copied into an
     /// event, a timer or another column, and also for a time within 200 years of it. It cannot detect other computed
     /// values, such as a number or a date in a custom format.
     fn generated() -> Self;

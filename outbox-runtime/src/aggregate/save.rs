@@ -227,7 +227,10 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
 fn classify_conflict(error: SaveError, roots: &[&State], db: ConnectionKind<'_>) -> SaveError {
     let (&SaveError::Conflict { aggregate }, Some(tx)) = (&error, db.as_tx()) else { return error };
     if roots.iter().any(|root| root.is_superseded_in(tx)) {
-        return SaveError::Superseded { aggregate, column: None };
+        return SaveError::superseded(
+            aggregate,
+            "this transaction has since changed it through `modify` or another root",
+        );
     }
     // A retry cannot restore the version that the caller has stated.
     let retryable = roots.iter().copied().filter(|state| state.expected_version().is_none());
@@ -268,16 +271,18 @@ fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>)
         }
     }
     if propagation::is_tenant_missing(aggregate) {
-        return Err(SaveError::TenantRequired { aggregate });
+        return Err(SaveError::tenant_required(aggregate));
     }
     if tx.is_some_and(Tx::has_open_savepoint) {
-        return Err(SaveError::SavepointOpen { aggregate });
+        return Err(SaveError::savepoint_open(aggregate));
     }
     if !state.is_visible(tx.map(Tx::scope)) {
-        return Err(SaveError::Spent { aggregate });
+        return Err(SaveError::Refused(format!(
+            "aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it"
+        )));
     }
     if state.is_deleted() {
-        return Err(SaveError::Deleted { aggregate });
+        return Err(SaveError::Refused(format!("cannot save aggregate `{aggregate}` after it was deleted")));
     }
     Change::of(root, operation, Some(db))
 }
@@ -301,7 +306,7 @@ fn check_reparenting(
         _ => keys.taken.iter().next().map(|(table, _)| *table),
     };
     match with_earlier.or_else(|| keys.find_reparented(&keys)) {
-        Some(table) => Err(SaveError::ChildReparented { aggregate, table }),
+        Some(table) => Err(SaveError::child_reparented(aggregate, table)),
         None => Ok(keys),
     }
 }
@@ -406,7 +411,7 @@ pub(super) fn build_events(
 /// Identifies an aggregate of the current tenant.
 pub(super) fn timer_owner(aggregate: &'static str, sequence_name: &'static str, id: &str) -> Result<Owner, SaveError> {
     if propagation::is_tenant_missing(aggregate) {
-        return Err(SaveError::TenantRequired { aggregate });
+        return Err(SaveError::tenant_required(aggregate));
     }
     Ok(Owner::new(aggregate, sequence_name, propagation::tenant_sequence_id(id)))
 }
@@ -438,7 +443,9 @@ pub(super) fn build_timers(
 
 pub(crate) fn check_timer_name(name: &str) -> Result<(), SaveError> {
     if !(1..=MAX_TIMER_NAME).contains(&name.chars().count()) || name.contains(char::is_control) {
-        return Err(SaveError::TimerName { name: name.to_owned() });
+        return Err(SaveError::Invalid(format!(
+            "invalid timer name {name:?}: use 1 to 128 characters, without control characters"
+        )));
     }
     Ok(())
 }
@@ -466,7 +473,9 @@ pub(super) fn change_timers<'t>(
 /// Fails if `db` is the transaction of a projection.
 pub(super) fn check_may_append(db: ConnectionKind<'_>, aggregate: &'static str) -> Result<(), SaveError> {
     match db {
-        ConnectionKind::Tx(tx) if tx.refuses_appends() => Err(SaveError::InProjection { aggregate }),
+        ConnectionKind::Tx(tx) if tx.refuses_appends() => Err(SaveError::Refused(format!(
+            "cannot emit events, change timers or erase aggregate `{aggregate}` in a projection; use a consumer"
+        ))),
         _ => Ok(()),
     }
 }

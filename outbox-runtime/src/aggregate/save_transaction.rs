@@ -55,10 +55,20 @@ impl SaveFailure {
         let (error, may_have_written) = match error {
             WriteError::NotFound { hook_ran_sql } => (SaveError::NotFound { aggregate }, wrote || hook_ran_sql),
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
-            WriteError::Overwrite { column } => (SaveError::Superseded { aggregate, column: Some(column) }, wrote),
-            WriteError::Version => (SaveError::Version { aggregate }, wrote),
-            WriteError::Children { table, problem } => (SaveError::Children { aggregate, table, problem }, true),
-            WriteError::Scale { column, scale } => (SaveError::Scale { aggregate, column, scale }, true),
+            WriteError::Overwrite { column } => {
+                let change =
+                    format!("it would overwrite `{column}`, which another statement has changed since the load");
+                (SaveError::superseded(aggregate, &change), wrote)
+            }
+            WriteError::Version => (SaveError::version(aggregate), wrote),
+            WriteError::Children { table, problem } => (SaveError::children(aggregate, table, problem), true),
+            WriteError::Scale { column, scale } => (
+                SaveError::Invalid(format!(
+                    "cannot save aggregate `{aggregate}`: `{column}` has more than {scale} decimal places; round it \
+                     first"
+                )),
+                true,
+            ),
             WriteError::KeyChanged => (SaveError::Key { aggregate, problem: "a hook changed the key".into() }, true),
             // The error may come from a hook that ran after the row was written.
             WriteError::Db(source) => (SaveError::Db { aggregate, source }, true),
@@ -102,7 +112,10 @@ where
     match db {
         ConnectionKind::Pool(db) => run_in_new_transaction(aggregate, db, &events, work).await,
         ConnectionKind::Transaction(tx) if tx.get_database_backend() == DbBackend::MySql => {
-            Err(SaveError::PlainTransaction { aggregate })
+            Err(SaveError::Refused(format!(
+                "cannot save aggregate `{aggregate}` on a plain `DatabaseTransaction`, which is not cancel safe on \
+                MySQL and MariaDB; use `transact`"
+            )))
         }
         ConnectionKind::Transaction(tx) | ConnectionKind::NotCancelSafe(tx) => {
             let section = AtomicSection::begin_unguarded(tx).await;
@@ -116,7 +129,7 @@ where
         // The caller of `append` may already have written the row. A root's save is refused earlier.
         ConnectionKind::Tx(tx) if tx.has_open_savepoint() => {
             tx.mark_lost();
-            Err(SaveError::SavepointOpen { aggregate })
+            Err(SaveError::savepoint_open(aggregate))
         }
         ConnectionKind::Tx(tx) => {
             // Taken before the first await, because the caller of `append` may already have written the row.

@@ -21,7 +21,7 @@ use super::transaction::{connection::ConnectionRef, tx::Tx};
 /// # Using `DatabaseTransaction`
 ///
 /// On MySQL and MariaDB, saving on a `DatabaseTransaction` fails with
-/// [`SaveError::PlainTransaction`](crate::aggregate::SaveError::PlainTransaction). Use [`transact`](crate::transact),
+/// [`SaveError::Refused`](crate::aggregate::SaveError::Refused). Use [`transact`](crate::transact),
 /// or see [`NotCancelSafe`].
 ///
 /// Always roll back a `DatabaseTransaction` after a failed or cancelled `save`. Unlike [`Tx`], it does not protect

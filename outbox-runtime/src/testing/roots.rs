@@ -44,7 +44,7 @@ pub fn loaded<A: Aggregate>(root: A) -> Result<A, SaveError> {
 ///
 /// # Errors
 ///
-/// Fails like [`loaded`], and with [`SaveError::Generated`] if a new row has a value for a `generated` column.
+/// Fails like [`loaded`], and with [`SaveError::Refused`] if a new row has a value for a `generated` column.
 pub fn preview<A: Aggregate>(root: A) -> Result<A, SaveError> {
     refresh(root, false)
 }

@@ -26,7 +26,7 @@ impl Failure {
     pub(super) fn of_load<A: Aggregate>(error: LoadError) -> Self {
         let is_row = match &error {
             LoadError::Db { source, .. } => is_caused_by_row(source),
-            LoadError::Children { .. } => A::__table().parts().is_ok(),
+            LoadError::Invalid(_) => A::__table().parts().is_ok(),
             _ => false,
         };
         if is_row { Self::Row(Arc::new(error)) } else { Self::Fatal(error.into()) }
@@ -39,15 +39,10 @@ impl Failure {
             | SaveError::Payload { .. }
             | SaveError::NotFound { .. }
             | SaveError::Conflict { .. }
-            | SaveError::Version { .. }
-            | SaveError::Scale { .. }
-            | SaveError::Children { .. }
-            | SaveError::Placeholder { .. }
-            | SaveError::TimerName { .. }
+            | SaveError::Invalid(_)
             | SaveError::Moved { .. }
             | SaveError::Key { .. } => true,
-            // This includes `ChildReparented`, because separate transactions would store both halves of the
-            // reparenting.
+            // This includes a refused reparenting, because separate transactions would store both of its halves.
             _ => false,
         };
         if is_row { Self::Row(Arc::new(error)) } else { Self::Fatal(error.into()) }

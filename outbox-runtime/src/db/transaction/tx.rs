@@ -82,7 +82,7 @@ use crate::db::{
 ///
 /// `tx.begin()` creates a savepoint and returns a nested `Tx`. While it is open, statements on the outer `Tx` also run
 /// inside the savepoint and are rolled back with it. The outer `Tx` therefore rejects `save`, `delete`, `modify`,
-/// `load` and its variants (see [`SaveError::SavepointOpen`](crate::aggregate::SaveError::SavepointOpen)). It still
+/// `load` and its variants (with [`SaveError::Refused`](crate::aggregate::SaveError::Refused)). It still
 /// accepts plain statements, which should be limited to reads.
 ///
 /// Rolling back a savepoint can release the locks taken inside it, so load the affected roots again.

@@ -352,7 +352,7 @@ async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
         else {
             panic!("{event_type} was erased");
         };
-        assert!(matches!(*error, SaveError::NotErasable { .. }), "{error:?}");
+        assert!(matches!(&*error, SaveError::Refused(why) if why.contains("cannot erase event")), "{error:?}");
         let message = error.to_string();
         for part in [event_type, cause, log[1].event_id.as_str()] {
             assert!(message.contains(part), "{message}");

@@ -107,7 +107,7 @@ async fn rootless_name_cannot_fork_renamed_aggregate() {
     let db = TestDb::new(Kind::Sqlite).await;
     let tx = db.begin().await;
     let error = RatingWithoutFormerly::append(&tx, 1, Paid { total: 0 }).await.unwrap_err();
-    assert!(matches!(error, SaveError::AmbiguousName { other, .. } if other.ends_with("::Rating")), "{error}");
+    assert!(matches!(&error, SaveError::Refused(why) if why.contains("::Rating` has the same `name`")), "{error}");
     assert!(Rating::append(&tx, 1, Paid { total: 0 }).await.is_err());
     tx.commit().await.unwrap();
     assert_eq!(db.rows("outbox_sequences").await, 0);

@@ -105,7 +105,10 @@ async fn assignment_to_a_computed_column_is_refused(db: TestDb) {
         board.emit(number(9)).lists[0].cards[0].title_length = Some(9);
     }
     let results = [stored.save(&db.conn).await, new.save(&db.conn).await];
-    assert!(matches!(results, [Err(SaveError::Db { .. }), Err(SaveError::Generated { .. })]), "{results:?}");
+    assert!(
+        matches!(&results, [Err(SaveError::Db { .. }), Err(SaveError::Refused(why))] if why.contains("is listed in `generated`")),
+        "{results:?}"
+    );
     let message = results[0].as_ref().unwrap_err().to_string();
     assert!(message.contains("list it in `generated(…)`") && !message.contains("migrate"), "{message}");
     assert_eq!(db.stored("board_cards").await, [1, 0, 0, 0]);
@@ -184,7 +187,9 @@ async fn copied_placeholder_fails_the_save(db: TestDb) {
             let mut board = original.clone();
             copy(&mut board, id);
             for error in [loaded(board.clone()).expect_err(expected), board.save(&db.conn).await.expect_err(expected)] {
-                let SaveError::Placeholder { aggregate: "board", place, .. } = &error else { panic!("{error:?}") };
+                let SaveError::Invalid(why) = &error else { panic!("{error:?}") };
+                let (place, _) = why.split_once(" contains the placeholder").unwrap();
+                let place = place.strip_prefix("cannot save aggregate `board`: ").unwrap();
                 assert!(place.contains(expected), "{expected}: {error}");
             }
         }
@@ -200,7 +205,7 @@ async fn placeholder_of_a_nullable_column_is_replaced_and_its_copy_is_refused(db
     board.lists[0].cards[0].title_length = Generated::generated();
     let mut copying = board.clone();
     copying.emit(number(board.lists[0].cards[0].title_length.unwrap().into()));
-    assert!(matches!(copying.save(&db.conn).await, Err(SaveError::Placeholder { .. })));
+    assert!(matches!(&copying.save(&db.conn).await, Err(SaveError::Invalid(why)) if why.contains("the placeholder")));
     board.save(&db.conn).await.unwrap();
     assert_eq!(board.lists[0].cards[0].title_length, Some(1));
 }
@@ -219,12 +224,12 @@ async fn event_cannot_contain_a_missing_time_or_the_key_of_a_child_that_is_never
     derived.lists[0].cards[0].last_update = derived.created_at + TimeDelta::days(30);
     for mut board in [timed, scheduled, derived] {
         let result = board.save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Placeholder { .. })), "{result:?}");
+        assert!(matches!(&result, Err(SaveError::Invalid(why)) if why.contains("the placeholder")), "{result:?}");
     }
     let error = emptied.save(&db.conn).await.unwrap_err();
     assert!(error.to_string().contains("a new child that was removed again"), "{error}");
     let result = transact(&db.conn, async |tx| Board::append(tx, i64::generated(), number(1)).await).await;
-    assert!(matches!(result, Err(SaveError::Placeholder { .. })), "{result:?}");
+    assert!(matches!(&result, Err(SaveError::Invalid(why)) if why.contains("the placeholder")), "{result:?}");
     assert_eq!(db.stored("boards").await, [0; 4]);
 }
 

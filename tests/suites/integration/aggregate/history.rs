@@ -137,16 +137,22 @@ async fn tenant_reads_only_its_own_events(db: TestDb) {
         assert!(matches!(&page.entries[0].event, Ok(ChitEvent::Paid(paid)) if paid.total == total), "{page:?}");
     }
     let invalid = with_tenant("\0", Chit::history(&tx, 1, None, 10)).await;
-    assert!(matches!(invalid, Err(LoadError::Key { .. })), "{invalid:?}");
+    assert!(matches!(&invalid, Err(LoadError::Invalid(why)) if why.contains("cannot read the history")), "{invalid:?}");
     tx.rollback().await.unwrap();
 }
 
 #[databases(sqlite)]
 async fn shared_sequence_missing_tenant_and_invalid_key_are_refused(db: TestDb) {
     let error = DbErr::from(Wallet::history(&db.conn, 1, None, 10).await.unwrap_err());
-    assert!(matches!(find_cause::<LoadError>(&error), Some(LoadError::SharedSequence { .. })), "{error:?}");
+    assert!(
+        matches!(find_cause::<LoadError>(&error), Some(LoadError::Refused(why)) if why.contains("shared sequence")),
+        "{error:?}"
+    );
     let error = Guest::history(&db.conn, "ada".to_owned(), None, 10).await.unwrap_err();
-    assert!(matches!(error, LoadError::TenantRequired { aggregate: "guest", .. }), "{error:?}");
+    assert!(
+        matches!(&error, LoadError::Refused(why) if why.contains("without a tenant") && why.contains("`guest`")),
+        "{error:?}"
+    );
     let error = with_tenant("acme", Guest::history(&db.conn, "\0".to_owned(), None, 10)).await.unwrap_err();
-    assert!(matches!(error, LoadError::Key { .. }), "{error:?}");
+    assert!(matches!(&error, LoadError::Invalid(why) if why.contains("cannot read the history")), "{error:?}");
 }

@@ -25,7 +25,9 @@ async fn ignored_statement_error_aborts_transaction(db: TestDb) {
     assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
     assert_eq!(db.stored("tallies").await, [0; 4]);
     let mut tally = kept.into_inner().unwrap().unwrap();
-    assert!(matches!(tally.save(&db.conn).await, Err(outbox_runtime::aggregate::SaveError::Spent { .. })));
+    assert!(
+        matches!(&tally.save(&db.conn).await, Err(outbox_runtime::aggregate::SaveError::Refused(why)) if why.contains("was already saved"))
+    );
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -25,7 +25,10 @@ async fn place(db: &TestDb) {
 #[track_caller]
 fn assert_refused<T: std::fmt::Debug>(result: Result<T, SaveError>) {
     let error = result.unwrap_err();
-    assert!(matches!(error, SaveError::InProjection { aggregate: "order", .. }), "{error}");
+    assert!(
+        matches!(&error, SaveError::Refused(why) if why.contains("in a projection") && why.contains("`order`")),
+        "{error}"
+    );
     assert!(error.to_string().ends_with("use a consumer"), "{error}");
 }
 

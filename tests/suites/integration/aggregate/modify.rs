@@ -267,6 +267,9 @@ async fn root_loaded_before_a_modify_is_superseded_without_a_retry(db: TestDb) {
         Ok(account.save(tx).await?)
     });
     let error = work.await.unwrap_err();
-    assert!(matches!(error.downcast_ref::<SaveError>(), Some(SaveError::Superseded { .. })), "{error:?}");
+    assert!(
+        matches!(error.downcast_ref::<SaveError>(), Some(SaveError::Refused(why)) if why.contains("on one root")),
+        "{error:?}"
+    );
     assert_eq!((calls.into_inner(), db.rows("outbox_events").await), (1, 0));
 }

@@ -18,7 +18,10 @@ use super::{
 const BONUS: &str = "UPDATE tallies SET total = total + 10";
 
 fn assert_superseded(error: &anyhow::Error, column: &str) {
-    assert!(matches!(error.downcast_ref::<SaveError>(), Some(SaveError::Superseded { .. })), "{error:?}");
+    assert!(
+        matches!(error.downcast_ref::<SaveError>(), Some(SaveError::Refused(why)) if why.contains("on one root")),
+        "{error:?}"
+    );
     assert!(error.to_string().contains(column), "{error}");
 }
 

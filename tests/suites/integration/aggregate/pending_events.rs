@@ -64,7 +64,9 @@ async fn sequence_continues_after_delete_and_reinsert(db: TestDb) {
     seat.save(&db.conn).await.unwrap();
     seat.emit(SeatTaken { by: "nobody".into() });
     assert_eq!(seat.delete(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
-    assert!(matches!(seat.delete(&db.conn).await, Err(SaveError::Deleted { aggregate: "seat", .. })));
+    assert!(
+        matches!(&seat.delete(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("after it was deleted") && why.contains("`seat`"))
+    );
     assert_eq!(db.stored("seats").await, [0, 2, 2, 1]);
     assert_eq!(Seat::take("hamlet", 7, "zed").save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
     assert_eq!(db.stored("seats").await, [1, 3, 3, 1]);

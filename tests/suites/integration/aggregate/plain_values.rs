@@ -286,7 +286,10 @@ async fn save_makes_other_copies_in_its_transaction_stale(db: TestDb) {
         if case == "rolled-back savepoint" {
             assert!(matches!(outcome, Err(Failed::Save(SaveError::Conflict { .. }))), "{case}: {outcome:?}");
         } else {
-            assert!(matches!(outcome, Err(Failed::Save(SaveError::Superseded { .. }))), "{case}: {outcome:?}");
+            assert!(
+                matches!(&outcome, Err(Failed::Save(SaveError::Refused(why))) if why.contains("on one root")),
+                "{case}: {outcome:?}"
+            );
         }
     }
     assert_eq!(db.stored("tallies").await, [1; 4]);
@@ -311,7 +314,11 @@ async fn events_alone_advance_the_version_which_cannot_be_assigned(db: TestDb) {
     assert_conflict(stale.emit(Credited { cents: 0 }).save(&db.conn).await);
     stale.revision = 2;
     let error = stale.save(&db.conn).await.unwrap_err();
-    assert!(matches!(error, SaveError::Version { .. }) && error.to_string().contains("expect_version"), "{error}");
+    assert!(
+        matches!(&error, SaveError::Invalid(why) if why.contains("version column"))
+            && error.to_string().contains("expect_version"),
+        "{error}"
+    );
     assert_eq!(db.stored("accounts").await, [1; 4]);
 }
 

@@ -65,7 +65,10 @@ async fn assigned_positions_must_agree_with_the_order(db: TestDb) {
     for ordinal in [20, 25] {
         board.lists[0].ordinal = ordinal;
         for error in [loaded(board.clone()).unwrap_err(), board.save(&db.conn).await.unwrap_err()] {
-            assert!(matches!(error, SaveError::Children { table: "board_lists", .. }), "{error:?}");
+            assert!(
+                matches!(&error, SaveError::Invalid(why) if why.contains("cannot save children") && why.contains("`board_lists`")),
+                "{error:?}"
+            );
         }
     }
     board.lists.sort_by_key(|list| list.ordinal);
@@ -100,7 +103,9 @@ async fn failed_reorder_keeps_the_positions_and_can_be_repeated(db: TestDb) {
 fn position_cannot_overflow() {
     let mut board = Board::open("A:x");
     board.lists[0].cards.insert(0, card::Model { ordinal: Some(i32::MAX), ..new_card("w") });
-    assert!(matches!(loaded(board), Err(SaveError::Children { table: "board_cards", .. })));
+    assert!(
+        matches!(&loaded(board), Err(SaveError::Invalid(why)) if why.contains("cannot save children") && why.contains("`board_cards`"))
+    );
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -137,9 +142,15 @@ pub struct OrderedByParent {
 async fn position_inside_a_key_is_refused(db: TestDb) {
     let id = prepare(&db, "A:").await.id;
     let result = OrderedByKey::new(album::Model { artist: 1, number: 1, revision: 1 }).save(&db.conn).await;
-    assert!(matches!(result, Err(SaveError::Children { table: "album_genres", .. })), "{result:?}");
+    assert!(
+        matches!(&result, Err(SaveError::Invalid(why)) if why.contains("cannot save children") && why.contains("`album_genres`")),
+        "{result:?}"
+    );
     let result = OrderedByParent::read(&db.conn, id).await;
-    assert!(matches!(result, Err(LoadError::Children { table: "board_lists", .. })), "{result:?}");
+    assert!(
+        matches!(&result, Err(LoadError::Invalid(why)) if why.contains("cannot load children") && why.contains("`board_lists`")),
+        "{result:?}"
+    );
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -156,5 +167,7 @@ async fn list_can_be_replaced_by_new_models_with_the_same_keys(db: TestDb) {
         assert_eq!(ordinals(&board), [0, 1, 2]);
     }
     board.lists[2].ordinal = 0;
-    assert!(matches!(board.save(&db.conn).await, Err(SaveError::Children { .. })));
+    assert!(
+        matches!(&board.save(&db.conn).await, Err(SaveError::Invalid(why)) if why.contains("cannot save children"))
+    );
 }

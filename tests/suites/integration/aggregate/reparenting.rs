@@ -40,7 +40,10 @@ async fn assert_stored(db: &TestDb, layouts: [&str; 2], comments: i64) {
 
 #[track_caller]
 fn assert_reparenting_refused(error: SaveError, expected: &str) {
-    assert!(matches!(error, SaveError::ChildReparented { table, .. } if table == expected), "{error:?}");
+    assert!(
+        matches!(&error, SaveError::Refused(why) if why.contains(&format!("reparenting a row of `{expected}`"))),
+        "{error:?}"
+    );
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -77,7 +80,10 @@ async fn assigned_foreign_key_and_child_in_two_lists_are_refused(db: TestDb) {
     copied.lists[1].cards.clone_from(&original.lists[0].cards);
     for mut board in [assigned, copied] {
         let result = board.save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Children { table: "board_cards", .. })), "{result:?}");
+        assert!(
+            matches!(&result, Err(SaveError::Invalid(why)) if why.contains("cannot save children") && why.contains("`board_cards`")),
+            "{result:?}"
+        );
     }
 }
 

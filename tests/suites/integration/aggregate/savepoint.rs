@@ -15,7 +15,7 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 fn is_savepoint_open_error<T>(outcome: Result<T, SaveError>) -> bool {
-    matches!(outcome, Err(SaveError::SavepointOpen { aggregate: "tally", .. }))
+    matches!(&outcome, Err(SaveError::Refused(why)) if why.contains("open savepoint") && why.contains("`tally`"))
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -75,10 +75,10 @@ async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
     transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
         let result = Tally::load(tx, 1).await;
-        assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally", .. })), "{result:?}");
-        assert!(matches!(Tally::load_optional(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
+        assert!(matches!(&result, Err(LoadError::Refused(why)) if why.contains("open savepoint") && why.contains("`tally`")), "{result:?}");
+        assert!(matches!(&Tally::load_optional(tx, 1).await, Err(LoadError::Refused(why)) if why.contains("open savepoint")));
         let _ = Tally::load(&savepoint, 1).await?;
-        assert!(matches!(Account::load(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
+        assert!(matches!(&Account::load(tx, 1).await, Err(LoadError::Refused(why)) if why.contains("open savepoint")));
         // A read takes no lock that the rollback could release.
         let _ = Account::read(tx, 1).await?;
         savepoint.rollback().await?;

@@ -64,10 +64,16 @@ async fn value_that_the_database_would_round_is_refused(db: TestDb) {
         levy.emit(Empty {});
         (levy.total, levy.shares[0].amount) = (10.005, 10.005);
         let result = levy.save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Scale { column: "total", scale: 2, .. })), "{result:?}");
+        assert!(
+            matches!(&result, Err(SaveError::Invalid(why)) if why.contains("decimal places") && why.contains("`total`") && why.contains("than 2 decimal")),
+            "{result:?}"
+        );
         levy.total = 10.01;
         let result = levy.save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Scale { column: "amount", .. })), "{result:?}");
+        assert!(
+            matches!(&result, Err(SaveError::Invalid(why)) if why.contains("decimal places") && why.contains("`amount`")),
+            "{result:?}"
+        );
         assert_eq!(db.log().await.len(), stored);
         levy.shares[0].amount = 10.01;
         levy.save(&db.conn).await.unwrap();
@@ -119,7 +125,10 @@ async fn value_that_the_database_has_rounded_is_refused(db: TestDb) {
             root.amount = amount;
             budget.costs[2].amount = amount;
             for error in [root.save(&db.conn).await.unwrap_err(), budget.save(&db.conn).await.unwrap_err()] {
-                assert!(matches!(error, SaveError::Scale { column: "amount", .. }), "{amount}: {error:?}");
+                assert!(
+                    matches!(&error, SaveError::Invalid(why) if why.contains("decimal places") && why.contains("`amount`")),
+                    "{amount}: {error:?}"
+                );
             }
         }
         assert_eq!((db.rows("outbox_events").await, db.rows("costs").await), (stored, 2 * stored));

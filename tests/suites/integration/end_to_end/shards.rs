@@ -436,12 +436,17 @@ async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kin
     let mut root = TenantTally::new(tally::Model { id: 1, total: 1, paid: false });
     root.emit(Raised { by: 1, total: 1 });
     let error = Box::pin(root.save(&db.conn)).await.unwrap_err();
-    assert!(matches!(error, SaveError::TenantRequired { aggregate: "tenant_tally", .. }), "{error:?}");
+    assert!(
+        matches!(&error, SaveError::Refused(why) if why.contains("cannot use aggregate") && why.contains("`tenant_tally`")),
+        "{error:?}"
+    );
     assert_eq!((db.rows("tallies").await, db.rows("outbox_sequences").await), (0, 0));
 
     with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);
-    assert!(matches!(Box::pin(root.delete(&db.conn)).await, Err(SaveError::TenantRequired { .. })));
+    assert!(
+        matches!(&Box::pin(root.delete(&db.conn)).await, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate"))
+    );
     assert_eq!(db.rows("tallies").await, 1);
 }
 
@@ -449,14 +454,16 @@ async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kin
 async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
     let tx = db.begin().await;
     let appended = TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 }).await;
-    assert!(matches!(appended, Err(SaveError::TenantRequired { .. })), "{appended:?}");
+    assert!(matches!(&appended, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate")), "{appended:?}");
     tx.rollback().await.unwrap();
     let tx = db.begin().await;
-    assert!(matches!(TenantTally::erase(&NotCancelSafe(&tx), 1_i64).await, Err(SaveError::TenantRequired { .. })));
+    assert!(
+        matches!(&TenantTally::erase(&NotCancelSafe(&tx), 1_i64).await, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate"))
+    );
     tx.rollback().await.unwrap();
     let options = erasure::EraseOptions::default();
     let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"), options)).await;
-    assert!(format!("{erased:?}").contains("TenantRequired"), "{erased:?}");
+    assert!(format!("{erased:?}").contains("without a tenant; use `with_tenant`"), "{erased:?}");
     assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_audit").await), (0, 0));
 
     let tx = db.begin().await;
@@ -477,10 +484,13 @@ async fn timers_are_unavailable_without_a_required_tenant(kind: Kind) {
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
     let listed = Box::pin(transact(&db.conn, list)).await;
-    assert!(matches!(listed, Err(SaveError::TenantRequired { .. })), "{listed:?}");
+    assert!(matches!(&listed, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate")), "{listed:?}");
     let cancel = async |tx: &Tx| TenantTally::cancel_timer_for(tx, 1_i64, "raise").await;
     let cancelled = Box::pin(transact(&db.conn, cancel)).await;
-    assert!(matches!(cancelled, Err(SaveError::TenantRequired { .. })), "{cancelled:?}");
+    assert!(
+        matches!(&cancelled, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate")),
+        "{cancelled:?}"
+    );
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
     let listed = with_tenant("acme", Box::pin(transact(&db.conn, list))).await.unwrap();
