@@ -158,7 +158,11 @@ impl<'a> MigrateOptions<'a> {
                     && let Some(problem) =
                         StoreError::unless_denied(Box::pin(owner::compare_name(db, name)).await)?.flatten()
                 {
-                    return Err(MigrateError::OtherService(problem));
+                    return Err(MigrateError::Refused(format!(
+                        "cannot use this outbox: {problem}; give each service its own database or schema, or use \
+                         `MigrateOptions::inbox_only` if this program saves no events. To change the name, run \
+                         `outbox reset-owner --reason TEXT`"
+                    )));
                 }
                 Box::pin(declare_aggregates(db)).await?;
                 Box::pin(local_types::declare_if_permitted(db)).await?;
@@ -210,12 +214,16 @@ impl<'a> MigrateOptions<'a> {
             Dialect::Postgres => "use 1 to 63 lowercase letters, digits or underscores, and do not start with a digit",
             Dialect::MySql | Dialect::Sqlite => "only PostgreSQL supports this option; remove it",
         };
-        Err(MigrateError::InvalidSchema { schema: name.to_owned(), reason })
+        Err(MigrateError::InvalidConfig(format!("cannot use schema `{name}`: {reason}")))
     }
 
     fn check_lanes(self) -> Result<(), MigrateError> {
         let lanes = self.lanes;
-        if (1..=MAX_LANES).contains(&lanes) { Ok(()) } else { Err(MigrateError::InvalidLanes { lanes }) }
+        if (1..=MAX_LANES).contains(&lanes) {
+            Ok(())
+        } else {
+            Err(MigrateError::InvalidConfig(format!("lane count must be between 1 and {MAX_LANES}, got {lanes}")))
+        }
     }
 
     async fn perform(self, db: &DatabaseConnection, action: Action) -> Result<Vec<Schema>, MigrateError> {
@@ -277,7 +285,10 @@ fn undeclared_aggregates(
             original != sequence_name && (other == name || other == sequence_name || original == name)
         });
         if let Some((_, original)) = conflict {
-            return Err(MigrateError::AggregateConflict { aggregate: name, sequence_name, declared: original.clone() });
+            return Err(MigrateError::Refused(format!(
+                "cannot declare aggregate `{name}`: its original name is `{original}` in `outbox_aggregates`, but \
+                 `{sequence_name}` in this program; correct `formerly` or `sequence`, or delete the row if it is wrong"
+            )));
         }
         if !declared.contains_key(name)
             && AggregateDescriptor::all().all(|other| other.name != name || other.sequence_name == sequence_name)
@@ -312,7 +323,7 @@ pub async fn installed_schemas(db: &DatabaseConnection) -> Result<Vec<Schema>, S
 /// finish in a background task.
 ///
 /// # Errors
-/// Returns [`MigrateError::NameConflict`] instead of dropping an unrelated table. On MySQL and MariaDB, a failure can
+/// Returns [`MigrateError::Refused`] instead of dropping an unrelated table. On MySQL and MariaDB, a failure can
 /// leave some of the tables; call it again before you migrate.
 pub async fn drop_tables(db: &DatabaseConnection, schema: Schema) -> Result<(), MigrateError> {
     apply::run(db, vec![schema], None, Action::Drop).await.map(drop)

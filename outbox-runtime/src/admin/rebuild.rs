@@ -47,41 +47,16 @@ pub struct RebuildReport {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RebuildError {
-    /// No projection with this name has begun to read. Nothing was changed.
-    #[error("cannot rebuild `{0}`: no projection with this name has begun to read; see `outbox consumers list`")]
-    NotFound(String),
-    /// The name belongs to an index. Nothing was changed.
-    #[error(
-        "`{0}` is an index, which has no tables; to send its documents again, run `outbox consumers fill NAME --reason TEXT`"
-    )]
-    IsIndex(String),
-    /// The projection has no running instance. Nothing was changed.
-    #[error("cannot change projection `{0}`: no instance is running; start one first")]
-    NotRunning(String),
-    /// These versions are running, in ascending order. Nothing was changed.
-    #[error("several versions are running: {0:?}; finish the rollout first")]
-    SeveralVersions(Vec<u32>),
-    /// The projection is paused. Nothing was changed.
-    #[error("{}", Refusal::Paused)]
-    Paused,
-    /// The projection has no log to read. Nothing was changed.
-    #[error("{}", Refusal::NoLog)]
-    NoLog,
-    /// This version has handled the event type, but now has no handler for it. Nothing was changed.
-    #[error("cannot rebuild without a handler for `{0}`; add one, or call `drop_event_type`")]
-    MissingHandler(String),
+    /// No instance is running, or several versions are. Nothing was changed, so try again after the rollout.
+    #[error("{0}")]
+    NotReady(String),
+    /// The projection is unknown or paused, lacks a log, a handler or a [reset](crate::consumer::ConsumerBuilder::reset),
+    /// or its reset has failed. Nothing was changed.
+    #[error("{0}")]
+    Refused(String),
     /// The logs lack events that the projection needs or has received. Nothing was changed.
     #[error("cannot rebuild: {0}")]
     IncompleteHistory(String),
-    /// A log has an event that only a newer release can read, as after a rollback. Nothing was changed.
-    #[error("cannot rebuild: {0}")]
-    NewerVersion(String),
-    /// Its unmanaged tables need a [reset](crate::consumer::ConsumerBuilder::reset). Nothing was changed.
-    #[error("{}", Refusal::NoReset)]
-    NoReset,
-    /// The tables could not be reset. Nothing was changed.
-    #[error("failed to reset the projection; nothing was changed: {0}")]
-    Reset(String),
     /// The projection was reset, but an event remains parked. The rebuild continues once it succeeds or is repaired.
     #[error(
         "the projection was reset, but its rebuild halted at event {event_id}: {problem}; fix the handler or repair \
@@ -107,16 +82,20 @@ pub enum RebuildError {
 
 fn refused(refusal: Refusal) -> RebuildError {
     match refusal {
-        Refusal::Paused => RebuildError::Paused,
-        Refusal::NoLog => RebuildError::NoLog,
-        Refusal::NoReset => RebuildError::NoReset,
-        Refusal::MissingHandler(name) => RebuildError::MissingHandler(name),
+        Refusal::Paused | Refusal::NoLog | Refusal::NoReset | Refusal::MissingHandler(_) | Refusal::Reset(_) => {
+            RebuildError::Refused(refusal.to_string())
+        }
         Refusal::IncompleteHistory(problem) => RebuildError::IncompleteHistory(problem),
-        Refusal::NewerVersion(problem) => RebuildError::NewerVersion(problem),
-        Refusal::Reset(error) => RebuildError::Reset(error),
-        Refusal::SeveralVersions(versions) => RebuildError::SeveralVersions(versions),
+        Refusal::NewerVersion(problem) => RebuildError::Refused(format!("cannot rebuild: {problem}")),
+        Refusal::SeveralVersions(_) => RebuildError::NotReady(refusal.to_string()),
         Refusal::Expired | Refusal::Unknown(_) => RebuildError::Interrupted(refusal.to_string()),
     }
+}
+
+fn not_found(name: &str) -> RebuildError {
+    RebuildError::Refused(format!(
+        "cannot rebuild `{name}`: no projection with this name has begun to read; see `outbox consumers list`"
+    ))
 }
 
 /// Makes a running instance clear a projection and apply its logs again. **The tables are incomplete meanwhile.**
@@ -207,10 +186,10 @@ impl Rebuild {
             let id = Uuid::now_v7();
             let change = |entry: &mut Entry, fleet: &Fleet| {
                 if entry.record.stage() == Stage::New {
-                    return Err(RebuildError::NotFound(self.name.clone()));
+                    return Err(not_found(&self.name));
                 }
                 if entry.is_paused {
-                    return Err(RebuildError::Paused);
+                    return Err(refused(Refusal::Paused));
                 }
                 let version = only_version(&self.name, fleet)?;
                 entry.record.projection.request_rebuild(RebuildRequest {
@@ -251,9 +230,11 @@ pub async fn keep_tables(db: &DatabaseConnection, name: &str, audit: Audit<'_>) 
 
 fn only_version(name: &str, fleet: &Fleet) -> Result<u32, RebuildError> {
     match fleet.versions().as_slice() {
-        [] => Err(RebuildError::NotRunning(name.to_owned())),
+        [] => Err(RebuildError::NotReady(format!(
+            "cannot change projection `{name}`: no instance is running; start one first"
+        ))),
         [version] => Ok(*version),
-        several => Err(RebuildError::SeveralVersions(several.to_vec())),
+        several => Err(refused(Refusal::SeveralVersions(several.to_vec()))),
     }
 }
 
@@ -270,8 +251,7 @@ fn update<'a>(
 ) -> BoxFuture<'a, Result<(String, bool), RebuildError>> {
     Box::pin(async move {
         audit.validate_for(db)?;
-        let not_found = || RebuildError::NotFound(name.to_owned());
-        let stored = registry::find(db, name).await?.ok_or_else(not_found)?.name;
+        let stored = registry::find(db, name).await?.ok_or_else(|| not_found(name))?.name;
         let transaction = async {
             let registry = Registry::of(db, &stored)?;
             let tx = begin(db, read_committed(db)).await?;
@@ -280,8 +260,11 @@ fn update<'a>(
             let result = match entry.record.upgrade_reason() {
                 Some(reason) => Err(RebuildError::Interrupted(reason)),
                 None if matches!(entry.record.kind(), Kind::Projection { .. }) => change(&mut entry, &fleet),
-                None if entry.record.is_index() => Err(RebuildError::IsIndex(name.to_owned())),
-                None => Err(not_found()),
+                None if entry.record.is_index() => Err(RebuildError::Refused(format!(
+                    "`{name}` is an index, which has no tables; to send its documents again, run \
+                     `outbox consumers fill NAME --reason TEXT`"
+                ))),
+                None => Err(not_found(name)),
             };
             if let Ok(Some(subject)) = &result {
                 registry.write(&tx, &entry).await?;

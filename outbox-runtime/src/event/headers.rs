@@ -35,49 +35,8 @@ const MAX_TOTAL_BYTES: usize = 4096;
 
 /// The reason why an event's headers cannot be stored. Never contains a header's value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum HeaderError {
-    /// The name is empty, is too long or contains an unsupported character.
-    #[error("invalid header name {name:?}: expected 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` or `.`")]
-    #[non_exhaustive]
-    InvalidName {
-        /// The header's name.
-        name: String,
-    },
-    /// Ignoring case, the name is a [CloudEvents attribute](crate::event::CloudEvents), is a correlation, causation or
-    /// trace header, or starts with `outbox-`.
-    #[error("header name `{name}` is reserved; choose another name")]
-    #[non_exhaustive]
-    Reserved {
-        /// The header's name.
-        name: String,
-    },
-    /// The value exceeds 1,024 bytes.
-    #[error("value of header `{name}` has {bytes} bytes, but the limit is {MAX_VALUE_BYTES}; move it to the payload")]
-    #[non_exhaustive]
-    ValueTooLarge {
-        /// The header's name.
-        name: String,
-        /// The size of the value.
-        bytes: usize,
-    },
-    /// The value contains U+0000, which PostgreSQL cannot store.
-    #[error("value of header `{name}` contains U+0000")]
-    #[non_exhaustive]
-    Nul {
-        /// The header's name.
-        name: String,
-    },
-    /// The event has more than 32 custom headers, or their names and values exceed 4,096 bytes.
-    #[error("{count} custom headers with {bytes} bytes exceed the limit of {MAX_COUNT} or {MAX_TOTAL_BYTES} bytes")]
-    #[non_exhaustive]
-    TooLarge {
-        /// The number of custom headers.
-        count: usize,
-        /// The total size of their names and values.
-        bytes: usize,
-    },
-}
+#[error("{0}")]
+pub struct HeaderError(String);
 
 /// Collects headers and keeps the first error, because `emit` is infallible and leaves errors to `save`.
 #[derive(Clone, Debug, Default)]
@@ -116,9 +75,11 @@ impl HeaderBuilder {
     pub(crate) fn insert_custom(&mut self, name: String, value: String) {
         let is_allowed = |c: u8| c.is_ascii_alphanumeric() || b"-_.".contains(&c);
         if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(is_allowed) {
-            self.fail(HeaderError::InvalidName { name });
+            self.fail(HeaderError(format!(
+                "invalid header name {name:?}: expected 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` or `.`"
+            )));
         } else if is_reserved(&name.to_ascii_lowercase()) {
-            self.fail(HeaderError::Reserved { name });
+            self.fail(HeaderError(format!("header name `{name}` is reserved; choose another name")));
         } else {
             self.insert(name, value);
         }
@@ -127,9 +88,13 @@ impl HeaderBuilder {
     /// Inserts a header, validating only its value.
     pub(crate) fn insert(&mut self, name: String, value: String) {
         if value.len() > MAX_VALUE_BYTES {
-            self.fail(HeaderError::ValueTooLarge { name, bytes: value.len() });
+            self.fail(HeaderError(format!(
+                "value of header `{name}` has {bytes} bytes, but the limit is {MAX_VALUE_BYTES}; move it to the \
+                 payload",
+                bytes = value.len()
+            )));
         } else if value.contains('\0') {
-            self.fail(HeaderError::Nul { name });
+            self.fail(HeaderError(format!("value of header `{name}` contains U+0000")));
         } else {
             self.is_correlation_inherited &= name != CORRELATION_HEADER;
             self.headers.insert(name, value);
@@ -160,7 +125,13 @@ impl HeaderBuilder {
             .merged(defaults)
             .filter(|(name, _)| !LIBRARY_HEADERS.contains(&name.as_str()) && !name.starts_with("outbox-"))
             .fold((0, 0), |(count, bytes), (name, value)| (count + 1, bytes + name.len() + value.len()));
-        if count > MAX_COUNT || bytes > MAX_TOTAL_BYTES { Err(HeaderError::TooLarge { count, bytes }) } else { Ok(()) }
+        if count > MAX_COUNT || bytes > MAX_TOTAL_BYTES {
+            Err(HeaderError(format!(
+                "{count} custom headers with {bytes} bytes exceed the limit of {MAX_COUNT} or {MAX_TOTAL_BYTES} bytes"
+            )))
+        } else {
+            Ok(())
+        }
     }
 
     fn merged<'a>(&'a self, defaults: &'a Self) -> impl Iterator<Item = (&'a String, &'a String)> {
@@ -218,13 +189,16 @@ mod tests {
     fn names_and_values_are_validated() {
         assert_eq!(check(&"n".repeat(64), &"ä".repeat(512)), Ok(()));
         for name in ["", "a b", "ä", "n".repeat(65).as_str()] {
-            assert!(matches!(check(name, ""), Err(HeaderError::InvalidName { .. })), "{name}");
+            assert!(
+                matches!(check(name, ""), Err(HeaderError(why)) if why.starts_with("invalid header name")),
+                "{name}"
+            );
         }
         for name in ["id", "Sequence", "correlationId", "CompatibleVersion", "traceparent", "outbox-redelivery"] {
-            assert!(matches!(check(name, ""), Err(HeaderError::Reserved { .. })), "{name}");
+            assert!(matches!(check(name, ""), Err(HeaderError(why)) if why.contains("is reserved")), "{name}");
         }
-        assert!(matches!(check("a", &"ä".repeat(513)), Err(HeaderError::ValueTooLarge { bytes: 1026, .. })));
-        assert!(matches!(check("a", "\0"), Err(HeaderError::Nul { .. })));
+        assert!(matches!(check("a", &"ä".repeat(513)), Err(HeaderError(why)) if why.contains("has 1026 bytes")));
+        assert!(matches!(check("a", "\0"), Err(HeaderError(why)) if why.contains("U+0000")));
     }
 
     #[test]
@@ -246,8 +220,10 @@ mod tests {
             builder
         };
         assert_eq!(filled(32, 128).validate(&filled(32, 128)), Ok(()));
-        assert_eq!(filled(1, 129).validate(&filled(32, 128)), Err(HeaderError::TooLarge { count: 32, bytes: 4097 }));
-        assert_eq!(filled(1, 2).validate(&filled(33, 2)), Err(HeaderError::TooLarge { count: 33, bytes: 66 }));
+        let error = filled(1, 129).validate(&filled(32, 128)).unwrap_err();
+        assert!(error.0.starts_with("32 custom headers with 4097 bytes"), "{error}");
+        let error = filled(1, 2).validate(&filled(33, 2)).unwrap_err();
+        assert!(error.0.starts_with("33 custom headers with 66 bytes"), "{error}");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::{collections::HashMap, time::Duration};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 
 use super::{
-    MAX_LANES, Revisions, Schema,
+    Revisions, Schema,
     placement::{self, Installation},
     script,
 };
@@ -38,107 +38,30 @@ const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(COALESCE(DATABASE(), '
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MigrateError {
-    /// An unrelated table, view, type or function has a name that the library needs. Nothing was changed.
-    #[error("cannot migrate: `{name}` already exists and was not created by outbox-runtime; rename it and try again")]
-    #[non_exhaustive]
-    NameConflict {
-        /// The name of the table, view or type, or the signature of the function.
-        name: &'static str,
-    },
-    /// The library's meta table exists without its row, for example after restoring a schema-only dump. Nothing was
-    /// changed.
-    #[error(
-        "cannot migrate: `{table}` is empty, as after a `TRUNCATE` or restoring a schema-only dump; in a test, call \
-         `outbox_runtime::testing::reset`; otherwise restore the data too, or drop the empty tables of \
-         outbox-runtime and try again"
-    )]
-    #[non_exhaustive]
-    MissingVersion {
-        /// The name of the meta table.
-        table: &'static str,
-    },
-    /// An aggregate's original name differs from the one in `outbox_aggregates`, so it would start a second sequence.
-    #[error(
-        "cannot declare aggregate `{aggregate}`: its original name is `{declared}` in `outbox_aggregates`, but \
-         `{sequence_name}` in this program; correct `formerly` or `sequence`, or delete the row if it is wrong"
-    )]
-    #[non_exhaustive]
-    AggregateConflict {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The original name according to `#[aggregate]`.
-        sequence_name: &'static str,
-        /// The original name according to the database.
-        declared: String,
-    },
-    /// The outbox appears to belong to another service, whose relay would send this program's events to its own broker.
-    /// See [`MigrateOptions::outbox_name`](crate::MigrateOptions::outbox_name).
-    #[error(
-        "cannot use this outbox: {0}; give each service its own database or schema, or use \
-         `MigrateOptions::inbox_only` if this program saves no events. To change the name, run \
-         `outbox reset-owner --reason TEXT`"
-    )]
-    OtherService(String),
-    /// No schema was named, and tables would be created in `public` although another PostgreSQL schema has an outbox
-    /// or inbox. Nothing was changed.
-    #[error(
-        "cannot create tables in `public`: schema `{existing}` already has an outbox or inbox; to use that schema, \
-         add it to the connection's `search_path`, grant the role `USAGE` on it, and name it with \
-         `MigrateOptions::schema` or `--schema`. To create separate tables, name `public` instead"
-    )]
-    #[non_exhaustive]
-    SchemaRequired {
-        /// One of the schemas that have an outbox or inbox.
-        existing: String,
-    },
-    /// The connection would not find tables in the [named schema](crate::MigrateOptions::schema). Nothing was changed.
-    #[error(
-        "cannot use schema `{schema}`: it is not in the connection's `search_path` ({search_path}), or the role \
-         lacks `USAGE` on it; grant that privilege, or add the schema to the path, for example with \
-         `?options=-csearch_path%3Dpublic,{schema}` in the URL"
-    )]
-    #[non_exhaustive]
-    SchemaUnreachable {
-        /// The named schema.
-        schema: String,
-        /// The connection's search path.
-        search_path: String,
-    },
-    /// The connection finds the tables outside the [named schema](crate::MigrateOptions::schema). Nothing was changed.
-    #[error(
-        "cannot use schema `{schema}`: the connection already uses the outbox or inbox in `{existing}`, and \
-         migrations do not move tables; name `{existing}` instead, remove it from the `search_path`, or drop that \
-         outbox and inbox if you do not need their data"
-    )]
-    #[non_exhaustive]
-    SchemaConflict {
-        /// The named schema.
-        schema: String,
-        /// The schema in which the connection finds the tables.
-        existing: String,
-    },
-    /// The [named schema](crate::MigrateOptions::schema) is not a plain identifier, or the database is not PostgreSQL.
-    #[error("cannot use schema `{schema}`: {reason}")]
-    #[non_exhaustive]
-    InvalidSchema {
-        /// The named schema.
-        schema: String,
-        /// The rule that was violated.
-        reason: &'static str,
-    },
-    /// The number of lanes is out of range.
-    #[error("lane count must be between 1 and {max}, got {lanes}", max = MAX_LANES)]
-    #[non_exhaustive]
-    InvalidLanes {
-        /// The requested number.
-        lanes: u16,
-    },
+    /// The database conflicts with this program. For example, an unrelated table has one of the library's names, the
+    /// outbox belongs to another service, or the tables are not in the [named schema](crate::MigrateOptions::schema). The
+    /// message gives the remedy.
+    #[error("{0}")]
+    Refused(String),
+    /// The name of the schema or the number of lanes is invalid.
+    #[error("{0}")]
+    InvalidConfig(String),
     /// Two structs in the program emit the same event type and version.
     #[error(transparent)]
     DuplicateEvent(#[from] DuplicateEventError),
     /// A statement failed, or this build can neither use nor upgrade the schema's revision.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+impl MigrateError {
+    fn missing_version(table: &str) -> Self {
+        Self::Refused(format!(
+            "cannot migrate: `{table}` is empty, as after a `TRUNCATE` or restoring a schema-only dump; in a test, \
+             call `outbox_runtime::testing::reset`; otherwise restore the data too, or drop the empty tables of \
+             outbox-runtime and try again"
+        ))
+    }
 }
 
 /// Returns the underlying database error if there is one, and [`DbErr::Migration`] otherwise.
@@ -174,7 +97,12 @@ pub(crate) async fn check_namespace(
 fn check_conflicts(installed: &[Installation], schemas: &[Schema], namespace: &str) -> Result<(), MigrateError> {
     for other in installed {
         if other.namespace != namespace && schemas.iter().any(|&schema| other.is_used_for(schema)) {
-            return Err(MigrateError::SchemaConflict { schema: namespace.into(), existing: other.namespace.clone() });
+            return Err(MigrateError::Refused(format!(
+                "cannot use schema `{namespace}`: the connection already uses the outbox or inbox in `{existing}`, and \
+                 migrations do not move tables; name `{existing}` instead, remove it from the `search_path`, or drop \
+                 that outbox and inbox if you do not need their data",
+                existing = other.namespace
+            )));
         }
     }
     Ok(())
@@ -260,7 +188,11 @@ impl Session {
                 Some(revisions) => schema.check_revisions(revisions)?,
                 None => {
                     if let Some(foreign) = objects.iter().find(|object| !object.is_marked) {
-                        return Err(MigrateError::NameConflict { name: foreign.name });
+                        return Err(MigrateError::Refused(format!(
+                            "cannot migrate: `{name}` already exists and was not created by outbox-runtime; rename it \
+                             and try again",
+                            name = foreign.name
+                        )));
                     }
                     // Resuming an interrupted migration would give existing sequences a new producer ID.
                     if action != Action::Drop && self.has_sequences(&objects).await? {
@@ -269,7 +201,7 @@ impl Session {
                             schema.check_revisions(revisions)?;
                             continue;
                         }
-                        return Err(MigrateError::MissingVersion { table: schema.meta_table() });
+                        return Err(MigrateError::missing_version(schema.meta_table()));
                     }
                     plan.push((schema, objects));
                 }
@@ -303,7 +235,12 @@ impl Session {
             return Ok(());
         }
         match self.installations().await?.into_iter().find(|other| other.namespace != "public") {
-            Some(other) => Err(MigrateError::SchemaRequired { existing: other.namespace }),
+            Some(other) => Err(MigrateError::Refused(format!(
+                "cannot create tables in `public`: schema `{existing}` already has an outbox or inbox; to use that \
+                 schema, add it to the connection's `search_path`, grant the role `USAGE` on it, and name it with \
+                 `MigrateOptions::schema` or `--schema`. To create separate tables, name `public` instead",
+                existing = other.namespace
+            ))),
             None => Ok(()),
         }
     }
@@ -320,7 +257,11 @@ impl Session {
         if is_searched.unwrap_or_else(|| placement::is_listed(&search_path, namespace)) {
             Ok(())
         } else {
-            Err(MigrateError::SchemaUnreachable { schema: namespace.into(), search_path })
+            Err(MigrateError::Refused(format!(
+                "cannot use schema `{namespace}`: it is not in the connection's `search_path` ({search_path}), or the \
+                 role lacks `USAGE` on it; grant that privilege, or add the schema to the path, for example with \
+                 `?options=-csearch_path%3Dpublic,{namespace}` in the URL"
+            )))
         }
     }
 
@@ -426,7 +367,7 @@ impl Session {
         let rows = self.tx.query_all_raw(select).await.map_err(StoreError::from)?;
         // Only on MySQL can an interrupted migration leave the table empty.
         if rows.is_empty() && self.dialect != Dialect::MySql {
-            return Err(MigrateError::MissingVersion { table });
+            return Err(MigrateError::missing_version(table));
         }
         Ok(rows.first().map(Revisions::from_row).transpose().map_err(StoreError::from)?)
     }

@@ -72,7 +72,7 @@ async fn projection_without_a_log_is_unknown_and_refuses_a_rebuild(broker: &impl
     let progress = admin::consumer_health(&db.conn).await.unwrap().remove(0).progress;
     assert!(matches!(progress, ConsumerProgress::Unknown { .. }), "{progress}");
     let result = rebuild_running(db, "totals").await;
-    assert!(matches!(result, Err(RebuildError::NoLog)), "{result:?}");
+    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("without a log")), "{result:?}");
     assert_eq!(effects(&db.conn, "a").await, [2, 3]);
 }
 

@@ -73,7 +73,7 @@ async fn disconnect_during_reset_fails_rebuild() {
     tokio::spawn(billing().reset(reset).run(source));
     broker.settle(&live[0]).await;
     let result = rebuild_running(&db, "billing").await;
-    assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
+    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("failed to reset")), "{result:?}");
     raise(&db.conn, ids[0], 1).await;
     broker.settle(&publish(&db).await[0]).await;
     assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=2));

@@ -1,12 +1,7 @@
 //! Custom headers, from `emit` and `save` to a handler.
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, Tx,
-    aggregate::SaveError,
-    correlated,
-    event::{HeaderError, Headers},
-    testing::LocalBus,
-    with_headers,
+    Consumer, Delivery, Envelope, Tx, aggregate::SaveError, correlated, event::Headers, testing::LocalBus, with_headers,
 };
 use outbox_test_support::{
     TestDb,
@@ -62,9 +57,15 @@ async fn invalid_header_fails_save_and_keeps_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut order = Order::place(1);
     let error = with_headers([("outbox-redelivery", "1")], Box::pin(order.save(&db.conn))).await.unwrap_err();
-    assert!(matches!(error, SaveError::Header { source: HeaderError::Reserved { .. }, .. }), "{error:?}");
+    assert!(
+        matches!(&error, SaveError::Header { source, .. } if source.to_string().contains("is reserved")),
+        "{error:?}"
+    );
     let error = correlated("x".repeat(1025), Box::pin(order.save(&db.conn))).await.unwrap_err();
-    assert!(matches!(error, SaveError::Header { source: HeaderError::ValueTooLarge { .. }, .. }), "{error:?}");
+    assert!(
+        matches!(&error, SaveError::Header { source, .. } if source.to_string().contains("but the limit is")),
+        "{error:?}"
+    );
 
     order.emit(OrderRaised { by_cents: 1 }).with_header("actor", "x".repeat(1025));
     let error = order.save(&db.conn).await.unwrap_err();

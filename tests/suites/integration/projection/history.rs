@@ -155,7 +155,7 @@ async fn halted_rebuild_protects_the_log_unlike_a_finished_or_refused_one(db: Te
     db.until(PROTECTIONS, 0).await;
     within(instance.stop()).await.unwrap();
     let result = rebuild(&db, journal(&db).reset(async |_: &Tx| Ok(()))).await;
-    assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
+    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("failed to reset")), "{result:?}");
     assert_eq!(db.count(PROTECTIONS).await, 0);
     let result = rebuild(&db, failing(&db)).await;
     assert!(matches!(result, Err(RebuildError::Halted { .. })), "{result:?}");

@@ -751,7 +751,7 @@ async fn requested_fill_sends_changes_that_had_no_event(db: TestDb) {
     let _instance = search.fill(&db).await;
     db.run("UPDATE people SET name = 'Ada'").await;
     let error = Rebuild::new("journal").request(&db.conn, AUDIT).await.unwrap_err();
-    assert!(matches!(error, RebuildError::IsIndex(_)), "{error}");
+    assert!(matches!(&error, RebuildError::Refused(why) if why.contains("is an index")), "{error}");
     outbox_ok(&db, &["consumers", "fill", "journal", "--actor=ada", "--reason=import", "--yes"]).await;
     search.assert_equals_table(&db).await;
     assert_eq!(db.texts("SELECT kind FROM consumer_repairs").await, ["fill"]);

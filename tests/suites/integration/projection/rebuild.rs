@@ -161,18 +161,24 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
     catch_up(&db, totals(&db.conn).on(async |_: Visited, _: Delivery, _: &Tx| Ok(()))).await;
     for name in ["unknown", "billing"] {
         let error = refusal(&db, name).await;
-        assert!(matches!(error, RebuildError::NotFound(_)), "{error:?}");
+        assert!(
+            matches!(&error, RebuildError::Refused(why) if why.contains("no projection with this name")),
+            "{error:?}"
+        );
     }
     let instance = start_live(&db, totals(&db.conn)).await;
     let error = refusal(&db, "totals").await;
-    assert!(matches!(&error, RebuildError::MissingHandler(name) if name == "user.visited"), "{error:?}");
+    assert!(
+        matches!(&error, RebuildError::Refused(why) if why.contains("without a handler for `user.visited`")),
+        "{error:?}"
+    );
     within(instance.stop()).await.unwrap();
 
     let projection = || totals(&db.conn).drop_event_type("user.visited");
     let instance = start_live(&db, projection()).await;
     admin::unstable::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     let error = refusal(&db, "totals").await;
-    assert!(matches!(error, RebuildError::Paused), "{error:?}");
+    assert!(matches!(&error, RebuildError::Refused(why) if why.contains("paused projection")), "{error:?}");
     admin::unstable::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     within(instance.stop()).await.unwrap();
 
@@ -189,7 +195,7 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
     let empty = TestDb::empty(db.kind).await;
     let before = contents(&db).await;
     let error = rebuild(&db, projection().order_by_aggregate().outbox(empty.conn.clone())).await.unwrap_err();
-    assert!(matches!(error, RebuildError::Reset(_)), "{error:?}");
+    assert!(matches!(&error, RebuildError::Refused(why) if why.contains("failed to reset")), "{error:?}");
     assert_eq!(contents(&db).await, before);
 }
 
@@ -209,7 +215,10 @@ async fn failed_reset_changes_nothing_and_the_projection_continues(db: TestDb) {
         };
         let instance = start_live(&db, totals(&db.conn).reset(failing)).await;
         let error = refusal(&db, "totals").await;
-        assert!(matches!(error, RebuildError::Reset(_)), "{mistake}: {error:?}");
+        assert!(
+            matches!(&error, RebuildError::Refused(why) if why.contains("failed to reset")),
+            "{mistake}: {error:?}"
+        );
         order(&db, 1..=2).await;
         until_read(&db).await;
         assert_eq!(model(&db).await, (2, orders));

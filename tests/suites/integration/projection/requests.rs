@@ -21,18 +21,20 @@ async fn refusal(db: &TestDb) -> RebuildError {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn request_needs_exactly_one_running_version(db: TestDb) {
-    assert!(matches!(refusal(&db).await, RebuildError::NotFound(_)));
+    assert!(matches!(&refusal(&db).await, RebuildError::Refused(why) if why.contains("no projection with this name")));
     run_first_version(&db).await;
     db.run("UPDATE totals SET orders = 7").await;
-    assert!(matches!(refusal(&db).await, RebuildError::NotRunning(_)));
-    assert!(matches!(admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await, Err(RebuildError::NotRunning(_))));
+    assert!(matches!(&refusal(&db).await, RebuildError::NotReady(why) if why.contains("no instance is running")));
+    assert!(
+        matches!(&admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await, Err(RebuildError::NotReady(why)) if why.contains("no instance is running"))
+    );
 
     let old = start(&db, release(&db.conn, 1)).await;
     caught_up(&old).await;
     let canary = start(&db, release(&db.conn, 2)).await;
     until_standby(&db, &canary, 2).await;
     for error in [refusal(&db).await, admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await.unwrap_err()] {
-        assert!(matches!(&error, RebuildError::SeveralVersions(versions) if *versions == [1, 2]), "{error:?}");
+        assert!(matches!(&error, RebuildError::NotReady(why) if why.contains("running: [1, 2]")), "{error:?}");
     }
     assert_eq!(model(&db).await, (2, 14));
 

@@ -90,7 +90,7 @@ async fn rebuild_is_refused_if_it_would_halt_at_a_newer_version(db: TestDb) {
         ))
         .await;
         let error = rebuild(&db, projection()).await.unwrap_err();
-        assert!(matches!(&error, RebuildError::NewerVersion(text) if text.contains("2 of `pallet.sent`")), "{error:?}");
+        assert!(matches!(&error, RebuildError::Refused(text) if text.contains("2 of `pallet.sent`")), "{error:?}");
         assert_eq!(applied(&db).await, "1 2 3");
     }
 }

@@ -163,7 +163,10 @@ async fn up_to_date_schema_is_only_read(db: TestDb) {
 async fn assert_conflict(db: &TestDb, expected: &str) {
     let before = library_tables(db).await;
     let error = migrate(&db.conn).await.unwrap_err();
-    assert!(matches!(error, MigrateError::NameConflict { name, .. } if name == expected), "{error:?}");
+    assert!(
+        matches!(&error, MigrateError::Refused(why) if why.contains(&format!("`{expected}` already exists"))),
+        "{error:?}"
+    );
     let message = DbErr::from(error).to_string();
     assert!(message.contains(expected) && message.contains("rename"), "{message}");
     assert_eq!(library_tables(db).await, before);
@@ -215,7 +218,9 @@ async fn invalid_lane_count_is_rejected_without_creating_tables(kind: Kind) {
         let options = MigrateOptions::default().lanes(lanes);
         let error = options.run(&db.conn).await.unwrap_err();
         assert!(error.to_string().contains("between 1 and 1024"), "{error}");
-        assert!(matches!(options.sql(db.conn.get_database_backend()), Err(MigrateError::InvalidLanes { .. })));
+        assert!(
+            matches!(&options.sql(db.conn.get_database_backend()), Err(MigrateError::InvalidConfig(why)) if why.contains("lane count"))
+        );
         assert_eq!(library_tables(&db).await, Vec::<String>::new());
     }
 }
@@ -317,7 +322,10 @@ async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
         db.run(&format!("DELETE FROM {meta}")).await;
         if !matches!(db.kind, Kind::MariaDb) {
             let error = migrate(&db.conn).await.unwrap_err();
-            assert!(matches!(error, MigrateError::MissingVersion { table, .. } if table == meta), "{error:?}");
+            assert!(
+                matches!(&error, MigrateError::Refused(why) if why.contains(&format!("`{meta}` is empty"))),
+                "{error:?}"
+            );
         }
     }
     // MySQL resumes it like an interrupted migration.
@@ -328,7 +336,9 @@ async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
 async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
     db.run("INSERT INTO outbox_sequences VALUES ('order', '1', 1, 'shop', NULL)").await;
     db.run("DELETE FROM outbox_meta").await;
-    assert!(matches!(migrate(&db.conn).await, Err(MigrateError::MissingVersion { table: "outbox_meta", .. })));
+    assert!(
+        matches!(&migrate(&db.conn).await, Err(MigrateError::Refused(why)) if why.contains("is empty") && why.contains("`outbox_meta`"))
+    );
 }
 
 #[tokio::test]
