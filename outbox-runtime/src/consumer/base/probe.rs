@@ -9,7 +9,6 @@ use std::{
 
 use chrono::TimeDelta;
 use tokio::task::futures::TaskLocalFuture;
-use uuid::Uuid;
 
 use super::types::{AttemptError, Outcome};
 use crate::{
@@ -48,7 +47,7 @@ pub(crate) struct Faults {
 
 #[derive(Debug)]
 pub(crate) enum Observation {
-    Call { step: String, key: Uuid, error: Option<String> },
+    Call { step: String, error: Option<String> },
     PreventedCall { step: String },
     LostResponse { step: String },
     Rollback,
@@ -211,12 +210,12 @@ impl Probe {
         Some(ClockShift::new(TimeDelta::seconds(3 * i64::try_from(lost).ok()?)))
     }
 
-    pub(crate) fn record_call(&self, event: &Arc<Envelope>, step: &str, key: Uuid, error: Option<String>) {
+    pub(crate) fn record_call(&self, event: &Arc<Envelope>, step: &str, error: Option<String>) {
         if error.is_some() && self.has_prevented_call() {
             return;
         }
         if let Some(state) = self.state().as_mut() {
-            state.observations.push((Arc::clone(event), Observation::Call { step: step.to_owned(), key, error }));
+            state.observations.push((Arc::clone(event), Observation::Call { step: step.to_owned(), error }));
         }
     }
 

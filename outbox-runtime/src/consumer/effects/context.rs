@@ -361,7 +361,7 @@ impl EffectContext {
             return Err("the test has lost the response".into());
         }
         let error = result.as_ref().err().map(CallError::describe);
-        self.instance.probe.record_call(&self.event, step, self.key(step), error);
+        self.instance.probe.record_call(&self.event, step, error);
         result
     }
 

@@ -40,7 +40,6 @@ use crate::{
 pub(super) enum Goal {
     Time(DateTime<Utc>),
     NextTimer,
-    OneStep,
 }
 
 pub(super) struct Engine {
@@ -133,14 +132,11 @@ impl Engine {
     pub(super) async fn run(&mut self, goal: Goal, expected: &[String]) -> Result<Trace, TestError> {
         let started_at = clock::now();
         Box::pin(self.begin_call()).await?;
-        let is_idle = Box::pin(self.work(goal)).await?;
+        Box::pin(self.work(goal)).await?;
         if matches!(goal, Goal::Time(_)) {
             Box::pin(self.make_up_retries(expected)).await?;
         }
         Box::pin(self.store_progress()).await?;
-        if !is_idle {
-            return Ok(self.take_trace(started_at, Vec::new()));
-        }
         let problems = Box::pin(self.problems()).await?;
         self.reported_problems = problems.iter().map(|problem| problem.name.clone()).collect();
         let trace = self.take_trace(started_at, problems);
@@ -240,11 +236,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns `false` if a single step has left further work unexamined.
-    async fn work(&mut self, goal: Goal) -> Result<bool, TestError> {
-        let steps = self.recorder.steps().len();
+    async fn work(&mut self, goal: Goal) -> Result<(), TestError> {
         let mut rounds = 0;
-        while goal != Goal::OneStep || self.recorder.steps().len() == steps {
+        loop {
             if Box::pin(self.deliver(|worker| !worker.is_late)).await? || Box::pin(self.send_documents()).await? {
                 continue;
             }
@@ -261,7 +255,7 @@ impl Engine {
             if timers.iter().any(is_due) {
                 Box::pin(self.fire_timers(&timers)).await?;
                 if goal == Goal::NextTimer {
-                    return Ok(true);
+                    return Ok(());
                 }
                 continue;
             }
@@ -278,11 +272,10 @@ impl Engine {
                 (Goal::NextTimer, _) if self.unreported_problems(|_| true).is_empty() => {
                     return Err(TestError::Invalid("no timer is scheduled, or no service fires timers".into()));
                 }
-                _ => return Ok(true),
+                _ => return Ok(()),
             });
             rounds = 0;
         }
-        Ok(false)
     }
 
     /// Reads the changes that the test has made since the last call.

@@ -190,16 +190,6 @@ impl TestService {
         self.run(Goal::NextTimer).await
     }
 
-    /// Runs one delivery, batch or retry, or else the due timers or saga deadlines. Does not move the clock. Returns an
-    /// [empty](Trace::is_empty) trace once no work and no new event is left.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`settle`](Self::settle), but checks for problems only if it finds no work.
-    pub async fn step(&self) -> Result<Trace, TestError> {
-        self.run(Goal::OneStep).await
-    }
-
     /// Requires the consumer, projection, saga or timer `name` to have a problem at the end of the next call that
     /// returns a trace. Repeat this for each call until the problem is resolved.
     ///

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::{
     chains::{Chains, TimerChains},
     error::TestError,
-    trace::{Detail, Step, TracedCall, TracedDelivery},
+    trace::{Detail, Step, TracedDelivery},
 };
 use crate::{
     clock,
@@ -23,8 +23,8 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Recorder {
     steps: Vec<Step>,
-    /// Each event and its number. Unlike IDs, the numbers are the same in every run.
-    events: HashMap<Uuid, (usize, Arc<Envelope>)>,
+    /// Each event's number. Unlike IDs, the numbers are the same in every run.
+    events: HashMap<Uuid, usize>,
     /// The number of the first event with each aggregate ID.
     aggregates: HashMap<String, usize>,
     chains: Chains,
@@ -45,14 +45,14 @@ impl Recorder {
     }
 
     /// Returns the event's number, and assigns one if it has none.
-    pub(super) fn number(&mut self, event: &Arc<Envelope>) -> usize {
+    pub(super) fn number(&mut self, event: &Envelope) -> usize {
         let next = self.events.len() + 1;
         self.aggregates.entry(event.context.aggregate_id.clone()).or_insert(next);
-        self.events.entry(event.context.event_id).or_insert_with(|| (next, Arc::clone(event))).0
+        *self.events.entry(event.context.event_id).or_insert(next)
     }
 
     pub(super) fn find(&self, event_id: Uuid) -> Option<usize> {
-        self.events.get(&event_id).map(|(number, _)| *number)
+        self.events.get(&event_id).copied()
     }
 
     /// Returns a key that sorts aggregate IDs and saga keys by their first appearance.
@@ -60,7 +60,7 @@ impl Recorder {
         (self.aggregates.get(id).copied(), id.to_owned())
     }
 
-    pub(super) fn label(&mut self, event: &Arc<Envelope>) -> String {
+    pub(super) fn label(&mut self, event: &Envelope) -> String {
         format!("#{} {}", self.number(event), event.event_type)
     }
 
@@ -72,11 +72,11 @@ impl Recorder {
     pub(super) fn record_event(&mut self, event: &Arc<Envelope>, emitter: &str) -> Result<(), TestError> {
         let context = &event.context;
         let cause_id = context.headers.get(CAUSATION_HEADER).and_then(|id| id.parse::<Uuid>().ok());
-        let (number, cause) = cause_id.and_then(|id| self.events.get(&id)).cloned().unzip();
-        let suffix = number.map(|number| format!(", caused by #{number}")).unwrap_or_default();
+        let cause = cause_id.and_then(|id| self.find(id));
+        let suffix = cause.map(|number| format!(", caused by #{number}")).unwrap_or_default();
         let aggregate = format!("{} {}", context.aggregate_type, context.aggregate_id);
         let text = format!("event {} ({}){suffix}", self.label(event), aggregate.trim_end());
-        self.push(text, Detail::Event { event: Arc::clone(event), cause });
+        self.push(text, Detail::Event(Arc::clone(event)));
         self.progress += 1;
         self.timer_chains.add(event, cause_id, self.timers_due_at)?;
         self.chains.add(event, cause_id, emitter);
@@ -96,10 +96,8 @@ impl Recorder {
                 Observation::LostResponse { step } => {
                     self.note(format!("  fault: {consumer} lost the response of `{step}` for {label}"));
                 }
-                Observation::Call { step, key, error } => {
-                    let text = format!("  {consumer} called `{step}` for {label}{}", error_suffix(error.as_deref()));
-                    let call = TracedCall { consumer: consumer.to_owned(), event, step, key, at: clock::now(), error };
-                    self.push(text, Detail::Call(call));
+                Observation::Call { step, error } => {
+                    self.note(format!("  {consumer} called `{step}` for {label}{}", error_suffix(error.as_deref())));
                 }
             }
         }

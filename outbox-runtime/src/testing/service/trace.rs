@@ -13,8 +13,8 @@ use crate::{
 
 /// The events, deliveries and external calls of one call of a [`TestService`](crate::testing::TestService).
 ///
-/// It includes the events that the test has saved since the previous call. Injected faults appear only in the text, so
-/// they do not change the number of events, successful deliveries or calls.
+/// It includes the events that the test has saved since the previous call. External calls and injected faults appear
+/// only in the text. Faults do not change the number of events or successful deliveries.
 ///
 /// # Text
 ///
@@ -51,24 +51,6 @@ pub struct TracedDelivery {
     pub error: Option<String>,
 }
 
-/// An external call through [`Effects`](crate::consumer::effects::Effects).
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct TracedCall {
-    /// The consumer's name.
-    pub consumer: String,
-    /// The event for which the call was made.
-    pub event: Arc<Envelope>,
-    /// The step's name.
-    pub step: String,
-    /// The step's idempotency key.
-    pub key: Uuid,
-    /// The test's time.
-    pub at: DateTime<Utc>,
-    /// The error, or `None` if the call succeeded.
-    pub error: Option<String>,
-}
-
 #[derive(Clone)]
 pub(super) struct Step {
     pub(super) at: DateTime<Utc>,
@@ -84,9 +66,8 @@ impl Step {
 
 #[derive(Clone)]
 pub(super) enum Detail {
-    Event { event: Arc<Envelope>, cause: Option<Arc<Envelope>> },
+    Event(Arc<Envelope>),
     Delivery(TracedDelivery),
-    Call(TracedCall),
     None,
 }
 
@@ -99,18 +80,10 @@ impl Trace {
     /// [`Envelope`] for all events with their metadata.
     pub fn events<E: EventSet>(&self) -> Vec<E> {
         let decoded = self.steps.iter().filter_map(|step| match &step.detail {
-            Detail::Event { event, .. } => E::decode(event).ok(),
+            Detail::Event(event) => E::decode(event).ok(),
             _ => None,
         });
         decoded.flatten().collect()
-    }
-
-    /// Returns the event whose handler has emitted or scheduled `event`. The cause may belong to an earlier trace.
-    pub fn cause_of(&self, event: &Envelope) -> Option<&Envelope> {
-        self.steps.iter().find_map(|step| match &step.detail {
-            Detail::Event { event: own, cause } if own.context.event_id == event.context.event_id => cause.as_deref(),
-            _ => None,
-        })
     }
 
     /// Returns the attempts that have succeeded or failed, without duplicates and events that have no handler.
@@ -120,15 +93,6 @@ impl Trace {
             _ => None,
         });
         deliveries.collect()
-    }
-
-    /// Returns the external calls, except those that an exploration has made fail.
-    pub fn calls(&self) -> Vec<&TracedCall> {
-        let calls = self.steps.iter().filter_map(|step| match &step.detail {
-            Detail::Call(call) => Some(call),
-            _ => None,
-        });
-        calls.collect()
     }
 
     /// Returns the problems that remained at the end of the call, including those of earlier calls.

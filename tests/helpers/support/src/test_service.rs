@@ -45,3 +45,8 @@ pub fn assert_problem<T: Debug>(result: Result<T, TestError>, name: &str, kind: 
     assert!(problem.message.contains(part) && error.to_string().contains(part), "{error:?}");
     trace.clone()
 }
+
+/// Returns the lines of a trace that show external calls.
+pub fn calls(trace: &impl ToString) -> Vec<String> {
+    trace.to_string().lines().filter(|line| line.contains(" called `")).map(|line| line.trim().to_owned()).collect()
+}

@@ -17,7 +17,7 @@ use outbox_runtime::testing::{ProblemKind, TestService};
 use outbox_test_support::{
     TestDb,
     retention::age,
-    test_service::{DAY, HOUR, assert_problem, service},
+    test_service::{DAY, HOUR, assert_problem, calls, service},
     wait::within,
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -141,7 +141,8 @@ async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     app.settle().await.unwrap();
     assert_eq!(server.received("Subject"), ["Welcome", "Security notice"]);
     assert_eq!(server.received("To"), ["ada@example.com"; 2]);
-    assert_eq!(server.received("Message-ID")[0], format!("<{}@shop.example>", trace.calls()[0].key));
+    let key = uuid::Uuid::new_v5(&trace.events::<Envelope>()[0].context.event_id, b"send/mail");
+    assert_eq!(server.received("Message-ID")[0], format!("<{key}@shop.example>"));
 }
 
 #[databases(postgres)]
@@ -165,7 +166,7 @@ async fn malformed_address_is_quarantined_at_once(db: TestDb) {
     let app = server.deploy(&db).await;
     register(&db, "ada").await;
     let trace = assert_problem(app.settle().await, "mail", ProblemKind::Quarantined, "permanent error");
-    assert!(trace.calls().is_empty());
+    assert!(calls(&trace).is_empty());
 }
 
 #[databases(postgres)]

@@ -16,6 +16,7 @@ use outbox_test_support::{
     test_service::{DAY, HOUR, deploy, service, settle},
 };
 use serde_json::json;
+use uuid::Uuid;
 
 use super::fixture::*;
 
@@ -65,24 +66,10 @@ async fn trace_lists_events_causes_deliveries_and_calls(kind: Kind) {
     .assert_eq(&trace.to_string());
 
     assert_eq!(trace.events::<Credited>(), [Credited { cents: 5 }]);
-    let events = trace.events::<Envelope>();
-    let causes: Vec<_> = events.iter().map(|event| Some(trace.cause_of(event)?.event_type.as_str())).collect();
-    assert_eq!(causes, [None, Some(OrderPlaced::TYPE), Some(Opened::TYPE), Some(OrderPlaced::TYPE)]);
     let consumers: Vec<_> = trace.deliveries().into_iter().map(|delivery| delivery.consumer.as_str()).collect();
     assert_eq!(consumers, ["billing", "accounts"]);
-    assert_eq!(trace.calls().iter().map(|call| call.key.to_string()).collect::<Vec<_>>(), notes(&db).await);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn step_runs_one_delivery(kind: Kind) {
-    let db = database(kind).await;
-    let app = deploy(&db, [payments(&db), accounts(&db)]).await.unwrap();
-    open(&db, 1).await;
-    for paid in [0, 1] {
-        assert_eq!(app.step().await.unwrap().deliveries().len(), 1);
-        assert_eq!(db.count("SELECT count(*) FROM tallies WHERE paid").await, paid);
-    }
-    assert!(app.step().await.unwrap().is_empty());
+    let placed = trace.events::<Envelope>()[0].context.event_id;
+    assert_eq!(notes(&db).await, [Uuid::new_v5(&placed, b"charge/billing").to_string()]);
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -10,7 +10,7 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::tally::Opened,
-    test_service::{HOUR, assert_problem, deploy},
+    test_service::{HOUR, assert_problem, calls, deploy},
 };
 
 use super::fixture::*;
@@ -55,7 +55,7 @@ async fn assert_fulfilled_once(kind: Kind) -> anyhow::Result<(String, TestDb)> {
     open(&db, 1).await;
     let trace = app.settle().await?;
     assert_eq!(notes(&db).await, ["receipt 7, attempt 1"]);
-    assert_eq!((requests.all().len(), trace.calls().len(), trace.deliveries().len(), now()), (3, 3, 1, start));
+    assert_eq!((requests.all().len(), calls(&trace).len(), trace.deliveries().len(), now()), (3, 3, 1, start));
     Ok((trace.to_string(), db))
 }
 
@@ -81,23 +81,30 @@ async fn each_kind_of_step_takes_effect_once_under_every_seed(kind: Kind) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn failed_call_waits_for_its_retry_and_keeps_its_key(kind: Kind) {
-    async fn charge(_: Opened, delivery: Delivery, effects: Effects) -> anyhow::Result<()> {
+    async fn charge(delivery: Delivery, effects: Effects, remote: Requests) -> anyhow::Result<()> {
         let is_up = now() > delivery.occurred_at();
-        effects
-            .idempotent("charge", async move |_| if is_up { Ok(()) } else { Err(CallError::from("gateway is down")) })
-            .await?;
+        let charge = effects.idempotent("charge", async move |key| {
+            remote.add(key);
+            if is_up { Ok(()) } else { Err(CallError::from("gateway is down")) }
+        });
+        charge.await?;
         Ok(())
     }
     explore(async || {
         let db = database(kind).await;
+        let requests = Requests::default();
+        let remote = requests.clone();
+        let billing =
+            consumer(&db, "billing").effects(move |_: Opened, delivery, effects| charge(delivery, effects, remote));
         // The progress of `accounts` would let a failed handler run again.
-        let app = deploy(&db, [consumer(&db, "billing").effects(charge), accounts(&db)]).await?;
+        let app = deploy(&db, [billing, accounts(&db)]).await?;
         open(&db, 1).await;
         let before = assert_problem(app.settle().await, "billing", ProblemKind::Failing, "gateway is down");
         let after = app.advance(HOUR).await?;
-        let calls = [before.calls(), after.calls()].concat();
-        assert_eq!(calls.iter().map(|call| call.error.is_some()).collect::<Vec<_>>(), [true, false]);
-        assert_eq!(calls[0].key, calls[1].key);
+        assert_eq!(calls(&before), ["billing called `charge` for #1 tally.opened: gateway is down"]);
+        assert_eq!(calls(&after), ["billing called `charge` for #1 tally.opened"]);
+        let keys = requests.all();
+        assert!(keys.len() >= 2 && keys.iter().all(|key| *key == keys[0]), "{keys:?}");
         Ok(db)
     })
     .seeds(4)

@@ -5,7 +5,11 @@ use outbox_runtime::{
     prelude::*,
     testing::{explore, should_fail},
 };
-use outbox_test_support::{Kind, TestDb, fixtures::tally::Opened, test_service::deploy};
+use outbox_test_support::{
+    Kind, TestDb,
+    fixtures::tally::Opened,
+    test_service::{calls, deploy},
+};
 
 use super::{fixture::*, mistakes::assert_found};
 
@@ -47,7 +51,7 @@ async fn assert_notified(db: &TestDb, ignored: Ignored) -> anyhow::Result<()> {
     open(db, 1).await;
     let trace = app.settle().await?;
     assert_eq!(requests.all(), ["mail", "sms"], "a message is missing");
-    assert_eq!((trace.calls().len(), trace.deliveries().len()), (2, 1));
+    assert_eq!((calls(&trace).len(), trace.deliveries().len()), (2, 1));
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use outbox_runtime::{RetryPolicy, consumer::effects::CallError, now, prelude::*,
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{account::Account, tally::Opened},
-    test_service::{DAY, HOUR, deploy},
+    test_service::{DAY, HOUR, calls, deploy},
 };
 
 use super::{fixture::*, mistakes::assert_found};
@@ -76,7 +76,9 @@ async fn late_reader_makes_up_its_retries_without_moving_the_clock(kind: Kind) {
         let end = now() + HOUR;
         open(&db, 1).await;
         app.elapse(HOUR).await?;
-        assert_eq!(app.settle().await?.calls().iter().map(|call| call.at).collect::<Vec<_>>(), [end; 3]);
+        let trace = app.settle().await?.to_string();
+        let (before, after) = trace.split_once("after 1h:").unwrap();
+        assert_eq!((calls(&before).len(), calls(&after).len(), now()), (0, 3, end), "{trace}");
         Ok(db)
     })
     .seed(1)
