@@ -7,7 +7,7 @@
 //! | A handler, by calling it | [`DeliveryBuilder`] |
 //! | A whole service, with its timers, retries and sagas | [`TestService`] |
 //! | The same under delays, other orders and faults | [`explore`], with [`should_fail`] in fakes |
-//! | That a rebuild reproduces a projection's tables | [`TestService::check_rebuilds`] |
+//! | That a rebuild reproduces a projection's tables | The final checks of [`explore`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | The transitions of a saga | [`SagaTest`] |
 //! | That handlers can read the events of their producers | [`Contracts`] |

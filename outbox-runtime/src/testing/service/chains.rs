@@ -11,7 +11,7 @@ use std::{collections::HashMap, iter::successors, time::Instant};
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use super::error::TestError;
+use super::error::{TestError, endless_chain};
 use crate::{clock, event::Envelope};
 
 pub(super) const MAX_REPETITIONS: usize = 1_000;
@@ -70,7 +70,7 @@ impl TimerChains {
 }
 
 fn stalled(event_type: &str) -> TestError {
-    TestError::Cycle(format!(
+    endless_chain(&format!(
         "the timer of `{event_type}` keeps becoming due at once; schedule it later than `outbox_runtime::now()`, \
          and do not use `Utc::now()`"
     ))
@@ -120,7 +120,7 @@ impl Chains {
         let mut parts: Vec<_> = links.map(|link| format!("({}) -> {}", link.emitter, link.event_type)).collect();
         parts.push(last.event_type.clone());
         parts.reverse();
-        Err(TestError::Cycle(parts.join(" -> ")))
+        Err(endless_chain(&parts.join(" -> ")))
     }
 
     fn ancestry(&self, first: Option<Uuid>) -> impl Iterator<Item = &Link> {

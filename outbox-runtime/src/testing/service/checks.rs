@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context as _;
 use tokio::sync::Mutex;
 
-use super::{documents, engine::Engine, erasure::erase_all, error::TestError, rebuild, worker::Worker};
+use super::{documents, engine::Engine, erasure::erase_all, rebuild, worker::Worker};
 use crate::consumer::{base::sent::Copies, stepping::stepper::Mode};
 
 /// The exemptions of an exploration.
@@ -52,22 +52,21 @@ impl Checks {
         Ok(())
     }
 
-    async fn compare(&self, engine: &mut Engine, sent: &HashMap<String, Copies>) -> Result<(), TestError> {
-        let excluded = [self.excluded.as_slice(), engine.excluded()].concat();
+    async fn compare(&self, engine: &mut Engine, sent: &HashMap<String, Copies>) -> anyhow::Result<()> {
         // Indexes come first, because a rebuild can change generated values that they load.
         for worker in engine.workers().iter().filter(|worker| self.covers(worker)) {
             if let Some(sent) = sent.get(&identity(worker)) {
-                Box::pin(documents::check(worker, sent, &excluded)).await?;
+                Box::pin(documents::check(worker, sent, &self.excluded)).await?;
             }
         }
         for worker in engine.projections().filter(|worker| self.covers(worker)) {
-            Box::pin(rebuild::check(worker, &excluded)).await?;
+            Box::pin(rebuild::check(worker, &self.excluded)).await?;
         }
         Ok(())
     }
 
     /// Runs only projections. The application's own erasure would also clear rows, on which other readers may rely.
-    async fn erase_and_rebuild(&self, engine: &mut Engine) -> Result<(), TestError> {
+    async fn erase_and_rebuild(&self, engine: &mut Engine) -> anyhow::Result<()> {
         let mut has_erased = false;
         for outbox in engine.outboxes() {
             has_erased |= Box::pin(erase_all(outbox, &self.unchecked)).await?;

@@ -52,7 +52,7 @@ tokio::task_local! {
 ///
 /// # Errors
 ///
-/// Returns [`TestError::Database`] if the database cannot be created or migrated. Returns [`TestError::Invalid`] for
+/// Returns [`TestError::Other`] if the database cannot be created or migrated. Returns [`TestError::Invalid`] for
 /// the URL of a server outside the task of an exploration, because nothing would drop the database.
 pub async fn database(url: &str) -> Result<DatabaseConnection, TestError> {
     open(url).await
@@ -202,7 +202,11 @@ fn with_database(url: &str, name: &str) -> String {
 }
 
 fn failed(error: impl Into<BoxError>) -> TestError {
-    TestError::Database(error.into())
+    TestError::Other(
+        anyhow::Error::from_boxed(error.into()).context(
+            "failed to create or drop the test's database; check the URL, and that its user may create databases",
+        ),
+    )
 }
 
 #[cfg(test)]

@@ -2,9 +2,13 @@
 
 use std::{collections::BTreeSet, slice};
 
+use anyhow::anyhow;
 use serde_json::Value;
 
-use super::{error::TestError, worker::Worker};
+use super::{
+    error::{cannot_check, list},
+    worker::Worker,
+};
 use crate::{
     clock::{self, test_clock::ClockShift},
     consumer::{
@@ -15,13 +19,18 @@ use crate::{
 };
 
 /// Does nothing unless the worker is an index. `sent` includes the documents of earlier deployments.
-pub(super) async fn check(worker: &Worker, sent: &Copies, excluded: &[String]) -> Result<(), TestError> {
+pub(super) async fn check(worker: &Worker, sent: &Copies, excluded: &[String]) -> anyhow::Result<()> {
     let Some(index) = worker.stepper().index() else { return Ok(()) };
-    let name = worker.name().to_owned();
+    let name = worker.name();
     match find_stale(&*index, worker, sent, excluded).await {
         Ok(documents) if documents.is_empty() => Ok(()),
-        Ok(documents) => Err(TestError::StaleDocuments { name, documents }),
-        Err(error) => Err(TestError::Unchecked { name, reason: format!("{error:#}") }),
+        Ok(documents) => Err(anyhow!(
+            "index `{name}` has stale documents; emit an event for every change and deletion of the rows that `load` \
+             reads, and return the document's ID from `affected`. If a field may be stale, exclude \
+             \"{name}.FIELD\"\n{}",
+            list(&documents)
+        )),
+        Err(error) => Err(cannot_check(name, &format!("{error:#}"))),
     }
 }
 

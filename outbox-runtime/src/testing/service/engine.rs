@@ -5,6 +5,7 @@
 
 use std::{collections::HashSet, mem, sync::Arc};
 
+use anyhow::anyhow;
 use chrono::{DateTime, TimeDelta, Utc};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -12,11 +13,10 @@ use uuid::Uuid;
 use super::{
     chains::MAX_REPETITIONS,
     deployment::{Deployment, TEST, start_clock},
-    error::TestError,
+    error::{TestError, endless_chain},
     outbox::Outbox,
     problem::{Problem, ProblemKind},
     queue::Message,
-    rebuild,
     recorder::Recorder,
     schedule::Schedule,
     trace::{Step, Trace},
@@ -57,8 +57,6 @@ pub(super) struct Engine {
     reported_steps: usize,
     /// The names that had a problem at the end of the last call.
     reported_problems: Vec<String>,
-    /// The exclusions of the last `check_rebuilds`, which also apply to the final checks.
-    excluded: Vec<String>,
 }
 
 impl Engine {
@@ -99,7 +97,6 @@ impl Engine {
             lateness: TimeDelta::zero(),
             reported_steps: 0,
             reported_problems: Vec::new(),
-            excluded: Vec::new(),
         })
     }
 
@@ -124,12 +121,17 @@ impl Engine {
         self.workers.iter_mut().filter(|worker| is_projection(worker))
     }
 
-    pub(super) fn excluded(&self) -> &[String] {
-        &self.excluded
-    }
-
     /// Works towards `goal`. Fails unless exactly the `expected` names then have a problem.
     pub(super) async fn run(&mut self, goal: Goal, expected: &[String]) -> Result<Trace, TestError> {
+        let trace = Box::pin(self.run_tolerating(goal, expected)).await?;
+        match expected.iter().find(|name| !self.reported_problems.contains(name)) {
+            Some(name) => Err(TestError::Other(anyhow!("expected `{name}` to have a problem, but it has none"))),
+            None => Ok(trace),
+        }
+    }
+
+    /// Works towards `goal`. Fails if a name that is not `expected` then has a problem.
+    async fn run_tolerating(&mut self, goal: Goal, expected: &[String]) -> Result<Trace, TestError> {
         let started_at = clock::now();
         Box::pin(self.begin_call()).await?;
         Box::pin(self.work(goal)).await?;
@@ -143,10 +145,7 @@ impl Engine {
         if self.reported_problems.iter().any(|name| !expected.contains(name)) {
             return Err(TestError::Problems(trace));
         }
-        match expected.iter().find(|name| !self.reported_problems.contains(name)) {
-            Some(name) => Err(TestError::MissingProblem(name.clone())),
-            None => Ok(trace),
-        }
+        Ok(trace)
     }
 
     /// Works until `end` without the readers that the seed makes late. Leaves its steps and problems to the next call.
@@ -175,10 +174,7 @@ impl Engine {
     pub(super) async fn finish(&mut self) -> Result<(), TestError> {
         self.schedule = Schedule::new(0);
         let tolerated = self.reported_problems.clone();
-        match self.run(Goal::Time(clock::now()), &tolerated).await {
-            Ok(_) | Err(TestError::MissingProblem(_)) => Ok(()),
-            Err(error) => Err(error),
-        }
+        self.run_tolerating(Goal::Time(clock::now()), &tolerated).await.map(drop)
     }
 
     /// Runs one reader for a wait, until it has processed `event` or else everything that is due. Leaves its steps and
@@ -244,7 +240,7 @@ impl Engine {
             }
             rounds += 1;
             if rounds > 2 * MAX_REPETITIONS {
-                return Err(TestError::Cycle("a timer or saga deadline keeps becoming due at the same time".into()));
+                return Err(endless_chain("a timer or saga deadline keeps becoming due at the same time"));
             }
             // One release can postpone an occurrence, which another one then moves back.
             if self.store_occurrences().await? {
@@ -495,23 +491,6 @@ impl Engine {
         let mut problems = self.unreported_problems(is_projection);
         problems.retain(|problem| !exempt.contains(&problem.name));
         if problems.is_empty() { Ok(()) } else { Err(TestError::Problems(self.take_trace(clock::now(), problems))) }
-    }
-
-    /// Compares each projection with its rebuild. Returns how many it could compare.
-    pub(super) async fn check_rebuilds(&mut self, excluded: &[String]) -> Result<usize, TestError> {
-        excluded.clone_into(&mut self.excluded);
-        Box::pin(self.run_projections(&[])).await?;
-        let mut compared = 0;
-        for worker in &mut self.workers {
-            if is_projection(worker) && worker.is_drained() && worker.problems().is_empty() {
-                match Box::pin(rebuild::check(worker, excluded)).await {
-                    Err(TestError::Unchecked { .. }) => {}
-                    result => compared += usize::from(result?),
-                }
-            }
-        }
-        Box::pin(self.store_progress()).await?;
-        Ok(compared)
     }
 }
 

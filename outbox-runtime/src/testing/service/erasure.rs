@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{error::TestError, outbox::Outbox};
+use super::{error::cannot_check, outbox::Outbox};
 use crate::{
     admin::{
         AdminError,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Omits running sagas and the `unchecked` aggregate types. Returns whether it has erased anything.
-pub(super) async fn erase_all(outbox: &Outbox, unchecked: &[String]) -> Result<bool, TestError> {
+pub(super) async fn erase_all(outbox: &Outbox, unchecked: &[String]) -> anyhow::Result<bool> {
     let mut aggregates = BTreeSet::new();
     for message in outbox.redacted_events().await? {
         let context = &message.event.context;
@@ -38,7 +38,7 @@ pub(super) async fn erase_all(outbox: &Outbox, unchecked: &[String]) -> Result<b
             Err(AdminError::InUse(_)) => {}
             Err(error) => {
                 let reason = format!("failed to erase {name} {id}: {}", chain(&error));
-                return Err(TestError::Unchecked { name: name.clone(), reason });
+                return Err(cannot_check(&name, &reason));
             }
         }
     }

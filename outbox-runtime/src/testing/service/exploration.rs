@@ -118,11 +118,17 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 /// 1. It settles the last deployment on each database.
 /// 2. It compares the documents that each index has sent with a fresh load, as JSON. It ignores the order of arrays,
 ///    the effect of [`now`](crate::now), and fields that differ between two loads.
-/// 3. It [rebuilds and compares](crate::testing::TestService::check_rebuilds) each projection.
+/// 3. It rebuilds each projection over a year later, and compares its tables.
 /// 4. It erases each aggregate whose events have redacted fields, in its tenant, except running sagas. Each projection
 ///    must then finish another rebuild.
 ///
-/// It omits only readers that are paused, had a problem at the end of the last call, or are
+/// The comparison detects a handler that reads the clock or a random value, and a reset that forgets an
+/// [unmanaged table](crate::consumer::ConsumerBuilder::unmanaged_tables). Unless the table is declared or
+/// [excluded](Exploration::exclude), it also refuses SQL on the handler's `Tx` that writes a table, or that names an
+/// aggregate's table directly after `FROM` or `JOIN`. Other reads, such as through a captured pool or a view, are
+/// detected only if the row has changed since the live delivery.
+///
+/// The exploration omits only readers that are paused, had a problem at the end of the last call, or are
 /// [unchecked](Exploration::unchecked). Any other reader that cannot be checked fails the test.
 ///
 /// # Errors

@@ -130,7 +130,7 @@ impl TestService {
     /// # Errors
     ///
     /// Returns [`TestError::Problems`] if an unexpected [problem](crate::testing::ProblemKind) remains, such as a
-    /// failing or quarantined event, a halted projection or a stuck saga. Returns [`TestError::Cycle`] if one event
+    /// failing or quarantined event, a halted projection or a stuck saga. Returns [`TestError::Other`] if one event
     /// leads to more than 1,000 repetitions of a cycle while no time passes, or to 100 successive timers whose due
     /// times stand still or only follow real time.
     #[doc(alias("drain", "flush"))]
@@ -254,48 +254,6 @@ impl TestService {
             let event = if event.context.event_id.is_nil() { into_foreign(event)? } else { event };
             let mut engine = self.engine.lock().await;
             Box::pin(engine.receive(event)).await
-        })
-    }
-
-    /// Lets the projections catch up, rebuilds each of them over a year later, and compares their tables. The
-    /// clock then returns to its previous time.
-    ///
-    /// `excluded` lists the differences to ignore, such as generated keys, as `"table.column"` or `"table"`.
-    ///
-    /// This detects a handler that reads the clock or a random value. It also refuses SQL on the handler's `Tx` that
-    /// names the table of an aggregate's root or children directly after `FROM` or `JOIN`, unless the projection
-    /// declares it. If the values never change, exclude that table by its name without a schema.
-    ///
-    /// It likewise refuses an `INSERT`, `UPDATE` or `DELETE` on a table that is neither declared nor excluded.
-    ///
-    /// Other reads, such as through a captured pool or a view, are detected only if the row has changed since the live
-    /// delivery. To find those, call [`elapse`](Self::elapse) between the test's actions.
-    ///
-    /// [Unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables) are found in the handlers' SQL. If the
-    /// reset forgets one, the result is [`TestError::IncompleteReset`].
-    ///
-    /// It omits a projection that is paused or has an expected problem. Unlike the final checks of an exploration, it
-    /// also omits one that lacks a log, a reset, or a handler of an earlier deployment.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`TestError::Mismatch`] with the rows that differ, or else [`TestError::UndeclaredWrite`] or
-    /// [`TestError::AggregateRead`]. Returns [`TestError::Rebuild`] if a rebuild fails, or [`TestError::Invalid`]
-    /// if no projection can be compared.
-    pub async fn check_rebuilds(&self, excluded: &[&str]) -> Result<(), TestError> {
-        self.check_rebuilds_boxed(excluded).await
-    }
-
-    fn check_rebuilds_boxed<'a>(&'a self, excluded: &'a [&str]) -> BoxFuture<'a, Result<(), TestError>> {
-        Box::pin(async move {
-            let excluded: Vec<_> = excluded.iter().copied().map(str::to_owned).collect();
-            let mut engine = self.engine.lock().await;
-            if Box::pin(engine.check_rebuilds(&excluded)).await? == 0 {
-                return Err(TestError::Invalid(
-                    "no running projection has a log, all its handlers and tables that it can reset".into(),
-                ));
-            }
-            Ok(())
         })
     }
 

@@ -1,8 +1,9 @@
 //! Compares the rows of a projection's table before and after a rebuild.
 
+use anyhow::bail;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
 
-use super::error::TestError;
+use super::error::list;
 use crate::{
     db::{Dialect, StoreError},
     store::inbox::tables::Table,
@@ -67,7 +68,7 @@ impl Snapshot {
         self.rows.is_empty()
     }
 
-    pub(super) fn compare(&self, rebuilt: &Self) -> Result<(), TestError> {
+    pub(super) fn compare(&self, rebuilt: &Self) -> anyhow::Result<()> {
         if self.rows == rebuilt.rows {
             return Ok(());
         }
@@ -75,12 +76,16 @@ impl Snapshot {
             .find_columns(|index| self.values(index) != rebuilt.values(index))
             .or_else(|| self.find_columns(|index| self.other_values(index) == rebuilt.other_values(index)))
             .unwrap_or_else(|| self.columns.clone());
-        Err(TestError::Mismatch {
-            table: self.table.clone(),
-            columns,
-            only_live: self.without(rebuilt),
-            only_rebuilt: rebuilt.without(self),
-        })
+        let table = &self.table;
+        bail!(
+            "a rebuild has changed the columns {columns:?} of `{table}`; derive them only from the events, without \
+             random values such as new UUIDs, the clock or other tables. If they held erased data, clear it in a \
+             handler for `Erased`. If the projection has a custom reset, check that it restores them. If a handler \
+             needs its own transaction, set `batch_size(1)`. If nothing refers to a generated value, exclude it as \
+             \"{table}.COLUMN\"\nbefore:\n{}\nafter:\n{}",
+            list(&self.without(rebuilt)),
+            list(&rebuilt.without(self))
+        )
     }
 
     fn find_columns(&self, is_selected: impl Fn(usize) -> bool) -> Option<Vec<String>> {

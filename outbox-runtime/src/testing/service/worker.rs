@@ -427,7 +427,8 @@ impl Worker {
     }
 
     fn failure(&self, source: BoxError) -> TestError {
-        TestError::Consumer { name: self.name().to_owned(), source }
+        let context = format!("failed to run consumer `{}`", self.name());
+        TestError::Other(anyhow::Error::from_boxed(source).context(context))
     }
 }
 

@@ -125,13 +125,15 @@ async fn events_have_the_time_of_the_test_in_the_past_and_in_the_future(kind: Ki
     for start in [time_in(2001), time_in(2101)] {
         let db = database(kind).await;
         let shop = service(&db).projection("report", |report| report.table("notes").on(note_time));
-        let app = TestService::builder().service(shop).start_at(start).start().await.unwrap();
-        for id in [1, 2] {
-            open(&db, id).await;
-            app.advance(DAY).await.unwrap();
-        }
-        assert_eq!(notes(&db).await, [start, start + DAY].map(|time| time.to_string()));
-        app.check_rebuilds(&[]).await.unwrap();
+        let scenario = async {
+            let app = TestService::builder().service(shop).start_at(start).start().await.unwrap();
+            for id in [1, 2] {
+                open(&db, id).await;
+                app.advance(DAY).await.unwrap();
+            }
+            assert_eq!(notes(&db).await, [start, start + DAY].map(|time| time.to_string()));
+        };
+        check_after(&[], scenario).await.unwrap();
     }
 }
 

@@ -2,7 +2,12 @@
 
 use std::sync::{Arc, Mutex};
 
-use outbox_runtime::{ServiceBuilder, prelude::*, testing::LocalBus};
+use futures_util::{FutureExt as _, future::LocalBoxFuture};
+use outbox_runtime::{
+    ServiceBuilder,
+    prelude::*,
+    testing::{LocalBus, TestError, explore},
+};
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{
@@ -105,4 +110,24 @@ pub fn on_broker(db: &TestDb, consumer: &str) -> ServiceBuilder {
 /// Returns the number of seeds to explore. Each needs a new database, so servers get fewer.
 pub fn seeds(kind: Kind) -> u64 {
     if kind == Kind::Sqlite { 8 } else { 5 }
+}
+
+/// Runs `scenario` once without faults, and then the final checks. Returns the text of their failure.
+pub fn check_after<'a, T: 'a>(
+    excluded: &'a [&str],
+    scenario: impl Future<Output = T> + 'a,
+) -> LocalBoxFuture<'a, Result<(), String>> {
+    check_boxed(excluded, scenario.map(drop).boxed_local()).boxed_local()
+}
+
+async fn check_boxed(excluded: &[&str], mut scenario: LocalBoxFuture<'_, ()>) -> Result<(), String> {
+    let exploration = explore(async || {
+        scenario.as_mut().await;
+        Ok(())
+    });
+    match excluded.iter().fold(exploration.seed(0), |exploration, name| exploration.exclude(name)).await {
+        Ok(()) => Ok(()),
+        Err(TestError::Seed { failure, .. }) => Err(failure),
+        Err(error) => panic!("{error:?}"),
+    }
 }

@@ -53,23 +53,25 @@ async fn quarantine_must_be_expected_by_every_call_until_it_is_repaired(kind: Ki
     repair_last(&db, &trace, Change::Skip).await;
     app.settle().await.unwrap();
     let result = app.expect_problem("billing").settle().await;
-    assert!(matches!(&result, Err(TestError::MissingProblem(name)) if name == "billing"), "{result:?}");
+    assert_eq!(result.unwrap_err().to_string(), "expected `billing` to have a problem, but it has none");
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn halted_projection_continues_after_a_skip_that_its_rebuild_repeats(kind: Kind) {
     let db = database(kind).await;
-    let app = deploy(&db, [report(&db).on(reject_second)]).await.unwrap();
-    for id in 1..=3 {
-        open(&db, id).await;
-    }
-    let trace = assert_problem(app.settle().await, "report", ProblemKind::Halted, "invalid total");
-    app.expect_problem("report").settle().await.unwrap();
-    assert_eq!(notes(&db).await, ["1"]);
-    repair_last(&db, &trace, Change::Skip).await;
-    app.settle().await.unwrap();
-    assert_eq!(notes(&db).await, ["1", "3"]);
-    app.check_rebuilds(&[]).await.unwrap();
+    let scenario = async {
+        let app = deploy(&db, [report(&db).on(reject_second)]).await.unwrap();
+        for id in 1..=3 {
+            open(&db, id).await;
+        }
+        let trace = assert_problem(app.settle().await, "report", ProblemKind::Halted, "invalid total");
+        app.expect_problem("report").settle().await.unwrap();
+        assert_eq!(notes(&db).await, ["1"]);
+        repair_last(&db, &trace, Change::Skip).await;
+        app.settle().await.unwrap();
+        assert_eq!(notes(&db).await, ["1", "3"]);
+    };
+    check_after(&[], scenario).await.unwrap();
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -175,7 +177,8 @@ async fn endless_chain_that_branches_fails_with_its_cycle(kind: Kind) {
     let db = database(kind).await;
     // This reaches the limit after a few deliveries.
     let error = Box::pin(count_down(&db, -1, 995)).await.unwrap_err();
-    let TestError::Cycle(cycle) = &error else { panic!("{error:?}") };
+    let text = error.to_string();
+    let cycle = text.strip_prefix("endless chain of events: ").expect(&text);
     assert_eq!(cycle, "account.credited -> (pong) -> tally.opened -> (ping) -> account.credited");
 }
 
@@ -187,7 +190,8 @@ async fn timer_that_is_always_due_fails_with_a_hint(kind: Kind) {
     let db = database(kind).await;
     open(&db, 1).await;
     let error = settle(&db, [consumer(&db, "expiry").on(schedule::<Opened>).on(schedule::<Closed>)]).await.unwrap_err();
-    let TestError::Cycle(cycle) = &error else { panic!("{error:?}") };
+    let text = error.to_string();
+    let cycle = text.strip_prefix("endless chain of events: ").expect(&text);
     assert_eq!(
         cycle,
         "the timer of `tally.closed` keeps becoming due at once; schedule it later than `outbox_runtime::now()`, \
@@ -204,7 +208,8 @@ async fn recurring_timer_on_the_system_clock_fails(kind: Kind) {
     let app = deploy(&db, [consumer(&db, "renewal").on(renew::<Opened>).on(renew::<Closed>)]).await.unwrap();
     open(&db, 1).await;
     let error = app.advance(61 * DAY).await.unwrap_err();
-    assert!(matches!(&error, TestError::Cycle(text) if text.contains("Utc::now()")), "{error:?}");
+    let text = error.to_string();
+    assert!(text.starts_with("endless chain of events") && text.contains("Utc::now()"), "{text}");
 }
 
 #[databases(sqlite)]

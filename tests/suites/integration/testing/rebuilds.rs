@@ -1,12 +1,6 @@
-//! `check_rebuilds` compares a projection's tables before and after a later rebuild.
+//! The final checks compare a projection's tables before and after a later rebuild.
 
-use outbox_runtime::{
-    admin::erasure,
-    event::Erased,
-    now,
-    prelude::*,
-    testing::{TestError, TestService},
-};
+use outbox_runtime::{admin::erasure, event::Erased, now, prelude::*, testing::TestService};
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{account::Credited, tally::Opened},
@@ -35,28 +29,40 @@ async fn prepare(db: &TestDb, projection: ProjectionBuilder) -> TestService {
 
 /// Returns the rows that exist only before the rebuild, and only after it.
 #[track_caller]
-fn mismatch(result: Result<(), TestError>, expected_table: &str) -> (Vec<String>, Vec<String>) {
-    let Err(TestError::Mismatch { table, only_live, only_rebuilt, .. }) = result else { panic!("{result:?}") };
-    assert_eq!(table, expected_table);
-    (only_live, only_rebuilt)
+fn mismatch(result: Result<(), String>, table: &str) -> (Vec<String>, Vec<String>) {
+    let failure = result.unwrap_err();
+    let (summary, rows) = failure.split_once("\nbefore:\n").expect(&failure);
+    assert!(summary.starts_with("a rebuild has changed") && summary.contains(&format!(" of `{table}`;")), "{failure}");
+    let (live, rebuilt) = rows.split_once("\nafter:\n").unwrap();
+    [live, rebuilt].map(|rows| rows.lines().map(|row| row.trim().to_owned()).collect::<Vec<_>>()).into()
+}
+
+/// Deploys the projection again, and runs the final checks.
+async fn check_again(db: &TestDb, projection: ProjectionBuilder, excluded: &[&str]) -> Result<(), String> {
+    check_after(excluded, async { deploy(db, [projection]).await.unwrap() }).await
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn deterministic_projection_passes_and_continues_at_the_same_time(kind: Kind) {
     let db = database(kind).await;
-    let app = prepare(&db, report(&db).on(note_id::<Opened>)).await;
-    let start = now();
-    app.check_rebuilds(&[]).await.unwrap();
+    let projection = || report(&db).on(note_id::<Opened>);
+    let mut started = None;
+    check_after(&[], async { started = Some((prepare(&db, projection()).await, now())) }).await.unwrap();
+    let (app, start) = started.unwrap();
     assert_eq!(now(), start);
     open(&db, 3).await;
     app.settle().await.unwrap();
     assert_eq!(notes(&db).await, ["2", "1", "3"]);
 
     db.run("UPDATE notes SET note = 'edited' WHERE place = 0").await;
-    let (live, rebuilt) = mismatch(app.check_rebuilds(&["notes.place"]).await, "notes");
+    let (live, rebuilt) = mismatch(check_again(&db, projection(), &["notes.place"]).await, "notes");
     assert_eq!([live, rebuilt], [["note = 'edited'"], ["note = '2'"]]);
-    db.run("DROP TABLE notes").await;
-    assert!(matches!(app.check_rebuilds(&[]).await, Err(TestError::Store(_))));
+    let scenario = async {
+        deploy(&db, [projection()]).await.unwrap().settle().await.unwrap();
+        db.run("DROP TABLE notes").await;
+    };
+    let failure = check_after(&[], scenario).await.unwrap_err();
+    assert!(failure.contains("notes"), "{failure}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -65,20 +71,21 @@ async fn random_column_is_detected_unless_it_is_excluded(kind: Kind) {
         write_note(tx, rand::random::<u64>().to_string()).await
     }
     let db = database(kind).await;
-    let app = prepare(&db, report(&db).on(note_random)).await;
-    let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, "notes");
+    let (live, rebuilt) = mismatch(check_after(&[], prepare(&db, report(&db).on(note_random))).await, "notes");
     assert_eq!((live.len(), rebuilt.len()), (2, 2));
-    app.check_rebuilds(&["notes.note"]).await.unwrap();
-    assert!(matches!(app.check_rebuilds(&["notes"]).await, Err(TestError::Invalid(_))));
+    for excluded in ["notes.note", "notes"] {
+        check_again(&db, report(&db).on(note_random), &[excluded]).await.unwrap();
+    }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn only_the_additional_copy_of_a_row_is_reported(kind: Kind) {
     let db = database(kind).await;
-    let app = prepare(&db, report(&db).on(note_id::<Opened>)).await;
-    app.settle().await.unwrap();
-    db.run("INSERT INTO notes VALUES (0, '2')").await;
-    let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, "notes");
+    let scenario = async {
+        prepare(&db, report(&db).on(note_id::<Opened>)).await.settle().await.unwrap();
+        db.run("INSERT INTO notes VALUES (0, '2')").await;
+    };
+    let (live, rebuilt) = mismatch(check_after(&[], scenario).await, "notes");
     assert!(rebuilt.is_empty() && live.len() == 1 && live[0].contains("'2'"), "{live:?} {rebuilt:?}");
 }
 
@@ -89,10 +96,11 @@ async fn halted_rebuild_fails_the_check_although_the_rows_are_equal(kind: Kind) 
         anyhow::ensure!(now() < delivery.occurred_at() + 365 * DAY, "the event is too old");
         Ok(())
     });
-    let app = prepare(&db, projection).await;
-    let start = now();
-    let error = app.check_rebuilds(&[]).await.unwrap_err();
-    assert!(matches!(error, TestError::Rebuild { .. }) && format!("{error:?}").contains("too old"), "{error:?}");
+    let mut started = None;
+    let failure =
+        check_after(&[], async { started = Some((prepare(&db, projection).await, now())) }).await.unwrap_err();
+    assert!(failure.starts_with("failed to rebuild projection") && failure.contains("too old"), "{failure}");
+    let (_app, start) = started.unwrap();
     assert_eq!((db.rows("consumer_parked").await, now()), (1, start));
 }
 
@@ -119,10 +127,11 @@ async fn change_is_detected_in_each_column_type(kind: Kind) {
             tx.execute_unprepared(&insert).await?;
             Ok(())
         });
-        let app = deploy(&db, [projection]).await.unwrap();
-        app.settle().await.unwrap();
-        db.run(&format!("UPDATE {table} SET content = {after} WHERE id = 1")).await;
-        let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, &table);
+        let scenario = async {
+            deploy(&db, [projection]).await.unwrap().settle().await.unwrap();
+            db.run(&format!("UPDATE {table} SET content = {after} WHERE id = 1")).await;
+        };
+        let (live, rebuilt) = mismatch(check_after(&[], scenario).await, &table);
         assert_eq!((live.len(), rebuilt.len()), (1, 1), "{column_type}");
     }
 }
@@ -137,20 +146,26 @@ async fn log_of_another_producer_is_needed_only_for_a_handled_type(kind: Kind) {
     };
     let bank = database(kind).await;
     let audit = on_broker(&bank, "audit").consumer("audit", |audit| audit.on(note_id::<Credited>));
-    let app = TestService::builder().service(release(|report| report)).service(audit).start().await.unwrap();
-    open(&db, 1).await;
-    // The second event arrives after a rebuild has deleted its position.
-    for cents in [1, 2] {
+    let credit = async |app: &TestService, cents| {
         app.receive("account", 7, Credited { cents }).await.unwrap();
         app.settle().await.unwrap();
         assert_eq!((db.rows("consumer_positions").await, db.rows("consumer_parked").await), (2, 0));
-        app.check_rebuilds(&[]).await.unwrap();
-    }
-    drop(app);
+    };
+    let mut started = None;
+    let scenario = async {
+        let app = TestService::builder().service(release(|report| report)).service(audit).start().await.unwrap();
+        open(&db, 1).await;
+        credit(&app, 1).await;
+        started = Some(app);
+    };
+    check_after(&[], scenario).await.unwrap();
+    // The second event arrives after the rebuild has deleted its position.
+    credit(&started.unwrap(), 2).await;
+    check_after(&[], async { TestService::new(release(|report| report)).await.unwrap() }).await.unwrap();
 
-    let app = TestService::new(release(|report| report.on(note_id::<Credited>))).await.unwrap();
-    let error = app.check_rebuilds(&[]).await.unwrap_err();
-    assert!(format!("{error:?}").contains("none of its logs"), "{error:?}");
+    let scenario = async { TestService::new(release(|report| report.on(note_id::<Credited>))).await.unwrap() };
+    let failure = check_after(&[], scenario).await.unwrap_err();
+    assert!(failure.contains("none of its logs"), "{failure}");
     assert_eq!(notes(&db).await, ["1"]);
 }
 
@@ -181,18 +196,22 @@ async fn projection_that_handles_an_erasure_equals_its_rebuild(kind: Kind) {
         Ok(())
     }
     let db = database(kind).await;
-    let app = deploy(&db, [report(&db).on(note_email).on(forget)]).await.unwrap();
-    Box::pin(enrol_and_erase(&db, &app)).await;
-    assert_eq!(notes(&db).await, ["erased"]);
-    app.check_rebuilds(&[]).await.unwrap();
+    let scenario = async {
+        let app = deploy(&db, [report(&db).on(note_email).on(forget)]).await.unwrap();
+        Box::pin(enrol_and_erase(&db, &app)).await;
+        assert_eq!(notes(&db).await, ["erased"]);
+    };
+    check_after(&[], scenario).await.unwrap();
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn projection_that_keeps_erased_data_is_detected(kind: Kind) {
     let db = database(kind).await;
-    let app = deploy(&db, [report(&db).on(note_email)]).await.unwrap();
-    Box::pin(enrol_and_erase(&db, &app)).await;
-    let (live, rebuilt) = mismatch(app.check_rebuilds(&["notes.place"]).await, "notes");
+    let scenario = async {
+        let app = deploy(&db, [report(&db).on(note_email)]).await.unwrap();
+        Box::pin(enrol_and_erase(&db, &app)).await;
+    };
+    let (live, rebuilt) = mismatch(check_after(&["notes.place"], scenario).await, "notes");
     assert_eq!([live, rebuilt], [["note = 'ana@example.com'"], ["note = ''"]]);
 }
 
@@ -204,21 +223,20 @@ async fn writing_an_undeclared_table_fails_unless_it_is_excluded(kind: Kind) {
     }
     let db = database(kind).await;
     db.run("CREATE TABLE consumer_counts (n integer)").await;
-    let app = prepare(&db, report(&db).on(count)).await;
-    let error = app.check_rebuilds(&[]).await.unwrap_err();
-    assert!(matches!(&error, TestError::UndeclaredWrite { table, .. } if table == "consumer_counts"), "{error:?}");
-    app.check_rebuilds(&["consumer_counts"]).await.unwrap();
+    let failure = check_after(&[], prepare(&db, report(&db).on(count))).await.unwrap_err();
+    assert!(failure.contains("writes the undeclared table `consumer_counts`"), "{failure}");
+    check_again(&db, report(&db).on(count), &["consumer_counts"]).await.unwrap();
 }
 
 #[databases(sqlite)]
 async fn exchanged_values_are_reported_with_their_columns(kind: Kind) {
     let db = database(kind).await;
-    let app = prepare(&db, report(&db).on(note_id::<Opened>)).await;
-    app.settle().await.unwrap();
-    db.run("UPDATE notes SET place = 1 - place").await;
-    let error = app.check_rebuilds(&[]).await.unwrap_err();
-    let TestError::Mismatch { columns, .. } = error else { panic!("{error:?}") };
-    assert_eq!(columns, ["place", "note"]);
+    let scenario = async {
+        prepare(&db, report(&db).on(note_id::<Opened>)).await.settle().await.unwrap();
+        db.run("UPDATE notes SET place = 1 - place").await;
+    };
+    let failure = check_after(&[], scenario).await.unwrap_err();
+    assert!(failure.starts_with(r#"a rebuild has changed the columns ["place", "note"]"#), "{failure}");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -246,7 +264,7 @@ async fn handler_that_depends_on_its_transaction_fails_the_comparison(kind: Kind
         Ok(())
     }
     let db = database(kind).await;
-    let app = prepare(&db, report(&db).on(count_in_transaction)).await;
-    let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, "notes");
+    let scenario = prepare(&db, report(&db).on(count_in_transaction));
+    let (live, rebuilt) = mismatch(check_after(&[], scenario).await, "notes");
     assert_eq!((live.len(), rebuilt.len()), (1, 1));
 }
