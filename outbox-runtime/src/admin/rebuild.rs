@@ -50,8 +50,8 @@ pub enum RebuildError {
     /// No instance is running, or several versions are. Nothing was changed, so try again after the rollout.
     #[error("{0}")]
     NotReady(String),
-    /// The projection is unknown or paused, lacks a log, a handler or a [reset](crate::consumer::ConsumerBuilder::reset),
-    /// or its reset has failed. Nothing was changed.
+    /// The projection is unknown or paused, lacks a log, a handler or a
+    /// [reset](crate::consumer::ConsumerBuilder::reset), or its reset has failed. Nothing was changed.
     #[error("{0}")]
     Refused(String),
     /// The logs lack events that the projection needs or has received. Nothing was changed.

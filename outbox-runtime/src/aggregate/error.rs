@@ -98,9 +98,9 @@ pub enum SaveError {
     /// The operation is not allowed here, which usually means that the calling code has to change. `transact` does not
     /// retry it.
     ///
-    /// For example, the root was deleted, its last save may have rolled back, or the same transaction has changed its row
-    /// in another way. The tenant may be missing, or an erasure may be unable to clear an event. The message gives the
-    /// reason and the remedy.
+    /// For example, the root was deleted, its last save may have rolled back, or the same transaction has changed its
+    /// row in another way. The tenant may be missing, or an erasure may be unable to clear an event. The message gives
+    /// the reason and the remedy.
     #[error("{0}")]
     Refused(String),
     /// The events were already stored by an earlier attempt or by a clone of the root. Nothing was written twice. Load

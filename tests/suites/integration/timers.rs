@@ -17,7 +17,7 @@ use outbox_runtime::{
     testing::{LocalBus, MockOutbox, TestService},
 };
 use outbox_test_support::{
-    Failed, Kind, RETRY, TestDb,
+    Failed, Kind, RETRY, TestDb, assert_error,
     child::Child,
     cli::outbox_ok,
     fixtures::{
@@ -570,7 +570,7 @@ async fn invalid_name_fails_the_whole_save(db: TestDb) {
     db.create_table(tally::Entity).await;
     for name in ["", "a\0b", &"é".repeat(129)] {
         let result = Tally::open(1, 0).schedule_timer(name, later(), Closed { total: 0 }).save(&db.conn).await;
-        assert!(matches!(&result, Err(SaveError::Invalid(why)) if why.contains("invalid timer name")), "{result:?}");
+        assert_error!(result, Err(SaveError::Invalid), "invalid timer name");
     }
     assert_eq!(db.stored("tallies").await, [0; 4]);
     let longest = "é".repeat(128);

@@ -12,7 +12,7 @@ use outbox_runtime::{
     testing::RecordingPublisher,
 };
 use outbox_test_support::{
-    RETRY, TestDb,
+    RETRY, TestDb, assert_error,
     cli::{outbox_ok, run_cli},
     relay::fast_relay,
     replace,
@@ -79,8 +79,11 @@ async fn recorded_type_is_withheld_until_an_operator_publishes_it(db: TestDb) {
     relay.stop().await.unwrap();
     assert_eq!(markers(&broker.log()), [2, 3]);
     assert_eq!(db.rows("outbox_audit WHERE kind = 'publish_type' AND event_type = 'patron.paid'").await, 1);
-    assert!(matches!(&admin::unstable::publish_event_type(&db.conn, Paid::TYPE, RETRY).await,
-        Err(AdminError::NotFound(why)) if why.contains("not recorded as local")));
+    assert_error!(
+        admin::unstable::publish_event_type(&db.conn, Paid::TYPE, RETRY).await,
+        Err(AdminError::NotFound),
+        "not recorded as local"
+    );
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -117,8 +120,10 @@ async fn migrations_services_relays_and_replays_record_every_name(db: TestDb) {
 
 #[databases(postgres)]
 async fn debezium_is_refused_in_both_orders(db: TestDb) {
-    assert!(
-        matches!(&admin::unstable::debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused(why)) if why.contains("local event types"))
+    assert_error!(
+        admin::unstable::debezium::enable(&db.conn, "shop").await,
+        Err(AdminError::Refused),
+        "local event types"
     );
 
     db.run("DELETE FROM outbox_local_types; UPDATE outbox_meta SET debezium_slot = 'shop'").await;

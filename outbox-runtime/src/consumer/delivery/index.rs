@@ -143,7 +143,8 @@ pub trait ExternalIndex: Send + Sync + 'static {
     /// # Errors
     ///
     /// After any error, the library splits the call to isolate the failing documents. It reports and retries them
-    /// without a limit, and sends the others. A failing document of an erasure is deleted from the index until it succeeds.
+    /// without a limit, and sends the others. A failing document of an erasure is deleted from the index until it
+    /// succeeds.
     ///
     /// Return [`permanent`] if the index rejects a document's content. Any other error may be an outage, so it slows
     /// down the calls, and the index does not count as caught up.

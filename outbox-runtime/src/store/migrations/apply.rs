@@ -39,8 +39,8 @@ const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(COALESCE(DATABASE(), '
 #[non_exhaustive]
 pub enum MigrateError {
     /// The database conflicts with this program. For example, an unrelated table has one of the library's names, the
-    /// outbox belongs to another service, or the tables are not in the [named schema](crate::MigrateOptions::schema). The
-    /// message gives the remedy.
+    /// outbox belongs to another service, or the tables are not in the [named schema](crate::MigrateOptions::schema).
+    /// The message gives the remedy.
     #[error("{0}")]
     Refused(String),
     /// The name of the schema or the number of lanes is invalid.

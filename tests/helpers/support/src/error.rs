@@ -1,4 +1,4 @@
-//! The error type of transaction closures in tests.
+//! The error type of transaction closures in tests, and an assertion for errors.
 
 use outbox_runtime::{
     TxError,
@@ -28,4 +28,21 @@ impl From<DbErr> for Failed {
         let cause = find_cause::<TxError>(&error).cloned();
         cause.map_or(Self::Db(error), Self::Tx)
     }
+}
+
+/// Asserts the variant of an error, and that its message contains each of the parts.
+///
+/// The second argument has the form `AdminError::Refused`, or `Err(AdminError::Refused)` for a result.
+#[macro_export]
+macro_rules! assert_error {
+    ($result:expr, Err($variant:path), $($part:expr),+ $(,)?) => {
+        match &$result {
+            Err(error) => $crate::assert_error!(*error, $variant, $($part),+),
+            Ok(_) => panic!("expected {}, but the call succeeded", stringify!($variant)),
+        }
+    };
+    ($error:expr, $variant:path, $($part:expr),+ $(,)?) => {{
+        let error = &$error;
+        assert!(matches!(error, $variant(message) if $(message.contains($part))&&+), "{error:?}");
+    }};
 }

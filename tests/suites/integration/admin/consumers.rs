@@ -16,7 +16,7 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     bus::subscribe,
     consumer::{
         Broker, effects, event, last_sequence, parked, run_and_stop,
@@ -117,15 +117,9 @@ async fn start_and_positions_of_a_projection_cannot_be_set() {
     let totals = Projection::builder(db.conn.clone(), "totals").table("ledger").order_by_aggregate();
     run_and_stop(totals.on(book).into(), &events).await;
     let reset = admin::unstable::reset_positions(&db.conn, "totals", slice::from_ref(&db.conn), AUDIT).await;
-    assert!(
-        matches!(&reset, Err(AdminError::Refused(why)) if why.contains("start or positions of projection")),
-        "{reset:?}"
-    );
+    assert_error!(reset, Err(AdminError::Refused), "start or positions of projection");
     let start = admin::unstable::start_consumer(&db.conn, "totals", StartFrom::Now, AUDIT).await;
-    assert!(
-        matches!(&start, Err(AdminError::Refused(why)) if why.contains("start or positions of projection")),
-        "{start:?}"
-    );
+    assert_error!(start, Err(AdminError::Refused), "start or positions of projection");
     assert_eq!(severity_of(&db, "completeness unknown").await, Some(Severity::Warning));
 }
 
@@ -149,7 +143,7 @@ async fn waiting_consumer_is_reported_until_it_gets_its_start(db: TestDb) {
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2]);
     assert_eq!((severity_of(&db, "has no start").await, verify(&db).await.verdict()), (None, Verdict::Complete));
     let again = admin::unstable::start_consumer(&db.conn, "billing", StartFrom::Now, AUDIT).await;
-    assert!(matches!(&again, Err(AdminError::Refused(why)) if why.contains("already started")), "{again:?}");
+    assert_error!(again, Err(AdminError::Refused), "already started");
     assert_eq!(audited(&db).await, ["start"]);
 
     within(consumer.stop()).await.unwrap();
@@ -186,9 +180,7 @@ async fn removal_ends_reports_and_subscription_and_can_delete_the_inbox(db: Test
     broker.settle(&events[0]).await;
     broker.settle(&events[2]).await;
     let remove = |inbox| admin::unstable::remove_consumer(&db.conn, "billing", inbox, AUDIT);
-    assert!(
-        matches!(&remove(InboxPolicy::Delete).await, Err(AdminError::InUse(why)) if why.contains("cannot remove consumer"))
-    );
+    assert_error!(remove(InboxPolicy::Delete).await, Err(AdminError::InUse), "cannot remove consumer");
     drop(broker);
     within(running).await.unwrap().unwrap();
 
@@ -201,9 +193,7 @@ async fn removal_ends_reports_and_subscription_and_can_delete_the_inbox(db: Test
             assert_eq!(db.rows(table).await, 1 + kept, "{table}");
         }
     }
-    assert!(
-        matches!(&remove(InboxPolicy::Keep).await, Err(AdminError::NotFound(why)) if why.contains("unknown consumer"))
-    );
+    assert_error!(remove(InboxPolicy::Keep).await, Err(AdminError::NotFound), "unknown consumer");
     assert_eq!(audited(&db).await, ["remove", "remove"]);
 }
 

@@ -13,7 +13,7 @@ use outbox_runtime::{
     transport::{ConsumerInfo, Destination, Incoming, LagFuture, SourceError},
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     bus::{bus, connect, create_tables, open, record, until_instances, within},
     cli::outbox_ok,
     fixtures::tally::{Raised, TallyEvent},
@@ -169,7 +169,7 @@ async fn copy_uses_only_its_own_broker_and_no_webhooks(db: TestDb) {
 
 async fn assert_in_use(db: &TestDb) {
     let result = admin::unstable::set_copy(&db.conn, true, AUDIT).await;
-    assert!(matches!(&result, Err(AdminError::InUse(why)) if why.contains("cannot mark the database")), "{result:?}");
+    assert_error!(result, Err(AdminError::InUse), "cannot mark the database");
 }
 
 #[databases(sqlite, postgres, mariadb)]

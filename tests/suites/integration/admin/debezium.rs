@@ -19,7 +19,7 @@ use outbox_runtime::{
     transport::PublishError,
 };
 use outbox_test_support::{
-    Kind, RETRY, TestDb,
+    Kind, RETRY, TestDb, assert_error,
     cli::outbox_ok,
     fixtures::{
         self,
@@ -40,9 +40,7 @@ async fn postgres() -> TestDb {
 #[tokio::test]
 async fn other_databases_are_rejected() {
     let db = TestDb::new(Kind::Sqlite).await;
-    assert!(
-        matches!(&debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused(why)) if why.contains("requires PostgreSQL"))
-    );
+    assert_error!(debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused), "requires PostgreSQL");
 }
 
 #[tokio::test]
@@ -83,17 +81,11 @@ async fn events_bypass_the_queue_and_are_not_reported_as_published() {
 #[ignore = "requires PostgreSQL"]
 async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     let db = postgres().await;
-    assert!(
-        matches!(&debezium::connector_config(&db.conn, "outbox").await, Err(AdminError::Refused(why)) if why.contains("is not enabled"))
-    );
-    assert!(
-        matches!(&debezium::enable(&db.conn, "a\"; --").await, Err(AdminError::Invalid(why)) if why.contains("invalid slot name"))
-    );
+    assert_error!(debezium::connector_config(&db.conn, "outbox").await, Err(AdminError::Refused), "is not enabled");
+    assert_error!(debezium::enable(&db.conn, "a\"; --").await, Err(AdminError::Invalid), "invalid slot name");
     save_orders(&db, 1, 1).await;
     hold_for_an_hour(&db, "true").await;
-    assert!(
-        matches!(&debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused(why)) if why.contains("events are parked"))
-    );
+    assert_error!(debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused), "events are parked");
     db.run("TRUNCATE outbox_holds, outbox_pending, outbox_events, outbox_sequences").await;
     save_orders(&db, 1, 1).await;
     let decide =
@@ -104,16 +96,12 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     EventRepair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
-    assert!(
-        matches!(&debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused(why)) if why.contains("repaired events"))
-    );
+    assert_error!(debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused), "repaired events");
     Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
     db.run("TRUNCATE outbox_sequences").await;
     debezium::enable(&db.conn, "shop").await.unwrap();
     admin::unstable::set_producer_id(&db.conn, "renamed").await.unwrap();
-    assert!(
-        matches!(debezium::enable(&db.conn, "other").await, Err(AdminError::Refused(why)) if why.contains("through slot `shop`"))
-    );
+    assert_error!(debezium::enable(&db.conn, "other").await, Err(AdminError::Refused), "through slot `shop`");
 }
 
 #[tokio::test]
@@ -156,7 +144,7 @@ async fn changing_the_publication_pauses_cleanup_and_forces_a_new_snapshot() {
         debezium::enable(&db.conn, &slot).await.unwrap();
         assert_eq!(db.count(&count).await, 1);
         let taken = debezium::enable(&postgres().await.conn, &slot).await;
-        assert!(matches!(&taken, Err(AdminError::Refused(why)) if why.contains("already exists")), "{taken:?}");
+        assert_error!(taken, Err(AdminError::Refused), "already exists");
 
         db.run(&change.replace("NAME", &slot)).await;
         let error = Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap_err();
@@ -176,14 +164,10 @@ async fn changing_the_publication_pauses_cleanup_and_forces_a_new_snapshot() {
 #[databases(postgres)]
 async fn local_types_and_events_of_another_program_prevent_the_mode(db: TestDb) {
     db.run("INSERT INTO outbox_local_types VALUES ('order.noted')").await;
-    assert!(
-        matches!(&debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused(why)) if why.contains("local event types"))
-    );
+    assert_error!(debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused), "local event types");
 
     db.run("DELETE FROM outbox_local_types").await;
     db.run("SELECT outbox_append('order', '1', 'order.noted', 1, '{}')").await;
     db.run(r#"UPDATE outbox_events SET headers = '{"outbox-local": "true"}'"#).await;
-    assert!(
-        matches!(&debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused(why)) if why.contains("local event types"))
-    );
+    assert_error!(debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused), "local event types");
 }

@@ -22,7 +22,7 @@ use outbox_runtime::{
     replay::{Replay, Selection},
 };
 use outbox_test_support::{
-    Failed, Kind, RETRY, TestDb,
+    Failed, Kind, RETRY, TestDb, assert_error,
     bus::{bus, connect, next, publish_to_feed, run_relay, subscribe},
     cli::{outbox, outbox_ok},
     consumer::{Broker, fast_retries, parked},
@@ -352,7 +352,7 @@ async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
         else {
             panic!("{event_type} was erased");
         };
-        assert!(matches!(&*error, SaveError::Refused(why) if why.contains("cannot erase event")), "{error:?}");
+        assert_error!(*error, SaveError::Refused, "cannot erase event");
         let message = error.to_string();
         for part in [event_type, cause, log[1].event_id.as_str()] {
             assert!(message.contains(part), "{message}");
@@ -1350,10 +1350,7 @@ async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
     let result = EventRepair::new(target, marker, Change::Discard).apply(&clinic.db.conn, AUDIT).await;
     clinic.consume(&events[..1], &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    assert!(
-        matches!(&result, Err(AdminError::Refused(why)) if why.contains("cannot remove event") && why.contains("sequence 1 of")),
-        "{result:?}"
-    );
+    assert_error!(result, Err(AdminError::Refused), "cannot remove event", "sequence 1 of");
 }
 
 /// Without a tenant, the ID `acme/1` names the sequence of that tenant's ID `1`.

@@ -16,7 +16,7 @@ use outbox_runtime::{
     transport::PublishError,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::{
         bus, consumer, create_tables, open, publish_to_feed, raise, record, register, run_relay, subscribe,
         until_applied, within,
@@ -186,7 +186,7 @@ async fn relay_is_not_retired_until_a_switched_consumer_has_returned(db: TestDb)
     roll_back_relay(&db).await;
     switch_to_broker(&db).await;
     let error = admin::unstable::retire_relay(&db.conn, true, AUDIT).await.unwrap_err();
-    assert!(matches!(&error, admin::AdminError::Refused(why) if why.contains("`billing`")), "{error}");
+    assert_error!(error, admin::AdminError::Refused, "`billing`");
     assert_eq!(finding(&db, "`billing` reads this outbox").await.unwrap().severity, Severity::Warning);
 
     let _ = open(&db, 2, 1).await;

@@ -10,7 +10,7 @@ use outbox_runtime::{
     aggregate::NotCancelSafe,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     cli::{outbox, outbox_ok},
     consumer::shop::raise,
     fixtures::{self, order::Order},
@@ -33,10 +33,7 @@ async fn each_outbox_gets_its_own_id(db: TestDb) {
 async fn id_is_published_and_stays_with_its_sequence(db: TestDb) {
     fixtures::create_tables(&db).await;
     for id in ["", "a/b", "a b", "é", &"a".repeat(65)] {
-        assert!(
-            matches!(&set_producer_id(&db.conn, id).await, Err(AdminError::Invalid(why)) if why.contains("invalid producer ID")),
-            "{id}"
-        );
+        assert_error!(set_producer_id(&db.conn, id).await, Err(AdminError::Invalid), "invalid producer ID");
     }
     tokio::try_join!(set_producer_id(&db.conn, "shop"), set_producer_id(&db.conn, "shop")).unwrap();
     let saved = Order::place(1).save(&db.conn).await.unwrap();

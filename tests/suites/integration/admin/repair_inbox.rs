@@ -13,7 +13,7 @@ use outbox_runtime::{
     },
 };
 use outbox_test_support::{
-    ConsumerBuilderExt as _, Kind, RETRY, TestDb,
+    ConsumerBuilderExt as _, Kind, RETRY, TestDb, assert_error,
     consumer::{Added, Broker, LedgerAdded, add, effects, event, event_of, last_sequence, make_ledger, parked, until},
     database_server::DatabaseServer,
     mysql_series,
@@ -82,14 +82,14 @@ async fn quarantined_event_is_listed_and_retried(db: TestDb) {
     assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
     // An event that is only blocked by an earlier one cannot be repaired.
     let result = EventRepair::new(BILLING, second, Change::Retry).apply(&db.conn, RETRY).await;
-    assert!(matches!(&result, Err(AdminError::NotFound(why)) if why.contains("has not parked it")), "{result:?}");
+    assert_error!(result, Err(AdminError::NotFound), "has not parked it");
 
     is_fixed.store(true, Ordering::SeqCst);
     EventRepair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     until(&mut status, |status| status.applied == 2).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
     let result = EventRepair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await;
-    assert!(matches!(&result, Err(AdminError::NotFound(why)) if why.contains("has not parked it")), "{result:?}");
+    assert_error!(result, Err(AdminError::NotFound), "has not parked it");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -120,7 +120,7 @@ async fn replace_keeps_event_id_and_records_original(db: TestDb) {
     let result = EventRepair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
         .apply(&db.conn, blank)
         .await;
-    assert!(matches!(&result, Err(AdminError::Invalid(why)) if why.contains("actor and reason")), "{result:?}");
+    assert_error!(result, Err(AdminError::Invalid), "actor and reason");
     assert_eq!(db.rows("consumer_repairs").await, 0);
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
@@ -156,7 +156,7 @@ async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
 async fn accept_gap_unblocks_later_events(db: TestDb) {
     let Fixture { first, is_fixed, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
     let result = EventRepair::new(Target::Consumer("billing"), first, Change::AcceptGap).apply(&db.conn, AUDIT).await;
-    assert!(matches!(&result, Err(AdminError::Refused(why)) if why.contains("no event is missing")), "{result:?}");
+    assert_error!(result, Err(AdminError::Refused), "no event is missing");
     is_fixed.store(true, Ordering::SeqCst);
     EventRepair::new(BILLING, first, Change::Retry).apply(&db.conn, RETRY).await.unwrap();
     until(&mut status, |status| status.applied == 2).await;
@@ -166,10 +166,7 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
     broker.settle(&event("a", 6)).await;
     // Skipping would not help: the skip marker would also wait for sequence 3.
     let result = EventRepair::new(BILLING, late.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await;
-    assert!(
-        matches!(&result, Err(AdminError::Refused(why)) if why.contains("cannot remove event") && why.contains("sequence 3 of")),
-        "{result:?}"
-    );
+    assert_error!(result, Err(AdminError::Refused), "cannot remove event", "sequence 3 of");
     assert_eq!(parked(&db.conn, "a").await, ["5 gap 0", "6 behind_parked 0"]);
     EventRepair::new(Target::Consumer("billing"), late.context.event_id, Change::AcceptGap)
         .apply(&db.conn, AUDIT)
@@ -187,9 +184,9 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
     let result = EventRepair::new(BILLING, id, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
         .apply(&db.conn, AUDIT)
         .await;
-    assert!(matches!(&result, Err(AdminError::Refused(why)) if why.contains("past its sequence")), "{result:?}");
+    assert_error!(result, Err(AdminError::Refused), "past its sequence");
     let result = EventRepair::new(BILLING, id, Change::Retry).apply(&db.conn, RETRY).await;
-    assert!(matches!(&result, Err(AdminError::Refused(why)) if why.contains("past its sequence")), "{result:?}");
+    assert_error!(result, Err(AdminError::Refused), "past its sequence");
     EventRepair::new(BILLING, id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     assert!(parked(&db.conn, "a").await.is_empty());
     broker.settle(&missing).await;
@@ -204,7 +201,7 @@ async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let result = EventRepair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
         .apply(&db.conn, AUDIT)
         .await;
-    assert!(matches!(&result, Err(AdminError::Refused(why)) if why.contains("envelope is corrupt")), "{result:?}");
+    assert_error!(result, Err(AdminError::Refused), "envelope is corrupt");
     let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
     assert_eq!(listed[0].event_id, first);
     assert!(repair::envelope(&db.conn, BILLING, first).await.unwrap().is_none());
@@ -217,12 +214,12 @@ async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
     let [event] = &listed[..] else { panic!("{listed:?}") };
     let result = Replacement::from_json(&event.event_type, 1, &json!({}));
-    assert!(matches!(&result, Err(AdminError::Invalid(why)) if why.contains("unknown to this program")), "{result:?}");
+    assert_error!(result, Err(AdminError::Invalid), "unknown to this program");
     let change = outbox_test_support::replace(&LedgerAdded { amount: 7 });
     let checked = repair::check(&db.conn, BILLING, event.event_id, &change).await;
-    assert!(matches!(&checked, Err(AdminError::Invalid(why)) if why.contains("but the replacement is")), "{checked:?}");
+    assert_error!(checked, Err(AdminError::Invalid), "but the replacement is");
     let result = EventRepair::new(BILLING, event.event_id, change).apply(&db.conn, AUDIT).await;
-    assert!(matches!(&result, Err(AdminError::Invalid(why)) if why.contains("but the replacement is")), "{result:?}");
+    assert_error!(result, Err(AdminError::Invalid), "but the replacement is");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -241,7 +238,7 @@ async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
     let result = EventRepair::new(Target::Consumer("billing"), ten.context.event_id, Change::AcceptGap)
         .apply(&db.conn, AUDIT)
         .await;
-    assert!(matches!(&result, Err(AdminError::NotFound(why)) if why.contains("has not parked it")), "{result:?}");
+    assert_error!(result, Err(AdminError::NotFound), "has not parked it");
     assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
     EventRepair::new(Target::Consumer("billing"), nine.context.event_id, Change::AcceptGap)
         .apply(&db.conn, AUDIT)

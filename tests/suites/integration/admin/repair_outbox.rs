@@ -9,7 +9,7 @@ use outbox_runtime::{
     transport::PublishError,
 };
 use outbox_test_support::{
-    RETRY, TestDb,
+    RETRY, TestDb, assert_error,
     fixtures::{
         self,
         order::{OrderPlaced, OrderRaised},
@@ -52,23 +52,23 @@ async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
     let event_id = event.event_id;
     let placed = outbox_test_support::replace(&OrderPlaced { total_cents: 1 });
     let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
-    assert!(matches!(&checked, Err(AdminError::Invalid(why)) if why.contains("but the replacement is")), "{checked:?}");
+    assert_error!(checked, Err(AdminError::Invalid), "but the replacement is");
     let raised = outbox_test_support::replace(&OrderRaised { by_cents: 1 });
     let stale = EventRepair::new(Target::Outbox, event_id, raised)
         .expect_revision(event.revision + 1)
         .apply(&db.conn, AUDIT)
         .await;
-    assert!(matches!(&stale, Err(AdminError::Changed(why)) if why.contains("another repair")), "{stale:?}");
+    assert_error!(stale, Err(AdminError::Changed), "another repair");
     let other = EventRepair::new(Target::Outbox, event_id, placed).apply(&db.conn, AUDIT).await;
-    assert!(matches!(&other, Err(AdminError::Invalid(why)) if why.contains("but the replacement is")), "{other:?}");
+    assert_error!(other, Err(AdminError::Invalid), "but the replacement is");
     let invalid = json!({ "by_cents": "x" });
     let undecodable = Replacement::from_json("order.raised", 1, &invalid);
     assert!(matches!(undecodable, Err(AdminError::Undecodable(_))), "{undecodable:?}");
     let no_actor =
         EventRepair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, Audit::new("", "x")).await;
-    assert!(matches!(&no_actor, Err(AdminError::Invalid(why)) if why.contains("actor and reason")), "{no_actor:?}");
+    assert_error!(no_actor, Err(AdminError::Invalid), "actor and reason");
     let unknown = EventRepair::new(Target::Outbox, Uuid::now_v7(), repair::Change::Retry).apply(&db.conn, RETRY).await;
-    assert!(matches!(&unknown, Err(AdminError::NotFound(why)) if why.contains("not quarantined")), "{unknown:?}");
+    assert_error!(unknown, Err(AdminError::NotFound), "not quarantined");
     let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!(still_held, held, "a failed repair must change nothing");
     assert_eq!(db.rows("outbox_repairs").await, 0);
@@ -127,14 +127,11 @@ async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
     let unlinked = Replacement::from_json("order.forgotten", 1, &json!({}));
-    assert!(
-        matches!(&unlinked, Err(AdminError::Invalid(why)) if why.contains("unknown to this program")),
-        "{unlinked:?}"
-    );
+    assert_error!(unlinked, Err(AdminError::Invalid), "unknown to this program");
     let typed = EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
         .apply(&db.conn, AUDIT)
         .await;
-    assert!(matches!(&typed, Err(AdminError::Invalid(why)) if why.contains("but the replacement is")), "{typed:?}");
+    assert_error!(typed, Err(AdminError::Invalid), "but the replacement is");
     EventRepair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     publisher.recorder.wait_for(16).await;
     let log = publisher.recorder.log();
@@ -162,7 +159,7 @@ async fn event_missing_from_log_can_be_skipped(db: TestDb) {
         EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
             .apply(&db.conn, AUDIT)
             .await;
-    assert!(matches!(&replaced, Err(AdminError::Refused(why)) if why.contains("missing from the log")), "{replaced:?}");
+    assert_error!(replaced, Err(AdminError::Refused), "missing from the log");
     EventRepair::new(Target::Outbox, event_id, repair::Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     publisher.recorder.wait_for(16).await;
     assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
@@ -185,7 +182,7 @@ async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
     db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_sequence = 2").await;
 
     let refused = EventRepair::new(Target::Outbox, intact, repair::Change::Skip).apply(&db.conn, AUDIT).await;
-    assert!(matches!(&refused, Err(AdminError::NotFound(why)) if why.contains("not quarantined")), "{refused:?}");
+    assert_error!(refused, Err(AdminError::NotFound), "not quarantined");
     let found = repair::find(&db.conn, Target::Outbox, corrupt).await.unwrap().unwrap();
     repair::check(&db.conn, Target::Outbox, corrupt, &repair::Change::Skip).await.unwrap();
     EventRepair::new(Target::Outbox, corrupt, repair::Change::Skip)
@@ -259,7 +256,7 @@ async fn repair_does_not_affect_another_database(db_a: TestDb) {
     let result = EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
         .apply(&db_b.conn, AUDIT)
         .await;
-    assert!(matches!(&result, Err(AdminError::NotFound(why)) if why.contains("not quarantined")), "{result:?}");
+    assert_error!(result, Err(AdminError::NotFound), "not quarantined");
     EventRepair::new(Target::Outbox, event_id, outbox_test_support::replace(&OrderRaised { by_cents: 1 }))
         .apply(&db_a.conn, AUDIT)
         .await

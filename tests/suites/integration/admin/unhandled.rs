@@ -20,7 +20,7 @@ use outbox_runtime::{
     consumer::{ConsumerBuilder, effects::Effects},
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     consumer::{
         Broker, effects, last_sequence, run_and_stop, run_parked,
         shop::{book, publish, raise, shop},
@@ -70,7 +70,7 @@ async fn events_that_preceded_their_handler_run_once_with_their_effects(db: Test
     assert_report(&report, Verdict::Lost, &["4 unhandled"]);
     assert_eq!((report.affected(Action::RunUnhandled), report.affected(Action::Repair)), (4, 0));
     let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::RunUnhandled, AUDIT).await;
-    assert!(matches!(&refused, Err(AdminError::Invalid(why)) if why.contains("without a start time")), "{refused:?}");
+    assert_error!(refused, Err(AdminError::Invalid), "without a start time");
 
     assert_eq!(run_unhandled(&db).await, 4);
     assert_report(&verify(&db).await, Verdict::Unknown, &["4 pending"]);
@@ -167,10 +167,7 @@ async fn projection_must_rebuild_instead(db: TestDb) {
     let report = verify(&db).await;
     assert_eq!((report.verdict(), report.is_projection), (Verdict::Lost, true), "{report:?}");
     let refused = since(&db, DateTime::UNIX_EPOCH).resolve(&report, Action::RunUnhandled, AUDIT).await;
-    assert!(
-        matches!(&refused, Err(AdminError::Refused(why)) if why.contains("missing or unhandled events")),
-        "{refused:?}"
-    );
+    assert_error!(refused, Err(AdminError::Refused), "missing or unhandled events");
     assert_eq!(db.rows("consumer_parked").await, 0);
 }
 

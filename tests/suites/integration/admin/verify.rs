@@ -23,7 +23,7 @@ use outbox_runtime::{
     transport::{DatabaseBus, StartFrom},
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     bus::{publish_to_feed, subscribe, until_read},
     consumer::{
         Broker, effects, run_and_stop, run_parked, run_until_empty,
@@ -226,7 +226,7 @@ async fn unread_topics_are_listed_but_not_missing(db: TestDb) {
     assert_eq!((report.verdict(), report.events.len(), report.unread_types.len()), (Verdict::Unknown, 0, 1));
     let only = async |name: &str| verification(&db).outbox(db.conn.clone()).aggregate_type(name).run().await;
     assert_eq!(only("order").await.unwrap().verdict(), Verdict::Complete);
-    assert!(matches!(&only("typo").await, Err(AdminError::NotFound(why)) if why.contains("no outbox has events")));
+    assert_error!(only("typo").await, Err(AdminError::NotFound), "no outbox has events");
     // The aggregate was renamed.
     db.run("INSERT INTO outbox_aggregates (aggregate_type, sequence_name) VALUES ('jotting', 'memo')").await;
     assert_eq!(ranges(&only("jotting").await.unwrap()), ["unrecoverable 1..=2"]);
@@ -323,10 +323,7 @@ async fn expired_loss_cannot_be_accepted_while_another_is_still_in_the_log(db: T
         assert_eq!(report.count(EventState::Missing), 1);
         let result = Box::pin(check.resolve(&report, Action::AcceptLoss, AUDIT)).await;
         if has_expired_loss {
-            assert!(
-                matches!(&result, Err(AdminError::Refused(why)) if why.contains("other events are recoverable")),
-                "{result:?}"
-            );
+            assert_error!(result, Err(AdminError::Refused), "other events are recoverable");
         } else {
             assert_eq!(result.unwrap(), 0);
         }
@@ -486,10 +483,7 @@ async fn accepting_expired_evidence_is_refused_while_an_event_is_missing(db: Tes
     publish(&db).await;
     let report = verify(&db).await;
     let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::AcceptLoss, AUDIT).await;
-    assert!(
-        matches!(&refused, Err(AdminError::Refused(why)) if why.contains("other events are recoverable")),
-        "{refused:?}"
-    );
+    assert_error!(refused, Err(AdminError::Refused), "other events are recoverable");
     assert_report(&verify(&db).await, Verdict::Lost, &["1 missing", "3 unknown"]);
 
     assert_eq!(repair(&db).await.1, 1);
@@ -543,7 +537,5 @@ async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
     let keys: Vec<_> = report.ranges.iter().map(|range| range.ordering_key.as_str()).collect();
     assert_eq!((keys, report.affected(Action::AcceptLoss)), (vec!["notes/memo/z", "notes/memo/c2"], 1));
     assert_eq!(one().run().await.unwrap().other_producers.len(), 1);
-    assert!(
-        matches!(&one().outbox(db.conn.clone()).run().await, Err(AdminError::Invalid(why)) if why.contains("two outboxes"))
-    );
+    assert_error!(one().outbox(db.conn.clone()).run().await, Err(AdminError::Invalid), "two outboxes");
 }

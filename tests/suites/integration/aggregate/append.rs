@@ -9,7 +9,7 @@ use outbox_runtime::{
     relay::lane_of,
 };
 use outbox_test_support::{
-    Failed, Kind, TestDb, drop_after,
+    Failed, Kind, TestDb, assert_error, drop_after,
     fixtures::{
         self,
         seat::{Seat, SeatTaken},
@@ -107,7 +107,7 @@ async fn rootless_name_cannot_fork_renamed_aggregate() {
     let db = TestDb::new(Kind::Sqlite).await;
     let tx = db.begin().await;
     let error = RatingWithoutFormerly::append(&tx, 1, Paid { total: 0 }).await.unwrap_err();
-    assert!(matches!(&error, SaveError::Refused(why) if why.contains("::Rating` has the same `name`")), "{error}");
+    assert_error!(error, SaveError::Refused, "::Rating` has the same `name`");
     assert!(Rating::append(&tx, 1, Paid { total: 0 }).await.is_err());
     tx.commit().await.unwrap();
     assert_eq!(db.rows("outbox_sequences").await, 0);

@@ -7,7 +7,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    Failed, TestDb,
+    Failed, TestDb, assert_error,
     fixtures::{
         self,
         cart::{self, Cart, CartId},
@@ -56,14 +56,8 @@ async fn event_cannot_contain_a_key_that_is_not_generated_yet(db: TestDb) {
         let item_ids = quote.items.iter().map(|item| item.id).collect();
         let result = quote.emit(quote::QuoteRevised { revision: 2, item_ids }).save(&db.conn).await;
         match key {
-            0 => assert!(
-                matches!(&result, Err(SaveError::Invalid(why)) if why.contains("cannot save children") && why.contains("`quote_items`")),
-                "{result:?}"
-            ),
-            _ => assert!(
-                matches!(&result, Err(SaveError::Invalid(why)) if why.contains("the placeholder") && why.contains("`quote`")),
-                "{result:?}"
-            ),
+            0 => assert_error!(result, Err(SaveError::Invalid), "cannot save children", "`quote_items`"),
+            _ => assert_error!(result, Err(SaveError::Invalid), "the placeholder", "`quote`"),
         }
     }
     assert_eq!((skus(&db).await.len(), db.log().await.len()), (2, 1));
@@ -215,7 +209,7 @@ async fn rollback_restores_children_and_spends_the_root(db: TestDb) {
     .await;
     assert!(matches!(outcome, Err(Failed::OnPurpose)), "{outcome:?}");
     let mut quote: Quote = escaped.into_inner().unwrap().unwrap();
-    assert!(matches!(&quote.save(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("was already saved")));
+    assert_error!(quote.save(&db.conn).await, Err(SaveError::Refused), "was already saved");
     assert_eq!(skus(&db).await, ["pen", "ink"]);
     assert_eq!(db.rows("outbox_events").await, 1);
 }
@@ -349,10 +343,7 @@ async fn duplicate_key_and_changed_foreign_key_are_refused(db: TestDb) {
     reparented.stops[0].route_id = 2;
     for (mut route, problem) in [(duplicated, "same primary key"), (reparented, "foreign key was changed")] {
         let error = route.save(&db.conn).await.unwrap_err();
-        assert!(
-            matches!(&error, SaveError::Invalid(why) if why.contains("cannot save children") && why.contains("`route_stops`")),
-            "{error:?}"
-        );
+        assert_error!(error, SaveError::Invalid, "cannot save children", "`route_stops`");
         assert!(error.to_string().contains(problem), "{error}");
     }
     assert_eq!(db.count("SELECT count(*) FROM routes WHERE revision = 1").await, 1);
@@ -541,10 +532,7 @@ async fn optional_child_holds_at_most_one_row(db: TestDb) {
 
     db.run("INSERT INTO covers (artist, album_number) VALUES (7, 2)").await;
     let outcome = album::Album::read(&db.conn, (7, 2)).await;
-    assert!(
-        matches!(&outcome, Err(LoadError::Invalid(why)) if why.contains("cannot load children") && why.contains("`covers`")),
-        "{outcome:?}"
-    );
+    assert_error!(outcome, Err(LoadError::Invalid), "cannot load children", "`covers`");
 }
 
 /// Relations that cannot hold children. Each parent type stands for one mistake.

@@ -7,7 +7,7 @@ use outbox_runtime::{
     prelude::*,
     testing::{loaded, preview},
 };
-use outbox_test_support::TestDb;
+use outbox_test_support::{TestDb, assert_error};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -105,10 +105,8 @@ async fn assignment_to_a_computed_column_is_refused(db: TestDb) {
         board.emit(number(9)).lists[0].cards[0].title_length = Some(9);
     }
     let results = [stored.save(&db.conn).await, new.save(&db.conn).await];
-    assert!(
-        matches!(&results, [Err(SaveError::Db { .. }), Err(SaveError::Refused(why))] if why.contains("is listed in `generated`")),
-        "{results:?}"
-    );
+    assert!(matches!(results[0], Err(SaveError::Db { .. })), "{results:?}");
+    assert_error!(results[1], Err(SaveError::Refused), "is listed in `generated`");
     let message = results[0].as_ref().unwrap_err().to_string();
     assert!(message.contains("list it in `generated(…)`") && !message.contains("migrate"), "{message}");
     assert_eq!(db.stored("board_cards").await, [1, 0, 0, 0]);
@@ -205,7 +203,7 @@ async fn placeholder_of_a_nullable_column_is_replaced_and_its_copy_is_refused(db
     board.lists[0].cards[0].title_length = Generated::generated();
     let mut copying = board.clone();
     copying.emit(number(board.lists[0].cards[0].title_length.unwrap().into()));
-    assert!(matches!(&copying.save(&db.conn).await, Err(SaveError::Invalid(why)) if why.contains("the placeholder")));
+    assert_error!(copying.save(&db.conn).await, Err(SaveError::Invalid), "the placeholder");
     board.save(&db.conn).await.unwrap();
     assert_eq!(board.lists[0].cards[0].title_length, Some(1));
 }
@@ -224,12 +222,12 @@ async fn event_cannot_contain_a_missing_time_or_the_key_of_a_child_that_is_never
     derived.lists[0].cards[0].last_update = derived.created_at + TimeDelta::days(30);
     for mut board in [timed, scheduled, derived] {
         let result = board.save(&db.conn).await;
-        assert!(matches!(&result, Err(SaveError::Invalid(why)) if why.contains("the placeholder")), "{result:?}");
+        assert_error!(result, Err(SaveError::Invalid), "the placeholder");
     }
     let error = emptied.save(&db.conn).await.unwrap_err();
     assert!(error.to_string().contains("a new child that was removed again"), "{error}");
     let result = transact(&db.conn, async |tx| Board::append(tx, i64::generated(), number(1)).await).await;
-    assert!(matches!(&result, Err(SaveError::Invalid(why)) if why.contains("the placeholder")), "{result:?}");
+    assert_error!(result, Err(SaveError::Invalid), "the placeholder");
     assert_eq!(db.stored("boards").await, [0; 4]);
 }
 

@@ -6,7 +6,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::{open, raise},
     fixtures::{
         ledger::Wallet,
@@ -137,7 +137,7 @@ async fn tenant_reads_only_its_own_events(db: TestDb) {
         assert!(matches!(&page.entries[0].event, Ok(ChitEvent::Paid(paid)) if paid.total == total), "{page:?}");
     }
     let invalid = with_tenant("\0", Chit::history(&tx, 1, None, 10)).await;
-    assert!(matches!(&invalid, Err(LoadError::Invalid(why)) if why.contains("cannot read the history")), "{invalid:?}");
+    assert_error!(invalid, Err(LoadError::Invalid), "cannot read the history");
     tx.rollback().await.unwrap();
 }
 
@@ -149,10 +149,7 @@ async fn shared_sequence_missing_tenant_and_invalid_key_are_refused(db: TestDb) 
         "{error:?}"
     );
     let error = Guest::history(&db.conn, "ada".to_owned(), None, 10).await.unwrap_err();
-    assert!(
-        matches!(&error, LoadError::Refused(why) if why.contains("without a tenant") && why.contains("`guest`")),
-        "{error:?}"
-    );
+    assert_error!(error, LoadError::Refused, "without a tenant", "`guest`");
     let error = with_tenant("acme", Guest::history(&db.conn, "\0".to_owned(), None, 10)).await.unwrap_err();
-    assert!(matches!(&error, LoadError::Invalid(why) if why.contains("cannot read the history")), "{error:?}");
+    assert_error!(error, LoadError::Invalid, "cannot read the history");
 }

@@ -3,7 +3,7 @@
 
 use outbox_runtime::{Tx, TxError, prelude::*};
 use outbox_test_support::{
-    Failed, Kind, TestDb, drop_after,
+    Failed, Kind, TestDb, assert_error, drop_after,
     fixtures::{self, tally::Tally},
 };
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
@@ -25,9 +25,7 @@ async fn ignored_statement_error_aborts_transaction(db: TestDb) {
     assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
     assert_eq!(db.stored("tallies").await, [0; 4]);
     let mut tally = kept.into_inner().unwrap().unwrap();
-    assert!(
-        matches!(&tally.save(&db.conn).await, Err(outbox_runtime::aggregate::SaveError::Refused(why)) if why.contains("was already saved"))
-    );
+    assert_error!(tally.save(&db.conn).await, Err(outbox_runtime::aggregate::SaveError::Refused), "was already saved");
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -3,7 +3,7 @@
 use chrono::Utc;
 use outbox_runtime::{aggregate::SaveError, prelude::*, testing::ProblemKind};
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::until_read,
     fixtures::order::{self, Order, OrderPlaced, OrderRaised},
     projection::{caught_up, rebuild, start},
@@ -25,10 +25,7 @@ async fn place(db: &TestDb) {
 #[track_caller]
 fn assert_refused<T: std::fmt::Debug>(result: Result<T, SaveError>) {
     let error = result.unwrap_err();
-    assert!(
-        matches!(&error, SaveError::Refused(why) if why.contains("in a projection") && why.contains("`order`")),
-        "{error}"
-    );
+    assert_error!(error, SaveError::Refused, "in a projection", "`order`");
     assert!(error.to_string().ends_with("use a consumer"), "{error}");
 }
 

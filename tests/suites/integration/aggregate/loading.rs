@@ -8,7 +8,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    Failed, Kind, TestDb,
+    Failed, Kind, TestDb, assert_error,
     fixtures::{
         self,
         account::{self, Account},
@@ -111,7 +111,7 @@ async fn query_without_matches_locks_the_shared_sequence_unless_a_savepoint_is_o
     let work = async |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
         let error = Wallet::load_all(tx, ledger::Entity::find()).await.unwrap_err();
-        assert!(matches!(&error, LoadError::Refused(why) if why.contains("open savepoint")), "{error:?}");
+        assert_error!(error, LoadError::Refused, "open savepoint");
         savepoint.rollback().await?;
         assert!(Wallet::load_all(tx, ledger::Entity::find()).await?.is_empty());
         if db.kind != Kind::Sqlite {

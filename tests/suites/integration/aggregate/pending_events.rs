@@ -7,7 +7,7 @@ use std::{
 
 use outbox_runtime::{aggregate::SaveError, prelude::*};
 use outbox_test_support::{
-    Failed, Kind, TestDb,
+    Failed, Kind, TestDb, assert_error,
     fixtures::{
         self,
         customer::{self, Customer, CustomerPromoted, Tier},
@@ -64,9 +64,7 @@ async fn sequence_continues_after_delete_and_reinsert(db: TestDb) {
     seat.save(&db.conn).await.unwrap();
     seat.emit(SeatTaken { by: "nobody".into() });
     assert_eq!(seat.delete(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
-    assert!(
-        matches!(&seat.delete(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("after it was deleted") && why.contains("`seat`"))
-    );
+    assert_error!(seat.delete(&db.conn).await, Err(SaveError::Refused), "after it was deleted", "`seat`");
     assert_eq!(db.stored("seats").await, [0, 2, 2, 1]);
     assert_eq!(Seat::take("hamlet", 7, "zed").save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
     assert_eq!(db.stored("seats").await, [1, 3, 3, 1]);

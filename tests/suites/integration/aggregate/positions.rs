@@ -5,7 +5,7 @@ use outbox_runtime::{
     prelude::*,
     testing::loaded,
 };
-use outbox_test_support::TestDb;
+use outbox_test_support::{TestDb, assert_error};
 
 use super::children::{album, album_genre};
 use crate::aggregate::fixtures::board::{self, Board, Labelled, Noted, card, label, list, new_card, new_list, prepare};
@@ -65,10 +65,7 @@ async fn assigned_positions_must_agree_with_the_order(db: TestDb) {
     for ordinal in [20, 25] {
         board.lists[0].ordinal = ordinal;
         for error in [loaded(board.clone()).unwrap_err(), board.save(&db.conn).await.unwrap_err()] {
-            assert!(
-                matches!(&error, SaveError::Invalid(why) if why.contains("cannot save children") && why.contains("`board_lists`")),
-                "{error:?}"
-            );
+            assert_error!(error, SaveError::Invalid, "cannot save children", "`board_lists`");
         }
     }
     board.lists.sort_by_key(|list| list.ordinal);
@@ -103,9 +100,7 @@ async fn failed_reorder_keeps_the_positions_and_can_be_repeated(db: TestDb) {
 fn position_cannot_overflow() {
     let mut board = Board::open("A:x");
     board.lists[0].cards.insert(0, card::Model { ordinal: Some(i32::MAX), ..new_card("w") });
-    assert!(
-        matches!(&loaded(board), Err(SaveError::Invalid(why)) if why.contains("cannot save children") && why.contains("`board_cards`"))
-    );
+    assert_error!(loaded(board), Err(SaveError::Invalid), "cannot save children", "`board_cards`");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -142,15 +137,9 @@ pub struct OrderedByParent {
 async fn position_inside_a_key_is_refused(db: TestDb) {
     let id = prepare(&db, "A:").await.id;
     let result = OrderedByKey::new(album::Model { artist: 1, number: 1, revision: 1 }).save(&db.conn).await;
-    assert!(
-        matches!(&result, Err(SaveError::Invalid(why)) if why.contains("cannot save children") && why.contains("`album_genres`")),
-        "{result:?}"
-    );
+    assert_error!(result, Err(SaveError::Invalid), "cannot save children", "`album_genres`");
     let result = OrderedByParent::read(&db.conn, id).await;
-    assert!(
-        matches!(&result, Err(LoadError::Invalid(why)) if why.contains("cannot load children") && why.contains("`board_lists`")),
-        "{result:?}"
-    );
+    assert_error!(result, Err(LoadError::Invalid), "cannot load children", "`board_lists`");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -167,7 +156,5 @@ async fn list_can_be_replaced_by_new_models_with_the_same_keys(db: TestDb) {
         assert_eq!(ordinals(&board), [0, 1, 2]);
     }
     board.lists[2].ordinal = 0;
-    assert!(
-        matches!(&board.save(&db.conn).await, Err(SaveError::Invalid(why)) if why.contains("cannot save children"))
-    );
+    assert_error!(board.save(&db.conn).await, Err(SaveError::Invalid), "cannot save children");
 }

@@ -6,7 +6,7 @@ use outbox_runtime::{
     prelude::*,
     testing::loaded,
 };
-use outbox_test_support::TestDb;
+use outbox_test_support::{TestDb, assert_error};
 use sea_orm::{ConnectionTrait as _, DbErr, SqlErr, TransactionSession as _, TransactionTrait as _};
 
 use super::{
@@ -40,10 +40,7 @@ async fn assert_stored(db: &TestDb, layouts: [&str; 2], comments: i64) {
 
 #[track_caller]
 fn assert_reparenting_refused(error: SaveError, expected: &str) {
-    assert!(
-        matches!(&error, SaveError::Refused(why) if why.contains(&format!("reparenting a row of `{expected}`"))),
-        "{error:?}"
-    );
+    assert_error!(error, SaveError::Refused, &format!("reparenting a row of `{expected}`"));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -80,10 +77,7 @@ async fn assigned_foreign_key_and_child_in_two_lists_are_refused(db: TestDb) {
     copied.lists[1].cards.clone_from(&original.lists[0].cards);
     for mut board in [assigned, copied] {
         let result = board.save(&db.conn).await;
-        assert!(
-            matches!(&result, Err(SaveError::Invalid(why)) if why.contains("cannot save children") && why.contains("`board_cards`")),
-            "{result:?}"
-        );
+        assert_error!(result, Err(SaveError::Invalid), "cannot save children", "`board_cards`");
     }
 }
 

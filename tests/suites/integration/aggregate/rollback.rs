@@ -6,7 +6,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    Failed, TestDb,
+    Failed, TestDb, assert_error,
     fixtures::{self, order::Order, tally::Tally},
 };
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
@@ -127,12 +127,10 @@ async fn failed_transact_commit_leaves_roots_spent(db: TestDb) {
     assert!(matches!(result, Err(SaveError::Tx(TxError::Rejected(_)))), "{result:?}");
     assert_eq!(db.stored("orders").await, [0; 4]);
     let mut order = kept.into_inner().unwrap().unwrap();
-    assert!(
-        matches!(&order.save(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("was already saved") && why.contains("`order`"))
-    );
+    assert_error!(order.save(&db.conn).await, Err(SaveError::Refused), "was already saved", "`order`");
     order.pay(Uuid::now_v7()).unwrap();
-    assert!(matches!(&order.save(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("was already saved")));
-    assert!(matches!(&order.delete(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("was already saved")));
+    assert_error!(order.save(&db.conn).await, Err(SaveError::Refused), "was already saved");
+    assert_error!(order.delete(&db.conn).await, Err(SaveError::Refused), "was already saved");
     assert_eq!(db.stored("orders").await, [0; 4]);
     // All pooled connections are still usable.
     for _ in 0..15 {
@@ -149,7 +147,7 @@ async fn failed_caller_commit_stores_nothing(db: TestDb) {
     order.save(&NotCancelSafe(&tx)).await.unwrap();
     assert!(tx.commit().await.is_err());
     assert_eq!(db.stored("orders").await, [0; 4]);
-    assert!(matches!(&order.save(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("was already saved")));
+    assert_error!(order.save(&db.conn).await, Err(SaveError::Refused), "was already saved");
     Order::place(100).save(&db.conn).await.unwrap();
     assert_eq!(db.stored("orders").await, [1, 1, 1, 1]);
 }

@@ -7,7 +7,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    Failed, TestDb,
+    Failed, TestDb, assert_error,
     fixtures::{self, customer::Customer, tally::Tally},
 };
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
@@ -57,7 +57,7 @@ async fn root_is_reusable_only_in_same_savepoint(db: TestDb) {
         // `outer` still has the pending event from its rejected save.
         outer.save(tx).await?;
         outer.delete(tx).await?;
-        assert!(matches!(&outer.save(tx).await, Err(SaveError::Refused(why)) if why.contains("after it was deleted") && why.contains("`tally`")));
+        assert_error!(outer.save(tx).await, Err(SaveError::Refused), "after it was deleted", "`tally`");
         inner.discard();
         Ok(())
     })
@@ -105,9 +105,7 @@ async fn root_is_reusable_after_transact_commits(db: TestDb) {
     tally = returned.unwrap();
     tally.close();
     assert_eq!(tally.delete(&db.conn).await.unwrap().events[0].aggregate_sequence, 4);
-    assert!(
-        matches!(&tally.save(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("after it was deleted"))
-    );
+    assert_error!(tally.save(&db.conn).await, Err(SaveError::Refused), "after it was deleted");
     assert_eq!(db.stored("tallies").await, [0, 4, 4, 1]);
 }
 
@@ -135,7 +133,5 @@ async fn root_with_a_rolled_back_generated_key_is_spent(db: TestDb) {
     let mut customer = Customer::register("Ana");
     customer.save(&NotCancelSafe(&tx)).await.unwrap();
     tx.rollback().await.unwrap();
-    assert!(
-        matches!(&customer.save(&db.conn).await, Err(SaveError::Refused(why)) if why.contains("was already saved"))
-    );
+    assert_error!(customer.save(&db.conn).await, Err(SaveError::Refused), "was already saved");
 }

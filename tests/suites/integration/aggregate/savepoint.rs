@@ -8,7 +8,7 @@ use outbox_runtime::{
     testing::loaded,
 };
 use outbox_test_support::{
-    Failed, Kind, TestDb, drop_after,
+    Failed, Kind, TestDb, assert_error, drop_after,
     fixtures::{self, account::Account, cart::Cart, tally::Tally},
     proxy::Wiretap,
 };
@@ -75,10 +75,10 @@ async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
     transact(&db.conn, async |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
         let result = Tally::load(tx, 1).await;
-        assert!(matches!(&result, Err(LoadError::Refused(why)) if why.contains("open savepoint") && why.contains("`tally`")), "{result:?}");
-        assert!(matches!(&Tally::load_optional(tx, 1).await, Err(LoadError::Refused(why)) if why.contains("open savepoint")));
+        assert_error!(result, Err(LoadError::Refused), "open savepoint", "`tally`");
+        assert_error!(Tally::load_optional(tx, 1).await, Err(LoadError::Refused), "open savepoint");
         let _ = Tally::load(&savepoint, 1).await?;
-        assert!(matches!(&Account::load(tx, 1).await, Err(LoadError::Refused(why)) if why.contains("open savepoint")));
+        assert_error!(Account::load(tx, 1).await, Err(LoadError::Refused), "open savepoint");
         // A read takes no lock that the rollback could release.
         let _ = Account::read(tx, 1).await?;
         savepoint.rollback().await?;

@@ -1,7 +1,7 @@
 //! Decimal values that the database would round.
 
 use outbox_runtime::{aggregate::SaveError, prelude::*};
-use outbox_test_support::{TestDb, fixtures::payload::Empty};
+use outbox_test_support::{TestDb, assert_error, fixtures::payload::Empty};
 use sea_orm::prelude::Decimal;
 
 use self::levy::Levy;
@@ -64,16 +64,10 @@ async fn value_that_the_database_would_round_is_refused(db: TestDb) {
         levy.emit(Empty {});
         (levy.total, levy.shares[0].amount) = (10.005, 10.005);
         let result = levy.save(&db.conn).await;
-        assert!(
-            matches!(&result, Err(SaveError::Invalid(why)) if why.contains("decimal places") && why.contains("`total`") && why.contains("than 2 decimal")),
-            "{result:?}"
-        );
+        assert_error!(result, Err(SaveError::Invalid), "decimal places", "`total`", "than 2 decimal");
         levy.total = 10.01;
         let result = levy.save(&db.conn).await;
-        assert!(
-            matches!(&result, Err(SaveError::Invalid(why)) if why.contains("decimal places") && why.contains("`amount`")),
-            "{result:?}"
-        );
+        assert_error!(result, Err(SaveError::Invalid), "decimal places", "`amount`");
         assert_eq!(db.log().await.len(), stored);
         levy.shares[0].amount = 10.01;
         levy.save(&db.conn).await.unwrap();
@@ -125,10 +119,7 @@ async fn value_that_the_database_has_rounded_is_refused(db: TestDb) {
             root.amount = amount;
             budget.costs[2].amount = amount;
             for error in [root.save(&db.conn).await.unwrap_err(), budget.save(&db.conn).await.unwrap_err()] {
-                assert!(
-                    matches!(&error, SaveError::Invalid(why) if why.contains("decimal places") && why.contains("`amount`")),
-                    "{amount}: {error:?}"
-                );
+                assert_error!(error, SaveError::Invalid, "decimal places", "`amount`");
             }
         }
         assert_eq!((db.rows("outbox_events").await, db.rows("costs").await), (stored, 2 * stored));

@@ -11,7 +11,7 @@ use outbox_runtime::{
     transport::{Publisher as _, StartFrom},
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     consumer::{AUDIT, add, effects, make_ledger, until},
     projection::rebuild_running,
     wait::within,
@@ -72,7 +72,7 @@ async fn projection_without_a_log_is_unknown_and_refuses_a_rebuild(broker: &impl
     let progress = admin::consumer_health(&db.conn).await.unwrap().remove(0).progress;
     assert!(matches!(progress, ConsumerProgress::Unknown { .. }), "{progress}");
     let result = rebuild_running(db, "totals").await;
-    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("without a log")), "{result:?}");
+    assert_error!(result, Err(RebuildError::Refused), "without a log");
     assert_eq!(effects(&db.conn, "a").await, [2, 3]);
 }
 

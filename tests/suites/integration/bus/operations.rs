@@ -13,7 +13,7 @@ use outbox_runtime::{
     transport::{Destination, PublishError, Publisher, Source as _, SourceError},
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     bus::{bus, connect, consumer, create_tables, messages, open, publish_to_feed, raise, subscribe, within},
     publisher::Recorder,
     relay::{fast_relay, hold_for_an_hour, long_lease_relay},
@@ -63,7 +63,7 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
     let mut source = connect(&bus(&db), "legacy").await;
     until_instance(&db).await;
     let refused = admin::unstable::unsubscribe(&db.conn, "legacy", AUDIT).await;
-    assert!(matches!(&refused, Err(AdminError::InUse(why)) if why.contains("remove the subscription")), "{refused:?}");
+    assert_error!(refused, Err(AdminError::InUse), "remove the subscription");
     source.disconnect().await;
     let mut tally = open(&db, 1, 1).await;
     publish_to_feed(&db).await;
@@ -77,8 +77,10 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
     assert_eq!(admin::unstable::unsubscribe(&db.conn, "legacy", AUDIT).await.unwrap(), 2);
     let remaining = admin::unstable::subscriptions(&db.conn).await.unwrap();
     assert_eq!((remaining.len(), remaining[0].backlog), (1, 1));
-    assert!(
-        matches!(&admin::unstable::unsubscribe(&db.conn, "legacy", AUDIT).await, Err(AdminError::NotFound(why)) if why.contains("has no subscription"))
+    assert_error!(
+        admin::unstable::unsubscribe(&db.conn, "legacy", AUDIT).await,
+        Err(AdminError::NotFound),
+        "has no subscription"
     );
     let entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
     assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "unsubscribe", "ada"));
@@ -146,9 +148,7 @@ impl Publisher for NamedBroker {
 async fn subscriptions_and_debezium_exclude_each_other() {
     let db = TestDb::new(Kind::Postgres).await;
     subscribe(&db, "billing").await.unwrap();
-    assert!(
-        matches!(&debezium::enable(&db.conn, "bus_test").await, Err(AdminError::Refused(why)) if why.contains("consumers subscribe"))
-    );
+    assert_error!(debezium::enable(&db.conn, "bus_test").await, Err(AdminError::Refused), "consumers subscribe");
     admin::unstable::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     debezium::enable(&db.conn, "bus_test").await.unwrap();
     assert_other_transport(&db).await;

@@ -11,7 +11,7 @@ use outbox_runtime::{
     transport::{Incoming, SourceError},
 };
 use outbox_test_support::{
-    Failed, Kind, TestDb,
+    Failed, Kind, TestDb, assert_error,
     consumer::{
         Added, add, effects, event, make_ledger, parked,
         shop::{book, shop},
@@ -97,7 +97,7 @@ async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() 
             Err(HandlerError::msg("failed to clear the ledger"))
         };
         let error = rebuild_on_broker(&db.conn, billing().reset(reset)).await.unwrap_err();
-        assert!(matches!(&error, RebuildError::Refused(why) if why.contains("failed to reset")), "{error:?}");
+        assert_error!(error, RebuildError::Refused, "failed to reset");
         assert_eq!(db.rows("consumer_processed").await, 12, "{sql}");
 
         rebuild_on_broker(&db.conn, billing()).await.unwrap();

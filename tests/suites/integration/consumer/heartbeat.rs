@@ -11,7 +11,7 @@ use outbox_runtime::{
     transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom},
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     cli::{outbox, outbox_ok},
     consumer::{AUDIT, Broker, Lagging, add, event, event_of, make_ledger, until, until_health},
     retention::age,
@@ -39,7 +39,7 @@ async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
     let health = until_health(&db, |health| health.instances.len() == 1).await;
     assert_eq!((health.state, health.stopped_for), (ConsumerState::Running, None));
     let refused = admin::unstable::remove_consumer(&db.conn, "billing", InboxPolicy::Keep, AUDIT).await;
-    assert!(matches!(&refused, Err(AdminError::InUse(why)) if why.contains("cannot remove consumer")), "{refused:?}");
+    assert_error!(refused, Err(AdminError::InUse), "cannot remove consumer");
 
     within(new.stop()).await.unwrap();
     until_health(&db, |health| health.state == ConsumerState::Stopped).await;

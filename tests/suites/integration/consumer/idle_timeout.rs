@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, admin::RebuildError};
 use outbox_test_support::{
-    ConsumerBuilderExt as _, Kind, TestDb,
+    ConsumerBuilderExt as _, Kind, TestDb, assert_error,
     consumer::{
         Added, Broker, add, effects, event, fast_retries, make_ledger,
         shop::{book, booked, bookings, publish, raise, shop, unbook},
@@ -73,7 +73,7 @@ async fn disconnect_during_reset_fails_rebuild() {
     tokio::spawn(billing().reset(reset).run(source));
     broker.settle(&live[0]).await;
     let result = rebuild_running(&db, "billing").await;
-    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("failed to reset")), "{result:?}");
+    assert_error!(result, Err(RebuildError::Refused), "failed to reset");
     raise(&db.conn, ids[0], 1).await;
     broker.settle(&publish(&db).await[0]).await;
     assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=2));

@@ -8,7 +8,7 @@ use outbox_runtime::{
     },
 };
 use outbox_test_support::{
-    ConsumerBuilderExt as _, RETRY, TestDb,
+    ConsumerBuilderExt as _, RETRY, TestDb, assert_error,
     consumer::{
         Added, Broker, add, effects, event, fast_retries, last_errors, last_sequence, make_ledger, parked, until,
     },
@@ -35,10 +35,7 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     let result = EventRepair::new(Target::Consumer("billing"), three.context.event_id, Change::Skip)
         .apply(&db.conn, audit)
         .await;
-    assert!(
-        matches!(&result, Err(AdminError::Refused(why)) if why.contains("cannot remove event") && why.contains("sequence 2 of")),
-        "{result:?}"
-    );
+    assert_error!(result, Err(AdminError::Refused), "cannot remove event", "sequence 2 of");
     // A retry is rejected again while the gap remains.
     EventRepair::new(Target::Consumer("billing"), three.context.event_id, Change::Retry)
         .apply(&db.conn, RETRY)

@@ -9,7 +9,7 @@ use outbox_runtime::{
     metrics,
 };
 use outbox_test_support::{
-    ConsumerBuilderExt as _, Kind, TestDb,
+    ConsumerBuilderExt as _, Kind, TestDb, assert_error,
     cli::outbox_ok,
     consumer::{AUDIT, Broker, add, event, event_of, make_ledger, until, until_health},
     saga::{self, HOUR, Orchestrator},
@@ -25,7 +25,7 @@ async fn until_paused(db: &TestDb) {
 async fn pause_survives_a_restart_and_loses_nothing(db: TestDb) {
     make_ledger(&db.conn).await;
     let unknown = admin::unstable::pause_consumer(&db.conn, "billing", AUDIT).await;
-    assert!(matches!(&unknown, Err(AdminError::NotFound(why)) if why.contains("unknown consumer")), "{unknown:?}");
+    assert_error!(unknown, Err(AdminError::NotFound), "unknown consumer");
     let (mut broker, source) = Broker::new();
     let old = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap();
     broker.settle(&event_of("ledger.added", 2, "a", 1)).await;

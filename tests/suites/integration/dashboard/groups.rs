@@ -7,7 +7,7 @@ use outbox_runtime::admin::{
     repair::{Count, RepairFilter, Target},
 };
 use outbox_test_support::{
-    Kind, RETRY, TestDb,
+    Kind, RETRY, TestDb, assert_error,
     cli::{outbox, outbox_ok},
     consumer::Broker,
 };
@@ -94,7 +94,7 @@ async fn bulk_skip_refuses_uncounted_events_and_reports_failures(db: TestDb) {
     let counted = repair::count_parked(&db.conn, BILLING, &all).await.unwrap();
     // One event committed after the count, with an earlier timestamp.
     let result = repair::skip_all(&db.conn, BILLING, &all, Count { events: 4, ..counted }, RETRY).await;
-    assert!(matches!(&result, Err(AdminError::Changed(why)) if why.contains("count them again")), "{result:?}");
+    assert_error!(result, Err(AdminError::Changed), "count them again");
 
     let groups = outbox_ok(&db, &["parked", "groups", "--consumer", "billing", "--json"]).await.json();
     assert_eq!((&groups[0]["events"], &groups[1]["events"]), (&json!(3), &json!(2)), "{groups}");

@@ -17,7 +17,7 @@ use outbox_runtime::{
     transport::{Destination, PublishError, Publisher},
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     bus::{open, raise, start_relay},
     cli::outbox_ok,
     consumer::{Broker, shop::publish},
@@ -183,7 +183,7 @@ async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
     }
     assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 3).await.unwrap(), None);
     let shared = admin::copy_sequence::<Wallet>(&from, &to, 1).await;
-    assert!(matches!(&shared, Err(AdminError::Refused(why)) if why.contains("cannot copy the sequence")), "{shared:?}");
+    assert_error!(shared, Err(AdminError::Refused), "cannot copy the sequence");
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -436,17 +436,12 @@ async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kin
     let mut root = TenantTally::new(tally::Model { id: 1, total: 1, paid: false });
     root.emit(Raised { by: 1, total: 1 });
     let error = Box::pin(root.save(&db.conn)).await.unwrap_err();
-    assert!(
-        matches!(&error, SaveError::Refused(why) if why.contains("cannot use aggregate") && why.contains("`tenant_tally`")),
-        "{error:?}"
-    );
+    assert_error!(error, SaveError::Refused, "cannot use aggregate", "`tenant_tally`");
     assert_eq!((db.rows("tallies").await, db.rows("outbox_sequences").await), (0, 0));
 
     with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);
-    assert!(
-        matches!(&Box::pin(root.delete(&db.conn)).await, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate"))
-    );
+    assert_error!(Box::pin(root.delete(&db.conn)).await, Err(SaveError::Refused), "cannot use aggregate");
     assert_eq!(db.rows("tallies").await, 1);
 }
 
@@ -454,11 +449,13 @@ async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kin
 async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
     let tx = db.begin().await;
     let appended = TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 }).await;
-    assert!(matches!(&appended, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate")), "{appended:?}");
+    assert_error!(appended, Err(SaveError::Refused), "cannot use aggregate");
     tx.rollback().await.unwrap();
     let tx = db.begin().await;
-    assert!(
-        matches!(&TenantTally::erase(&NotCancelSafe(&tx), 1_i64).await, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate"))
+    assert_error!(
+        TenantTally::erase(&NotCancelSafe(&tx), 1_i64).await,
+        Err(SaveError::Refused),
+        "cannot use aggregate"
     );
     tx.rollback().await.unwrap();
     let options = erasure::EraseOptions::default();
@@ -468,7 +465,7 @@ async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
 
     let tx = db.begin().await;
     let copied = Box::pin(admin::copy_sequence::<TenantTally>(&tx, &tx, 1)).await;
-    assert!(matches!(&copied, Err(AdminError::Refused(why)) if why.contains("cannot copy the sequence")), "{copied:?}");
+    assert_error!(copied, Err(AdminError::Refused), "cannot copy the sequence");
     with_tenant("acme", TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 })).await.unwrap();
     assert_eq!(with_tenant("acme", TenantTally::erase(&NotCancelSafe(&tx), 1_i64)).await.unwrap().events, 1);
     tx.commit().await.unwrap();
@@ -484,13 +481,10 @@ async fn timers_are_unavailable_without_a_required_tenant(kind: Kind) {
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
     let listed = Box::pin(transact(&db.conn, list)).await;
-    assert!(matches!(&listed, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate")), "{listed:?}");
+    assert_error!(listed, Err(SaveError::Refused), "cannot use aggregate");
     let cancel = async |tx: &Tx| TenantTally::cancel_timer_for(tx, 1_i64, "raise").await;
     let cancelled = Box::pin(transact(&db.conn, cancel)).await;
-    assert!(
-        matches!(&cancelled, Err(SaveError::Refused(why)) if why.contains("cannot use aggregate")),
-        "{cancelled:?}"
-    );
+    assert_error!(cancelled, Err(SaveError::Refused), "cannot use aggregate");
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
     let listed = with_tenant("acme", Box::pin(transact(&db.conn, list))).await.unwrap();

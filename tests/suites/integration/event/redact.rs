@@ -12,7 +12,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    ConsumerBuilderExt as _, Kind, TestDb,
+    ConsumerBuilderExt as _, Kind, TestDb, assert_error,
     cli::outbox_ok,
     consumer::{Broker, event_of, fast_retries, last_errors, until},
     log::Logged,
@@ -152,7 +152,7 @@ fn secret_in_a_field_of_another_type_is_not_quoted() {
     let mut copied = redacted("passport.shown", 4, &json!({ "country": "IN" }));
     copied["documentNumber"] = "P1".into();
     let result = repair::Replacement::unchecked("passport.shown", 4, &copied);
-    assert!(matches!(&result, Err(AdminError::Invalid(why)) if why.contains("field `country` contains")), "{result:?}");
+    assert_error!(result, Err(AdminError::Invalid), "field `country` contains");
 }
 
 /// Uses a current-thread runtime because the subscriber is thread-local.
@@ -277,10 +277,7 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
     let version = EventDescriptor::find("passport.shown").unwrap().latest_version;
     let result =
         repair::Replacement::from_json("passport.shown", version, &redacted("passport.shown", 3, &event.payload));
-    assert!(
-        matches!(&result, Err(AdminError::Invalid(why)) if why.contains("field `documentNumber` contains")),
-        "{result:?}"
-    );
+    assert_error!(result, Err(AdminError::Invalid), "field `documentNumber` contains");
     let payload = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
     let change = replace_json("passport.shown", version, &payload);
     EventRepair::new(Target::Consumer("border"), id, change).apply(&db.conn, audit).await.unwrap();

@@ -7,7 +7,7 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::{bus, until_read},
     consumer::{
         Broker,
@@ -107,7 +107,7 @@ async fn projection_with_only_a_broker_has_unknown_completeness(db: TestDb) {
     broker.settle(&shop::publish(&db).await[0]).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::Unknown { .. })).await;
     let refused = rebuild_running(&db, "totals").await;
-    assert!(matches!(&refused, Err(RebuildError::Refused(why)) if why.contains("without a log")), "{refused:?}");
+    assert_error!(refused, Err(RebuildError::Refused), "without a log");
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((1, 0), false));
     within(instance.stop()).await.unwrap();
 

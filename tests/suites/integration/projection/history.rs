@@ -8,7 +8,7 @@ use outbox_runtime::{
     retention::Retention,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     bus::{bus, connect, enable_fanout, publish_all, publish_to_feed, receive, subscribe, until_read},
     consumer::{AUDIT, make_ledger, shop::Gate},
     cost::cost,
@@ -155,7 +155,7 @@ async fn halted_rebuild_protects_the_log_unlike_a_finished_or_refused_one(db: Te
     db.until(PROTECTIONS, 0).await;
     within(instance.stop()).await.unwrap();
     let result = rebuild(&db, journal(&db).reset(async |_: &Tx| Ok(()))).await;
-    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("failed to reset")), "{result:?}");
+    assert_error!(result, Err(RebuildError::Refused), "failed to reset");
     assert_eq!(db.count(PROTECTIONS).await, 0);
     let result = rebuild(&db, failing(&db)).await;
     assert!(matches!(result, Err(RebuildError::Halted { .. })), "{result:?}");

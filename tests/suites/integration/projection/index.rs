@@ -16,7 +16,7 @@ use outbox_runtime::{
     testing::{ProblemKind, TestService},
 };
 use outbox_test_support::{
-    Failed, TestDb,
+    Failed, TestDb, assert_error,
     bus::{bus, run_relay, until_read},
     cli::{outbox, outbox_ok},
     consumer::{AUDIT, Broker, fast_retries, until},
@@ -751,7 +751,7 @@ async fn requested_fill_sends_changes_that_had_no_event(db: TestDb) {
     let _instance = search.fill(&db).await;
     db.run("UPDATE people SET name = 'Ada'").await;
     let error = Rebuild::new("journal").request(&db.conn, AUDIT).await.unwrap_err();
-    assert!(matches!(&error, RebuildError::Refused(why) if why.contains("is an index")), "{error}");
+    assert_error!(error, RebuildError::Refused, "is an index");
     outbox_ok(&db, &["consumers", "fill", "journal", "--actor=ada", "--reason=import", "--yes"]).await;
     search.assert_equals_table(&db).await;
     assert_eq!(db.texts("SELECT kind FROM consumer_repairs").await, ["fill"]);
@@ -872,9 +872,7 @@ async fn unsupported_combinations_are_refused(db: TestDb) {
     within(consumer.stop()).await.unwrap();
     let error = Box::pin(new().start(bus(&db).source())).await.unwrap_err();
     assert!(error.to_string().contains("has run as a consumer"), "{error}");
-    assert!(
-        matches!(&admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::Refused(why)) if why.contains("is not an index"))
-    );
+    assert_error!(admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::Refused), "is not an index");
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -10,7 +10,7 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::{publish_to_feed, until_read},
     consumer::{
         AUDIT, last_errors,
@@ -161,24 +161,18 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
     catch_up(&db, totals(&db.conn).on(async |_: Visited, _: Delivery, _: &Tx| Ok(()))).await;
     for name in ["unknown", "billing"] {
         let error = refusal(&db, name).await;
-        assert!(
-            matches!(&error, RebuildError::Refused(why) if why.contains("no projection with this name")),
-            "{error:?}"
-        );
+        assert_error!(error, RebuildError::Refused, "no projection with this name");
     }
     let instance = start_live(&db, totals(&db.conn)).await;
     let error = refusal(&db, "totals").await;
-    assert!(
-        matches!(&error, RebuildError::Refused(why) if why.contains("without a handler for `user.visited`")),
-        "{error:?}"
-    );
+    assert_error!(error, RebuildError::Refused, "without a handler for `user.visited`");
     within(instance.stop()).await.unwrap();
 
     let projection = || totals(&db.conn).drop_event_type("user.visited");
     let instance = start_live(&db, projection()).await;
     admin::unstable::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     let error = refusal(&db, "totals").await;
-    assert!(matches!(&error, RebuildError::Refused(why) if why.contains("paused projection")), "{error:?}");
+    assert_error!(error, RebuildError::Refused, "paused projection");
     admin::unstable::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     within(instance.stop()).await.unwrap();
 
@@ -195,7 +189,7 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
     let empty = TestDb::empty(db.kind).await;
     let before = contents(&db).await;
     let error = rebuild(&db, projection().order_by_aggregate().outbox(empty.conn.clone())).await.unwrap_err();
-    assert!(matches!(&error, RebuildError::Refused(why) if why.contains("failed to reset")), "{error:?}");
+    assert_error!(error, RebuildError::Refused, "failed to reset");
     assert_eq!(contents(&db).await, before);
 }
 

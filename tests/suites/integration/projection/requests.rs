@@ -5,7 +5,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::{publish_to_feed, until_read},
     consumer::AUDIT,
     projection::{Visited, catch_up, caught_up, expire, join, model, order, seed, start, totals},
@@ -21,12 +21,14 @@ async fn refusal(db: &TestDb) -> RebuildError {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn request_needs_exactly_one_running_version(db: TestDb) {
-    assert!(matches!(&refusal(&db).await, RebuildError::Refused(why) if why.contains("no projection with this name")));
+    assert_error!(refusal(&db).await, RebuildError::Refused, "no projection with this name");
     run_first_version(&db).await;
     db.run("UPDATE totals SET orders = 7").await;
-    assert!(matches!(&refusal(&db).await, RebuildError::NotReady(why) if why.contains("no instance is running")));
-    assert!(
-        matches!(&admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await, Err(RebuildError::NotReady(why)) if why.contains("no instance is running"))
+    assert_error!(refusal(&db).await, RebuildError::NotReady, "no instance is running");
+    assert_error!(
+        admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await,
+        Err(RebuildError::NotReady),
+        "no instance is running"
     );
 
     let old = start(&db, release(&db.conn, 1)).await;
@@ -34,7 +36,7 @@ async fn request_needs_exactly_one_running_version(db: TestDb) {
     let canary = start(&db, release(&db.conn, 2)).await;
     until_standby(&db, &canary, 2).await;
     for error in [refusal(&db).await, admin::unstable::keep_tables(&db.conn, "totals", AUDIT).await.unwrap_err()] {
-        assert!(matches!(&error, RebuildError::NotReady(why) if why.contains("running: [1, 2]")), "{error:?}");
+        assert_error!(error, RebuildError::NotReady, "running: [1, 2]");
     }
     assert_eq!(model(&db).await, (2, 14));
 

@@ -9,7 +9,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::{bus, messages, until_read},
     consumer::{AUDIT, until},
     fixtures::tally,
@@ -132,7 +132,7 @@ async fn default_reset_never_cascades_into_an_undeclared_table(db: TestDb) {
         create_child(&db, "notes", "totals", on_delete).await;
         db.run("INSERT INTO notes VALUES (1, 1)").await;
         let error = rebuild(&db, totals(&db.conn)).await.unwrap_err();
-        assert!(matches!(&error, RebuildError::Refused(why) if why.contains("failed to reset")), "{error:?}");
+        assert_error!(error, RebuildError::Refused, "failed to reset");
         assert!(messages(error).contains("notes"));
         assert_eq!((model(&db).await, db.count("SELECT count(parent) FROM notes").await), ((1, 7), 1));
         db.run("DROP TABLE notes").await;
@@ -148,9 +148,9 @@ async fn unmanaged_tables_may_have_rows_and_need_a_reset_that_clears_the_declare
     catch_up(&db, projection()).await;
     db.run("INSERT INTO notes VALUES (1)").await;
     let result = rebuild(&db, projection()).await;
-    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("unmanaged tables")), "{result:?}");
+    assert_error!(result, Err(RebuildError::Refused), "unmanaged tables");
     let result = rebuild(&db, projection().reset(reset)).await;
-    assert!(matches!(&result, Err(RebuildError::Refused(why)) if why.contains("failed to reset")), "{result:?}");
+    assert_error!(result, Err(RebuildError::Refused), "failed to reset");
     assert_eq!(model(&db).await, (3, 9));
 
     db.run("DELETE FROM notes").await;

@@ -12,7 +12,7 @@ use outbox_runtime::{
     transport::{Destination, PublishError, Publisher},
 };
 use outbox_test_support::{
-    RETRY, TestDb,
+    RETRY, TestDb, assert_error,
     fixtures::{self, order::Order},
     publisher::Recorder,
     relay::{fast_relay, long_lease_relay, pending},
@@ -189,9 +189,9 @@ async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
         EventRepair::new(Target::Outbox, event_id, replace_json("order.raised", 1, &json!({ "by_cents": 14 })))
             .apply(&db.conn, AUDIT)
             .await;
-    assert!(matches!(&replaced, Err(AdminError::NotFound(why)) if why.contains("not quarantined")), "{replaced:?}");
+    assert_error!(replaced, Err(AdminError::NotFound), "not quarantined");
     let skipped = EventRepair::new(Target::Outbox, event_id, Change::Skip).apply(&db.conn, AUDIT).await;
-    assert!(matches!(&skipped, Err(AdminError::NotFound(why)) if why.contains("not quarantined")), "{skipped:?}");
+    assert_error!(skipped, Err(AdminError::NotFound), "not quarantined");
     assert_eq!(db.rows("outbox_repairs").await, 0);
     // A retry still releases the blocked event.
     EventRepair::new(Target::Outbox, event_id, Change::Retry).apply(&db.conn, RETRY).await.unwrap();

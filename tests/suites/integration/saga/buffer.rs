@@ -15,7 +15,7 @@ use outbox_runtime::{
     saga::Repair,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     cli::outbox_ok,
     consumer::Broker,
     saga::{
@@ -379,7 +379,7 @@ async fn key_cannot_be_erased_while_it_has_buffered_events(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.send(paid(1, "a")).await;
     let erase = || erasure::erase(&db.conn, "checkout", "1", AUDIT, EraseOptions::default());
-    assert!(matches!(&erase().await, Err(AdminError::InUse(why)) if why.contains("cannot erase saga")));
+    assert_error!(erase().await, Err(AdminError::InUse), "cannot erase saga");
     shop.send(placed(1)).await;
     shop.send(OutOfStock { order: 1 }).await;
     erase().await.unwrap();

@@ -11,7 +11,7 @@ use outbox_runtime::{
     saga::Repair,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     cli::{outbox, outbox_ok},
     saga::{HOUR, Orchestrator, charged, find, placed, saga, sent, wait_for},
 };
@@ -79,10 +79,13 @@ async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
     shop.stop().await;
     let seen = find(&db.conn, 1).await;
     let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit::new(AUDIT.actor, " ")).await;
-    assert!(matches!(&blank, Err(AdminError::Invalid(why)) if why.contains("actor and reason")));
+    assert_error!(blank, Err(AdminError::Invalid), "actor and reason");
     sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await.unwrap();
-    assert!(matches!(&sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await,
-        Err(AdminError::Changed(why)) if why.contains("cannot repair saga")));
+    assert_error!(
+        sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await,
+        Err(AdminError::Changed),
+        "cannot repair saga"
+    );
 
     // Let a reply come first. The request must not resolve the next step.
     db.run("UPDATE consumer_sagas SET deadline = NULL").await;
@@ -103,7 +106,7 @@ async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
     assert_eq!(outbox_ok(&db, &words("saga list --json")).await.json().as_array().unwrap().len(), 2);
     assert!(outbox_ok(&db, &words("saga show checkout 1")).await.stdout.contains("cannot be decoded"));
     let retry = sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Retry, AUDIT).await;
-    assert!(matches!(&retry, Err(AdminError::Refused(why)) if why.contains("cannot retry saga")));
+    assert_error!(retry, Err(AdminError::Refused), "cannot retry saga");
 
     outbox_ok(&db, &words("saga abandon checkout 1 --actor ada --reason corrupt --yes")).await;
     wait_for(&db.conn, 1, "abandoned reserve").await;

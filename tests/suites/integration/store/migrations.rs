@@ -12,7 +12,7 @@ use outbox_runtime::{
     testing::fault::{Fault, FaultPoint, arm},
 };
 use outbox_test_support::{
-    Failed, Kind, TestDb,
+    Failed, Kind, TestDb, assert_error,
     cli::outbox_ok,
     database::server_address,
     fixtures::{self, tally::Tally},
@@ -163,10 +163,7 @@ async fn up_to_date_schema_is_only_read(db: TestDb) {
 async fn assert_conflict(db: &TestDb, expected: &str) {
     let before = library_tables(db).await;
     let error = migrate(&db.conn).await.unwrap_err();
-    assert!(
-        matches!(&error, MigrateError::Refused(why) if why.contains(&format!("`{expected}` already exists"))),
-        "{error:?}"
-    );
+    assert_error!(error, MigrateError::Refused, &format!("`{expected}` already exists"));
     let message = DbErr::from(error).to_string();
     assert!(message.contains(expected) && message.contains("rename"), "{message}");
     assert_eq!(library_tables(db).await, before);
@@ -218,9 +215,7 @@ async fn invalid_lane_count_is_rejected_without_creating_tables(kind: Kind) {
         let options = MigrateOptions::default().lanes(lanes);
         let error = options.run(&db.conn).await.unwrap_err();
         assert!(error.to_string().contains("between 1 and 1024"), "{error}");
-        assert!(
-            matches!(&options.sql(db.conn.get_database_backend()), Err(MigrateError::InvalidConfig(why)) if why.contains("lane count"))
-        );
+        assert_error!(options.sql(db.conn.get_database_backend()), Err(MigrateError::InvalidConfig), "lane count");
         assert_eq!(library_tables(&db).await, Vec::<String>::new());
     }
 }
@@ -322,10 +317,7 @@ async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
         db.run(&format!("DELETE FROM {meta}")).await;
         if !matches!(db.kind, Kind::MariaDb) {
             let error = migrate(&db.conn).await.unwrap_err();
-            assert!(
-                matches!(&error, MigrateError::Refused(why) if why.contains(&format!("`{meta}` is empty"))),
-                "{error:?}"
-            );
+            assert_error!(error, MigrateError::Refused, &format!("`{meta}` is empty"));
         }
     }
     // MySQL resumes it like an interrupted migration.
@@ -336,9 +328,7 @@ async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
 async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
     db.run("INSERT INTO outbox_sequences VALUES ('order', '1', 1, 'shop', NULL)").await;
     db.run("DELETE FROM outbox_meta").await;
-    assert!(
-        matches!(&migrate(&db.conn).await, Err(MigrateError::Refused(why)) if why.contains("is empty") && why.contains("`outbox_meta`"))
-    );
+    assert_error!(migrate(&db.conn).await, Err(MigrateError::Refused), "is empty", "`outbox_meta`");
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use outbox_runtime::{
     testing::reset,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     cli::{outbox, outbox_ok},
     fixtures::{self, tally::Tally},
     notify::{next_payload, subscribe},
@@ -105,13 +105,10 @@ async fn process_without_the_path_creates_nothing_unless_it_names_public(kind: K
     for options in [both, both.outbox_only(), both.inbox_only()] {
         for result in [options.pending(&db.conn).await, options.run(&db.conn).await] {
             let error = result.unwrap_err();
-            assert!(
-                matches!(&error, MigrateError::Refused(why) if why.contains("schema `outbox` already has")),
-                "{error}"
-            );
+            assert_error!(error, MigrateError::Refused, "schema `outbox` already has");
         }
     }
-    assert!(matches!(&named().run(&db.conn).await, Err(MigrateError::Refused(why)) if why.contains("lacks `USAGE`")));
+    assert_error!(named().run(&db.conn).await, Err(MigrateError::Refused), "lacks `USAGE`");
     assert_eq!(library_tables(&db).await, Vec::<String>::new());
 
     fixtures::create_tables(&db).await;
@@ -128,9 +125,7 @@ async fn process_without_the_path_creates_nothing_unless_it_names_public(kind: K
 async fn inbox_that_is_added_later_does_not_default_to_public(kind: Kind) {
     let db = with_path(&TestDb::empty(kind).await, 1).await;
     named().outbox_only().run(&db.conn).await.unwrap();
-    assert!(
-        matches!(&migrate(&db.conn).await, Err(MigrateError::Refused(why)) if why.contains("cannot create tables"))
-    );
+    assert_error!(migrate(&db.conn).await, Err(MigrateError::Refused), "cannot create tables");
     assert_eq!(named().run(&db.conn).await.unwrap(), [Schema::Inbox]);
     assert_eq!(schemas_of(&db, "consumer_meta").await, ["outbox"]);
 }
@@ -154,10 +149,7 @@ async fn schema_outside_the_path_is_not_created(kind: Kind) {
 async fn tables_in_public_are_a_conflict_until_they_are_dropped(db: TestDb) {
     let db = with_path(&db, 2).await;
     let error = named().run(&db.conn).await.unwrap_err();
-    assert!(
-        matches!(&error, MigrateError::Refused(why) if why.contains("uses the outbox or inbox in `public`")),
-        "{error}"
-    );
+    assert_error!(error, MigrateError::Refused, "uses the outbox or inbox in `public`");
     // Like `Migrator::fresh`, this leaves the functions in `public`.
     let tables = db.texts("SELECT tablename::text FROM pg_tables WHERE schemaname = 'public'").await;
     db.run(&format!("DROP TABLE {} CASCADE", tables.join(", "))).await;
@@ -175,12 +167,8 @@ async fn role_needs_privileges_only_on_the_schema(kind: Kind) {
     let role = format!("migrator_{:x}", rand::random::<u64>());
     db.run(&format!("CREATE ROLE {role}; GRANT CREATE ON SCHEMA public TO {role}")).await;
     let client = with_options(&db, &format!("-csearch_path%3Dpublic,outbox%20-crole%3D{role}"), 1).await;
-    assert!(
-        matches!(&migrate(&client.conn).await, Err(MigrateError::Refused(why)) if why.contains("cannot create tables"))
-    );
-    assert!(
-        matches!(&named().run(&client.conn).await, Err(MigrateError::Refused(why)) if why.contains("lacks `USAGE`"))
-    );
+    assert_error!(migrate(&client.conn).await, Err(MigrateError::Refused), "cannot create tables");
+    assert_error!(named().run(&client.conn).await, Err(MigrateError::Refused), "lacks `USAGE`");
 
     db.run(&format!("GRANT USAGE, CREATE ON SCHEMA outbox TO {role}")).await;
     assert_eq!(named().inbox_only().run(&client.conn).await.unwrap(), [Schema::Inbox]);
@@ -212,7 +200,7 @@ async fn concurrent_migrations_create_one_outbox(kind: Kind) {
     let plain = MigrateOptions::default();
     let db = TestDb::empty(kind).await;
     let result = lose_race(&db, named(), &db, plain).await;
-    assert!(matches!(&result, Err(MigrateError::Refused(why)) if why.contains("cannot create tables")), "{result:?}");
+    assert_error!(result, Err(MigrateError::Refused), "cannot create tables");
 
     let pool = with_path(&db, 1).await;
     for loser in [named(), plain] {
@@ -222,7 +210,7 @@ async fn concurrent_migrations_create_one_outbox(kind: Kind) {
 
     db.run("DROP SCHEMA outbox CASCADE").await;
     let result = lose_race(&db, plain, &pool, named()).await;
-    assert!(matches!(&result, Err(MigrateError::Refused(why)) if why.contains("do not move tables")), "{result:?}");
+    assert_error!(result, Err(MigrateError::Refused), "do not move tables");
     assert_eq!(schemas_of(&db, "outbox_meta").await, ["public"]);
 }
 
@@ -241,21 +229,14 @@ async fn printed_sql_selects_the_schema_and_restores_the_path(kind: Kind) {
 
 #[databases(sqlite, mariadb)]
 async fn other_databases_refuse_the_option(db: TestDb) {
-    assert!(
-        matches!(&named().run(&db.conn).await, Err(MigrateError::InvalidConfig(why)) if why.contains("cannot use schema"))
-    );
-    assert!(
-        matches!(&named().sql(db.conn.get_database_backend()), Err(MigrateError::InvalidConfig(why)) if why.contains("cannot use schema"))
-    );
+    assert_error!(named().run(&db.conn).await, Err(MigrateError::InvalidConfig), "cannot use schema");
+    assert_error!(named().sql(db.conn.get_database_backend()), Err(MigrateError::InvalidConfig), "cannot use schema");
 }
 
 #[test]
 fn name_must_be_a_plain_identifier() {
     for name in ["", "Outbox", "public,outbox", "a\"b", "a$$", "1st", "a".repeat(64).as_str()] {
         let result = MigrateOptions::default().schema(name).sql(DbBackend::Postgres);
-        assert!(
-            matches!(&result, Err(MigrateError::InvalidConfig(why)) if why.contains("cannot use schema")),
-            "{name}"
-        );
+        assert_error!(result, Err(MigrateError::InvalidConfig), "cannot use schema");
     }
 }

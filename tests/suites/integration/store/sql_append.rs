@@ -9,7 +9,7 @@ use outbox_runtime::{
     relay::lane_of,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     fixtures::{
         self,
         tally::{self, Paid},
@@ -196,17 +196,14 @@ async fn functions_are_dropped_and_an_unrelated_one_is_not_replaced() {
     admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
     assert_eq!(db.count("SELECT count(*) FROM pg_proc WHERE proname LIKE 'outbox%'").await, 0);
     db.run("CREATE FUNCTION outbox_append(text, text, text, integer, jsonb, jsonb) RETURNS integer RETURN 1").await;
-    assert!(matches!(&migrate(&db.conn).await, Err(MigrateError::Refused(why)) if why.contains("already exists")));
+    assert_error!(migrate(&db.conn).await, Err(MigrateError::Refused), "already exists");
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn migrate_rejects_a_contradicting_declaration(db: TestDb) {
     db.run("UPDATE outbox_aggregates SET sequence_name = 'meter' WHERE aggregate_type = 'meter'").await;
     let error = migrate(&db.conn).await.unwrap_err();
-    assert!(
-        matches!(&error, MigrateError::Refused(why) if why.contains("cannot declare aggregate") && why.contains("`meter`")),
-        "{error:?}"
-    );
+    assert_error!(error, MigrateError::Refused, "cannot declare aggregate", "`meter`");
     db.run("DELETE FROM outbox_aggregates WHERE aggregate_type = 'meter'").await;
     db.migrate().await;
     let declared = db.texts("SELECT sequence_name FROM outbox_aggregates WHERE aggregate_type = 'meter'").await;
@@ -228,10 +225,7 @@ async fn migrate_rejects_a_chain_of_renames(db: TestDb) {
         db.run("DELETE FROM outbox_aggregates").await;
         db.run(&format!("INSERT INTO outbox_aggregates (aggregate_type, sequence_name) VALUES ({row})")).await;
         let error = migrate(&db.conn).await.unwrap_err();
-        assert!(
-            matches!(&error, MigrateError::Refused(why) if why.contains("cannot declare aggregate") && why.contains("`meter`")),
-            "{error:?}"
-        );
+        assert_error!(error, MigrateError::Refused, "cannot declare aggregate", "`meter`");
     }
 }
 

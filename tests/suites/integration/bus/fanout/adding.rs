@@ -10,7 +10,7 @@ use outbox_runtime::{
     replay::{Replay, Selection},
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    Kind, TestDb, assert_error,
     bus::{
         bus, enable_fanout, messages, publish_all, publish_to_feed, start_relay, subscribe, until_empty, until_read,
         within,
@@ -203,9 +203,7 @@ async fn refused_relay_does_not_store_the_setting(db: TestDb) {
 #[databases(postgres)]
 async fn setting_and_debezium_exclude_each_other(db: TestDb) {
     enable_fanout(&db).await;
-    assert!(
-        matches!(&debezium::enable(&db.conn, "fanout_test").await, Err(AdminError::Refused(why)) if why.contains("consumers subscribe"))
-    );
+    assert_error!(debezium::enable(&db.conn, "fanout_test").await, Err(AdminError::Refused), "consumers subscribe");
     admin::unstable::retire_feed(&db.conn, AUDIT).await.unwrap();
     debezium::enable(&db.conn, "fanout_test").await.unwrap();
 

@@ -8,7 +8,7 @@ use outbox_runtime::{
     transport::Source as _,
 };
 use outbox_test_support::{
-    TestDb,
+    TestDb, assert_error,
     bus::{
         bus, connect, enable_fanout, messages, publish_all, publish_to_feed, receive, subscribe, until_empty,
         until_read,
@@ -27,7 +27,7 @@ use super::fixture::*;
 
 #[track_caller]
 fn assert_refused(result: Result<impl Debug, AdminError>, expected: &str) {
-    assert!(matches!(&result, Err(AdminError::Refused(why)) if why.contains(expected)), "{result:?}");
+    assert_error!(result, Err(AdminError::Refused), expected);
 }
 
 async fn audited(db: &TestDb) -> Vec<String> {
