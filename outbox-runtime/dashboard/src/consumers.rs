@@ -26,7 +26,7 @@ pub(super) fn state_badge(state: ConsumerState) -> Markup {
     let tone = match state {
         ConsumerState::Running => "good",
         ConsumerState::CatchingUp | ConsumerState::Standby => "note",
-        ConsumerState::Waiting | ConsumerState::Stopped => "problem",
+        ConsumerState::Halted | ConsumerState::Waiting | ConsumerState::Stopped => "problem",
         _ => "warning",
     };
     badge(tone, state)

@@ -25,14 +25,18 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
     let has_switched = |name: &str| health(name).is_some_and(ConsumerHealth::has_left_feed);
     // A projection that is halted at an event, or waits for its tables, runs without a connection to its subscription.
     // So does a consumer that is switching to a broker, and still needs its unread events.
-    let is_waiting = |name: &str| {
-        health(name).is_some_and(|consumer| {
-            let is_switching = consumer.uses_broker && !consumer.has_left_feed() && !consumer.instances.is_empty();
-            is_switching || consumer.state == ConsumerState::Waiting
-        })
+    let unconnected_state = |name: &str| {
+        let consumer = health(name)?;
+        let is_switching = consumer.uses_broker && !consumer.has_left_feed() && !consumer.instances.is_empty();
+        match consumer.state {
+            ConsumerState::Halted | ConsumerState::Waiting => Some(consumer.state),
+            _ => is_switching.then_some(ConsumerState::Waiting),
+        }
     };
-    let stopped: Vec<_> =
-        subscriptions.iter().filter(|found| found.instances == 0 && !is_waiting(&found.consumer)).collect();
+    let stopped: Vec<_> = subscriptions
+        .iter()
+        .filter(|found| found.instances == 0 && unconnected_state(&found.consumer).is_none())
+        .collect();
     let rows = html! {
         @for subscription in &subscriptions {
             tr {
@@ -43,7 +47,7 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                     }
                 }
                 td {
-                    @if is_waiting(&subscription.consumer) { (consumers::state_badge(ConsumerState::Waiting)) }
+                    @if let Some(state) = unconnected_state(&subscription.consumer) { (consumers::state_badge(state)) }
                     @else if subscription.instances == 0 && has_switched(&subscription.consumer) {
                         (badge("warning", "switched to a broker"))
                     }

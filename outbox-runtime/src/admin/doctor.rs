@@ -402,7 +402,7 @@ fn is_running_unconnected(consumer: &ConsumerHealth) -> bool {
         ConsumerProgress::Halted { .. } | ConsumerProgress::Waiting { .. } | ConsumerProgress::CatchingUp { .. } => {
             !consumer.instances.is_empty()
         }
-        _ => consumer.state == ConsumerState::Waiting,
+        _ => matches!(consumer.state, ConsumerState::Halted | ConsumerState::Waiting),
     }
 }
 
@@ -863,11 +863,12 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}{error}"), check_logs);
     }
     let lag = consumer.lag.unwrap_or(0);
+    let is_blocked = matches!(consumer.state, ConsumerState::Halted | ConsumerState::Waiting);
     match consumer.state {
         ConsumerState::Stalled => {
             report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
         }
-        state if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() && state != ConsumerState::Waiting => {
+        _ if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() && !is_blocked => {
             let remedy = if consumer.is_projection || consumer.is_index {
                 "if the lag does not shrink, speed up the handlers or use batches"
             } else {

@@ -92,7 +92,7 @@ pub struct ConsumerStatus {
     /// [`wait_until_caught_up`](crate::admin::wait_until_caught_up) instead.
     #[doc(hidden)]
     pub caught_up: bool,
-    /// The parked event at which the projection has halted. The instance is then [waiting](ConsumerState::Waiting).
+    /// The parked event at which the projection has [halted](ConsumerState::Halted).
     pub halted_at: Option<Uuid>,
     /// The latest measurement of [`Lag::events`], which covers all instances. `None` if the source does not know it.
     pub lag: Option<u64>,
@@ -145,7 +145,8 @@ impl ConsumerStatus {
             _ if self.ended => ConsumerState::Stopped,
             _ if self.obstacle().is_some() => ConsumerState::NotReady,
             _ if self.paused => ConsumerState::Paused,
-            _ if self.waiting || self.halted_at.is_some() => ConsumerState::Waiting,
+            _ if self.waiting => ConsumerState::Waiting,
+            _ if self.halted_at.is_some() => ConsumerState::Halted,
             Some(ConsumerState::Running) if self.stalled => ConsumerState::Stalled,
             // A turn that waits without a reason has lost a race for the record, and the next one decides.
             None | Some(ConsumerState::Waiting) => ConsumerState::CatchingUp,
@@ -695,6 +696,7 @@ mod tests {
         check(|status| status.role = Some(ConsumerState::Running), ConsumerState::Running);
         check(|status| status.stalled = true, ConsumerState::Stalled);
         check(|status| status.role = Some(ConsumerState::Standby), ConsumerState::Standby);
+        check(|status| status.halted_at = Some(Uuid::nil()), ConsumerState::Halted);
         check(|status| status.waiting = true, ConsumerState::Waiting);
         check(|status| status.source_unavailable = true, ConsumerState::NotReady);
         check(|status| status.paused = true, ConsumerState::Paused);

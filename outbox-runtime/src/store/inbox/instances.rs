@@ -78,8 +78,10 @@ pub enum ConsumerState {
     CatchingUp,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
-    /// It needs a start, a table, a newer release or events that its logs lack, or its projection has halted at an
-    /// event. It logs the reason.
+    /// Its projection applies no later events until a [failed one](crate::consumer::ConsumerStatus::halted_at) succeeds
+    /// or is repaired.
+    Halted,
+    /// It needs a start, a table, a newer release or events that its logs lack. It logs the reason.
     Waiting,
     /// It is starting, or cannot use its database or source. See
     /// [`ConsumerStatus::obstacle`](crate::consumer::ConsumerStatus::obstacle).

@@ -36,7 +36,7 @@ pub async fn halt_totals(db: &TestDb) -> (Consumer, String) {
     order(db, 1..=1).await;
     let id = until(&mut projection.status(), |status| status.halted_at.is_some()).await.halted_at.unwrap();
     join(db, 2..=2).await;
-    until_health(db, |health| health.state == ConsumerState::Waiting).await;
+    until_health(db, |health| health.state == ConsumerState::Halted).await;
     (projection, id.to_string())
 }
 

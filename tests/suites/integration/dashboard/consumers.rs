@@ -86,7 +86,7 @@ async fn halted_projection_links_to_its_event_and_continues_after_a_skip() {
     site.get("reader", &link).await.assert(200, "later events of all aggregates wait");
     site.get("reader", &format!("event?id={}", uuid::Uuid::from_u128(7))).await.assert(404, "");
     let subscriptions = site.get("operator", "subscriptions").await;
-    subscriptions.assert(200, ">waiting<");
+    subscriptions.assert(200, ">halted<");
     assert!(!subscriptions.body.contains("<form"), "{subscriptions:?}");
 
     Page::fetch(site.repair("operator", "totals", &id, &SKIP).await).await.assert(303, "");
