@@ -171,7 +171,7 @@ impl SagaRunner {
             && let Some(added) = steps.iter().find(|name| !registration.steps.contains(name))
         {
             let saga = self.saga.name();
-            tracing::warn!(saga, %removed, %added, "saga step was replaced; if it was renamed, declare `formerly`");
+            tracing::warn!(saga, %removed, %added, "saga step was replaced; if it was renamed, declare `stored_as`");
         }
         registration.retention = registration.retention.into_iter().chain(self.saga.retention()).min();
         (registration.start_types, registration.steps) = (start_types, steps);

@@ -193,7 +193,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// The timeout uses the database clock, is checked once per second and is capped at ten years. After a timeout the
     /// outcome is unknown, so this step is compensated along with the earlier ones.
     ///
-    /// Instances store `name`, so use [`formerly`](Self::formerly) to change it.
+    /// Instances store `name`, so use [`stored_as`](Self::stored_as) to change it.
     pub fn step<C: DomainEvent>(
         mut self,
         name: &'static str,
@@ -343,13 +343,13 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     ///
     /// All instances store the original name, so releases before and after the rename can run them. It is also the
     /// name in a [`Cause`], in logs and in the CLI.
-    #[doc(alias("alias", "rename"))]
-    pub fn formerly(mut self, name: &'static str) -> Self {
+    #[doc(alias("alias", "formerly", "rename"))]
+    pub fn stored_as(mut self, name: &'static str) -> Self {
         if let Some(step) = self.current_step()
-            && step.formerly.replace(name).is_some()
+            && step.stored_as.replace(name).is_some()
         {
             let current = step.name;
-            self.fail(Some(current), "call `formerly` only once, with the original name".into());
+            self.fail(Some(current), "call `stored_as` only once, with the original name".into());
         }
         self
     }
@@ -428,7 +428,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     }
 
     fn add_step(&mut self, name: &'static str, work: Work) {
-        self.definition.steps.push(Step { name, formerly: None, work, undo: None, is_disabled: false });
+        self.definition.steps.push(Step { name, stored_as: None, work, undo: None, is_disabled: false });
     }
 
     fn add_reply<E: Payload>(
@@ -490,7 +490,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 /// Undoes the renames of steps. All current and original names must be distinct.
 fn use_original_names(definition: &mut Definition) {
     for step in &mut definition.steps {
-        let Some(original) = step.formerly.take() else { continue };
+        let Some(original) = step.stored_as.take() else { continue };
         for subscription in &mut definition.subscriptions {
             if let Trigger::Reply(reply) | Trigger::Outside(reply) = &mut subscription.trigger
                 && reply.step == step.name

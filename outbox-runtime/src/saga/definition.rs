@@ -84,7 +84,7 @@ pub(super) struct Step {
     /// After validation, this is the original name, which instances store.
     pub(super) name: &'static str,
     /// Replaces `name` after validation.
-    pub(super) formerly: Option<&'static str>,
+    pub(super) stored_as: Option<&'static str>,
     pub(super) work: Work,
     /// Always set after validation.
     pub(super) undo: Option<Undo>,
@@ -94,7 +94,7 @@ pub(super) struct Step {
 impl Step {
     /// Returns the original name, if declared, and the current one.
     pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.formerly.into_iter().chain([self.name])
+        self.stored_as.into_iter().chain([self.name])
     }
 
     pub(super) fn is_wait(&self) -> bool {

@@ -165,7 +165,7 @@ fn declaration<'a>(machine: Machine<'a>, event: &OutsideEvent) -> Option<(&'stat
 
 /// Makes a later step of the instance wait for an event, or returns why none can use it.
 fn reserve_step(machine: Machine<'_>, progress: &mut Progress, reply: &Reply) -> Result<(), UnusedReason> {
-    // An unknown step may be the event's step, renamed without `formerly`.
+    // An unknown step may be the event's step, renamed without `stored_as`.
     let may_use = |planned: &PlannedStep| {
         machine.definition.step(planned).map_or(planned.is_wait, |step| step.name == reply.step)
     };

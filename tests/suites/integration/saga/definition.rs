@@ -50,8 +50,8 @@ fn invalid_definition_names_the_step() {
         shipped().failed_on(|event: &Ship| event.order),
         refunded(charged(started("test")), HOUR).failed_on(|event: &Declined| event.order),
         charged(started("test")).compensation_failed_on(|event: &RefundFailed| event.order),
-        charged(shipped()).formerly("ship").irreversible(),
-        shipped().formerly("send").formerly("post"),
+        charged(shipped()).stored_as("ship").irreversible(),
+        shipped().stored_as("send").stored_as("post"),
         waiting(Duration::ZERO),
         waiting(HOUR).buffer_timeout(Duration::ZERO),
         waiting(HOUR),
@@ -82,7 +82,7 @@ fn invalid_definition_names_the_step() {
         invalid saga `test` at step `charge`: a reply to the step follows `compensate`; move it up, or use `compensation_done_on` or `compensation_failed_on`
         invalid saga `test` at step `charge`: call `compensate` before declaring its replies
         invalid saga `test` at step `charge`: another step has the same name
-        invalid saga `test` at step `ship`: call `formerly` only once, with the original name
+        invalid saga `test` at step `ship`: call `stored_as` only once, with the original name
         invalid saga `test` at step `pay`: the timeout must be greater than zero
         invalid saga `test`: `buffer_timeout` must be greater than zero
         invalid saga `test`: `card.charge_succeeded` may arrive when no step can use it; call `on_unused` to undo it, or `ignore_unused`

@@ -319,7 +319,7 @@ fn renamed_step_is_run_and_compensated_for_older_instances() {
     test.redeploy(charge_after(|builder| {
         builder
             .step("hold", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
-            .formerly("reserve")
+            .stored_as("reserve")
             .done_on(|event: &StockReserved| event.order)
             .compensate(HOUR, |state| ReleaseStock { order: state.order })
             .compensation_done_on(|event: &StockReleased| event.order)

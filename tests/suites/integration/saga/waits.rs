@@ -90,7 +90,7 @@ fn event_without_a_step_or_a_valid_key_is_unused_at_once() {
 
 #[test]
 fn renamed_step_survives_a_deployment_and_a_rollback() {
-    let renamed = || ship(pay(reserve(start()), "collect").formerly("pay"));
+    let renamed = || ship(pay(reserve(start()), "collect").stored_as("pay"));
     for (first, second) in [(saga(), renamed()), (renamed(), saga())] {
         let mut test = at_reserve(first);
         assert_eq!(test.progress(1).unwrap().steps().collect::<Vec<_>>(), ["reserve", "pay", "ship"]);
@@ -104,12 +104,12 @@ fn renamed_step_survives_a_deployment_and_a_rollback() {
 }
 
 #[test]
-fn older_release_keeps_the_event_of_a_wait_renamed_without_formerly() {
+fn older_release_keeps_the_event_of_a_wait_renamed_without_stored_as() {
     let mut test = at_reserve(ship(pay(reserve(start()), "collect")));
     test.redeploy(saga());
     test.deliver(&paid(1, "a")).unwrap();
     assert!(test.reply(&StockReserved { order: 1 }).is_err());
-    test.redeploy(ship(pay(reserve(start()), "pay").formerly("collect")));
+    test.redeploy(ship(pay(reserve(start()), "pay").stored_as("collect")));
     test.reply(&StockReserved { order: 1 }).unwrap();
     assert_eq!(sent(&mut test), [Ship::TYPE]);
 }
