@@ -16,6 +16,7 @@ use crate::{
             instances::ConsumerState,
             record::{ConsumerProgress, Verdict},
         },
+        migrations::Schema,
         parked_event::Reason,
         stats::{consumers::ConsumerHealth, database, overview, slots::SlotState},
     },
@@ -99,8 +100,8 @@ impl Sampler {
         };
         let mut values = Vec::new();
         // A producer's role can insert into the outbox without being allowed to read it, so each side can be denied.
-        for side in ["outbox_", "consumer_"] {
-            let has_table = |name: &str| name.starts_with(side) && tables.iter().any(|table| table.name == name);
+        for side in Schema::ALL {
+            let has_table = |name: &str| side.tables().contains(&name) && tables.iter().any(|table| table.name == name);
             if let Some(status) = StoreError::unless_denied(Box::pin(status::read(&self.db, has_table)).await)? {
                 values.extend(status_gauges(&status));
             }
