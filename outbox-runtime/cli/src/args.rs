@@ -964,7 +964,7 @@ pub(super) enum RetireCommand {
 
 #[derive(derive_more::Debug, Args)]
 pub(super) struct BrokerArgs {
-    /// Broker URL, the name of a publisher registered by this program, or `database` to redeliver events to the feed
+    /// Broker URL, the name of a publisher registered by this program, or `database` to replay events to the feed
     #[arg(long, value_name = "URL", env = "OUTBOX_BROKER_URL", hide_env_values = true)]
     #[debug(skip)]
     pub(super) to: String,

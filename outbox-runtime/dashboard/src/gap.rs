@@ -1,4 +1,4 @@
-//! Redelivery of the events that a consumer is missing.
+//! Replay of the events that a consumer is missing.
 
 use std::time::Duration;
 
@@ -99,8 +99,8 @@ impl<'a> Gap<'a> {
     /// Renders the best way to get the missing events.
     pub(super) fn card(&self) -> Markup {
         html! {
-            form.card id="redeliver" method="post" action="redeliver" {
-                h3 { "Redeliver the missing events" }
+            form.card id="replay" method="post" action="replay" {
+                h3 { "Replay the missing events" }
                 @if let Some(available) = self.available {
                     p.muted { "Missing events that are still in the log: " (number(available)) " of " (number(self.event.missing_events())) "." }
                 } @else {
@@ -109,8 +109,8 @@ impl<'a> Gap<'a> {
                 @if self.available.is_some_and(|available| available > 0) && self.publisher.is_some() {
                     input type="hidden" name="consumer" value=(self.consumer);
                     input type="hidden" name="id" value=(self.event.event_id);
-                    p.muted { "Nothing is lost. Other consumers ignore the redelivery." }
-                    button { "Redeliver" }
+                    p.muted { "Nothing is lost. Other consumers ignore the replay." }
+                    button { "Replay" }
                 } @else if self.available != Some(0) {
                     pre tabindex="0" { (self.command()) }
                 }
@@ -120,14 +120,14 @@ impl<'a> Gap<'a> {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct RedeliverForm {
+pub(super) struct ReplayForm {
     consumer: String,
     id: Uuid,
 }
 
-pub(super) async fn redeliver(
+pub(super) async fn replay(
     Extension(context): Extension<Context>,
-    Form(RedeliverForm { consumer, id }): Form<RedeliverForm>,
+    Form(ReplayForm { consumer, id }): Form<ReplayForm>,
 ) -> PageResult {
     let db = &context.db;
     let target = Target::Consumer(&consumer);
@@ -142,15 +142,15 @@ pub(super) async fn redeliver(
     let replay = Replay::publish(db.clone(), gap.selection(), publisher).accept_gaps();
     let user = context.access.user();
     let replay_id = replay.id().to_string();
-    tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "redelivering missing events");
+    tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "replaying missing events");
     let (sent, problem) = match Box::pin(replay.run_until(sleep(MAX_DURATION))).await {
         Ok(outcome) if outcome.was_stopped => (Some(outcome.sent), "The time ran out. Check the broker and try again."),
         Ok(outcome) if !outcome.held.is_empty() => (Some(outcome.sent), "The others have not been published yet."),
         Ok(outcome) => (Some(outcome.sent), ""),
         Err(error) => {
             // The error can quote stored data, so only the log has it.
-            tracing::warn!(error = chain(&error), "redelivery failed");
-            (None, "The redelivery failed. The server's log has the details.")
+            tracing::warn!(error = chain(&error), "replay failed");
+            (None, "The replay failed. The server's log has the details.")
         }
     };
     let tone = if problem.is_empty() { "good" } else { "warning" };
@@ -161,5 +161,5 @@ pub(super) async fn redeliver(
             @else { a href=(parked_event_url(&consumer, id)) { "Back to the event" } }
         }
     };
-    Ok(context.page("parked", "Redelivery", &body))
+    Ok(context.page("parked", "Replay", &body))
 }

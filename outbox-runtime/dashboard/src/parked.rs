@@ -45,7 +45,7 @@ pub(super) fn describe(reason: &Reason) -> &'static str {
         Reason::Rejected => "The broker rejected the event.",
         Reason::ReplacementRejected => "The event was repaired, but the result is not published yet.",
         Reason::NewerVersion => "The consumer applies the event automatically once it is upgraded.",
-        Reason::Gap => "Redeliver the missing events, or accept the gap if they are lost.",
+        Reason::Gap => "Replay the missing events, or accept the gap if they are lost.",
         Reason::Failing => "The event is parked until its next attempt.",
         Reason::Unavailable => "A dependency of the handler is unavailable. The consumer keeps retrying.",
         Reason::SequenceConflict => "The consumer has already applied another event with this sequence.",

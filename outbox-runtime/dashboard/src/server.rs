@@ -85,7 +85,7 @@ impl Dashboard {
         Self { databases: databases.collect(), authorize: Arc::new(authorize), publisher: None }
     }
 
-    /// Lets operators redeliver the events that a consumer is missing. Pass the publisher that the relay uses.
+    /// Lets operators replay the events that a consumer is missing. Pass the publisher that the relay uses.
     ///
     /// By default, the dashboard can only do this for the database transport, and otherwise shows the command to run.
     /// The publisher serves every database, so do not pass the `DatabaseBus` of one of several.
@@ -124,7 +124,7 @@ impl Dashboard {
             .route("/parked", get(groups::list).post(groups::repair).with_state(groups::LastSkip::default()))
             .route("/parked-event", get(parked::show))
             .route("/repair", post(parked::repair))
-            .route("/redeliver", post(gap::redeliver))
+            .route("/replay", post(gap::replay))
             .route("/sagas", get(sagas::list))
             .route("/saga", get(sagas::show).post(sagas::repair))
             .route("/subscriptions", get(subscriptions::list).post(subscriptions::remove))

@@ -6,12 +6,12 @@ use crate::{db::StoreError, transport::SourceError};
 /// [`PublishError`](crate::transport::PublishError) or a [`SourceError`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DatabaseBusError {
-    /// An event was redelivered, but no consumer has ever subscribed.
+    /// An event was replayed, but no consumer has ever subscribed.
     #[error("the database transport has no subscriptions")]
     NoSubscriptions,
-    /// A published event is not the redelivery of an event in this outbox's log.
+    /// A published event is not the replay of an event in this outbox's log.
     #[error("the database transport only accepts replays of its own log; it needs no relay")]
-    NotRedelivery,
+    NotReplay,
 
     /// The consumer's name is empty or too long, or contains U+0000.
     #[error("invalid consumer name {0:?}; use 1 to 255 characters other than U+0000")]

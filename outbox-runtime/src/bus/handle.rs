@@ -6,7 +6,7 @@ use sea_orm::DatabaseConnection;
 
 use super::{error::DatabaseBusError, options::Options, reader::ReaderHandle, source::DatabaseSource};
 use crate::{
-    event::{BoxError, Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
+    event::{BoxError, Envelope, RECIPIENT_HEADER, REPLAY_HEADER},
     notify::signal,
     store::outbox::{feed, log::event_exists},
     transport::{Destination, PublishError, Publisher, Transport},
@@ -114,13 +114,13 @@ impl DatabaseBus {
         DatabaseSource::new(self.db.clone(), self.options.clone(), Arc::clone(&self.reader))
     }
 
-    async fn redeliver(&self, event: &Envelope) -> Result<(), DatabaseBusError> {
+    async fn replay(&self, event: &Envelope) -> Result<(), DatabaseBusError> {
         let db = &self.db;
         let event_id = event.context.event_id;
         let mut headers = event.context.headers.clone();
-        headers.retain(|name, _| name == REDELIVERY_HEADER || name == RECIPIENT_HEADER);
-        if !headers.contains_key(REDELIVERY_HEADER) || !event_exists(db, event_id).await? {
-            return Err(DatabaseBusError::NotRedelivery);
+        headers.retain(|name, _| name == REPLAY_HEADER || name == RECIPIENT_HEADER);
+        if !headers.contains_key(REPLAY_HEADER) || !event_exists(db, event_id).await? {
+            return Err(DatabaseBusError::NotReplay);
         }
         loop {
             let last = feed::last(db).await?.ok_or(DatabaseBusError::NoSubscriptions)?;
@@ -136,8 +136,8 @@ impl DatabaseBus {
 impl Publisher for DatabaseBus {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         // If a wrapper has hidden the bus from a relay, a rejection would quarantine the event.
-        let is_replay = event.context.headers.contains_key(REDELIVERY_HEADER);
-        Box::pin(self.redeliver(event)).await.map_err(|error| match error {
+        let is_replay = event.context.headers.contains_key(REPLAY_HEADER);
+        Box::pin(self.replay(event)).await.map_err(|error| match error {
             DatabaseBusError::Store(_) => PublishError::unavailable(error),
             _ if is_replay => PublishError::rejected(error),
             _ => PublishError::unavailable(error),

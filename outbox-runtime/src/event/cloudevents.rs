@@ -314,7 +314,7 @@ mod tests {
     fn event(payload: Value) -> Envelope {
         let headers = [
             ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
-            ("outbox-redelivery", "7"),
+            ("outbox-replay", "7"),
             ("Über", "ä\n\"b\""),
             ("type", "of a header"),
             ("", "no name"),
@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(find("type"), Some("order.placed"));
         assert_eq!(find("time"), Some("2026-01-02T03:04:05.000001Z"));
         assert!(find("traceparent").is_some_and(|trace| trace.starts_with("00-")));
-        assert!(find("headers").is_some_and(|extra_headers| extra_headers.contains("outbox-redelivery")));
+        assert!(find("headers").is_some_and(|extra_headers| extra_headers.contains("outbox-replay")));
     }
 
     #[test]

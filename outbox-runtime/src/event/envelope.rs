@@ -55,7 +55,7 @@ pub const MAX_EVENT_TYPE: usize = 128;
 pub const MAX_AGGREGATE_ID: usize = 255;
 
 /// The header with the replay ID on events that a replay publishes again.
-pub const REDELIVERY_HEADER: &str = "outbox-redelivery";
+pub const REPLAY_HEADER: &str = "outbox-replay";
 
 /// The header with the name of the only consumer that a replayed event is meant for. All others must acknowledge the
 /// message without processing or recording it.
@@ -226,7 +226,7 @@ impl Envelope {
     /// replay as a duplicate of the original.
     pub fn deduplication_id(&self) -> String {
         let id = self.context.event_id;
-        match self.context.headers.get(REDELIVERY_HEADER) {
+        match self.context.headers.get(REPLAY_HEADER) {
             Some(replay) => format!("{id}:{replay}"),
             None => id.to_string(),
         }

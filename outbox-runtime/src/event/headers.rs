@@ -194,7 +194,7 @@ mod tests {
                 "{name}"
             );
         }
-        for name in ["id", "Sequence", "correlationId", "CompatibleVersion", "traceparent", "outbox-redelivery"] {
+        for name in ["id", "Sequence", "correlationId", "CompatibleVersion", "traceparent", "outbox-replay"] {
             assert!(matches!(check(name, ""), Err(HeaderError(why)) if why.contains("is reserved")), "{name}");
         }
         assert!(matches!(check("a", &"ä".repeat(513)), Err(HeaderError(why)) if why.contains("has 1026 bytes")));

@@ -51,8 +51,8 @@ pub(crate) use emitted::emitted_structs;
 pub(crate) use emitted::emitters;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, ERASED_HEADER, Envelope, EventContext, Headers, LOCAL_EVENT, MAX_AGGREGATE_ID,
-    MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER,
-    SKIPPED_EVENT, UNREADABLE_EVENT,
+    MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER, SKIPPED_EVENT,
+    UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 #[cfg(feature = "_database")]

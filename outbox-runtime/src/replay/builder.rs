@@ -41,7 +41,7 @@ pub struct Replay {
 
 impl Replay {
     /// Creates a replay that publishes the selected events, each with a
-    /// [`REDELIVERY_HEADER`](crate::event::REDELIVERY_HEADER).
+    /// [`REPLAY_HEADER`](crate::event::REPLAY_HEADER).
     ///
     /// A consumer processes the events after its start that it has missed, including their external effects. Use
     /// [`Selection::recipient`] to address only one consumer.
@@ -77,7 +77,7 @@ impl Replay {
         self
     }
 
-    /// Returns the ID in the redelivery header of this run. A resumed replay has a new ID.
+    /// Returns the ID in the replay header of this run. A resumed replay has a new ID.
     pub fn id(&self) -> Uuid {
         self.id
     }

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     db::{Dialect, StoreError},
-    event::{Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
+    event::{Envelope, RECIPIENT_HEADER, REPLAY_HEADER},
     fault::{FaultPoint, reach},
     rate_limiter::RateLimiter,
     store::{
@@ -162,7 +162,7 @@ impl Runner {
 
     /// Publishes an event, or skips it after a rejection, and updates the report.
     async fn send(&mut self, mut event: Envelope) -> Result<(), Interrupt> {
-        event.context.headers.insert(REDELIVERY_HEADER.to_owned(), self.report.replay_id.to_string());
+        event.context.headers.insert(REPLAY_HEADER.to_owned(), self.report.replay_id.to_string());
         if let Some(recipient) = &self.point.spec.recipient {
             event.context.headers.insert(RECIPIENT_HEADER.to_owned(), recipient.clone());
         }

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, fs};
 use outbox_runtime::{
     MigrateOptions,
     event::{
-        CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CloudEvents, EventDescriptor,
-        REDELIVERY_HEADER, TENANT_HEADER,
+        CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CloudEvents, EventDescriptor, REPLAY_HEADER,
+        TENANT_HEADER,
     },
     prelude::*,
 };
@@ -47,7 +47,7 @@ fn event() -> Envelope {
         (COMPATIBLE_VERSION_HEADER, "1"),
         (CORRELATION_HEADER, "request"),
         (CAUSATION_HEADER, "command"),
-        (REDELIVERY_HEADER, "7"),
+        (REPLAY_HEADER, "7"),
         (TENANT_HEADER, "acme"),
     ] {
         context.headers.insert(name.to_owned(), value.to_owned());

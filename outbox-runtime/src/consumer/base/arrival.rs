@@ -35,7 +35,7 @@ pub(crate) enum DeliveryDecision {
     AlreadyParked,
     /// The consumer does not need the event.
     BeforeStart,
-    /// An unordered consumer may have applied this redelivery and deleted its inbox row since.
+    /// An unordered consumer may have applied this replay and deleted its inbox row since.
     MayHaveExpired,
     /// A different event has the same sequence.
     Conflict,

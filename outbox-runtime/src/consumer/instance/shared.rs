@@ -27,7 +27,7 @@ use crate::{
         saga::SagaRunner,
     },
     db::{PoolShare, Schemas, StoreError, autocommit, batch, tick},
-    event::{Envelope, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER},
+    event::{Envelope, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER},
     store::inbox::{
         Inbox,
         idle::{Summarize, Summary},
@@ -65,7 +65,7 @@ impl Turn {
         let context = &event.context;
         if self.is_catch_up {
             ArrivalKind::CatchUp
-        } else if context.headers.contains_key(REDELIVERY_HEADER) || Some(context.occurred_at) < self.overlap_until {
+        } else if context.headers.contains_key(REPLAY_HEADER) || Some(context.occurred_at) < self.overlap_until {
             ArrivalKind::Repeated
         } else {
             ArrivalKind::Live

@@ -261,7 +261,7 @@ CREATE TABLE outbox_feed (
   published_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   -- The earliest recorded_at of its events.
   oldest_at datetime(6),
-  -- JSON with the headers of a redelivery.
+  -- JSON with the headers of a replay.
   headers text,
   -- 16 bytes per event.
   event_ids blob NOT NULL

@@ -21,7 +21,7 @@ use crate::{
     store::cleanup::lease::longest_retention,
 };
 
-/// A publication is recorded if it follows the save by more than this, so that a redelivery can select the event.
+/// A publication is recorded if it follows the save by more than this, so that a replay can select the event.
 pub(crate) const LATE_AFTER_MS: i64 = 5 * 60 * 1000;
 
 /// An event ID and the lease under which the event was read.

@@ -51,7 +51,7 @@ pub(crate) struct Batch {
     pub(crate) id: BatchId,
     pub(crate) end: i64,
     pub(crate) event_ids: Vec<Uuid>,
-    /// The headers that a redelivery adds to its events.
+    /// The headers that a replay adds to its events.
     pub(crate) headers: Headers,
 }
 
@@ -103,7 +103,7 @@ pub(crate) async fn read(db: &DatabaseConnection, start: i64, end: i64) -> Resul
     select(db, &filter, &[start, end]).await
 }
 
-/// Returns the position and ID of each event from `start` until before `end`, without redeliveries.
+/// Returns the position and ID of each event from `start` until before `end`, without replays.
 pub(crate) async fn originals(db: &DatabaseConnection, start: i64, end: i64) -> Result<Vec<(i64, Uuid)>, StoreError> {
     let filter =
         format!("WHERE f.first_position >= COALESCE({}, $1) AND f.first_position < $2 ORDER BY 1", batch_at("$1"));
@@ -144,7 +144,7 @@ pub(crate) async fn append(
         .value("event_ids", bytes)
         .value("headers", (!headers.is_empty()).then(|| json!(headers).to_string()));
     if dialect == Dialect::Postgres {
-        // A redelivery passes on the state of the feed writers.
+        // A replay passes on the state of the feed writers.
         for column in ["unseen", "sweep_xid", "sweep_until"] {
             batch = batch.expr(column, column);
         }

@@ -19,7 +19,7 @@ pub struct SubscriptionInfo {
     /// The number of events after the consumer's stored position, including those that it does not handle. Includes
     /// events that have yet to reach the feed, and excludes parked ones.
     pub backlog: u64,
-    /// The approximate time since the first of those events was recorded or redelivered, or `None` without a backlog.
+    /// The approximate time since the first of those events was recorded or replayed, or `None` without a backlog.
     pub oldest: Option<Duration>,
     /// The number of instances with a current heartbeat.
     pub instances: u64,

@@ -247,7 +247,7 @@ CREATE TABLE outbox_feed (
   sweep_xid xid8 NOT NULL DEFAULT '0',
   sweep_until bigint NOT NULL DEFAULT 0,
   unseen int8multirange NOT NULL DEFAULT '{[0,)}',
-  -- JSON with the headers of a redelivery.
+  -- JSON with the headers of a replay.
   headers text,
   -- 16 bytes per event.
   event_ids bytea NOT NULL

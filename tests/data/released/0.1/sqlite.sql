@@ -238,7 +238,7 @@ CREATE TABLE outbox_feed (
   published_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   -- The earliest recorded_at of its events.
   oldest_at INTEGER,
-  -- JSON with the headers of a redelivery.
+  -- JSON with the headers of a replay.
   headers TEXT,
   -- 16 bytes per event.
   event_ids BLOB NOT NULL

@@ -137,7 +137,7 @@ async fn each_consumer_is_verified_and_repaired_by_its_own_side(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn redelivery_to_the_feed_ignores_holds_and_repairs(db: TestDb) {
+async fn replay_to_the_feed_ignores_holds_and_repairs(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
     let _ = open(&db, 1, 2).await;

@@ -191,7 +191,7 @@ async fn envelopes_arrive_unchanged_and_dropped_ones_are_delivered_again(db: Tes
     let mut events = [envelope("1", 1), envelope("1", 2), envelope("1", 2)];
     events[0].payload = serde_json::json!({ "text": "\u{1}\"\\ \u{1f600}".repeat(5_000) });
     events[2] = events[1].clone();
-    events[2].context.headers.insert("outbox-redelivery".into(), "again".into());
+    events[2].context.headers.insert("outbox-replay".into(), "again".into());
     for event in &events[..2] {
         append(&db.conn, event).await.unwrap();
     }

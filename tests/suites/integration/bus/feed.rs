@@ -437,7 +437,7 @@ async fn listening_bus_polls_after_each_notification(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn redelivery_takes_effect_only_in_its_recipient(db: TestDb) {
+async fn replay_takes_effect_only_in_its_recipient(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
     register(&db, "mail").await;
@@ -456,12 +456,12 @@ async fn redelivery_takes_effect_only_in_its_recipient(db: TestDb) {
 }
 
 #[databases(sqlite)]
-async fn bus_publishes_only_redeliveries_of_its_log(db: TestDb) {
+async fn bus_publishes_only_replays_of_its_log(db: TestDb) {
     subscribe(&db, "billing").await.unwrap();
     let logged = envelope("1", 1);
     let mut unknown = envelope("2", 1);
     append(&db.conn, &logged).await.unwrap();
-    unknown.context.headers.insert("outbox-redelivery".into(), "again".into());
+    unknown.context.headers.insert("outbox-replay".into(), "again".into());
     assert!(matches!(bus(&db).publish(&logged).await, Err(PublishError::Unavailable { .. })));
     assert!(matches!(bus(&db).publish(&unknown).await, Err(PublishError::Rejected { .. })));
     assert_eq!(unread(&db).await, 1);

@@ -389,7 +389,7 @@ async fn failed_cleanup_reports_partial_progress(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn redelivery_selects_events_by_their_publication(db: TestDb) {
+async fn replay_selects_events_by_their_publication(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 3).await;
     publish(&db).await;

@@ -1,6 +1,6 @@
 """Usage: browser.py QUICKSTART SCREENSHOT_DIRECTORY
 
-Starts `quickstart --dashboard` and drives it with headless Chromium: repairs its quarantined event, redelivers a trimmed
+Starts `quickstart --dashboard` and drives it with headless Chromium: repairs its quarantined event, replays a trimmed
 message and finds a killed consumer. Saves a screenshot of every page in the light theme, the dark theme and at phone width.
 
 The example runs in one process and has no broker, so the incidents are staged by writing the rows that they leave.
@@ -150,7 +150,7 @@ def repair_quarantined_event(url):
     capture("event")
 
 
-def redeliver_trimmed_message(url, last_refund):
+def replay_trimmed_message(url, last_refund):
     """The broker has dropped the second refund, so the third is parked behind a gap."""
     overview = f"{url}/overview?paused=true"
     row = {**last_refund, "reason": "gap", "retry_at": None}
@@ -173,9 +173,9 @@ def redeliver_trimmed_message(url, last_refund):
     press_enter(select("tbody a"))
     assert shows("Sequence 2 has not arrived") and shows("still in the log: 1 of 1")
     capture("gap")
-    press_enter(select("#redeliver button"))
+    press_enter(select("#replay button"))
     assert shows("Events sent: 1.")
-    capture("redelivery")
+    capture("replay")
     wait_for(overview, "Parked by consumers\n0", "Processed by refunds\n3 events")
 
 
@@ -274,7 +274,7 @@ def run(url):
     repair_quarantined_event(url)
     wait_for(f"{url}/event?id={first_refund['event_id']}", "Failed attempts of refunds", LABEL)
     capture("event-attempts")
-    redeliver_trimmed_message(url, last_refund)
+    replay_trimmed_message(url, last_refund)
     pause_and_resume(url)
     remove_killed_consumer(url)
     repair_groups(url, first_refund)

@@ -78,12 +78,12 @@ async fn event_links_to_its_consumers_its_cause_and_what_it_caused(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
+async fn gap_offers_the_replay_of_exactly_the_missing_events(db: TestDb) {
     for sequence in 1..=4 {
         append(&db, "a", sequence).await;
     }
     let live = Recorder::new();
-    let redelivered = Recorder::new();
+    let replayed = Recorder::new();
     let mut billing = Billing::start(&db);
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
@@ -103,20 +103,20 @@ async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
                   --sequences 2 3 --consumer=billing --dry-run --json";
     assert_eq!(outbox_ok(&db, &replay.split(' ').collect::<Vec<_>>()).await.json()["events"], 2);
 
-    let dashboard = Dashboard::new(db.conn.clone(), |_| Access::repair("ada")).publisher(redelivered.clone());
+    let dashboard = Dashboard::new(db.conn.clone(), |_| Access::repair("ada")).publisher(replayed.clone());
     let server = dashboard.bind_local(0).await.unwrap();
     let site = Site { base: server.url().to_owned(), client: client() };
     tokio::spawn(server.run());
     let page = site.get("", &path(&id)).await;
-    assert!(page.body.find("Redeliver</button>").unwrap() < page.body.find("Accept gap</button>").unwrap());
+    assert!(page.body.find("Replay</button>").unwrap() < page.body.find("Accept gap</button>").unwrap());
     // This log has events with the same aggregate and sequences, but they are not the missing ones.
     site.get("", &path(&foreign)).await.assert(200, "Run this on its database");
-    let submit = |id: &str| Page::fetch(site.form("", "redeliver", &[("consumer", "billing"), ("id", id)]));
+    let submit = |id: &str| Page::fetch(site.form("", "replay", &[("consumer", "billing"), ("id", id)]));
     submit(&foreign).await.assert(409, "");
     submit(&id).await.assert(200, "Events sent: 2.");
-    assert_eq!(redelivered.sequences("a"), [2, 3]);
-    for event in redelivered.log() {
-        assert!(event.context.headers.contains_key(outbox_runtime::event::REDELIVERY_HEADER));
+    assert_eq!(replayed.sequences("a"), [2, 3]);
+    for event in replayed.log() {
+        assert!(event.context.headers.contains_key(outbox_runtime::event::REPLAY_HEADER));
         assert_eq!(event.context.headers[outbox_runtime::event::RECIPIENT_HEADER], "billing");
         billing.broker.settle(&event).await;
     }
@@ -125,7 +125,7 @@ async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
 }
 
 #[tokio::test]
-async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
+async fn gap_of_a_subscriber_is_replayed_through_the_database() {
     let db = TestDb::new(Kind::Sqlite).await;
     append(&db, "a", 1).await;
     let id = append(&db, "a", 2).await;
@@ -138,14 +138,14 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     billing.broker.settle(&live.log()[1]).await;
     let site = Site::start(&db.conn).await;
     let fields = [("consumer", "billing"), ("id", id.as_str())];
-    Page::fetch(site.form("reader", "redeliver", &fields)).await.assert(403, "");
+    Page::fetch(site.form("reader", "replay", &fields)).await.assert(403, "");
     // The subscription is a leftover while the consumer reads a broker.
-    Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(422, "no publisher");
+    Page::fetch(site.form("operator", "replay", &fields)).await.assert(422, "no publisher");
     billing.stop().await;
     let input = "json_object('feed', json_object('producer_id', (SELECT producer_id FROM outbox_meta),
         'subscription', (SELECT subscription_id FROM outbox_subscriptions)))";
     db.run(&format!("UPDATE consumer_registry SET record = json_set(record, '$.input', {input})")).await;
-    Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(200, "Events sent: 1.");
+    Page::fetch(site.form("operator", "replay", &fields)).await.assert(200, "Events sent: 1.");
     assert_eq!(outbox_runtime::admin::unstable::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }
 

@@ -56,7 +56,7 @@ async fn headers_reach_handler_and_are_forwarded_only_explicitly(db: TestDb) {
 async fn invalid_header_fails_save_and_keeps_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut order = Order::place(1);
-    let error = with_headers([("outbox-redelivery", "1")], Box::pin(order.save(&db.conn))).await.unwrap_err();
+    let error = with_headers([("outbox-replay", "1")], Box::pin(order.save(&db.conn))).await.unwrap_err();
     assert!(
         matches!(&error, SaveError::Header { source, .. } if source.to_string().contains("is reserved")),
         "{error:?}"

@@ -327,7 +327,7 @@ pub struct Subscriber {
     is_paused: bool,
     is_broken: bool,
     is_unavailable: bool,
-    /// Whether the broker has lost messages that were not redelivered since.
+    /// Whether the broker has lost messages that were not replayed since.
     has_lost: bool,
 }
 

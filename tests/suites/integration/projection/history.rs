@@ -81,7 +81,7 @@ async fn consumer_catches_up_in_the_order_of_the_feed(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn catch_up_ignores_a_redelivery(db: TestDb) {
+async fn catch_up_ignores_a_replay(db: TestDb) {
     make_ledger(&db.conn).await;
     subscribe(&db, "other").await.unwrap();
     join_in_reverse(&db, 1).await;

@@ -1,6 +1,6 @@
 //! Replays to a publisher.
 
 pub mod gaps;
+pub mod missing_events;
 pub mod publisher;
-pub mod redelivery;
 pub mod renamed_aggregates;

@@ -15,7 +15,7 @@ use outbox_runtime::{
         repair::{Audit, Change, EventRepair, Target},
     },
     aggregate::NotCancelSafe,
-    event::REDELIVERY_HEADER,
+    event::REPLAY_HEADER,
     replay::{Replay, ReplayError, ReplayReport, Selection},
     transact,
     transport::{PublishError, Publisher},
@@ -104,7 +104,7 @@ async fn replay_preserves_ids_sequences_and_payloads(db: TestDb) {
         let mut first = live.log().into_iter().find(|e| e.context.event_id == event.context.event_id).unwrap();
         assert_eq!(first.deduplication_id(), event.context.event_id.to_string());
         assert_eq!(event.deduplication_id(), format!("{}:{replay_id}", event.context.event_id));
-        first.context.headers.insert(REDELIVERY_HEADER.into(), replay_id.to_string());
+        first.context.headers.insert(REPLAY_HEADER.into(), replay_id.to_string());
         assert_eq!(first, event);
     }
     let done = Replay::resume(db.conn.clone(), outcome.resume_point, recorder.clone()).run().await;

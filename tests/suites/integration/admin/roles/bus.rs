@@ -62,8 +62,8 @@ async fn database_transport_privileges_are_sufficient() {
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         billing.stop().await.unwrap();
 
-        let redelivery = Replay::publish(operator.clone(), Selection::all(), DatabaseBus::new(operator.clone()));
-        assert_eq!(within(redelivery.run()).await.unwrap().sent, 2);
+        let replay = Replay::publish(operator.clone(), Selection::all(), DatabaseBus::new(operator.clone()));
+        assert_eq!(within(replay.run()).await.unwrap().sent, 2);
         assert_eq!(admin::unstable::subscriptions(&operator).await.unwrap().len(), 2);
         assert!(admin::unstable::unsubscribe(&operator, "obsolete", RETRY).await.unwrap() >= 2);
     })

@@ -24,7 +24,7 @@ fn start_billing(db: &TestDb) -> Broker {
 }
 
 /// Replays `selection` through `broker`, and returns the number of events.
-async fn redeliver(db: &TestDb, broker: &mut Broker, selection: Selection) -> u64 {
+async fn replay(db: &TestDb, broker: &mut Broker, selection: Selection) -> u64 {
     let recorder = Recorder::new();
     let outcome = within(Replay::publish(db.conn.clone(), selection, recorder.clone()).run()).await.unwrap();
     for event in recorder.log() {
@@ -34,16 +34,16 @@ async fn redeliver(db: &TestDb, broker: &mut Broker, selection: Selection) -> u6
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn redelivery_applies_only_missing_events(db: TestDb) {
+async fn replay_applies_only_missing_events(db: TestDb) {
     let (ids, live) = shop(&db, 4, 5).await;
     let mut broker = start_billing(&db);
     // The broker has lost the third event of each order.
     for event in live.iter().filter(|event| event.context.aggregate_sequence != 3) {
         broker.settle(event).await;
     }
-    assert_eq!(redeliver(&db, &mut broker, Selection::all().recipient("shipping")).await, 20);
+    assert_eq!(replay(&db, &mut broker, Selection::all().recipient("shipping")).await, 20);
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2]);
-    assert_eq!(redeliver(&db, &mut broker, Selection::all().recipient("billing")).await, 20);
+    assert_eq!(replay(&db, &mut broker, Selection::all().recipient("billing")).await, 20);
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     for id in &ids {
         assert_eq!(effects(&db.conn, &id.to_string()).await, [1, 2, 3, 4, 5]);
@@ -67,7 +67,7 @@ async fn events_cleaned_from_inbox_are_dropped(db: TestDb) {
     expire_inbox(&db, retention).await;
     let mut broker = start_billing(&db);
     let order = ids[0].to_string();
-    assert_eq!(redeliver(&db, &mut broker, Selection::all()).await, 4);
+    assert_eq!(replay(&db, &mut broker, Selection::all()).await, 4);
     assert_eq!(parked(&db.conn, &order).await, [""; 0]);
     // The dropped events do not block later ones.
     raise(&db.conn, ids[0], 1).await;
@@ -76,12 +76,12 @@ async fn events_cleaned_from_inbox_are_dropped(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn partial_redelivery_of_new_aggregate_waits_for_earlier_events(db: TestDb) {
+async fn partial_replay_of_new_aggregate_waits_for_earlier_events(db: TestDb) {
     let order = shop(&db, 1, 4).await.0[0].to_string();
     let mut broker = start_billing(&db);
-    redeliver(&db, &mut broker, Selection::of("order").sequences(3, 4)).await;
+    replay(&db, &mut broker, Selection::of("order").sequences(3, 4)).await;
     assert_eq!(parked(&db.conn, &order).await, ["3 gap 0", "4 behind_parked 0"]);
-    redeliver(&db, &mut broker, Selection::all()).await;
+    replay(&db, &mut broker, Selection::all()).await;
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     assert_eq!(effects(&db.conn, &order).await, [1, 2, 3, 4]);
 }
