@@ -201,7 +201,7 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// #[derive(Debug, Serialize)]
 /// pub struct Order {
 ///     row: order::Model,
-///     #[children(position = rank)]
+///     #[children(order_column = rank)]
 ///     lines: Vec<line::Model>,
 /// }
 ///
@@ -227,7 +227,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `#[children]` marks a `Vec` or an `Option` whose rows are loaded, saved and deleted with the root. An element is a
 ///   `Model` or a struct that derives [`macro@Child`], and its entity must implement `Related` for the parent. For
 ///   many-to-many, use the junction entity. The attribute accepts:
-///   - `position = column`: the integer column that stores the order of a `Vec`. Without it, children are in key order.
+///   - `order_column = column`: the integer column that stores the order of a `Vec`. Without it, children are in key
+///     order.
 ///   - `generated(a, b)`: the child's columns that the database supplies, as for the root.
 /// - `#[transient]` marks a field that is not stored. Its type must be `Default + Send + Sync`. It has its default in a
 ///   new or loaded root, and keeps its value during a save.
@@ -272,7 +273,7 @@ pub fn aggregate(args: TokenStream, item: TokenStream) -> TokenStream {
 /// #[derive(Child)]
 /// pub struct List {
 ///     row: list::Model,
-///     #[children(position = rank)]
+///     #[children(order_column = rank)]
 ///     cards: Vec<card::Model>,
 /// }
 /// ```

@@ -70,7 +70,7 @@ fn mutated_fields_do_not_panic() {
     let item = quote! {
         struct Order {
             row: order::Model,
-            #[children(position = rank, generated(r#type))]
+            #[children(order_column = rank, generated(r#type))]
             lines: Vec<Line>,
             #[cfg(test)]
             #[transient]

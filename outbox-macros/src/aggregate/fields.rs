@@ -94,7 +94,7 @@ pub(super) fn check(item: &mut ItemStruct, owner: Owner, errors: &Diagnostics) -
         match marker {
             Some(marker) if marker.path().is_ident("children") => {
                 let args = parse::children_args(&marker, errors);
-                check_position(&field, &args, errors);
+                check_order_column(&field, &args, errors);
                 check_distinct(&field, &children, errors);
                 children.push((field, args));
             }
@@ -179,12 +179,13 @@ fn report_missing_row(ItemStruct { ident, fields, .. }: &ItemStruct, owner: Owne
     errors.push_spanned(ident, format!("`{ident}` needs a named field for its row, as in `{example}`{hint}"));
 }
 
-fn check_position(field: &Field, args: &ChildrenArgs, errors: &Diagnostics) {
-    let Some(position) = &args.position else { return };
+fn check_order_column(field: &Field, args: &ChildrenArgs, errors: &Diagnostics) {
+    let Some(order_column) = &args.order_column else { return };
     if is_named(&field.ty, "Option") {
-        errors.push_spanned(position, "an `Option` has no order to store; remove `position`, or use a `Vec`");
-    } else if let Some(column) = args.generated.iter().find(|column| *column == position) {
-        errors.push_spanned(column, format!("the save assigns the position `{column}`; remove it from `generated`"));
+        errors.push_spanned(order_column, "an `Option` has no order to store; remove `order_column`, or use a `Vec`");
+    } else if let Some(column) = args.generated.iter().find(|column| *column == order_column) {
+        errors
+            .push_spanned(column, format!("the save assigns the order column `{column}`; remove it from `generated`"));
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) struct Args {
 /// The arguments of `#[children]`.
 #[derive(Debug)]
 pub(super) struct ChildrenArgs {
-    pub(super) position: Option<Ident>,
+    pub(super) order_column: Option<Ident>,
     pub(super) generated: Vec<Ident>,
 }
 
@@ -127,20 +127,20 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
 }
 
 pub(super) fn children_args(attribute: &Attribute, errors: &Diagnostics) -> ChildrenArgs {
-    let mut position = SingleValue::default();
+    let mut order_column = SingleValue::default();
     let mut generated = SingleValue::default();
     if !matches!(attribute.meta, Meta::Path(_)) {
         errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
-            keys::each_key(input, &["position", "generated"], errors, |key, input| {
+            keys::each_key(input, &["order_column", "generated"], errors, |key, input| {
                 match key.name {
-                    "position" => position.set(key, key.ident(input, "position = column")?, errors),
+                    "order_column" => order_column.set(key, key.ident(input, "order_column = column")?, errors),
                     _ => generated.set(key, generated_list(key, input, errors)?, errors),
                 }
                 Ok(())
             })
         }));
     }
-    ChildrenArgs { position: position.into_inner(), generated: generated.into_inner().unwrap_or_default() }
+    ChildrenArgs { order_column: order_column.into_inner(), generated: generated.into_inner().unwrap_or_default() }
 }
 
 /// Returns the path in `#[child(crate = path)]`.

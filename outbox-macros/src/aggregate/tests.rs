@@ -26,7 +26,7 @@ fn incomplete_field_causes_one_error_and_keeps_the_rest() {
         ("#[children]", "expected identifier"),
         ("#[chil] lines: Vec<Line>", "`lines` would not be stored"),
         ("#[children(pos)] lines: Vec<Line>", "unknown key `pos`"),
-        ("#[children(position = )] lines: Vec<Line>", "`position` requires a value"),
+        ("#[children(order_column = )] lines: Vec<Line>", "`order_column` requires a value"),
         ("#[children(generated)] lines: Vec<Line>", "`generated` must be a list"),
     ] {
         let expanded = expand_fields(&format!("row: cart::Model, {field}, #[children] notes: Vec<Note>"));
@@ -65,6 +65,6 @@ fn state_field_names_the_remedy_only_if_derives_may_be_above() {
 
 #[test]
 fn raw_column_names_lose_their_prefix() {
-    let expanded = expand_fields("row: Model, #[children(position = r#in, generated(r#type))] lines: Vec<Line>");
+    let expanded = expand_fields("row: Model, #[children(order_column = r#in, generated(r#type))] lines: Vec<Line>");
     assert!(expanded.contains(r#"Some("in")"#) && expanded.contains(r#"["type"]"#), "{expanded}");
 }

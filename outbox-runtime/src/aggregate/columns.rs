@@ -91,7 +91,7 @@ impl Columns {
         let by_variant =
             self.variants.iter().position(|variant| variant.replace('_', "").eq_ignore_ascii_case(&wanted));
         by_variant.or_else(|| self.named(field)).ok_or(
-            "a field in `position` or `generated` has no column of that name; remove its `ignore` or `enum_name`",
+            "a field in `order_column` or `generated` has no column of that name; remove its `ignore` or `enum_name`",
         )
     }
 

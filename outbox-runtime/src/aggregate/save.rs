@@ -38,7 +38,7 @@ const MAX_TIMER_NAME: usize = 128;
 pub struct StoredEvent {
     /// The ID assigned by `emit` or `append`.
     pub event_id: Uuid,
-    /// The event's position within its aggregate or shared sequence, starting at 1.
+    /// The event's number within its aggregate or shared sequence, starting at 1.
     pub aggregate_sequence: i64,
 }
 

@@ -38,7 +38,7 @@ impl<'a, M: ModelTrait + Sync + 'static> Stored<'a, M> {
         Self { root_model: written.root.complete(model), written }
     }
 
-    /// Completes a copy of a child's row with its generated key, foreign key, position and defaults.
+    /// Completes a copy of a child's row with its generated key, foreign key, order column and defaults.
     ///
     /// Move a clone of the row into the closure. The root's lists are not available there, because later calls may have
     /// changed them. The copy of a stored child that was removed is returned unchanged.

@@ -212,7 +212,7 @@ impl PlannedStep {
     }
 }
 
-/// The position, state and history of a saga instance.
+/// The current step, state and history of a saga instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Progress {
     pub(super) phase: Phase,

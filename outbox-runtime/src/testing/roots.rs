@@ -11,7 +11,7 @@ thread_local! {
 
 /// Returns `root` as if it had been saved and loaded again, without its events and timers.
 ///
-/// New children get distinct keys, their foreign keys and their positions, and each list has the order of a load. A
+/// New children get distinct keys, their foreign keys and their order columns, and each list has the order of a load. A
 /// root's generated key counts from 1 in each thread. Of the other `generated` columns, chrono's types get
 /// [`now`](crate::now), UUIDs get a new value, and the rest keep their placeholders. No hook runs, and the version is
 /// unchanged. Transient fields start as `Default` again.

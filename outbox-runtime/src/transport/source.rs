@@ -120,7 +120,7 @@ pub struct Lag {
     /// Whether the broker has deleted messages that the consumer had yet to read. A broker may show this only until the
     /// next read, or not at all.
     pub has_lost_messages: bool,
-    /// For each partition, the range from the position up to which the whole group has acknowledged every message, to
+    /// For each partition, the range from the offset up to which the whole group has acknowledged every message, to
     /// the partition's end. A range is empty if no message is unread or unacknowledged.
     ///
     /// Verification uses these to distinguish lost events from late ones. Report all of the group's partitions or none,

@@ -65,7 +65,7 @@ impl ActiveModelBehavior for ActiveModel {}
 #[derive(Debug)]
 pub struct Order {
     row: Model,
-    #[children(position = position)]
+    #[children(order_column = position)]
     lines: Vec<line::Model>,
 }
 

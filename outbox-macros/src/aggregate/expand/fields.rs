@@ -48,16 +48,16 @@ pub(super) fn initializers(fields: &Fields, krate: &TokenStream) -> TokenStream 
 pub(super) fn tables(fields: &Fields, krate: &TokenStream) -> TokenStream {
     let mut checks = Vec::new();
     let mut tables = Vec::new();
-    for (Field { ty, conditions, .. }, ChildrenArgs { position, generated }) in &fields.children {
+    for (Field { ty, conditions, .. }, ChildrenArgs { order_column, generated }) in &fields.children {
         let children = as_children(ty, krate);
-        let check = column_check(&quote!(#children::Model), position.as_ref(), generated, krate);
+        let check = column_check(&quote!(#children::Model), order_column.as_ref(), generated, krate);
         checks.extend(check.map(|check| quote!(#(#conditions)* #check)));
-        let position = position
+        let order_column = order_column
             .as_ref()
             .map(column_name)
             .map_or_else(|| quote!(::core::option::Option::None), |name| quote!(::core::option::Option::Some(#name)));
         let generated = generated.iter().map(column_name);
-        tables.push(quote!(#(#conditions)* #children::table(#position, &[#(#generated),*])));
+        tables.push(quote!(#(#conditions)* #children::table(#order_column, &[#(#generated),*])));
     }
     quote!(#(#checks)* ::std::vec::Vec::from([#(#tables),*]))
 }
@@ -92,18 +92,18 @@ pub(super) fn child_accessors(fields: &Fields, krate: &TokenStream) -> Option<To
 /// Generates an unused closure that accesses each column, so that the compiler checks it and an editor completes it.
 pub(super) fn column_check(
     model: &TokenStream,
-    position: Option<&Ident>,
+    order_column: Option<&Ident>,
     generated: &[Ident],
     krate: &TokenStream,
 ) -> Option<TokenStream> {
-    let position = position.map(|column| {
+    let order_column = order_column.map(|column| {
         let value = quote_spanned!(Span::call_site().located_at(column.span())=> &__model.#column);
         quote!(#krate::__private::check_position(#value);)
     });
-    (position.is_some() || !generated.is_empty()).then(|| {
+    (order_column.is_some() || !generated.is_empty()).then(|| {
         quote! {
             let _ = |__model: &#model| {
-                #position
+                #order_column
                 #(let _ = &__model.#generated;)*
             };
         }

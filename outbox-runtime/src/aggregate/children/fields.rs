@@ -125,10 +125,10 @@ fn from_node<T: Child>(node: &Node) -> Option<T> {
     Some(child)
 }
 
-/// The type of a position column.
+/// The type of an order column.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be used as a position",
-    label = "the column named by `position = …` must be an integer"
+    message = "`{Self}` cannot be used as an order column",
+    label = "the column named by `order_column = …` must be an integer"
 )]
 pub trait Position {}
 

@@ -300,8 +300,8 @@ fn set_positions(relation: &Relation, list: &mut [Current], lowest: Option<i128>
     }
     if is_assigned && !ascends(relation, list) {
         return Err(relation.columns.error(
-            "a position was assigned that contradicts the order of the list; reorder the list instead, or number \
-             all its children in ascending order",
+            "a value was assigned to the order column that contradicts the order of the list; reorder the list \
+             instead, or number all its children in ascending order",
         ));
     }
     let given = list.iter().map(|child| match relation.position_of(&child.row) {
@@ -343,6 +343,6 @@ fn restore_positions(relation: &Relation, column: usize, list: &mut [Current]) -
 
 pub(super) fn set_position(relation: &Relation, row: &mut UntypedRow, position: i128) -> Result<(), WriteError> {
     let Some(column) = relation.position else { return Ok(()) };
-    let overflow = || relation.columns.error("a position would overflow; renumber the list, or use a wider type");
+    let overflow = || relation.columns.error("the order column would overflow; renumber the list, or use a wider type");
     Ok(row.set(column, integer_like(&row.get(column), position).ok_or_else(overflow)?)?)
 }

@@ -159,12 +159,12 @@ impl Relation {
 
     fn check_position(&self) -> Result<(), &'static str> {
         match self.position {
-            Some(column) if self.columns.key.contains(&column) || self.is_foreign_key(column) => Err(
-                "the position is part of the primary key or the foreign key, so reordering would change which row a \
-                 child is; use a separate column, or remove `position` to load in key order",
-            ),
+            Some(column) if self.columns.key.contains(&column) || self.is_foreign_key(column) => {
+                Err("the order column is part of the primary key or the foreign key, so reordering would change which \
+                 row a child is; use a separate column, or remove `order_column` to load in key order")
+            }
             Some(column) if self.columns.generated.contains(&column) => {
-                Err("the save assigns the position; remove it from `generated`")
+                Err("the save assigns the order column; remove it from `generated`")
             }
             _ => Ok(()),
         }

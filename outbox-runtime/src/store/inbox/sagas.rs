@@ -43,7 +43,7 @@ pub struct SagaInstance {
     pub deadline: Option<DateTime<Utc>>,
 }
 
-/// The position of a saga instance, without its state and history.
+/// The phase and step of a saga instance, without its state and history.
 #[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct SagaSummary {

@@ -121,7 +121,7 @@ async fn children_without_a_position_are_a_set_in_key_order(db: TestDb) {
 #[derive(Debug)]
 pub struct OrderedByKey {
     row: album::Model,
-    #[children(position = genre_id)]
+    #[children(order_column = genre_id)]
     genres: Vec<album_genre::Model>,
 }
 
@@ -129,7 +129,7 @@ pub struct OrderedByKey {
 #[derive(Debug)]
 pub struct OrderedByParent {
     row: board::Model,
-    #[children(position = board_id)]
+    #[children(order_column = board_id)]
     lists: Vec<list::Model>,
 }
 

@@ -23,7 +23,7 @@ use crate::aggregate::fixtures::board::{self, Board, Noted, list, prepare};
 #[aggregate(name = "outline", events(Noted))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Outline {
-    #[children(position = ordinal)]
+    #[children(order_column = ordinal)]
     lists: Vec<list::Model>,
     header: board::Model,
 }

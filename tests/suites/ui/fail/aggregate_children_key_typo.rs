@@ -4,7 +4,7 @@ use outbox_ui_tests::nested_children::{card, list};
 #[aggregate(name = "list")]
 pub struct List {
     row: list::Model,
-    #[children(positon = rank)]
+    #[children(order_colum = rank)]
     cards: Vec<card::Model>,
 }
 

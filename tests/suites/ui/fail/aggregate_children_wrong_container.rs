@@ -4,7 +4,7 @@ use outbox_ui_tests::nested_children::{card, list};
 #[aggregate(name = "list")]
 pub struct List {
     row: list::Model,
-    #[children(position = rank)]
+    #[children(order_column = rank)]
     cards: std::collections::VecDeque<card::Model>,
 }
 

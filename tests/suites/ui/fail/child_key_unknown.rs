@@ -2,7 +2,7 @@ use outbox_runtime::aggregate::Child;
 use outbox_ui_tests::nested_children::list;
 
 #[derive(Child)]
-#[child(position = rank)]
+#[child(order_column = rank)]
 pub struct List {
     row: list::Model,
 }

@@ -43,6 +43,6 @@ fn forget(_: JobDropped, _: &EventContext) -> Result<Vec<Queued>, BoxError> {
 #[child(crate = company::outbox)]
 pub struct Stage {
     row: crate::nested_children::list::Model,
-    #[children(position = rank)]
+    #[children(order_column = rank)]
     cards: Vec<crate::nested_children::card::Model>,
 }

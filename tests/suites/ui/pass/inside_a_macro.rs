@@ -85,7 +85,7 @@ macro_rules! parent {
 }
 parent! {
     #[aggregate(name = "wall", generated(views))]
-    Wall { wall: board::Model, #[children(position = rank)] panels: Vec<Panel> }
+    Wall { wall: board::Model, #[children(order_column = rank)] panels: Vec<Panel> }
 }
 parent! {
     #[derive(aggregate::Child)]

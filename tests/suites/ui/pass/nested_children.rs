@@ -7,7 +7,7 @@ use outbox_runtime::prelude::*;
 pub struct Board {
     #[serde(flatten)]
     row: board::Model,
-    #[children(position = rank)]
+    #[children(order_column = rank)]
     pub lists: Vec<List>,
     #[transient]
     #[serde(skip)]
@@ -17,7 +17,7 @@ pub struct Board {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, Child)]
 pub struct List {
     pub row: list::Model,
-    #[children(position = rank, generated(r#type))]
+    #[children(order_column = rank, generated(r#type))]
     pub cards: Vec<card::Model>,
 }
 

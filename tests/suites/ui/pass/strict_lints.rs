@@ -138,7 +138,7 @@ pub struct StrictBoard {
     /// The row.
     row: board::Model,
     /// The children.
-    #[children(position = rank)]
+    #[children(order_column = rank)]
     lists: Vec<StrictList>,
     /// A value that is not stored.
     #[transient]

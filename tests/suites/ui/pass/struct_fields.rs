@@ -49,7 +49,7 @@ pub struct Aliased {
 pub struct Conditional {
     row: cart::Model,
     #[cfg(false)]
-    #[children(position = missing)]
+    #[children(order_column = missing)]
     pub lines: Vec<line::Model>,
     #[cfg(true)]
     #[children(generated(sku))]

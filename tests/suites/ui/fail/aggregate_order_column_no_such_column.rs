@@ -4,7 +4,7 @@ use outbox_ui_tests::nested_children::{card, list};
 #[aggregate(name = "list")]
 pub struct List {
     row: list::Model,
-    #[children(position = rank, generated(rank))]
+    #[children(order_column = rnak)]
     cards: Vec<card::Model>,
 }
 
