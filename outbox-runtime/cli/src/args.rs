@@ -846,13 +846,13 @@ pub(super) enum SagaCommand {
         /// Filter by phase
         #[arg(long, value_enum)]
         phase: Option<SagaPhase>,
-        /// List only instances that cannot continue on their own
+        /// List only saga instances that cannot continue on their own
         #[arg(long)]
         stuck: bool,
-        /// Maximum number of instances to list
+        /// Maximum number of saga instances to list
         #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
-        /// Start after this instance, the last one of the previous page
+        /// Start after this saga instance, the last one of the previous page
         #[arg(long, value_name = "NAME/KEY")]
         after: Option<String>,
     },
@@ -869,7 +869,7 @@ pub(super) enum SagaCommand {
         #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
     },
-    /// Show an instance's state and history
+    /// Show a saga instance's state and history
     #[command(after_help = example("saga show checkout 42"))]
     Show {
         #[command(flatten)]
@@ -877,7 +877,7 @@ pub(super) enum SagaCommand {
         #[command(flatten)]
         display: DisplayArgs,
     },
-    /// Send the command or compensation of a stuck instance again
+    /// Send the command or compensation of a stuck saga instance again
     #[command(after_help = example(r#"saga retry checkout 42 --reason "provider is back""#))]
     Retry {
         #[command(flatten)]
@@ -885,7 +885,7 @@ pub(super) enum SagaCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
-    /// Continue a stuck instance after performing its command or compensation manually
+    /// Continue a stuck saga instance after performing its command or compensation manually
     #[command(after_help = example(r#"saga resolve checkout 42 --step charge --reason "charged manually""#))]
     Resolve {
         #[command(flatten)]
@@ -896,7 +896,7 @@ pub(super) enum SagaCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
-    /// Compensate a running instance, unless it has reached an irreversible step
+    /// Compensate a running saga instance, unless it has reached an irreversible step
     #[command(after_help = example(r#"saga abort checkout 42 --reason "order cancelled""#))]
     Abort {
         #[command(flatten)]
@@ -904,7 +904,7 @@ pub(super) enum SagaCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
-    /// End an instance without compensating it, even if its record is corrupt
+    /// End a saga instance without compensating it, even if its record is corrupt
     #[command(after_help = example(r#"saga abandon checkout 42 --reason "settled manually""#))]
     Abandon {
         #[command(flatten)]
@@ -927,7 +927,7 @@ pub(super) enum SagaPhase {
 pub(super) struct InstanceArgs {
     /// Name of the saga
     pub(super) name: String,
-    /// Key of the instance
+    /// Key of the saga instance
     pub(super) key: String,
 }
 

@@ -102,7 +102,7 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
             }
             button { "Search" }
         }
-        @if instances.is_empty() { (empty("No matching sagas", "Instances appear here when a consumer of this database runs a saga.")) }
+        @if instances.is_empty() { (empty("No matching sagas", "Saga instances appear here when a consumer of this database runs a saga.")) }
         @else { (table(&["Saga", "Key", "Phase", "Step", "Started"], &rows)) }
         @if let Some(last) = instances.last().filter(|_| instances.len() == PAGE_SIZE as usize) {
             @let next = [("name", &*search.name), ("phase", &search.phase), ("after_name", &last.name), ("after_key", &last.key)];

@@ -90,8 +90,8 @@ pub struct ConsumerErasure {
 /// aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). An ID that the outbox has never seen is
 /// not an error; check [`Erasure::is_known`].
 ///
-/// With a saga's name and key, this erases the instance's commands, and the reasons in its history. A
-/// finished instance remains, so that a duplicate cannot start it again.
+/// With a saga's name and key, this erases the saga instance's commands, and the reasons in its history. A
+/// finished one remains, so that a duplicate cannot start it again.
 ///
 /// # Errors
 /// Returns [`AdminError::Invalid`], [`AdminError::NotFound`], [`AdminError::InUse`],

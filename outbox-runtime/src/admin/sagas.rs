@@ -32,7 +32,7 @@ use crate::{
 
 /// Returns up to `limit` instances, ordered by name and key. Reads no state.
 ///
-/// Filtering by phase may examine all instances.
+/// Filtering by phase may examine all saga instances.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if the query fails.
@@ -61,7 +61,7 @@ pub async fn buffered(
 
 /// Returns the instance of the saga `name` that has this key.
 ///
-/// An instance whose stored record is corrupt has no state or history, and is stuck unless it has finished.
+/// A saga instance whose stored record is corrupt has no state or history, and is stuck unless it has finished.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if the query fails.
@@ -84,11 +84,12 @@ pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Resul
     )))
 }
 
-/// Requests a repair and records `audit` in the instance's history and the audit log. Returns without waiting for a consumer.
+/// Requests a repair and records `audit` in the saga instance's history and the audit log. Returns without waiting for
+/// a consumer.
 ///
 /// A running consumer carries out the repair within about a second. If a reply or another request comes first, this
 /// one is discarded, which the history shows. [`Repair::Abandon`] takes effect immediately, and a consumer then
-/// reports the instance's buffered events as unused.
+/// reports the saga instance's buffered events as unused.
 ///
 /// # Errors
 /// Returns [`AdminError::Changed`] if `instance` is out of date, [`AdminError::Invalid`],

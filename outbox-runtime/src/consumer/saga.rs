@@ -675,7 +675,9 @@ enum Deadline {
 
 impl Deadline {
     fn parked(event_id: Uuid) -> Self {
-        Self::Failed(format!("event {event_id} is parked and may belong to this instance; see `outbox parked list`"))
+        Self::Failed(format!(
+            "event {event_id} is parked and may belong to this saga instance; see `outbox parked list`"
+        ))
     }
 }
 

@@ -135,7 +135,7 @@ impl Saga {
 
 /// Defines a [`Saga`] with the state `S` and the key `K`.
 ///
-/// The state is declared and versioned like an event. The key identifies an instance by its `Display` output, which
+/// The state is declared and versioned like an event. The key identifies a saga instance by its `Display` output, which
 /// must have 1 to 255 characters. Closures must be free of side effects, because they may run more than once.
 ///
 /// Each [`step`](Self::step) is followed by its replies, and must be [compensated](Self::compensate),
@@ -178,8 +178,8 @@ pub struct SagaBuilder<S, K> {
 }
 
 impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
-    /// Starts an instance for each event `E`, with the key and initial state that `start` returns. If an instance with
-    /// that key exists, the event is left unhandled. A saga can have several start events.
+    /// Starts a saga instance for each event `E`, with the key and initial state that `start` returns. If a saga
+    /// instance with that key exists, the event is left unhandled. A saga can have several start events.
     pub fn starts_on<E: Payload>(mut self, start: impl Fn(E) -> (K, S) + Send + Sync + 'static) -> Self {
         self.subscribe::<E>(Trigger::Start(Box::new(move |event| {
             let (key, state) = start(load_event(event)?);
@@ -193,7 +193,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// The timeout uses the database clock, is checked once per second and is capped at ten years. After a timeout the
     /// outcome is unknown, so this step is compensated along with the earlier ones.
     ///
-    /// Instances store `name`, so use [`stored_as`](Self::stored_as) to change it.
+    /// Saga instances store `name`, so use [`stored_as`](Self::stored_as) to change it.
     pub fn step<C: DomainEvent>(
         mut self,
         name: &'static str,
@@ -207,7 +207,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     }
 
     /// Adds a step that sends nothing and waits up to `timeout` for the *outside event* `E`, such as a payment that a
-    /// webhook reports. `key` returns the key of its instance. An event of another tenant is never used.
+    /// webhook reports. `key` returns the key of its saga instance. An event of another tenant is never used.
     ///
     /// An event that arrives before the step, or before the start event, is buffered. Each event is either used by the
     /// step or passed to [`on_unused`](Self::on_unused), exactly once. The step is compensated only if it has
@@ -263,17 +263,18 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Sets how long an outside event waits for its instance to start before it is [unused](Self::on_unused). The
-    /// default is 24 hours. Once the instance exists, the event is kept for as long as a step may use it.
+    /// Sets how long an outside event waits for its saga instance to start before it is [unused](Self::on_unused). The
+    /// default is 24 hours. Once the saga instance exists, the event is kept for as long as a step may use it.
     pub fn buffer_timeout(mut self, timeout: Duration) -> Self {
         self.definition.buffer_timeout = timeout;
         self
     }
 
-    /// Declares `E` as a success reply to the step. `key` returns the key of the instance that the event belongs to.
+    /// Declares `E` as a success reply to the step. `key` returns the key of the saga instance that the event belongs
+    /// to.
     ///
-    /// A reply counts only if it results from the command that the instance has sent. Any other `E` with the key makes
-    /// the instance stuck at the step's deadline, instead of compensated. For the event of a webhook, use
+    /// A reply counts only if it results from the command that the saga instance has sent. Any other `E` with the key
+    /// makes the saga instance stuck at the step's deadline, instead of compensated. For the event of a webhook, use
     /// [`wait_for`](Self::wait_for) or [`in_reply_to`](crate::in_reply_to).
     pub fn done_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         self.add_reply(Phase::Running, true, key, None);
@@ -300,8 +301,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Sets the command that undoes the current step. If no success reply arrives within `timeout`, the instance is
-    /// stuck.
+    /// Sets the command that undoes the current step. If no success reply arrives within `timeout`, the saga instance
+    /// is stuck.
     pub fn compensate<C: DomainEvent>(
         mut self,
         timeout: Duration,
@@ -319,14 +320,14 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Declares `E` as a failure reply to the step's compensation. The instance is then stuck.
+    /// Declares `E` as a failure reply to the step's compensation. The saga instance is then stuck.
     pub fn compensation_failed_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         self.add_reply(Phase::Compensating, false, key, None);
         self
     }
 
     /// Declares that the current step cannot be undone. If its command times out, or a later step fails or times out,
-    /// the instance is stuck instead of compensated.
+    /// the saga instance is stuck instead of compensated.
     #[doc(alias = "pivot")]
     pub fn irreversible(mut self) -> Self {
         self.set_undo(Undo::Irreversible);
@@ -341,7 +342,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Declares the original name of the current step. Keep it permanently, even after further renames.
     ///
-    /// All instances store the original name, so releases before and after the rename can run them. It is also the
+    /// All saga instances store the original name, so releases before and after the rename can run them. It is also the
     /// name in a [`Cause`], in logs and in the CLI.
     #[doc(alias("alias", "formerly", "rename"))]
     pub fn stored_as(mut self, name: &'static str) -> Self {
@@ -354,10 +355,11 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Omits the current step from new instances. Instances that started with the step still run and compensate it.
+    /// Omits the current step from new saga instances. Saga instances that started with the step still run and
+    /// compensate it.
     ///
     /// Use this for one deployment before adding a step, so that all replicas recognize its replies, and before
-    /// removing one, until the instances that use it have finished.
+    /// removing one, until the saga instances that use it have finished.
     pub fn disabled(mut self) -> Self {
         if let Some(step) = self.current_step() {
             step.is_disabled = true;
@@ -382,11 +384,11 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Sets how long finished instances and their history are kept. By default they are kept forever.
+    /// Sets how long finished saga instances and their history are kept. By default they are kept forever.
     ///
-    /// A key can be used again after its instance is deleted. If the key has been used, a start event that is older
-    /// than `retention` may belong to the deleted instance, so the consumer quarantines it until an operator retries it
-    /// by its ID or skips it.
+    /// A key can be used again after its saga instance is deleted. If the key has been used, a start event that is
+    /// older than `retention` may belong to the deleted saga instance, so the consumer quarantines it until an operator
+    /// retries it by its ID or skips it.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.definition.retention = Some(retention);
         self

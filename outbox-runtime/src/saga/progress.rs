@@ -12,23 +12,23 @@ use crate::event::{ERASED_TEXT, Envelope};
 const MAX_UNHANDLED_ENTRIES: usize = 16;
 
 pub(super) const CORRUPT: &str =
-    "the instance's `record` cannot be decoded; end it with `outbox saga abandon NAME KEY --reason TEXT`";
+    "the saga instance's `record` cannot be decoded; end it with `outbox saga abandon NAME KEY --reason TEXT`";
 
-/// The direction or outcome of a saga instance. A stuck instance keeps its phase.
+/// The direction or outcome of a saga instance. A stuck saga instance keeps its phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Phase {
-    /// The instance is waiting for the reply to a step, or for an outside event.
+    /// The saga instance is waiting for the reply to a step, or for an outside event.
     Running,
-    /// The instance is waiting for the reply to a compensation.
+    /// The saga instance is waiting for the reply to a compensation.
     Compensating,
     /// All steps have succeeded.
     Completed,
     /// All steps that may have taken effect have been compensated.
     Compensated,
-    /// An operator has [ended](Repair::Abandon) the instance.
+    /// An operator has [ended](Repair::Abandon) the saga instance.
     Abandoned,
 }
 
@@ -50,7 +50,7 @@ pub enum Cause {
     /// The named step received no reply in time.
     #[strum(to_string = "step `{0}` timed out")]
     TimedOut(String),
-    /// An operator aborted the instance during the named step.
+    /// An operator aborted the saga instance during the named step.
     #[strum(to_string = "aborted during step `{0}`")]
     Aborted(String),
 }
@@ -61,13 +61,14 @@ pub enum Cause {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum UnusedReason {
-    /// The instance has passed the step, is compensating or has finished.
+    /// The saga instance has passed the step, is compensating or has finished.
     NotNeeded,
-    /// The instance has not waited for the event, because the step was disabled, missing or still a command.
+    /// The saga instance has not waited for the event, because the step was disabled, missing or still a command.
     NoStep,
-    /// The key is invalid, or no instance had it within the [`buffer_timeout`](super::SagaBuilder::buffer_timeout).
+    /// The key is invalid, or no saga instance had it within the
+    /// [`buffer_timeout`](super::SagaBuilder::buffer_timeout).
     NoInstance,
-    /// The event and the instance have different tenants.
+    /// The event and the saga instance have different tenants.
     OtherTenant,
     /// The buffer already has 16 events with this key and tenant.
     BufferFull,
@@ -79,18 +80,18 @@ pub enum UnusedReason {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Repair {
-    /// Sends the command or compensation of a stuck instance again, as a new event with a new timeout. A step
+    /// Sends the command or compensation of a stuck saga instance again, as a new event with a new timeout. A step
     /// without a command only gets a new timeout.
     Retry,
-    /// Continues a stuck instance as if its command or compensation had succeeded. There is no reply, so
+    /// Continues a stuck saga instance as if its command or compensation had succeeded. There is no reply, so
     /// [`done_with`](super::SagaBuilder::done_with) does not update the state. A wait cannot be resolved, because its
     /// event would then be reported as unused.
     Resolve,
-    /// Compensates the current step and all earlier ones. Requires a running instance that has not reached an
+    /// Compensates the current step and all earlier ones. Requires a running saga instance that has not reached an
     /// irreversible step.
     Abort,
-    /// Ends an unfinished instance immediately, without a compensation or a final event. This needs no consumer, and
-    /// works even if the stored record is corrupt.
+    /// Ends an unfinished saga instance immediately, without a compensation or a final event. This needs no consumer,
+    /// and works even if the stored record is corrupt.
     Abandon,
 }
 
@@ -118,7 +119,7 @@ impl HistoryEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum HistoryChange {
-    /// The event with this ID started the instance.
+    /// The event with this ID started the saga instance.
     #[strum(to_string = "started by event {0}")]
     Started(Uuid),
     /// The event with this ID reported success.
@@ -144,7 +145,7 @@ pub(super) enum HistoryChange {
     /// No reply arrived in time.
     #[strum(to_string = "timed out")]
     TimedOut,
-    /// The instance became stuck for this reason.
+    /// The saga instance became stuck for this reason.
     #[strum(to_string = "stuck: {0}")]
     Stuck(String),
     /// An operator requested a repair.
@@ -163,7 +164,7 @@ pub(super) enum HistoryChange {
     /// The requested repair was not carried out, because a reply or another request came first.
     #[strum(to_string = "{0} discarded")]
     RepairDiscarded(Repair),
-    /// The instance reached its final phase.
+    /// The saga instance reached its final phase.
     #[strum(to_string = "finished")]
     Finished,
 }
@@ -264,12 +265,12 @@ impl Progress {
         self.phase
     }
 
-    /// Returns the step that is being run or compensated, or the last such step of a finished instance.
+    /// Returns the step that is being run or compensated, or the last such step of a finished saga instance.
     pub fn step(&self) -> &str {
         self.plan.get(self.position).map_or("", |step| &step.name)
     }
 
-    /// Returns the names of all steps of this instance, in order.
+    /// Returns the names of all steps of this saga instance, in order.
     pub fn steps(&self) -> impl Iterator<Item = &str> {
         self.plan.iter().map(|step| step.name.as_str())
     }
@@ -279,12 +280,12 @@ impl Progress {
         &self.commands
     }
 
-    /// Returns why the instance cannot continue on its own, if it is stuck.
+    /// Returns why the saga instance cannot continue on its own, if it is stuck.
     pub fn stuck_reason(&self) -> Option<&str> {
         self.stuck_reason.as_deref()
     }
 
-    /// Returns why the instance is being, or has been, compensated.
+    /// Returns why the saga instance is being, or has been, compensated.
     pub fn cause(&self) -> Option<&Cause> {
         self.cause.as_ref()
     }
@@ -294,7 +295,8 @@ impl Progress {
         self.requested
     }
 
-    /// Returns the stored state, which [`Payload::load`](crate::Payload::load) decodes. A finished instance has none.
+    /// Returns the stored state, which [`Payload::load`](crate::Payload::load) decodes. A finished saga instance has
+    /// none.
     pub fn state(&self) -> Option<Envelope> {
         self.state.as_ref().map(StoredState::to_event)
     }

@@ -131,7 +131,7 @@ fn is_library_error(error: &str) -> bool {
     STARTS.iter().any(|start| error.starts_with(*start))
         || DECODING.iter().any(|start| problem.starts_with(*start))
         || (error.starts_with("event ")
-            && error.ends_with(" is parked and may belong to this instance; see `outbox parked list`"))
+            && error.ends_with(" is parked and may belong to this saga instance; see `outbox parked list`"))
 }
 
 /// SQL for [`ParkedEvent::aggregate_type`] in the outbox.

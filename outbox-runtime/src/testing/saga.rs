@@ -30,7 +30,7 @@ pub struct SagaTest {
     instances: BTreeMap<String, (Progress, Option<DateTime<Utc>>)>,
     /// The buffered events of each key with their deadlines, in order of arrival.
     buffers: BTreeMap<String, Vec<(Envelope, DateTime<Utc>)>>,
-    /// The key and the instance at the time of each command, oldest first.
+    /// The key and the saga instance at the time of each command, oldest first.
     commands: Vec<(String, Progress)>,
     sent: VecDeque<Envelope>,
     /// The last reply type that was passed to `deliver`, until a linked reply of that type follows.
@@ -38,7 +38,7 @@ pub struct SagaTest {
 }
 
 impl SagaTest {
-    /// Creates a test without instances. The clock starts at the Unix epoch.
+    /// Creates a test without saga instances. The clock starts at the Unix epoch.
     pub fn new(saga: Saga) -> Self {
         Self {
             saga,
@@ -86,7 +86,7 @@ impl SagaTest {
     }
 
     /// Delivers an event that results from the command with this ID, such as an earlier attempt.
-    /// [`Progress::commands`] returns the IDs that an instance is waiting for.
+    /// [`Progress::commands`] returns the IDs that a saga instance is waiting for.
     ///
     /// # Errors
     /// Returns the errors of [`deliver`](Self::deliver).
@@ -160,10 +160,11 @@ impl SagaTest {
     /// Requests a repair and carries it out.
     ///
     /// # Errors
-    /// Returns an error if there is no such instance, the repair is not allowed, or a state or command is invalid.
+    /// Returns an error if there is no such saga instance, the repair is not allowed, or a state or command is invalid.
     pub fn repair(&mut self, key: impl Display, repair: Repair) -> anyhow::Result<()> {
         let key = key.to_string();
-        let mut progress = self.progress(&key).with_context(|| format!("no instance has the key `{key}`"))?.clone();
+        let mut progress =
+            self.progress(&key).with_context(|| format!("no saga instance has the key `{key}`"))?.clone();
         if let Some(reason) = progress.repair_obstacle(repair) {
             bail!("cannot {repair} the saga: {reason}");
         }
@@ -196,12 +197,12 @@ impl SagaTest {
         self.sent.drain(..).collect()
     }
 
-    /// Returns the instance with this key.
+    /// Returns the saga instance with this key.
     pub fn progress(&self, key: impl Display) -> Option<&Progress> {
         self.instances.get(&key.to_string()).map(|(progress, _)| progress)
     }
 
-    /// Replaces the definition and keeps the instances, as a deployment does.
+    /// Replaces the definition and keeps the saga instances, as a deployment does.
     pub fn redeploy(&mut self, saga: Saga) {
         self.saga = saga;
     }

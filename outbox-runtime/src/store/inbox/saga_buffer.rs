@@ -23,21 +23,21 @@ use crate::{
 const TABLE: &str = "consumer_saga_buffer";
 const OF_KEY: &str = "saga_name = $1 AND saga_key = $2";
 
-/// An outside event that is waiting for its step or its instance, without its payload.
+/// An outside event that is waiting for its step or its saga instance, without its payload.
 #[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct BufferedEvent {
     /// The name of the saga.
     #[row("saga_name")]
     pub name: String,
-    /// The key of the instance, which may not exist.
+    /// The key of the saga instance, which may not exist.
     #[row("saga_key")]
     pub key: String,
     /// The event's ID.
     pub event_id: Uuid,
     /// The event's type.
     pub event_type: String,
-    /// The time at which the event becomes unused unless an instance may still use it, by the database clock.
+    /// The time at which the event becomes unused unless a saga instance may still use it, by the database clock.
     pub deadline: DateTime<Utc>,
     /// Why the deadline could not be processed. Contains no payload data.
     pub last_error: Option<String>,

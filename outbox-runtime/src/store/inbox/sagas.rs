@@ -29,15 +29,15 @@ pub(super) const NAME_FILTER: &str = "substr(saga_name, 1) = $1";
 pub struct SagaInstance {
     /// The name of the saga.
     pub name: String,
-    /// The key of the instance.
+    /// The key of the saga instance.
     pub key: String,
     /// The position, state and history.
     pub progress: Progress,
-    /// The correlation ID, trace context and tenant that the instance's commands carry.
+    /// The correlation ID, trace context and tenant that the saga instance's commands carry.
     pub headers: Headers,
     /// A number that increases with every change.
     pub revision: i64,
-    /// The time at which the instance started, by the database clock.
+    /// The time at which the saga instance started, by the database clock.
     pub started_at: DateTime<Utc>,
     /// The time at which the current command times out or a requested repair is due, by the database clock.
     pub deadline: Option<DateTime<Utc>>,
@@ -50,7 +50,7 @@ pub struct SagaSummary {
     /// The name of the saga.
     #[row("saga_name")]
     pub name: String,
-    /// The key of the instance.
+    /// The key of the saga instance.
     #[row("saga_key")]
     pub key: String,
     /// See [`Progress::phase`].
@@ -88,15 +88,15 @@ pub(crate) struct Registration {
     pub(crate) retention: Option<Duration>,
 }
 
-/// Selects the instances that [`list`](crate::admin::sagas::list) returns. The default selects all.
+/// Selects the saga instances that [`list`](crate::admin::sagas::list) returns. The default selects all.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct SagaFilter<'a> {
     /// Selects the instances of this saga.
     pub name: Option<&'a str>,
-    /// Selects the instances in this phase.
+    /// Selects the saga instances in this phase.
     pub phase: Option<Phase>,
-    /// Selects only stuck instances.
+    /// Selects only stuck saga instances.
     pub stuck: bool,
     /// Starts after this name and key, the last ones of the previous page.
     pub after: Option<(&'a str, &'a str)>,
@@ -109,10 +109,10 @@ pub struct SagaProblems {
     /// The name of the saga.
     #[row("saga_name")]
     pub name: String,
-    /// Instances that cannot continue without a late reply, a repair or a deployment.
+    /// Saga instances that cannot continue without a late reply, a repair or a deployment.
     pub stuck: u64,
-    /// Instances and buffered events that are more than a minute past their deadline, typically because no consumer
-    /// runs the saga.
+    /// Saga instances and buffered events that are more than a minute past their deadline, typically because no
+    /// consumer runs the saga.
     pub overdue: u64,
 }
 
@@ -469,7 +469,7 @@ impl Column for Phase {
     }
 }
 
-/// Substitutes a placeholder for a corrupt record, so that the instance can still be shown and abandoned.
+/// Substitutes a placeholder for a corrupt record, so that the saga instance can still be shown and abandoned.
 impl FromRow for SagaInstance {
     fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
         let text = row.get::<String>("record").unwrap_or_default();
