@@ -47,11 +47,11 @@ async fn only_completed_checkouts_move_money_and_stock() -> Result<(), TestError
         shop::place(&db, LOST_REPLY, 1, 1_000).await?;
         shop::place(&db, UNDELIVERABLE, 1, 1_000).await?;
 
-        let trace = app.advance(DAY).await?;
+        let transcript = app.advance(DAY).await?;
 
-        let completed: Vec<_> = trace.events::<CheckoutCompleted>().iter().map(|event| event.order).collect();
+        let completed: Vec<_> = transcript.events::<CheckoutCompleted>().iter().map(|event| event.order).collect();
         assert_eq!(completed, [1]);
-        let mut cancelled: Vec<_> = trace.events::<CheckoutCancelled>().iter().map(|event| event.order).collect();
+        let mut cancelled: Vec<_> = transcript.events::<CheckoutCancelled>().iter().map(|event| event.order).collect();
         cancelled.sort_unstable();
         assert_eq!(cancelled, [2, 3, LOST_REPLY, UNDELIVERABLE]);
         assert_eq!(totals(&db).await?, (2, 3_000));
@@ -67,9 +67,9 @@ async fn charge_without_a_reply_is_refunded_after_its_timeout() -> Result<()> {
     app.settle().await?;
     assert_eq!(totals(&db).await?, (2, 3_000));
 
-    let trace = app.advance(DAY).await?;
+    let transcript = app.advance(DAY).await?;
     assert_eq!(totals(&db).await?, (0, 0));
-    expect_file!["../snapshots/timeout.txt"].assert_eq(&format!("{trace}\n"));
+    expect_file!["../snapshots/timeout.txt"].assert_eq(&format!("{transcript}\n"));
     Ok(())
 }
 
@@ -78,8 +78,8 @@ async fn charge_without_a_reply_is_refunded_after_its_timeout() -> Result<()> {
 async fn failed_refund_leaves_the_saga_stuck() -> Result<()> {
     let (db, app) = start().await?;
     shop::place(&db, FAILED_REFUND, 2, 3_000).await?;
-    let trace = app.expect_problem("checkout").advance(DAY).await?;
-    assert!(matches!(trace.problems(), [problem] if problem.kind == ProblemKind::Stuck));
+    let transcript = app.expect_problem("checkout").advance(DAY).await?;
+    assert!(matches!(transcript.problems(), [problem] if problem.kind == ProblemKind::Stuck));
     Ok(())
 }
 // ANCHOR_END: stuck

@@ -48,9 +48,9 @@ async fn loan_is_counted_and_reminder_is_delivered_when_due() {
     assert_eq!(loan_count(&db, "Ada").await.unwrap(), 1);
     let second = Duration::from_secs(1);
     assert!(app.advance(REMINDER_DELAY.saturating_sub(second)).await.unwrap().is_empty());
-    let trace = app.advance(second).await.unwrap();
-    assert_eq!(trace.events::<EndsSoon>().len(), 1);
-    assert_eq!(trace.deliveries().len(), 1);
+    let transcript = app.advance(second).await.unwrap();
+    assert_eq!(transcript.events::<EndsSoon>().len(), 1);
+    assert_eq!(transcript.deliveries().len(), 1);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! A [`Saga`] defines a sequence of steps. Each step sends a command and waits for a reply, or
 //! [waits for an outside event](SagaBuilder::wait_for).
-//! [`ConsumerBuilder::saga`](crate::consumer::ConsumerBuilder::saga) runs it, with one instance per key. Every instance
+//! [`ConsumerBuilder::saga`](crate::consumer::ConsumerBuilder::saga) runs it, with one saga instance per key. Each
 //! completes, is compensated in reverse order, or becomes *stuck* until a late reply or a repair
 //! resumes it.
 //!

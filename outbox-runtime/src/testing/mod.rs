@@ -48,7 +48,7 @@ pub use service::{
     exploration::{Exploration, explore},
     handle::{TestService, TestServiceBuilder},
     problem::{Problem, ProblemKind},
-    trace::{Trace, TracedDelivery},
+    transcript::{RecordedDelivery, Transcript},
 };
 
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use outbox_runtime::{
     ServiceBuilder, admin,
     prelude::*,
-    testing::{LocalBus, TestService, Trace},
+    testing::{LocalBus, TestService, Transcript},
 };
 use outbox_test_support::{TestDb, test_service::service};
 
@@ -28,12 +28,12 @@ fn mailer(db: &TestDb) -> ServiceBuilder {
     })
 }
 
-fn handled(trace: &Trace, consumer: &str) -> Vec<String> {
-    let deliveries = trace.deliveries().into_iter().filter(|delivery| delivery.consumer == consumer);
+fn handled(transcript: &Transcript, consumer: &str) -> Vec<String> {
+    let deliveries = transcript.deliveries().into_iter().filter(|delivery| delivery.consumer == consumer);
     deliveries.map(|delivery| delivery.event.event_type.clone()).collect()
 }
 
-async fn reset_and_pay(db: &TestDb, service: ServiceBuilder) -> Trace {
+async fn reset_and_pay(db: &TestDb, service: ServiceBuilder) -> Transcript {
     let app = Box::pin(TestService::new(service)).await.unwrap();
     save(db, reset()).await;
     save(db, paid()).await;
@@ -45,10 +45,10 @@ async fn feed_delivers_the_event_and_a_consumer_of_the_broker_passes_its_marker(
     let service = both_routes(&db, |finance| {
         finance.park_unknown_types(true).on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()))
     });
-    let trace = Box::pin(reset_and_pay(&db, service)).await;
-    assert_eq!(trace.events::<ResetRequested>().len(), 1);
-    assert_eq!(handled(&trace, "mailer"), [ResetRequested::TYPE]);
-    assert_eq!(handled(&trace, "finance"), [Paid::TYPE]);
+    let transcript = Box::pin(reset_and_pay(&db, service)).await;
+    assert_eq!(transcript.events::<ResetRequested>().len(), 1);
+    assert_eq!(handled(&transcript, "mailer"), [ResetRequested::TYPE]);
+    assert_eq!(handled(&transcript, "finance"), [Paid::TYPE]);
     assert_eq!(db.rows("consumer_processed WHERE consumer_name = 'finance' AND unhandled_type IS NULL").await, 2);
 }
 

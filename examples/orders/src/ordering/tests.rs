@@ -96,9 +96,9 @@ async fn nats() -> Result<NatsTransport> {
 async fn unpaid_order_is_cancelled_in_every_service() -> Result<()> {
     let shop = Shop::start().await?;
     let id = shop.order_tea(2).await?;
-    let trace = shop.app.advance(PAYMENT_PERIOD).await?;
+    let transcript = shop.app.advance(PAYMENT_PERIOD).await?;
     shop.assert_settled(id, Status::Cancelled).await?;
-    expect_file!["../../snapshots/unpaid.txt"].assert_eq(&format!("{trace}\n"));
+    expect_file!["../../snapshots/unpaid.txt"].assert_eq(&format!("{transcript}\n"));
     Ok(())
 }
 

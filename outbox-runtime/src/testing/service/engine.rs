@@ -19,7 +19,7 @@ use super::{
     queue::Message,
     recorder::Recorder,
     schedule::Schedule,
-    trace::{Step, Trace},
+    transcript::{Step, Transcript},
     worker::{Worker, next_work},
 };
 use crate::{
@@ -122,16 +122,16 @@ impl Engine {
     }
 
     /// Works towards `goal`. Fails unless exactly the `expected` names then have a problem.
-    pub(super) async fn run(&mut self, goal: Goal, expected: &[String]) -> Result<Trace, TestError> {
-        let trace = Box::pin(self.run_tolerating(goal, expected)).await?;
+    pub(super) async fn run(&mut self, goal: Goal, expected: &[String]) -> Result<Transcript, TestError> {
+        let transcript = Box::pin(self.run_tolerating(goal, expected)).await?;
         match expected.iter().find(|name| !self.reported_problems.contains(name)) {
             Some(name) => Err(TestError::Other(anyhow!("expected `{name}` to have a problem, but it has none"))),
-            None => Ok(trace),
+            None => Ok(transcript),
         }
     }
 
     /// Works towards `goal`. Fails if a name that is not `expected` then has a problem.
-    async fn run_tolerating(&mut self, goal: Goal, expected: &[String]) -> Result<Trace, TestError> {
+    async fn run_tolerating(&mut self, goal: Goal, expected: &[String]) -> Result<Transcript, TestError> {
         let started_at = clock::now();
         Box::pin(self.begin_call()).await?;
         Box::pin(self.work(goal)).await?;
@@ -141,11 +141,11 @@ impl Engine {
         Box::pin(self.store_progress()).await?;
         let problems = Box::pin(self.problems()).await?;
         self.reported_problems = problems.iter().map(|problem| problem.name.clone()).collect();
-        let trace = self.take_trace(started_at, problems);
+        let transcript = self.take_transcript(started_at, problems);
         if self.reported_problems.iter().any(|name| !expected.contains(name)) {
-            return Err(TestError::Problems(trace));
+            return Err(TestError::Problems(transcript));
         }
-        Ok(trace)
+        Ok(transcript)
     }
 
     /// Works until `end` without the readers that the seed makes late. Leaves its steps and problems to the next call.
@@ -284,7 +284,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Traces the new events and queues them. `emitter` is `None` for the test, which may also have replayed events.
+    /// Records the new events and queues them. `emitter` is `None` for the test, which may also have replayed events.
     async fn publish(&mut self, emitter: Option<&str>) -> Result<(), TestError> {
         // The commit of a plain SeaORM transaction cannot be observed.
         races::end_transaction();
@@ -476,12 +476,12 @@ impl Engine {
         problems.filter(|problem| !self.reported_problems.contains(&problem.name)).collect()
     }
 
-    fn take_trace(&mut self, started_at: DateTime<Utc>, problems: Vec<Problem>) -> Trace {
+    fn take_transcript(&mut self, started_at: DateTime<Utc>, problems: Vec<Problem>) -> Transcript {
         let steps = self.recorder.steps().get(self.reported_steps..).unwrap_or_default().to_vec();
         self.reported_steps += steps.len();
         // The steps of `elapse` precede the call.
         let started_at = steps.first().map_or(started_at, |step| step.at.min(started_at));
-        Trace::new(started_at, steps, problems)
+        Transcript::new(started_at, steps, problems)
     }
 
     /// Lets the projections catch up. Fails if one that is not `exempt` has a new problem.
@@ -490,7 +490,11 @@ impl Engine {
         while Box::pin(self.deliver(is_projection)).await? {}
         let mut problems = self.unreported_problems(is_projection);
         problems.retain(|problem| !exempt.contains(&problem.name));
-        if problems.is_empty() { Ok(()) } else { Err(TestError::Problems(self.take_trace(clock::now(), problems))) }
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(TestError::Problems(self.take_transcript(clock::now(), problems)))
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::{error::Error as _, fmt};
 
 use anyhow::anyhow;
 
-use super::trace::Trace;
+use super::transcript::Transcript;
 use crate::{db::StoreError, service::ServiceError, telemetry::chain};
 
 pub(super) const SEED_VARIABLE: &str = "OUTBOX_EXPLORE_SEED";
@@ -15,14 +15,14 @@ pub(super) const SEED_VARIABLE: &str = "OUTBOX_EXPLORE_SEED";
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum TestError {
-    /// A call has ended with an unexpected problem. See [`Trace::problems`]. The service remains usable.
+    /// A call has ended with an unexpected problem. See [`Transcript::problems`]. The service remains usable.
     #[error("{}", describe_problems(.0))]
-    Problems(Trace),
+    Problems(Transcript),
     /// An exploration has found a failure.
     #[error(
         "seed {seed} failed: {failure}\n\nsteps since {}:\n{}\n\nrepeat it with `.seed({seed})` or `{}={seed}`",
-        .trace.started_at(),
-        .trace.last_steps(),
+        .transcript.started_at(),
+        .transcript.last_steps(),
         SEED_VARIABLE
     )]
     #[non_exhaustive]
@@ -32,7 +32,7 @@ pub enum TestError {
         /// The error with its causes, or the message of the panic.
         failure: String,
         /// The steps of all calls.
-        trace: Trace,
+        transcript: Transcript,
     },
     /// The test has requested something impossible, or something that would check nothing.
     #[error("invalid test: {0}")]
@@ -65,9 +65,9 @@ pub(super) fn cannot_check(name: &str, reason: &str) -> anyhow::Error {
     anyhow!("cannot check `{name}`: {reason}. To omit the check, add `.unchecked(\"{name}\")` to the exploration")
 }
 
-fn describe_problems(trace: &Trace) -> String {
+fn describe_problems(transcript: &Transcript) -> String {
     let summary = "the service has unfinished work; if that is intended, call `expect_problem` first";
-    format!("{summary}\n{}\n\nsteps:\n{}", list(trace.problems()), trace.last_steps())
+    format!("{summary}\n{}\n\nsteps:\n{}", list(transcript.problems()), transcript.last_steps())
 }
 
 /// Formats the first items, one per line.

@@ -11,7 +11,7 @@ use super::{
     engine::Engine,
     error::{SEED_VARIABLE, TestError, list},
     seeds::Seeds,
-    trace::Trace,
+    transcript::Transcript,
 };
 use crate::{
     clock::{
@@ -271,13 +271,15 @@ async fn run_once<T>(test: impl Future<Output = anyhow::Result<T>>, checks: &Che
         started_at = started_at.min(start);
         steps.extend_from_slice(own);
     }
-    Err(TestError::Seed { seed: current_seed(), failure, trace: Trace::new(started_at, steps, Vec::new()) })
+    Err(TestError::Seed { seed: current_seed(), failure, transcript: Transcript::new(started_at, steps, Vec::new()) })
 }
 
 fn describe(error: &anyhow::Error) -> String {
     let causes = error.chain().map(|cause| match cause.downcast_ref::<TestError>() {
         // The report has the steps already.
-        Some(TestError::Problems(trace)) => format!("the service has unfinished work\n{}", list(trace.problems())),
+        Some(TestError::Problems(transcript)) => {
+            format!("the service has unfinished work\n{}", list(transcript.problems()))
+        }
         _ => cause.to_string(),
     });
     causes.collect::<Vec<_>>().join(": ")

@@ -17,7 +17,7 @@ use super::{
     engine::{Engine, Goal},
     error::TestError,
     exploration,
-    trace::Trace,
+    transcript::Transcript,
 };
 use crate::{
     clock,
@@ -48,9 +48,9 @@ use crate::{
 ///     order.schedule_timer("late-fee", now() + week, OrderRaised { by_cents: 500 });
 ///     order.save(&db).await?;
 ///
-///     let trace = app.advance(week).await?;
-///     assert_eq!(trace.events::<OrderRaised>().len(), 1);
-///     assert_eq!(trace.deliveries().len(), 2);
+///     let transcript = app.advance(week).await?;
+///     assert_eq!(transcript.events::<OrderRaised>().len(), 1);
+///     assert_eq!(transcript.deliveries().len(), 2);
 ///     Ok(())
 /// }
 /// # fn main() {}
@@ -124,7 +124,7 @@ impl TestService {
     /// Runs all work that is due, including the work that it causes, without moving the clock.
     ///
     /// A handler may fail because another aggregate's event has yet to arrive. It is therefore tried again whenever
-    /// other events have been saved or applied. If that early attempt fails too, it is neither counted nor traced. A
+    /// other events have been saved or applied. If that early attempt fails too, it is neither counted nor recorded. A
     /// failed external call always waits for its retry.
     ///
     /// # Errors
@@ -134,7 +134,7 @@ impl TestService {
     /// leads to more than 1,000 repetitions of a cycle while no time passes, or to 100 successive timers whose due
     /// times stand still or only follow real time.
     #[doc(alias("drain", "flush"))]
-    pub async fn settle(&self) -> Result<Trace, TestError> {
+    pub async fn settle(&self) -> Result<Transcript, TestError> {
         self.advance(Duration::ZERO).await
     }
 
@@ -146,7 +146,7 @@ impl TestService {
     /// # Errors
     ///
     /// Fails like `settle`. A problem counts only if it remains at the end.
-    pub async fn advance(&self, duration: Duration) -> Result<Trace, TestError> {
+    pub async fn advance(&self, duration: Duration) -> Result<Transcript, TestError> {
         let end = time_after(duration)?;
         self.run(Goal::Time(end)).await
     }
@@ -155,7 +155,7 @@ impl TestService {
     /// the actions of a test, and [`settle`](Self::settle) before its assertions.
     ///
     /// In an [exploration](crate::testing::explore), the seed decides which readers run: all, none, or all but one.
-    /// Otherwise all of them run. Timers always fire on time. The steps become part of the next call's trace.
+    /// Otherwise all of them run. Timers always fire on time. The steps become part of the next call's transcript.
     ///
     /// Failed events use no attempts while a reader is late. The next `settle` or `advance` runs the retries that they
     /// have missed. A late participant can make a saga's step time out, and a late start event can make a buffered
@@ -186,19 +186,19 @@ impl TestService {
     /// # Errors
     ///
     /// Fails like `advance`, and with [`TestError::Invalid`] if no timer is scheduled.
-    pub async fn fire_next_timer(&self) -> Result<Trace, TestError> {
+    pub async fn fire_next_timer(&self) -> Result<Transcript, TestError> {
         self.run(Goal::NextTimer).await
     }
 
     /// Requires the consumer, projection, saga or timer `name` to have a problem at the end of the next call that
-    /// returns a trace. Repeat this for each call until the problem is resolved.
+    /// returns a transcript. Repeat this for each call until the problem is resolved.
     ///
     /// ```
     /// use outbox_runtime::testing::{ProblemKind, TestService};
     ///
     /// async fn invalid_order_is_quarantined(app: &TestService) -> anyhow::Result<()> {
-    ///     let trace = app.expect_problem("billing").settle().await?;
-    ///     assert_eq!(trace.problems()[0].kind, ProblemKind::Quarantined);
+    ///     let transcript = app.expect_problem("billing").settle().await?;
+    ///     assert_eq!(transcript.problems()[0].kind, ProblemKind::Quarantined);
     ///     Ok(())
     /// }
     /// ```
@@ -257,7 +257,7 @@ impl TestService {
         })
     }
 
-    fn run(&self, goal: Goal) -> BoxFuture<'_, Result<Trace, TestError>> {
+    fn run(&self, goal: Goal) -> BoxFuture<'_, Result<Transcript, TestError>> {
         Box::pin(async move {
             let expected = mem::take(&mut *lock(&self.expected));
             let mut engine = self.engine.lock().await;

@@ -18,5 +18,5 @@ mod recorder;
 mod schedule;
 mod seeds;
 mod snapshot;
-pub(super) mod trace;
+pub(super) mod transcript;
 mod worker;

@@ -71,7 +71,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Adds the new events to the trace. Returns whether there were any.
+    /// Adds the new events to the transcript. Returns whether there were any.
     pub(super) async fn observe(&mut self, recorder: &mut Recorder, emitter: &str) -> Result<bool, TestError> {
         let mut ids = stepping::pending(&self.db, Route::Feed).await?;
         ids.retain(|id| recorder.find(*id).is_none());
@@ -81,7 +81,7 @@ impl Outbox {
         stepping::date_events(&self.db, &ids).await?;
         let mut messages = self.read(Route::Relay, &ids).await?;
         self.unpublished.extend_from_slice(&messages);
-        // The trace shows local events instead of their markers.
+        // The transcript shows local events instead of their markers.
         if messages.iter().any(|message| message.event.event_type == LOCAL_EVENT) {
             messages = self.read(Route::Feed, &ids).await?;
         }

@@ -1,4 +1,4 @@
-//! Numbers the events of a test, and turns outcomes into the steps of its trace.
+//! Numbers the events of a test, and turns outcomes into the steps of its transcript.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::{
     chains::{Chains, TimerChains},
     error::TestError,
-    trace::{Detail, Step, TracedDelivery},
+    transcript::{Detail, RecordedDelivery, Step},
 };
 use crate::{
     clock,
@@ -124,7 +124,7 @@ impl Recorder {
             self.progress += 1;
             (format!("  {consumer} applied {label}"), None)
         };
-        let delivery = TracedDelivery { consumer: consumer.to_owned(), event, at: clock::now(), error };
+        let delivery = RecordedDelivery { consumer: consumer.to_owned(), event, at: clock::now(), error };
         self.push(text, Detail::Delivery(delivery));
     }
 

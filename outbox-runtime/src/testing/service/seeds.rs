@@ -47,11 +47,11 @@ impl Seeds {
     /// Takes the result of the current run. Returns its error, unless the seed has to be repeated.
     pub(super) fn finish(&mut self, mut result: Result<(), TestError>) -> Result<(), TestError> {
         let Plan { encounters, readers, notes, .. } = test_run::with(mem::take::<Plan>).unwrap_or_default();
-        if let Err(TestError::Seed { trace, .. }) = &mut result {
+        if let Err(TestError::Seed { transcript, .. }) = &mut result {
             if impossible_race().is_some_and(|race| self.plan.spared_races.insert(race)) {
                 return Ok(());
             }
-            trace.add_notes(notes);
+            transcript.add_notes(notes);
         }
         self.hazards.extend(encounters.into_keys());
         self.readers = self.readers.max(readers);

@@ -5,7 +5,7 @@ use std::{fmt::Debug, time::Duration};
 use outbox_runtime::{
     ServiceBuilder,
     prelude::*,
-    testing::{ProblemKind, TestError, TestService, Trace},
+    testing::{ProblemKind, TestError, TestService, Transcript},
 };
 
 use crate::TestDb;
@@ -31,22 +31,27 @@ pub async fn deploy(
 pub async fn settle(
     db: &TestDb,
     consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
-) -> Result<Trace, TestError> {
+) -> Result<Transcript, TestError> {
     Box::pin(deploy(db, consumers)).await?.settle().await
 }
 
 /// Asserts that a call has failed with exactly one problem, and that its message contains `part`.
 #[track_caller]
-pub fn assert_problem<T: Debug>(result: Result<T, TestError>, name: &str, kind: ProblemKind, part: &str) -> Trace {
+pub fn assert_problem<T: Debug>(result: Result<T, TestError>, name: &str, kind: ProblemKind, part: &str) -> Transcript {
     let error = result.unwrap_err();
-    let TestError::Problems(trace) = &error else { panic!("{error:?}") };
-    let [problem] = trace.problems() else { panic!("{error:?}") };
+    let TestError::Problems(transcript) = &error else { panic!("{error:?}") };
+    let [problem] = transcript.problems() else { panic!("{error:?}") };
     assert_eq!((problem.name.as_str(), problem.kind), (name, kind), "{error:?}");
     assert!(problem.message.contains(part) && error.to_string().contains(part), "{error:?}");
-    trace.clone()
+    transcript.clone()
 }
 
-/// Returns the lines of a trace that show external calls.
-pub fn calls(trace: &impl ToString) -> Vec<String> {
-    trace.to_string().lines().filter(|line| line.contains(" called `")).map(|line| line.trim().to_owned()).collect()
+/// Returns the lines of a transcript that show external calls.
+pub fn calls(transcript: &impl ToString) -> Vec<String> {
+    transcript
+        .to_string()
+        .lines()
+        .filter(|line| line.contains(" called `"))
+        .map(|line| line.trim().to_owned())
+        .collect()
 }

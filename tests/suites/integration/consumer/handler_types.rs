@@ -107,13 +107,13 @@ async fn permanent_error_in_effects_quarantines_immediately(db: TestDb) {
     }
 }
 
-type Trace = Arc<Mutex<Vec<String>>>;
+type Transcript = Arc<Mutex<Vec<String>>>;
 
-fn traced(name: &'static str, trace: Trace) -> impl Handler<Next, Handled> {
+fn traced(name: &'static str, transcript: Transcript) -> impl Handler<Next, Handled> {
     async move |next: Next, delivery: Delivery, tx: &Tx| {
-        trace.lock().unwrap().push(format!("{name} {}", delivery.aggregate_id()));
+        transcript.lock().unwrap().push(format!("{name} {}", delivery.aggregate_id()));
         let result = next.run(tx).await;
-        trace.lock().unwrap().push(format!("{name} {}", result.is_ok()));
+        transcript.lock().unwrap().push(format!("{name} {}", result.is_ok()));
         result.context(name)
     }
 }
@@ -127,11 +127,11 @@ fn only_for<E: Send + 'static>(aggregate: &'static str, handler: impl Handler<E>
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn middleware_wraps_all_handlers_of_accepted_events(db: TestDb) {
     make_ledger(&db.conn).await;
-    let trace = Trace::default();
+    let transcript = Transcript::default();
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .on(add::<1>)
-        .middleware(traced("outer", Arc::clone(&trace)))
-        .middleware(traced("inner", Arc::clone(&trace)))
+        .middleware(traced("outer", Arc::clone(&transcript)))
+        .middleware(traced("inner", Arc::clone(&transcript)))
         .on(only_for("b", reject));
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
@@ -140,7 +140,7 @@ async fn middleware_wraps_all_handlers_of_accepted_events(db: TestDb) {
         broker.settle(&event).await;
     }
     let expected = "outer a, inner a, inner true, outer true, outer b, inner b, inner false, outer false";
-    assert_eq!(trace.lock().unwrap().join(", "), expected);
+    assert_eq!(transcript.lock().unwrap().join(", "), expected);
     assert_eq!(db.count("SELECT count(*) FROM ledger").await, 1);
     assert_eq!(parked(&db.conn, "b").await, ["1 quarantined 1"]);
     assert_eq!(last_errors(&db.conn, "b").await, ["outer: inner: billing failed: permanent error: invalid amount"]);

@@ -71,8 +71,8 @@ async fn restarts_neither_shorten_nor_extend_the_retries(db: TestDb) {
         assert_problem(app.advance(HOUR / 3).await, "mail", ProblemKind::Failing, "down");
         let before = parked(&db.conn, "1").await;
         app = restart().await;
-        let trace = assert_problem(app.settle().await, "mail", ProblemKind::Failing, "down");
-        assert_eq!((trace.deliveries().len(), parked(&db.conn, "1").await), (1, before));
+        let transcript = assert_problem(app.settle().await, "mail", ProblemKind::Failing, "down");
+        assert_eq!((transcript.deliveries().len(), parked(&db.conn, "1").await), (1, before));
     }
     assert_problem(app.advance(HOUR / 3).await, "mail", ProblemKind::Quarantined, "down");
 

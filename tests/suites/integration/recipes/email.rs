@@ -133,7 +133,7 @@ async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     let app = server.deploy(&db).await;
     server.set("down", Some(""));
     register(&db, "ada@example.com").await;
-    let trace =
+    let transcript =
         assert_problem(app.advance(HOUR / 6).await, "mail", ProblemKind::Failing, "the mail server returned 451");
     server.set("down", None);
     app.advance(7 * DAY).await.unwrap();
@@ -141,7 +141,7 @@ async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     app.settle().await.unwrap();
     assert_eq!(server.received("Subject"), ["Welcome", "Security notice"]);
     assert_eq!(server.received("To"), ["ada@example.com"; 2]);
-    let key = uuid::Uuid::new_v5(&trace.events::<Envelope>()[0].context.event_id, b"send/mail");
+    let key = uuid::Uuid::new_v5(&transcript.events::<Envelope>()[0].context.event_id, b"send/mail");
     assert_eq!(server.received("Message-ID")[0], format!("<{key}@shop.example>"));
 }
 
@@ -165,8 +165,8 @@ async fn malformed_address_is_quarantined_at_once(db: TestDb) {
     let server = Server::start().await;
     let app = server.deploy(&db).await;
     register(&db, "ada").await;
-    let trace = assert_problem(app.settle().await, "mail", ProblemKind::Quarantined, "permanent error");
-    assert!(calls(&trace).is_empty());
+    let transcript = assert_problem(app.settle().await, "mail", ProblemKind::Quarantined, "permanent error");
+    assert!(calls(&transcript).is_empty());
 }
 
 #[databases(postgres)]

@@ -295,8 +295,8 @@ async fn failing_endpoint_delays_no_other_and_gets_its_events_once_it_recovers(d
     app.expect_problem("webhook-sender").settle().await.unwrap();
     assert_eq!([first.invoices(), second.invoices()], [["1", "2", "3"]; 2]);
 
-    let trace = app.expect_problem("webhook-sender").advance(HOUR).await.unwrap();
-    assert!(trace.problems().iter().all(|problem| problem.kind == ProblemKind::Failing));
+    let transcript = app.expect_problem("webhook-sender").advance(HOUR).await.unwrap();
+    assert!(transcript.problems().iter().all(|problem| problem.kind == ProblemKind::Failing));
     let failed = dead.invoices().len();
     dead.status.send_replace(Some(StatusCode::OK));
     app.advance(HOUR).await.unwrap();
@@ -314,8 +314,8 @@ async fn dead_and_deleted_endpoints_leave_nothing_to_repair(db: TestDb) {
     pay(&db, [1]).await;
     app.expect_problem("webhook-sender").settle().await.unwrap();
     db.run("DELETE FROM endpoints WHERE id = 2").await;
-    let trace = app.expect_problem("webhook-sender").advance(23 * HOUR).await.unwrap();
-    assert_eq!(trace.problems().iter().map(|problem| problem.kind).collect::<Vec<_>>(), [ProblemKind::Failing]);
+    let transcript = app.expect_problem("webhook-sender").advance(23 * HOUR).await.unwrap();
+    assert_eq!(transcript.problems().iter().map(|problem| problem.kind).collect::<Vec<_>>(), [ProblemKind::Failing]);
     app.advance(2 * HOUR).await.unwrap();
     let calls = dead.invoices().len();
     app.advance(DAY).await.unwrap();

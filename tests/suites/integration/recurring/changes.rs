@@ -131,8 +131,9 @@ async fn add_second_job(service: impl Fn() -> Release) -> Release {
 
 async fn assert_second_job_runs(release: Release) {
     let app = run(vec![release], 3, 3).await;
-    let trace = app.advance(2 * HOUR).await.unwrap();
-    let runs: Vec<_> = trace.deliveries().iter().filter(|run| run.consumer == "mopper").map(|run| run.at).collect();
+    let transcript = app.advance(2 * HOUR).await.unwrap();
+    let runs: Vec<_> =
+        transcript.deliveries().iter().filter(|run| run.consumer == "mopper").map(|run| run.at).collect();
     assert_eq!(runs, [4, 5].map(at));
 }
 

@@ -217,11 +217,11 @@ async fn backlog_after_a_pause_runs_once_even_in_batches(db: TestDb) {
 }
 
 #[databases(sqlite)]
-async fn trace_matches_the_guide(db: TestDb) {
+async fn transcript_matches_the_guide(db: TestDb) {
     let release = sweep(&db, |consumer| Runs::default().failing(consumer, at(2), || permanent("no broom")));
-    let trace = run(vec![release], 0, 0).await.advance(2 * HOUR).await.unwrap();
+    let transcript = run(vec![release], 0, 0).await.advance(2 * HOUR).await.unwrap();
     let guide = include_str!("../../../../book/src/recurring-events.md");
-    assert!(guide.contains(&format!("```text\n{trace}\n```")), "{trace}");
+    assert!(guide.contains(&format!("```text\n{transcript}\n```")), "{transcript}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -249,9 +249,9 @@ async fn other_events_and_schedules_are_never_superseded(db: TestDb) {
         app.advance(if hour < 103 { HOUR } else { Duration::ZERO }).await.unwrap();
     }
     admin::unstable::resume_consumer(&db.conn, "sweeper", AUDIT).await.unwrap();
-    let trace = app.settle().await.unwrap();
+    let transcript = app.settle().await.unwrap();
     let applied = |name: &str| -> Vec<i64> {
-        let events = trace.deliveries().into_iter().map(|delivery| &delivery.event.context);
+        let events = transcript.deliveries().into_iter().map(|delivery| &delivery.event.context);
         events.filter(|event| event.aggregate_id == name).map(|event| event.aggregate_sequence).collect()
     };
     assert_eq!([applied("sweep"), applied("dust"), applied("bill")], [vec![1, 3, 4, 5], vec![2], vec![1, 2]]);
@@ -279,8 +279,8 @@ async fn quarantined_continuation_stays_and_then_one_occurrence_runs(db: TestDb)
     let continuation = db.log().await.remove(1).event_id;
     let retry = ["parked", "retry", &continuation, "--consumer", "sweeper", "--actor", "ada", "--reason", "fixed"];
     outbox_ok(&db, &retry).await;
-    let trace = app.settle().await.unwrap();
-    let types: Vec<_> = trace.deliveries().iter().map(|delivery| delivery.event.event_type.as_str()).collect();
+    let transcript = app.settle().await.unwrap();
+    let types: Vec<_> = transcript.deliveries().iter().map(|delivery| delivery.event.event_type.as_str()).collect();
     assert_eq!((runs.hours(), types), (vec![1, 4], vec![MopDue::TYPE, ChoreDue::TYPE, MopDue::TYPE]));
 }
 
@@ -301,8 +301,8 @@ async fn projections_sagas_and_envelope_handlers_receive_every_occurrence(db: Te
     let names = ["report", "rounds", "archive"];
     let app = run(vec![release], 0, 0).await;
     pause(&db, &app, &names).await;
-    let trace = app.settle().await.unwrap();
-    let count = |name| trace.deliveries().iter().filter(|delivery| delivery.consumer == name).count();
+    let transcript = app.settle().await.unwrap();
+    let count = |name| transcript.deliveries().iter().filter(|delivery| delivery.consumer == name).count();
     assert_eq!(names.map(count), [3; 3]);
 }
 

@@ -41,9 +41,9 @@ async fn daily_timer_fires_on_each_of_thirty_days(kind: Kind) {
     let app = deploy(&db, [consumer(&db, "daily").on(repeat)]).await.unwrap();
     let start = now();
     open_until(&db, 1, start + DAY).await;
-    let trace = app.advance(30 * DAY).await.unwrap();
-    assert_eq!(trace.events::<Closed>().len(), 30);
-    let times: Vec<_> = trace.deliveries().iter().map(|next| [next.at, next.event.context.occurred_at]).collect();
+    let transcript = app.advance(30 * DAY).await.unwrap();
+    assert_eq!(transcript.events::<Closed>().len(), 30);
+    let times: Vec<_> = transcript.deliveries().iter().map(|next| [next.at, next.event.context.occurred_at]).collect();
     assert_eq!(times, (1..=30_u32).map(|day| [start + day * DAY; 2]).collect::<Vec<_>>());
     assert_eq!(now(), start + 30 * DAY);
 }
@@ -84,8 +84,8 @@ async fn retries_follow_their_backoff_until_the_quarantine(kind: Kind) {
     let app = deploy(&db, [billing]).await.unwrap();
     let start = now();
     open(&db, 1).await;
-    let trace = assert_problem(app.advance(DAY).await, "billing", ProblemKind::Quarantined, "attempt 27");
-    let times: Vec<_> = trace.deliveries().iter().map(|delivery| delivery.at).collect();
+    let transcript = assert_problem(app.advance(DAY).await, "billing", ProblemKind::Quarantined, "attempt 27");
+    let times: Vec<_> = transcript.deliveries().iter().map(|delivery| delivery.at).collect();
     assert_eq!(times[..8], [0, 1, 3, 7, 15, 31, 63, 127].map(|seconds| start + Duration::from_secs(seconds)));
     assert!(times.windows(2).all(|pair| pair[1] <= pair[0] + HOUR), "{times:?}");
     assert_eq!((times.len(), (times[26] - start).num_minutes()), (27, 11 * 60 + 38));

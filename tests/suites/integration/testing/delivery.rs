@@ -1,4 +1,4 @@
-//! A test service delivers events within and between databases, and traces its steps.
+//! A test service delivers events within and between databases, and transcripts its steps.
 
 use expect_test::expect;
 use outbox_runtime::{
@@ -26,8 +26,8 @@ async fn events_emitted_by_handlers_are_delivered_too(kind: Kind) {
     // The first event precedes the first deployment, and the second precedes another.
     for id in [1, 2] {
         open(&db, id).await;
-        let trace = settle(&db, [payments(&db), accounts(&db)]).await.unwrap();
-        let types: Vec<_> = trace.events::<Envelope>().into_iter().map(|event| event.event_type).collect();
+        let transcript = settle(&db, [payments(&db), accounts(&db)]).await.unwrap();
+        let types: Vec<_> = transcript.events::<Envelope>().into_iter().map(|event| event.event_type).collect();
         assert_eq!(types, [Opened::TYPE, Credited::TYPE, Paid::TYPE]);
         assert_eq!(db.count("SELECT count(*) FROM tallies WHERE paid").await, id);
         assert_eq!(db.rows("outbox_pending").await, 0);
@@ -36,7 +36,7 @@ async fn events_emitted_by_handlers_are_delivered_too(kind: Kind) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn trace_lists_events_causes_deliveries_and_calls(kind: Kind) {
+async fn transcript_lists_events_causes_deliveries_and_calls(kind: Kind) {
     async fn charge(_: OrderPlaced, _: Delivery, effects: Effects) -> anyhow::Result<String> {
         Ok(effects.idempotent("charge", async |key| Ok(key.to_string())).await?)
     }
@@ -52,7 +52,7 @@ async fn trace_lists_events_causes_deliveries_and_calls(kind: Kind) {
     let billing = consumer(&db, "billing").on_with_effects(charge, bill);
     let app = deploy(&db, [billing, accounts(&db)]).await.unwrap();
     Order::place(5).save(&db.conn).await.unwrap();
-    let trace = app.advance(31 * DAY).await.unwrap();
+    let transcript = app.advance(31 * DAY).await.unwrap();
     expect![[r"
         event #1 order.placed (order <uuid 1>)
           billing called `charge` for #1 order.placed
@@ -63,12 +63,12 @@ async fn trace_lists_events_causes_deliveries_and_calls(kind: Kind) {
         after 30d 1h:
         timer `expiry` of 7 is due
         event #4 tally.closed (tally 7), caused by #1"]]
-    .assert_eq(&trace.to_string());
+    .assert_eq(&transcript.to_string());
 
-    assert_eq!(trace.events::<Credited>(), [Credited { cents: 5 }]);
-    let consumers: Vec<_> = trace.deliveries().into_iter().map(|delivery| delivery.consumer.as_str()).collect();
+    assert_eq!(transcript.events::<Credited>(), [Credited { cents: 5 }]);
+    let consumers: Vec<_> = transcript.deliveries().into_iter().map(|delivery| delivery.consumer.as_str()).collect();
     assert_eq!(consumers, ["billing", "accounts"]);
-    let placed = trace.events::<Envelope>()[0].context.event_id;
+    let placed = transcript.events::<Envelope>()[0].context.event_id;
     assert_eq!(notes(&db).await, [Uuid::new_v5(&placed, b"charge/billing").to_string()]);
 }
 
@@ -108,8 +108,8 @@ async fn events_from_outside_the_test_need_a_handler(kind: Kind) {
         app.receive("account", 7, Credited { cents }).await.unwrap();
     }
     app.receive_envelope(Envelope::new(Credited::TYPE, 1, json!({ "cents": 3 }))).await.unwrap();
-    let trace = app.settle().await.unwrap();
-    let foreign: Vec<_> = trace.deliveries().iter().map(|delivery| delivery.event.context.is_foreign()).collect();
+    let transcript = app.settle().await.unwrap();
+    let foreign: Vec<_> = transcript.deliveries().iter().map(|delivery| delivery.event.context.is_foreign()).collect();
     assert_eq!(foreign, [false, false, true]);
     assert!(matches!(app.receive("tally", 1, Paid { total: 5 }).await, Err(TestError::Invalid(_))));
 }

@@ -121,8 +121,8 @@ async fn added_consumer_needs_a_start_and_follows_it(kind: Kind) {
         [added("unset"), added("new").start_from(StartFrom::Now), added("all").start_from(StartFrom::Beginning)];
     let app = deploy(&db, consumers).await.unwrap();
     open(&db, 2).await;
-    let trace = assert_problem(app.settle().await, "unset", ProblemKind::Waiting, "start_from");
-    let mut applied: Vec<_> = trace
+    let transcript = assert_problem(app.settle().await, "unset", ProblemKind::Waiting, "start_from");
+    let mut applied: Vec<_> = transcript
         .deliveries()
         .iter()
         .map(|next| format!("{} {}", next.consumer, next.event.context.aggregate_id))

@@ -42,7 +42,7 @@ async fn note_outcome(_: Opened, delivery: Delivery, outcome: EffectOutcome<Stri
     write_note(tx, format!("{text}, attempt {}", delivery.attempt())).await
 }
 
-/// Returns the trace as text, and the database for the final checks.
+/// Returns the transcript as text, and the database for the final checks.
 async fn assert_fulfilled_once(kind: Kind) -> anyhow::Result<(String, TestDb)> {
     let db = database(kind).await;
     let requests = Requests::default();
@@ -53,10 +53,13 @@ async fn assert_fulfilled_once(kind: Kind) -> anyhow::Result<(String, TestDb)> {
     let app = deploy(&db, [shop]).await?;
     let start = now();
     open(&db, 1).await;
-    let trace = app.settle().await?;
+    let transcript = app.settle().await?;
     assert_eq!(notes(&db).await, ["receipt 7, attempt 1"]);
-    assert_eq!((requests.all().len(), calls(&trace).len(), trace.deliveries().len(), now()), (3, 3, 1, start));
-    Ok((trace.to_string(), db))
+    assert_eq!(
+        (requests.all().len(), calls(&transcript).len(), transcript.deliveries().len(), now()),
+        (3, 3, 1, start)
+    );
+    Ok((transcript.to_string(), db))
 }
 
 #[databases(sqlite, postgres, mariadb)]

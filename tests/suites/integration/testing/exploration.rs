@@ -123,7 +123,7 @@ async fn waiting_for_other_aggregates_never_exhausts_the_retries(kind: Kind) {
 async fn random_seeds_differ_and_repeat_their_steps_despite_random_ids(kind: Kind) {
     let mut all = BTreeSet::new();
     for seed in [100, 101, u64::MAX] {
-        let mut traces = Vec::new();
+        let mut transcripts = Vec::new();
         for _ in 0..2 {
             explore(async || {
                 let db = database(kind).await;
@@ -134,15 +134,15 @@ async fn random_seeds_differ_and_repeat_their_steps_despite_random_ids(kind: Kin
                     order.raise(1);
                     order.save(&db.conn).await?;
                 }
-                traces.push(app.settle().await?.to_string());
+                transcripts.push(app.settle().await?.to_string());
                 Ok(db)
             })
             .seed(seed)
             .await
             .unwrap();
         }
-        assert_eq!(traces[0], traces[1]);
-        all.extend(traces);
+        assert_eq!(transcripts[0], transcripts[1]);
+        all.extend(transcripts);
     }
     assert_eq!(all.len(), 3);
 }

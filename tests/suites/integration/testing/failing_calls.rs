@@ -49,9 +49,9 @@ async fn assert_notified(db: &TestDb, ignored: Ignored) -> anyhow::Result<()> {
     let shop = consumer(db, "shop").effects(move |_: Opened, _, effects| notify(effects, remote, ignored));
     let app = deploy(db, [shop]).await?;
     open(db, 1).await;
-    let trace = app.settle().await?;
+    let transcript = app.settle().await?;
     assert_eq!(requests.all(), ["mail", "sms"], "a message is missing");
-    assert_eq!((calls(&trace).len(), trace.deliveries().len()), (2, 1));
+    assert_eq!((calls(&transcript).len(), transcript.deliveries().len()), (2, 1));
     Ok(())
 }
 

@@ -177,8 +177,11 @@ async fn injected_failure_of_an_index_postpones_no_document() {
         let app = TestService::new(service(&db).index("search", Search)).await?;
         for id in 1..=2 {
             open(&db, id).await;
-            let trace = app.settle().await?.to_string();
-            assert!(trace.contains("returned true for `search`") && trace.contains("search sent"), "{trace}");
+            let transcript = app.settle().await?.to_string();
+            assert!(
+                transcript.contains("returned true for `search`") && transcript.contains("search sent"),
+                "{transcript}"
+            );
         }
         Ok(db)
     })

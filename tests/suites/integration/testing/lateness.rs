@@ -76,9 +76,9 @@ async fn late_reader_makes_up_its_retries_without_moving_the_clock(kind: Kind) {
         let end = now() + HOUR;
         open(&db, 1).await;
         app.elapse(HOUR).await?;
-        let trace = app.settle().await?.to_string();
-        let (before, after) = trace.split_once("after 1h:").unwrap();
-        assert_eq!((calls(&before).len(), calls(&after).len(), now()), (0, 3, end), "{trace}");
+        let transcript = app.settle().await?.to_string();
+        let (before, after) = transcript.split_once("after 1h:").unwrap();
+        assert_eq!((calls(&before).len(), calls(&after).len(), now()), (0, 3, end), "{transcript}");
         Ok(db)
     })
     .seed(1)

@@ -33,9 +33,9 @@ pub(super) async fn assert_found(
     let error = run(false).await.unwrap_err();
     let repeated = run(false).seed(first_seed).await.unwrap_err();
     let [steps, repeated_steps] = [&error, &repeated].map(|error| {
-        let TestError::Seed { seed, failure, trace, .. } = error else { panic!("{error:?}") };
-        assert!(*seed == first_seed && failure.contains(reason) && !trace.is_empty(), "{error:?}");
-        trace.to_string()
+        let TestError::Seed { seed, failure, transcript, .. } = error else { panic!("{error:?}") };
+        assert!(*seed == first_seed && failure.contains(reason) && !transcript.is_empty(), "{error:?}");
+        transcript.to_string()
     });
     assert_eq!(steps, repeated_steps);
     let text = error.to_string();

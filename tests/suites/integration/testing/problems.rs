@@ -8,7 +8,7 @@ use outbox_runtime::{
     consumer::permanent,
     now,
     prelude::*,
-    testing::{ProblemKind, TestError, TestService, Trace},
+    testing::{ProblemKind, TestError, TestService, Transcript},
 };
 use outbox_test_support::{
     Kind, RETRY, TestDb,
@@ -24,8 +24,8 @@ use outbox_test_support::{
 
 use super::fixture::*;
 
-async fn repair_last(db: &TestDb, trace: &Trace, change: Change) {
-    let failed = trace.deliveries().into_iter().rfind(|delivery| delivery.error.is_some()).unwrap();
+async fn repair_last(db: &TestDb, transcript: &Transcript, change: Change) {
+    let failed = transcript.deliveries().into_iter().rfind(|delivery| delivery.error.is_some()).unwrap();
     let target = Target::Consumer(&failed.consumer);
     Box::pin(EventRepair::new(target, failed.event.context.event_id, change).apply(&db.conn, RETRY)).await.unwrap();
 }
@@ -44,13 +44,13 @@ async fn quarantine_must_be_expected_by_every_call_until_it_is_repaired(kind: Ki
     for id in 1..=3 {
         open(&db, id).await;
     }
-    let trace = app.expect_problem("billing").settle().await.unwrap();
-    assert_eq!(trace.problems()[0].kind, ProblemKind::Quarantined);
+    let transcript = app.expect_problem("billing").settle().await.unwrap();
+    assert_eq!(transcript.problems()[0].kind, ProblemKind::Quarantined);
     assert_eq!(notes(&db).await, ["1", "3"]);
     assert_problem(app.settle().await, "billing", ProblemKind::Quarantined, "invalid total");
     assert_problem(app.expect_problem("accounts").settle().await, "billing", ProblemKind::Quarantined, "tally 2");
 
-    repair_last(&db, &trace, Change::Skip).await;
+    repair_last(&db, &transcript, Change::Skip).await;
     app.settle().await.unwrap();
     let result = app.expect_problem("billing").settle().await;
     assert_eq!(result.unwrap_err().to_string(), "expected `billing` to have a problem, but it has none");
@@ -64,10 +64,10 @@ async fn halted_projection_continues_after_a_skip_that_its_rebuild_repeats(kind:
         for id in 1..=3 {
             open(&db, id).await;
         }
-        let trace = assert_problem(app.settle().await, "report", ProblemKind::Halted, "invalid total");
+        let transcript = assert_problem(app.settle().await, "report", ProblemKind::Halted, "invalid total");
         app.expect_problem("report").settle().await.unwrap();
         assert_eq!(notes(&db).await, ["1"]);
-        repair_last(&db, &trace, Change::Skip).await;
+        repair_last(&db, &transcript, Change::Skip).await;
         app.settle().await.unwrap();
         assert_eq!(notes(&db).await, ["1", "3"]);
     };
@@ -111,8 +111,8 @@ async fn gap_and_unknown_type_are_reported_by_every_call(kind: Kind) {
         assert_problem(app.settle().await, "strict", ProblemKind::Parked, "gap");
     }
     open(&db, 1).await;
-    let trace = app.expect_problem("strict").settle().await.unwrap();
-    assert!(trace.problems().iter().any(|problem| problem.message.contains(Opened::TYPE)), "{trace}");
+    let transcript = app.expect_problem("strict").settle().await.unwrap();
+    assert!(transcript.problems().iter().any(|problem| problem.message.contains(Opened::TYPE)), "{transcript}");
 }
 
 async fn fill_cart(tx: &Tx, sku: &'static str) -> Result<(), HandlerError> {
@@ -138,12 +138,12 @@ async fn refused_payload_rolls_back_children_and_timers(kind: Kind) {
         consumer(&db, "carts").on(async move |_: Opened, _: Delivery, tx: &Tx| Box::pin(fill_cart(tx, sku)).await)
     };
     let app = deploy(&db, [carts("\0")]).await.unwrap();
-    let trace = assert_problem(app.advance(DAY).await, "carts", ProblemKind::Quarantined, "invalid payload");
+    let transcript = assert_problem(app.advance(DAY).await, "carts", ProblemKind::Quarantined, "invalid payload");
     assert_eq!((db.rows("cart_lines").await, db.rows("outbox_events").await), (0, 1));
     assert_eq!(db.rows("outbox_timers").await, 0);
 
     let app = deploy(&db, [carts("ink")]).await.unwrap();
-    repair_last(&db, &trace, Change::Retry).await;
+    repair_last(&db, &transcript, Change::Retry).await;
     assert_eq!(app.settle().await.unwrap().events::<LineAdded>().len(), 2);
     assert_eq!(db.rows("outbox_timers").await, 1);
     assert_eq!(app.advance(HOUR).await.unwrap().events::<LineAdded>().len(), 1);
@@ -151,7 +151,7 @@ async fn refused_payload_rolls_back_children_and_timers(kind: Kind) {
 }
 
 /// Each round subtracts 1 from the total, and emits `copies` events unless the result is 0.
-async fn count_down(db: &TestDb, total: i64, copies: usize) -> Result<Trace, TestError> {
+async fn count_down(db: &TestDb, total: i64, copies: usize) -> Result<Transcript, TestError> {
     let ping = consumer(db, "ping").on(async |event: Opened, _: Delivery, tx: &Tx| {
         Account::append(tx, 1, Credited { cents: event.total - 1 }).await?;
         Ok(())

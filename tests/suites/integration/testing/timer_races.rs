@@ -115,8 +115,8 @@ async fn event_of_a_lost_race_precedes_the_whole_transaction(kind: Kind) {
             anyhow::Ok(())
         })
         .await?;
-        let trace = app.settle().await?;
-        assert_eq!(trace.events::<Closed>().iter().map(|event| event.total).collect::<Vec<_>>(), [5, 6, 7]);
+        let transcript = app.settle().await?;
+        assert_eq!(transcript.events::<Closed>().iter().map(|event| event.total).collect::<Vec<_>>(), [5, 6, 7]);
         assert_eq!(db.count("SELECT max(aggregate_sequence) FROM outbox_events").await, 4);
         assert_eq!(notes(&db).await.len(), 3);
         Ok(db)

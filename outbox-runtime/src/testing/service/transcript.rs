@@ -31,7 +31,7 @@ use crate::{
 /// event #3 invoice.overdue (invoice <uuid 1>), caused by #1
 /// ```
 #[derive(Clone)]
-pub struct Trace {
+pub struct Transcript {
     started_at: DateTime<Utc>,
     steps: Vec<Step>,
     problems: Vec<Problem>,
@@ -40,7 +40,7 @@ pub struct Trace {
 /// An attempt of a consumer or projection to apply an event.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct TracedDelivery {
+pub struct RecordedDelivery {
     /// The name of the consumer or projection.
     pub consumer: String,
     /// The event.
@@ -67,11 +67,11 @@ impl Step {
 #[derive(Clone)]
 pub(super) enum Detail {
     Event(Arc<Envelope>),
-    Delivery(TracedDelivery),
+    Delivery(RecordedDelivery),
     None,
 }
 
-impl Trace {
+impl Transcript {
     pub(super) fn new(started_at: DateTime<Utc>, steps: Vec<Step>, problems: Vec<Problem>) -> Self {
         Self { started_at, steps, problems }
     }
@@ -87,7 +87,7 @@ impl Trace {
     }
 
     /// Returns the attempts that have succeeded or failed, without duplicates and events that have no handler.
-    pub fn deliveries(&self) -> Vec<&TracedDelivery> {
+    pub fn deliveries(&self) -> Vec<&RecordedDelivery> {
         let deliveries = self.steps.iter().filter_map(|step| match &step.detail {
             Detail::Delivery(delivery) => Some(delivery),
             _ => None,
@@ -100,7 +100,7 @@ impl Trace {
         &self.problems
     }
 
-    /// Returns whether the trace has no steps.
+    /// Returns whether the transcript has no steps.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
@@ -139,19 +139,19 @@ impl Trace {
     }
 }
 
-impl fmt::Display for Trace {
+impl fmt::Display for Transcript {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.format(0))
     }
 }
 
-impl fmt::Debug for Trace {
+impl fmt::Debug for Transcript {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// Formats a duration in the short units of a trace, such as `30d 1h`.
+/// Formats a duration in the short units of a transcript, such as `30d 1h`.
 fn format_micros(mut micros: i64) -> String {
     const UNITS: [(&str, i64); 6] =
         [("d", 86_400_000_000), ("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
