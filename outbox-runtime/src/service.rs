@@ -118,7 +118,7 @@ pub enum ServiceError {
 #[doc(alias("supervisor", "lifecycle"))]
 pub struct Service {
     status: ServiceStatus,
-    supervisor: AbortOnDropHandle<Result<(), ServiceError>>,
+    supervisor: SupervisorTask,
 }
 
 impl Service {
@@ -151,7 +151,7 @@ impl Service {
     pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, ServiceError> {
         let output = tokio::select! {
             output = shutdown.into_future() => output,
-            error = self.failure() => return Err(error),
+            error = failure(&mut self.supervisor) => return Err(error),
         };
         self.stop().await?;
         Ok(output)
@@ -167,16 +167,6 @@ impl Service {
     pub async fn stop(self) -> Result<(), ServiceError> {
         self.status.shutdown.cancel();
         self.supervisor.await.map_err(ServiceError::Ended)?
-    }
-
-    /// Waits until a failure has ended the service. Cancel safe.
-    async fn failure(&mut self) -> ServiceError {
-        match (&mut self.supervisor).await {
-            Ok(Err(error)) => error,
-            Err(error) => ServiceError::Ended(error),
-            // Only follows `stop`, which consumes the handle.
-            Ok(Ok(())) => std::future::pending().await,
-        }
     }
 }
 
@@ -514,7 +504,8 @@ impl ServiceBuilder {
     fn start_boxed(self) -> BoxFuture<'static, Result<Service, ServiceError>> {
         Box::pin(async move {
             let components = self.into_components().await?;
-            components.start().await
+            let (status, supervisor) = components.start().await?;
+            Ok(Service { status, supervisor })
         })
     }
 
@@ -918,7 +909,7 @@ impl Components {
         Ok(Blueprint { db: self.outbox, duties, recurring: self.recurring, consumers })
     }
 
-    async fn start(self) -> Result<Service, ServiceError> {
+    async fn start(self) -> Result<(ServiceStatus, SupervisorTask), ServiceError> {
         self.check_routes().await?;
         if self.consumers.is_empty() {
             self.connected.cancel();
@@ -960,18 +951,17 @@ impl Components {
         let shutdown = supervisor.shutdown.clone();
         let consumers = supervisor.controls.clone();
         let ended = CancellationToken::new();
-        let supervisor = spawn(supervisor.run(self.connected, self.feed_connected, ended.clone().drop_guard()));
+        let mut supervisor = spawn(supervisor.run(self.connected, self.feed_connected, ended.clone().drop_guard()));
         let status = ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown, ended };
-        let mut service = Service { status, supervisor };
         for mut consumer in consumers {
             let is_running = consumer.wait_for_startup().await;
             // A consumer that has already connected and failed does not end the service.
             if !is_running && !consumer.has_subscribed() {
-                return Err(service.failure().await);
+                return Err(failure(&mut supervisor).await);
             }
         }
         consumers_started.cancel();
-        Ok(service)
+        Ok((status, supervisor))
     }
 }
 
@@ -1118,6 +1108,18 @@ impl Supervisor {
         }
         // A failed relay drops its `LocalBus`, so a closed source may only be a consequence.
         failures.into_iter().min_by_key(|failure| !matches!(failure, ServiceError::Relay(_)))
+    }
+}
+
+type SupervisorTask = AbortOnDropHandle<Result<(), ServiceError>>;
+
+/// Waits until a failure has ended the service. Cancel safe.
+async fn failure(supervisor: &mut SupervisorTask) -> ServiceError {
+    match supervisor.await {
+        Ok(Err(error)) => error,
+        Err(error) => ServiceError::Ended(error),
+        // Only follows `Service::stop`, which consumes the handle.
+        Ok(Ok(())) => std::future::pending().await,
     }
 }
 
