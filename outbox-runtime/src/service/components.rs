@@ -1,0 +1,250 @@
+//! Collects the components of a service, and starts them in order.
+
+use std::{collections::HashSet, time::Duration};
+
+use futures_util::future::BoxFuture;
+use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
+
+#[cfg(feature = "testing")]
+use super::{
+    blueprint::{Blueprint, Duty},
+    checks::{check_feed, prepare_verification},
+};
+use super::{
+    checks::is_same_outbox,
+    error::ServiceError,
+    helpers::{start_recurring, start_timers, start_verification},
+    status::ServiceStatus,
+    supervisor::{Stop, Supervisor, SupervisorTask, failure, spawn},
+};
+use crate::{
+    admin::periodic::Target,
+    consumer::{ConsumerBuilder, ConsumerError},
+    recurring::Declaration,
+    relay::{Relay, RelayBuilder, RelayError},
+    retention::LogRetention,
+    store::{
+        migrations::{check_outbox, pin_schemas},
+        outbox::subscriptions::feed_state,
+    },
+    transport::BoxSource,
+};
+
+pub(super) struct AddedConsumer {
+    builder: ConsumerBuilder,
+    feed: Option<DatabaseConnection>,
+    source: BoxSource<'static>,
+}
+
+/// The components of a service before it starts.
+#[derive(Default)]
+pub(super) struct Components {
+    pub(super) relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
+    /// The databases of the relays without `beside_feed`.
+    pub(super) relayed: Vec<DatabaseConnection>,
+    /// The logs to which the service or one of its relays applies a finite retention.
+    pub(super) expiring: Vec<DatabaseConnection>,
+    pub(super) inbox_retention: Option<Duration>,
+    pub(super) consumers: Vec<AddedConsumer>,
+    pub(super) recurring: Vec<Declaration>,
+    #[cfg(feature = "testing")]
+    pub(super) duties: Vec<Result<(DatabaseConnection, Duty), RelayError>>,
+    /// The current and first names of the consumers.
+    pub(super) names: HashSet<String>,
+    /// Notifiers, timer tasks and cleanup, which cannot fail once they have started.
+    pub(super) helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
+    /// The first mistake in the builder's calls.
+    pub(super) error: Option<ServiceError>,
+    /// Cancelled once every source has connected, which lets the relays publish.
+    pub(super) connected: CancellationToken,
+    /// Cancelled once every source of the database transport has connected, which lets them publish events.
+    pub(super) feed_connected: CancellationToken,
+    pub(super) verify_interval: Option<Duration>,
+    pub(super) verify_targets: Vec<Target>,
+    /// The service's database, against which consumers without a log are verified.
+    pub(super) outbox: Option<DatabaseConnection>,
+}
+
+impl Components {
+    pub(super) fn add_relay(&mut self, mut relay: RelayBuilder) {
+        if relay.retention_mut().is_finite() {
+            self.expiring.push(relay.database().clone());
+        }
+        #[cfg(feature = "testing")]
+        self.duties.push(relay.validate().map(|()| (relay.database().clone(), Duty::Relay)));
+        #[cfg(feature = "testing")]
+        self.duties.extend(relay.is_beside_feed().then(|| Ok((relay.database().clone(), Duty::Fanout))));
+        if !relay.is_beside_feed() {
+            self.relayed.push(relay.database().clone());
+        }
+        self.relays.push(relay.start_after(Some(self.connected.clone())));
+    }
+
+    pub(super) fn add_timers(&mut self, db: DatabaseConnection) {
+        #[cfg(feature = "testing")]
+        self.duties.push(Ok((db.clone(), Duty::Timers)));
+        self.helpers.push(Box::pin(start_timers(db)));
+    }
+
+    /// Refuses a relay and a subscription that exclude each other. The relay starts last, so neither would notice.
+    fn check_routes(&self) -> BoxFuture<'static, Result<(), ServiceError>> {
+        let relayed = self.relayed.clone();
+        let feeds: Vec<_> = self.consumers.iter().filter_map(|consumer| consumer.feed.clone()).collect();
+        Box::pin(async move {
+            for db in &relayed {
+                for feed in &feeds {
+                    if is_same_outbox(db, feed).await? && !feed_state(db).await?.has_fanout {
+                        let problem = "a consumer of this service reads the database transport";
+                        return Err(RelayError::OtherTransport(problem.into()).into());
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Refuses a retention that would delete the events which a projection needs for its rebuilds.
+    pub(super) fn check_retention(&self) -> BoxFuture<'static, Result<(), ServiceError>> {
+        let expiring = self.expiring.clone();
+        let mut needed = Vec::new();
+        for consumer in self.consumers.iter().filter(|consumer| consumer.builder.keeps_log()) {
+            let (_, _, mut logs) = consumer.builder.verification_target();
+            logs.extend(consumer.feed.clone());
+            needed.extend(logs.into_iter().map(|log| (consumer.builder.name().to_owned(), log)));
+        }
+        Box::pin(async move {
+            for db in &expiring {
+                for (name, log) in &needed {
+                    // The outage of another log must not prevent the start. An unusable `db` fails a later check.
+                    if is_same_outbox(db, log).await.unwrap_or(false) {
+                        return Err(ServiceError::InvalidConfig(format!(
+                            "the retention would delete events that a rebuild of projection `{name}` needs; \
+                             replace `retention` with `inbox_retention` on the service to keep the log, or call \
+                             `allow_log_expiry` on the projection, which gives up rebuilds"
+                        )));
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn add_retention(
+        &mut self,
+        db: DatabaseConnection,
+        retention: LogRetention,
+    ) -> Result<(), ServiceError> {
+        retention.validate().map_err(ServiceError::InvalidConfig)?;
+        let Some(policy) = retention.policy else { return Ok(()) };
+        if retention.is_finite() {
+            self.expiring.push(db.clone());
+        }
+        let connected = self.connected.clone();
+        self.helpers.push(Box::pin(async move {
+            check_outbox(&db).await?;
+            let schemas = pin_schemas(&db).await?;
+            let stop_task = retention.start(db, policy, connected).await?;
+            let stop: Stop = Box::pin(async move {
+                stop_task.await;
+                drop(schemas);
+                Ok(())
+            });
+            Ok::<_, ServiceError>(stop)
+        }));
+        Ok(())
+    }
+
+    pub(super) fn reserve_names(&mut self, consumer: &ConsumerBuilder) -> Result<(), ServiceError> {
+        let name = consumer.first_name();
+        if !self.names.insert(name.to_owned())
+            || (consumer.name() != name && !self.names.insert(consumer.name().to_owned()))
+        {
+            return Err(ServiceError::Consumer { name: name.to_owned(), source: ConsumerError::repeated_name(name) });
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_consumer(&mut self, consumer: ConsumerBuilder, source: BoxSource<'static>) {
+        let (db, name, mut logs) = consumer.verification_target();
+        // The feed may be in another database than the service's.
+        logs.extend(source.database());
+        self.verify_targets.push(Target { db, consumer: name, logs });
+        let builder =
+            consumer.inherit_retention(self.inbox_retention).publish_to_feed_after(self.feed_connected.clone());
+        self.consumers.push(AddedConsumer { builder, feed: source.database(), source });
+    }
+
+    #[cfg(feature = "testing")]
+    pub(super) async fn into_blueprint(mut self) -> Result<Blueprint, ServiceError> {
+        self.check_routes().await?;
+        if let Some(interval) = self.verify_interval {
+            Box::pin(prepare_verification(&mut self.verify_targets, self.outbox.as_ref(), interval)).await?;
+        }
+        let duties = self.duties.into_iter().collect::<Result<Vec<_>, _>>()?;
+        for (db, duty) in &duties {
+            if matches!(duty, Duty::Feed | Duty::Fanout) {
+                Box::pin(check_feed(db)).await?;
+            } else {
+                Box::pin(check_outbox(db)).await?;
+            }
+        }
+        let consumers = self.consumers.into_iter().map(|consumer| (consumer.builder, consumer.feed)).collect();
+        Ok(Blueprint { db: self.outbox, duties, recurring: self.recurring, consumers })
+    }
+
+    pub(super) async fn start(self) -> Result<(ServiceStatus, SupervisorTask), ServiceError> {
+        self.check_routes().await?;
+        if self.consumers.is_empty() {
+            self.connected.cancel();
+        }
+        let mut supervisor = Supervisor::default();
+        if let Some(interval) = self.verify_interval {
+            let shutdown = supervisor.shutdown.clone();
+            let stop = Box::pin(start_verification(self.verify_targets, self.outbox, interval, shutdown)).await?;
+            supervisor.helpers.push(stop);
+        }
+        for start in self.helpers {
+            let stop = start.await?;
+            supervisor.helpers.push(stop);
+        }
+        let consumers_started = CancellationToken::new();
+        for declaration in self.recurring {
+            let stop = Box::pin(start_recurring(declaration, consumers_started.clone())).await?;
+            supervisor.helpers.push(stop);
+        }
+        let mut relays = Vec::new();
+        for start in self.relays {
+            let started = spawn(start).await;
+            match started.map_err(RelayError::Ended).flatten() {
+                Ok(relay) => {
+                    relays.push(relay.status());
+                    supervisor.add_relay(relay);
+                }
+                Err(error) => {
+                    supervisor.stop(Vec::new()).await;
+                    return Err(error.into());
+                }
+            }
+        }
+        for consumer in self.consumers {
+            let (control, task) = consumer.builder.into_task(consumer.source);
+            supervisor.feed_readers.extend(consumer.feed.map(|_| control.clone()));
+            supervisor.add_consumer(control, task);
+        }
+        let shutdown = supervisor.shutdown.clone();
+        let consumers = supervisor.controls.clone();
+        let ended = CancellationToken::new();
+        let mut supervisor = spawn(supervisor.run(self.connected, self.feed_connected, ended.clone().drop_guard()));
+        let status = ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown, ended };
+        for mut consumer in consumers {
+            let is_running = consumer.wait_for_startup().await;
+            // A consumer that has already connected and failed does not end the service.
+            if !is_running && !consumer.has_subscribed() {
+                return Err(failure(&mut supervisor).await);
+            }
+        }
+        consumers_started.cancel();
+        Ok((status, supervisor))
+    }
+}

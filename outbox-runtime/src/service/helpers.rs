@@ -1,0 +1,73 @@
+//! Starts the background work of a service besides its relays and consumers.
+
+use std::time::Duration;
+
+use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    checks::{check_feed, prepare_verification},
+    error::ServiceError,
+    supervisor::{Stop, spawn},
+};
+use crate::{
+    admin::periodic::{self, Target},
+    recurring::{Declaration, Runner, StartError},
+    store::{
+        migrations::{check_outbox, pin_schemas},
+        outbox::firing,
+    },
+    timers,
+};
+
+/// Runs the startup checks of the database transport. Its sources publish the events, so there is no task to stop.
+pub(super) async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
+    check_feed(&db).await?;
+    Ok(Box::pin(std::future::ready(Ok(()))))
+}
+
+pub(super) async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
+    check_outbox(&db).await?;
+    let schemas = pin_schemas(&db).await?;
+    let stop_timers = timers::spawn(db.clone(), CancellationToken::new(), move || {
+        let db = db.clone();
+        Box::pin(async move { firing::next_due(&db).await })
+    });
+    Ok(Box::pin(async move {
+        stop_timers.await;
+        drop(schemas);
+        Ok(())
+    }))
+}
+
+pub(crate) async fn start_runner(declaration: Declaration) -> Result<Runner, ServiceError> {
+    Box::pin(Runner::start(declaration)).await.map_err(|error| match error {
+        StartError::Invalid(problem) => ServiceError::InvalidConfig(problem),
+        StartError::Store(error) => error.into(),
+    })
+}
+
+pub(super) async fn start_recurring(
+    declaration: Declaration,
+    started: CancellationToken,
+) -> Result<Stop, ServiceError> {
+    let schemas = pin_schemas(declaration.db()).await?;
+    let stop_task = start_runner(declaration).await?.spawn(started);
+    Ok(Box::pin(async move {
+        stop_task.await;
+        drop(schemas);
+        Ok(())
+    }))
+}
+
+/// The task ends before the consumers stop, so that a shutdown does not make a result unknown.
+pub(super) async fn start_verification(
+    mut targets: Vec<Target>,
+    outbox: Option<DatabaseConnection>,
+    interval: Duration,
+    shutdown: CancellationToken,
+) -> Result<Stop, ServiceError> {
+    prepare_verification(&mut targets, outbox.as_ref(), interval).await?;
+    let task = spawn(periodic::run(targets, interval, shutdown));
+    Ok(Box::pin(async move { task.await.map_err(ServiceError::Ended) }))
+}
