@@ -1,0 +1,203 @@
+//! Checks the health, verification and parked events of consumers of every kind.
+
+use std::time::Duration;
+
+use super::finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, format_age, passed};
+use crate::{
+    admin::{repair::Reason, status::Status},
+    store::{
+        inbox::{
+            instances::{ConsumerState, HEARTBEAT_TIMEOUT},
+            record::{ConsumerProgress, Verdict},
+        },
+        stats::{
+            consumers::{ConsumerHealth, Inputs},
+            overview::{FailingJob, ParkedCount},
+        },
+    },
+    telemetry::{format_duration, shell_word},
+};
+
+const MAX_CONSUMER_LAG: u64 = 1_000;
+
+/// Completes the remedies that verify a consumer of another database's events.
+pub(super) fn add_outbox_advice(findings: &mut [Finding], status: &Status, inputs: &[Inputs]) {
+    let own_id = status.producer_id.as_ref().filter(|_| !status.only_consumes);
+    for one in inputs.iter().filter(|one| own_id.is_none_or(|own| one.producers.iter().any(|id| id != own))) {
+        let commands = ['`', ' '].map(|end| format!("verify --consumer {}{end}", shell_word(&one.consumer)));
+        for finding in &mut *findings {
+            if commands.iter().any(|command| finding.remedy.contains(command)) {
+                finding.remedy.push_str(". Pass each producer's database to `verify` with `--outbox URL`");
+            }
+        }
+    }
+}
+
+pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
+    let ConsumerHealth { name, instances, .. } = consumer;
+    let mut findings = Vec::new();
+    let mut report = |severity, found: String, remedy: &str| {
+        findings.push(finding("consumer health", severity, format!("consumer `{name}` {found}"), remedy));
+    };
+    let quoted = shell_word(name);
+    let check_logs = "check its last error with `outbox consumers list`, and its logs";
+    if let Some(stopped_for) = consumer.stopped_for {
+        // A deployment may stop the old instance before it starts the new one.
+        let severity = if stopped_for < HEARTBEAT_TIMEOUT { Severity::Note } else { Severity::Problem };
+        let remedy =
+            format!("start it. If it is no longer needed, run `outbox consumers remove {quoted} --reason TEXT`");
+        report(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
+    }
+    if let Some(paused_for) = consumer.paused_for {
+        let remedy = format!("run `outbox consumers resume {quoted} --reason TEXT` before a broker's retention ends");
+        report(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy);
+    }
+    let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
+    if let Some(problem) = started.find_map(|instance| instance.problem.as_ref()) {
+        let ready = consumer.ready_instances();
+        let total = instances.len();
+        let describe = |(age, error): &(Duration, String)| format!("; last error, {} s ago: {error}", age.as_secs());
+        let error = consumer.last_error.as_ref().map(describe).unwrap_or_default();
+        report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}{error}"), check_logs);
+    }
+    let lag = consumer.lag.unwrap_or(0);
+    let is_blocked = matches!(consumer.state, ConsumerState::Halted | ConsumerState::Waiting);
+    match consumer.state {
+        ConsumerState::Stalled => {
+            report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
+        }
+        _ if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() && !is_blocked => {
+            let remedy = if consumer.is_projection || consumer.is_index {
+                "if the lag does not shrink, speed up the handlers or use batches"
+            } else {
+                "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`"
+            };
+            let cause = consumer.unbatched_reason.as_ref().map(|why| format!(" and does not batch, because {why}"));
+            report(Severity::Warning, format!("is {lag} events behind{}", cause.unwrap_or_default()), remedy);
+        }
+        _ => {}
+    }
+    if consumer.has_lost_messages {
+        let remedy = format!(
+            "recover the events with `outbox verify --consumer {quoted} --repair --reason TEXT`, and raise the \
+             broker's retention. This warning ends after an hour"
+        );
+        report(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), &remedy);
+    }
+    if findings.is_empty() {
+        let ready = consumer.ready_instances();
+        let total = instances.len();
+        findings.push(passed("consumer health", format!("consumer `{name}` has {ready} of {total} instances ready")));
+    }
+    findings
+}
+
+pub(super) fn check_verification(consumer: &ConsumerHealth) -> Finding {
+    let name = &consumer.name;
+    let quoted = shell_word(name);
+    let remedy = format!("run `outbox verify --consumer {quoted}`");
+    let Some((last, age)) = consumer.verification.as_ref().zip(consumer.verification_age) else {
+        let remedy = format!("{remedy}, or set `verify_every` on its service");
+        return finding("verification", Severity::Note, format!("consumer `{name}` has not been verified"), &remedy);
+    };
+    let age = format_duration(Duration::from_secs(age.as_secs()));
+    let found = |result: &str| format!("consumer `{name}` {result}, as of {age} ago");
+    match last.verdict {
+        Verdict::Complete => passed("verification", found("has lost no events")),
+        Verdict::Unknown => finding("verification", Severity::Warning, found("is not known to be complete"), &remedy),
+        Verdict::Lost => {
+            // The events that a projection needs a rebuild for are not counted.
+            let result = match last.lost {
+                0 => "needed a rebuild".to_owned(),
+                events => format!("has lost {}", count(events, "event")),
+            };
+            finding("verification", Severity::Problem, found(&result), &remedy)
+        }
+    }
+}
+
+/// Returns `None` for events that are only blocked by another parked event.
+pub(super) fn check_parked(parked: &ParkedCount) -> Option<Finding> {
+    let reason = parked.reason.as_ref()?;
+    let consumer = &parked.consumer;
+    let events = count(parked.events, "event");
+    let condition = match reason {
+        Reason::Quarantined => format!("has quarantined {events}"),
+        Reason::Failing => format!("is retrying {events}"),
+        Reason::Unavailable => format!("cannot apply {events} until a dependency is available"),
+        Reason::Gap => format!("cannot apply {events} until earlier events arrive"),
+        Reason::NewerVersion => {
+            format!("cannot apply {events} until it is upgraded, or a removed handler's type is dropped")
+        }
+        Reason::SequenceConflict => format!("has received {events} with a sequence that it has already applied"),
+        other => format!("has parked {events} as {other}"),
+    };
+    let age = format_age(parked.oldest);
+    let found = format!("consumer `{consumer}` {condition}; the oldest has waited for {age}");
+    let quoted = shell_word(consumer);
+    let mut remedy = format!("run `outbox parked list --consumer {quoted}`");
+    if matches!(reason, Reason::Gap) {
+        remedy = format!(
+            "if they do not arrive, replay them or run `outbox verify --consumer {quoted} --repair --reason TEXT`. \
+             To see the gaps, {remedy}"
+        );
+    }
+    let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
+    let keeps_failing = matches!(reason, Reason::Failing | Reason::Unavailable) && parked.oldest >= FAILING_THRESHOLD;
+    let severity = if needs_operator || keeps_failing { Severity::Problem } else { Severity::Warning };
+    Some(finding("consumers", severity, found, &remedy))
+}
+
+pub(super) fn check_job(FailingJob { consumer, name, failing_for }: &FailingJob) -> Option<Finding> {
+    let found = format!("job `{name}` of consumer `{consumer}` has been failing for {}", format_age(*failing_for));
+    let remedy = format!(
+        "find the error with `outbox parked list --consumer {} --reveal` and fix its cause; the job then runs \
+         automatically",
+        shell_word(consumer)
+    );
+    (*failing_for >= FAILING_THRESHOLD).then(|| finding("consumers", Severity::Problem, found, &remedy))
+}
+
+pub(super) fn check_versions(consumer: &ConsumerHealth) -> Option<Finding> {
+    let mismatch = consumer.mismatch.as_ref()?;
+    let (problem, remedy) = mismatch.explain(&consumer.name);
+    let severity =
+        if mismatch.is_stuck() && !mismatch.is_owner_running { Severity::Problem } else { Severity::Warning };
+    Some(finding("consumers", severity, format!("`{}`: {problem}", consumer.name), &remedy))
+}
+
+pub(super) fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
+    if consumer.mismatch.as_ref().is_some_and(|mismatch| !mismatch.is_owner_running) {
+        // `check_versions` reports this.
+        return None;
+    }
+    let ConsumerHealth { name, progress, .. } = consumer;
+    let mut found = format!("`{name}`: {progress}");
+    let quoted = shell_word(name);
+    let verify = format!("check it with `outbox verify --consumer {quoted}`");
+    let rebuild = format!(
+        "if none of its events have expired, rebuild the projection. Otherwise keep its data: correct it with snapshot events, or \
+         repeat any missed erasures with `erase --from`. Then run \
+         `outbox verify --consumer {quoted} --accept-loss --reason TEXT`"
+    );
+    let (severity, remedy) = match progress {
+        ConsumerProgress::Halted { .. } => return Finding::for_halted_projection(name, progress),
+        ConsumerProgress::Waiting { .. } => (Severity::Problem, "resolve this, because it processes nothing meanwhile"),
+        ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, rebuild.as_str()),
+        ConsumerProgress::Unknown { .. } => (Severity::Warning, verify.as_str()),
+        ConsumerProgress::CatchingUp { .. } if consumer.lacks_reader => {
+            found.push_str(", but no instance is reading its logs");
+            let severity = if consumer.instances.is_empty() { Severity::Problem } else { Severity::Warning };
+            (severity, "start an instance, or check its last error with `outbox consumers list`")
+        }
+        ConsumerProgress::CatchingUp { total: 1.., .. } | ConsumerProgress::CatchingUp { read: 1.., .. } => {
+            (Severity::Note, "wait for the catch-up to finish")
+        }
+        ConsumerProgress::Filling { error: Some(_), .. } => {
+            (Severity::Problem, "fix the cause, and the fill continues automatically")
+        }
+        ConsumerProgress::Filling { .. } => (Severity::Note, "wait for the fill to finish"),
+        _ => return None,
+    };
+    Some(finding("consumers", severity, found, remedy))
+}

@@ -1,0 +1,112 @@
+//! The result of a check, and the thresholds and wording that several checks share.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use crate::{
+    admin::repair::Reason,
+    db::StoreError,
+    store::inbox::record::ConsumerProgress,
+    telemetry::{self, shell_word},
+};
+
+/// The delay after which publishing is considered stuck.
+pub(super) const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
+/// How long an event, a job or an index may keep failing before it is a problem. Matches `OutboxConsumerFailing`.
+pub(super) const FAILING_THRESHOLD: Duration = Duration::from_mins(2);
+
+/// The severity of a [`Finding`], ordered from least to most severe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Severity {
+    /// The check passed.
+    Good,
+    /// Informational; the condition may be intended.
+    Note,
+    /// The condition is likely to cause problems over time or under load.
+    Warning,
+    /// Events are not being published or consumed, or may be lost.
+    Problem,
+}
+
+/// The result of one check made by [`examine`](super::examine).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Finding {
+    /// The area that was checked, such as `tables`, `settings` or `relays`.
+    pub subject: &'static str,
+    /// The severity of the condition.
+    pub severity: Severity,
+    /// A description of the condition.
+    pub found: String,
+    /// The suggested action. Empty if the check passed.
+    pub remedy: String,
+    /// The consumer and the ID of the parked event that causes the condition, if a single event does.
+    pub parked_event: Option<(String, Uuid)>,
+}
+
+impl Finding {
+    /// Describes the event at which the projection `name` is halted. Returns `None` for any other `progress`.
+    pub fn for_halted_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
+        let ConsumerProgress::Halted { event_id, reason, age, is_erasure } = progress else { return None };
+        let quoted = shell_word(name);
+        let show = format!("`outbox parked show {event_id} --consumer {quoted} --reveal`");
+        let retry = format!("`outbox parked retry {event_id} --consumer {quoted}`");
+        let skip = format!("`outbox parked skip {event_id} --consumer {quoted} --reason TEXT`");
+        let alternative = if *is_erasure {
+            "Skipping this erasure can leave personal data in the read model until you erase the ID again".to_owned()
+        } else {
+            format!("To continue without the event, run {skip}")
+        };
+        let remedy = match reason {
+            Reason::NewerVersion => format!(
+                "deploy a release that handles the event's type and version; see {show}. Only if no release handles \
+                 that type any more, run `outbox consumers drop-type {quoted} TYPE --reason TEXT`"
+            ),
+            Reason::SequenceConflict => {
+                format!(
+                    "check the event with {show}. If it is a duplicate, run {skip}. Otherwise rebuild the projection"
+                )
+            }
+            Reason::Unavailable => {
+                format!("find the error with {show} and restore the dependency; the event is retried automatically")
+            }
+            Reason::Failing => format!(
+                "find the error with {show} and fix its cause; the event is retried automatically. If it is erased, \
+                 check `is_erased` in the handler. If it needs table rows of an erased event that was omitted, \
+                 rebuild the projection. {alternative}"
+            ),
+            _ => format!("find the error with {show}, fix its cause and run {retry}. {alternative}"),
+        };
+        let found = format!("projection `{name}` is {progress}; the event has waited for {}", format_age(*age));
+        let parked_event = Some((name.to_owned(), *event_id));
+        Some(Self { parked_event, ..finding("consumers", Severity::Problem, found, &remedy) })
+    }
+}
+
+pub(super) fn format_age(age: Duration) -> String {
+    match age.as_secs() {
+        seconds @ ..120 => count(seconds, "second"),
+        seconds @ ..7_200 => count(seconds / 60, "minute"),
+        seconds => count(seconds / 3_600, "hour"),
+    }
+}
+
+pub(super) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+pub(super) fn passed(subject: &'static str, found: impl Into<String>) -> Finding {
+    finding(subject, Severity::Good, found, "")
+}
+
+pub(super) fn finding(subject: &'static str, severity: Severity, found: impl Into<String>, remedy: &str) -> Finding {
+    Finding { subject, severity, found: found.into(), remedy: remedy.to_owned(), parked_event: None }
+}
+
+/// A missing privilege or a timeout on a large log must not hide the other findings.
+pub(super) fn not_checked(subject: &'static str, error: &StoreError) -> Finding {
+    let found = format!("not checked: {}", telemetry::chain(error));
+    finding(subject, Severity::Note, found, "check again as `outbox_operator`, without a statement timeout")
+}
