@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use clap::Args;
 use schemars::{
     Schema,
     generate::SchemaSettings,
@@ -10,15 +11,33 @@ use schemars::{
 use serde_json::{Map, Value, json};
 
 use super::{
-    args::AsyncApiArgs,
     error::CliError,
     locked_schema::{self, LockedSchema},
+    options::LockFileArgs,
     output::{Output, with_fields},
     titles::{add_titles, set_title},
 };
 
 const CHANNEL_DESCRIPTION: &str = "CloudEvents 1.0 in binary mode, delivered at least once. Ignore types that you do \
     not handle, including `outbox.skipped` and `outbox.local`, which take the place of skipped and local events.";
+
+#[derive(Debug, Args)]
+pub(super) struct AsyncApiArgs {
+    #[command(flatten)]
+    pub(super) files: LockFileArgs,
+    /// Title of the API
+    #[arg(long, default_value = "Events")]
+    pub(super) title: String,
+    /// Version of the API
+    #[arg(long, default_value = "1.0.0", value_name = "VERSION")]
+    pub(super) api_version: String,
+    /// Topic, subject, exchange or stream to which the events are published
+    #[arg(long, value_name = "NAME")]
+    pub(super) address: Option<String>,
+    /// Prefix of the CloudEvents headers; use `ce_` for Kafka and Redis
+    #[arg(long, default_value = "ce-", value_name = "PREFIX")]
+    pub(super) header_prefix: String,
+}
 
 pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
     let directory = &args.files.schemas;

@@ -1,7 +1,8 @@
 //! Creates the publisher of `outbox relay` and `outbox replay`.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
+use clap::{Args, builder::NonEmptyStringValueParser};
 use outbox_brokers::TlsConfig;
 use outbox_runtime::{
     BoxError,
@@ -11,11 +12,45 @@ use outbox_runtime::{
 use sea_orm::DatabaseConnection;
 use tokio::{net::TcpStream, time::timeout};
 
-use super::args::BrokerArgs;
+use super::options::parse_destination;
 
 /// The value of `--to` that selects the database transport.
 pub(super) const DATABASE: &str = "database";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(derive_more::Debug, Args)]
+pub(super) struct BrokerArgs {
+    /// Broker URL, the name of a publisher registered by this program, or `database` to replay events to the feed
+    #[arg(long, value_name = "URL", env = "OUTBOX_BROKER_URL", hide_env_values = true)]
+    #[debug(skip)]
+    pub(super) to: String,
+    /// Topic, subject prefix, exchange or stream; defaults to `outbox`
+    #[arg(long, value_name = "NAME", env = "OUTBOX_DESTINATION", value_parser = parse_destination)]
+    pub(super) destination: Option<String>,
+    /// Base64 secret of at least 24 bytes for signing webhook requests, with an optional `whsec_` prefix
+    #[arg(long, value_name = "SECRET", env = "OUTBOX_WEBHOOK_SECRET", hide_env_values = true)]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    #[debug(skip)]
+    pub(super) webhook_secret: Option<String>,
+    /// CloudEvents `source` attribute; defaults to `urn:outbox:` and the aggregate type
+    #[arg(long, value_name = "URI", env = "OUTBOX_SOURCE", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) source: Option<String>,
+    /// Send the CloudEvents attributes in the body instead of in headers; implied by --webhook-secret
+    #[arg(long, env = "OUTBOX_STRUCTURED")]
+    pub(super) structured: bool,
+    /// Number of Redis replicas that must confirm each event
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MIN_REPLICAS", default_value_t = 0)]
+    pub(super) min_replicas: usize,
+    /// PEM file with the certificate authority of the broker
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CA")]
+    pub(super) tls_ca: Option<PathBuf>,
+    /// PEM file with a client certificate for the broker
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CERT", requires = "tls_key")]
+    pub(super) tls_cert: Option<PathBuf>,
+    /// PEM file with the private key of the client certificate
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_KEY", requires = "tls_cert")]
+    pub(super) tls_key: Option<PathBuf>,
+}
 
 /// How to connect to NATS. The other clients always connect in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,17 +2,33 @@
 
 use std::time::Duration;
 
+use clap::Args;
 use indicatif::ProgressBar;
-use outbox_runtime::admin::{self, Cleanup, unstable::format_duration};
+use outbox_runtime::admin::{
+    self, Cleanup,
+    unstable::{format_duration, parse_duration},
+};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{
-    args::CleanupArgs,
     error::{CliError, error_chain},
+    options::ModeArgs,
     output::{Output, escape, format_age, plural, with_fields},
     prompt::confirm,
 };
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct CleanupArgs {
+    /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
+    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
+    pub(super) older_than: Duration,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) mode: ModeArgs,
+}
 
 pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<Output, CliError> {
     let CleanupArgs { older_than, yes, .. } = *args;

@@ -2,6 +2,7 @@
 
 use std::{fmt::Write as _, time::Duration};
 
+use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{
@@ -16,13 +17,123 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    args::{ConsumerArgs, ConsumersCommand},
     databases::{self, DEFAULT_CONNECTIONS},
     error::CliError,
     names,
+    options::{RepairArgs, example},
     output::{Output, escape, format_age, format_time, plural, table, with_fields},
     prompt::confirm,
 };
+
+#[derive(derive_more::Debug, Subcommand)]
+pub(super) enum ConsumersCommand {
+    /// List consumers and projections with their state, progress, lag and last error
+    #[command(after_help = example("consumers list"))]
+    List,
+    /// Show a consumer's latest failed attempts at an event, even after a successful retry
+    #[command(after_help = example(r#"consumers attempts billing "$EVENT_ID""#))]
+    Attempts {
+        /// Name of the consumer
+        name: String,
+        /// ID of the event
+        event_id: Uuid,
+        /// Show error messages that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
+    },
+    /// List the documents that an index has failed to send
+    #[command(after_help = example("consumers documents search --reveal"))]
+    Documents {
+        /// Name of the index
+        name: String,
+        /// Maximum number of documents to list, starting with the most attempts
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+        /// Show error messages, which may quote the documents
+        #[arg(long)]
+        reveal: bool,
+    },
+    /// Stop a consumer from processing events, even after a restart
+    #[command(after_help = example(r#"consumers pause billing --reason "provider maintenance""#))]
+    Pause(ConsumerArgs),
+    /// End a consumer's pause
+    #[command(after_help = example(r#"consumers resume billing --reason "maintenance ended""#))]
+    Resume(ConsumerArgs),
+    /// Give a waiting consumer its start
+    #[command(after_help = example(r#"consumers start billing --from now --reason "older orders are billed""#))]
+    Start {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// `beginning`, `now` or a time such as 2026-01-31T12:00:00Z; earlier events are never processed
+        #[arg(long, value_name = "START", value_parser = parse_start)]
+        from: StartFrom,
+    },
+    /// Stop parking the events of a type whose handler was removed
+    #[command(after_help = example(r#"consumers drop-type billing order.viewed --reason "handler removed""#))]
+    DropType {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Event type, such as order.placed
+        event_type: String,
+    },
+    /// Make a running instance clear a projection and apply its events again
+    #[command(after_help = example(r#"consumers rebuild revenue --reason "release rolled back""#))]
+    Rebuild {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Rebuild although the logs lack events, which permanently deletes the data that came from them
+        #[arg(long)]
+        accept_partial_history: bool,
+        /// Apply skipped and replaced events in their original form, also in later rebuilds
+        #[arg(long)]
+        forget_repairs: bool,
+        /// Return once the request is stored
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Give a projection's tables to its running version without a rebuild
+    #[command(after_help = example(r#"consumers keep-tables revenue --reason "old events have expired""#))]
+    KeepTables(ConsumerArgs),
+    /// Make an index send the documents of all rows again
+    #[command(after_help = example(r#"consumers fill search --reason "documents have a new field""#))]
+    Fill(ConsumerArgs),
+    /// Remove a stopped consumer and its subscription to the database transport
+    #[command(after_help = example(r#"consumers remove billing --reason "service retired""#))]
+    Remove {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Also delete its inbox, so that a later consumer of this name is new (always done for an external index)
+        #[arg(long)]
+        delete_inbox: bool,
+    },
+    /// Lower a consumer's positions after a producer has lost commits
+    #[command(after_help = example(r#"consumers reset-positions billing --reason "producer restored" --dry-run"#))]
+    ResetPositions {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Database URL of a producer, not of a replica; can be repeated, and defaults to the consumer's database
+        #[arg(long = "outbox", value_name = "URL")]
+        #[debug(skip)]
+        outboxes: Vec<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ConsumerArgs {
+    /// Name of the consumer
+    pub(super) name: String,
+    #[command(flatten)]
+    pub(super) args: RepairArgs,
+}
+
+fn parse_start(text: &str) -> Result<StartFrom, &'static str> {
+    match (text, text.parse()) {
+        ("beginning", _) => Ok(StartFrom::Beginning),
+        ("now", _) => Ok(StartFrom::Now),
+        (_, Ok(time)) => Ok(StartFrom::At(time)),
+        _ => Err("expected `beginning`, `now` or a time such as 2026-01-31T12:00:00Z"),
+    }
+}
 
 pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> Result<Output, CliError> {
     use ConsumersCommand::{

@@ -4,7 +4,7 @@ use outbox_runtime::admin;
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
-use super::{args::RepairArgs, error::CliError, output::Output, prompt::confirm};
+use super::{error::CliError, options::RepairArgs, output::Output, prompt::confirm};
 
 pub(super) async fn run(db: &DatabaseConnection, is_copy: bool, args: &RepairArgs) -> Result<Output, CliError> {
     args.audit().validate()?;

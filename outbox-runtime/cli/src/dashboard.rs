@@ -2,14 +2,26 @@
 
 use std::io::Write;
 
+use clap::Args;
 use outbox_dashboard::{Access, Dashboard};
 
-use super::{
-    args::{Cli, DashboardArgs},
-    databases::Shard,
-    error::CliError,
-    monitoring,
-};
+use super::{args::Cli, databases::Shard, error::CliError, monitoring};
+
+#[derive(Debug, Args)]
+pub(super) struct DashboardArgs {
+    /// Port on 127.0.0.1; 0 selects a free one
+    #[arg(long, default_value_t = 9465)]
+    pub(super) port: u16,
+    /// Allow retrying, skipping and replacing events, repairing sagas and removing subscriptions
+    #[arg(long, requires = "actor")]
+    pub(super) allow_repairs: bool,
+    /// Allow viewing full payloads and error messages, which replacing a payload requires
+    #[arg(long)]
+    pub(super) allow_reveal: bool,
+    /// Name to record in the audit log
+    #[arg(long, env = "USER", hide_env_values = true)]
+    pub(super) actor: Option<String>,
+}
 
 pub(super) async fn run(
     shards: &[Shard],

@@ -1,15 +1,41 @@
 //! `outbox debezium`.
 
+use clap::Subcommand;
 use outbox_runtime::admin::{AdminError, unstable::debezium};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{
-    args::DebeziumCommand,
     error::CliError,
+    options::{example, parse_destination},
     output::{Output, plural},
     prompt::confirm,
 };
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DebeziumCommand {
+    /// Stop queueing events for relays, and create the connector's publication
+    #[command(after_help = example("debezium enable --slot shop_outbox"))]
+    Enable {
+        /// Name of the connector's replication slot and publication; must be unique on the server
+        #[arg(long, value_name = "NAME", default_value = "outbox_debezium")]
+        slot: String,
+    },
+    /// Print the connector's configuration as JSON, without the host and credentials
+    #[command(after_help = example("debezium config --topic shop.events"))]
+    Config {
+        /// Kafka topic for the events
+        #[arg(long, value_name = "NAME", default_value = "outbox", value_parser = parse_destination)]
+        topic: String,
+    },
+    /// Return publishing to relays, which publish every event in the log again
+    #[command(after_help = example("debezium disable"))]
+    Disable {
+        /// Do not prompt for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
 
 pub(super) async fn run(db: &DatabaseConnection, command: &DebeziumCommand) -> Result<Output, CliError> {
     match command {

@@ -4,9 +4,10 @@ use std::{
     collections::BTreeSet,
     fmt::{self, Write as _},
     fs,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
+use clap::Args;
 use outbox_runtime::{
     admin::{
         self, AdminError, Schema,
@@ -21,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    args::{EraseArgs, ErasuresArgs},
     databases::{self, DEFAULT_CONNECTIONS},
     error::{CliError, EXIT_FAILURE, EXIT_UNKNOWN, error_chain},
     names,
+    options::RepairArgs,
     output::{Output, escape, format_aggregate, format_time, plural, table},
     prompt::confirm,
 };
@@ -32,6 +33,52 @@ use super::{
 const OUT_OF_REACH: &str = "consumers in other databases, brokers, archives, log files, backups, external services, \
                             other aggregates and shards, the read models of removed consumers, and read models \
                             without a handler for `outbox.erased`";
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct EraseArgs {
+    /// Aggregate type, or the name of a saga
+    #[arg(required_unless_present = "from")]
+    pub(super) aggregate_type: Option<String>,
+    /// Aggregate ID, as shown by `events list`
+    #[arg(required_unless_present = "from")]
+    pub(super) aggregate_id: Option<String>,
+    /// Tenant of the aggregate, if its events were saved inside `with_tenant`
+    #[arg(long, conflicts_with = "from")]
+    pub(super) tenant: Option<String>,
+    /// Select the aggregate without a tenant, although its type now requires one
+    #[arg(long, conflicts_with_all = ["from", "tenant", "partial"])]
+    pub(super) no_tenant: bool,
+    /// Erase the events of --tenant, and keep those of the same ID that have no tenant
+    #[arg(long, conflicts_with = "from")]
+    pub(super) partial: bool,
+    /// Erase an ID and notify consumers even if the outbox has never seen it
+    #[arg(long)]
+    pub(super) force: bool,
+    /// Repeat the erasures that `erasures --json` has written to this file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["aggregate_type", "aggregate_id"])]
+    pub(super) from: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) repair: RepairArgs,
+}
+
+#[derive(derive_more::Debug, Args)]
+pub(super) struct ErasuresArgs {
+    /// Aggregate type, or the name of a saga
+    #[arg(requires = "aggregate_id")]
+    pub(super) aggregate_type: Option<String>,
+    /// Aggregate ID
+    pub(super) aggregate_id: Option<String>,
+    /// Tenant of the aggregate
+    #[arg(long, requires = "aggregate_id")]
+    pub(super) tenant: Option<String>,
+    /// Select the aggregate without a tenant, although its type now requires one
+    #[arg(long, requires = "aggregate_id", conflicts_with = "tenant")]
+    pub(super) no_tenant: bool,
+    /// Database URL of consumers; can be repeated, and defaults to the producer's database
+    #[arg(long = "inbox", value_name = "URL", requires = "aggregate_id")]
+    #[debug(skip)]
+    pub(super) inboxes: Vec<String>,
+}
 
 /// An entry in the output of `outbox erasures --json`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 use std::{fmt::Write as _, io::Write};
 
+use clap::{Subcommand, ValueEnum};
 use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{
@@ -17,14 +18,79 @@ use outbox_runtime::{
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use super::{
-    args::{DisplayArgs, EventsCommand, UnpublishedState},
     error::{CliError, EXIT_PROBLEMS_FOUND},
     locked_schema::{visible_error, visible_payload},
     names,
+    options::{DisplayArgs, PageArgs, example},
     output::{Output, escape, format_aggregate, format_elapsed, format_time, plural, table, truncate, with_fields},
 };
+
+#[derive(Debug, Subcommand)]
+pub(super) enum EventsCommand {
+    /// List events, newest first by default
+    #[command(after_help = example("events list --aggregate-type order --aggregate-id 42"))]
+    List {
+        /// Filter by aggregate type
+        #[arg(long, value_name = "NAME")]
+        aggregate_type: Option<String>,
+        /// Filter by aggregate ID; a tenant's aggregate also requires --tenant
+        #[arg(long, value_name = "ID")]
+        aggregate_id: Option<String>,
+        /// Filter by tenant; may read the whole log without --aggregate-id
+        #[arg(long)]
+        tenant: Option<String>,
+        /// Select the aggregate without a tenant, although its type now requires one
+        #[arg(long, requires = "aggregate_id", conflicts_with = "tenant")]
+        no_tenant: bool,
+        /// Filter by event type
+        #[arg(long, value_name = "TYPE")]
+        event_type: Option<String>,
+        /// Filter by correlation ID; may read the whole log
+        #[arg(long, value_name = "ID")]
+        correlation_id: Option<String>,
+        /// List the events that handlers of this event have emitted; may read the whole log
+        #[arg(long, value_name = "EVENT_ID")]
+        caused_by: Option<Uuid>,
+        /// List only unpublished events, oldest first
+        #[arg(long)]
+        unpublished: bool,
+        /// Filter by state; implies --unpublished
+        #[arg(long, value_enum)]
+        state: Option<UnpublishedState>,
+        #[command(flatten)]
+        page: PageArgs,
+    },
+    /// Show an event's state, headers and payload
+    #[command(after_help = example(r#"events show "$EVENT_ID" --schemas schemas"#))]
+    Show {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        display: DisplayArgs,
+    },
+    /// Check that this program can decode every logged event, timer and parked event
+    #[command(after_help = example("events check --ignore order.placed@1"))]
+    Check {
+        /// Omit an event type, or one version of it, from the result; can be repeated
+        #[arg(long, value_name = "TYPE[@VERSION]")]
+        ignore: Vec<String>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum UnpublishedState {
+    /// Ready to be published
+    Pending,
+    /// Parked behind an earlier event of its aggregate
+    Parked,
+    /// Failed and will be retried
+    Retrying,
+    /// Needs a repair
+    Quarantined,
+}
 
 pub(super) async fn run(
     db: &DatabaseConnection,

@@ -43,6 +43,7 @@ mod locked_schema;
 mod migrate;
 mod monitoring;
 mod names;
+mod options;
 mod output;
 mod owner;
 mod parked;

@@ -12,7 +12,7 @@ use outbox_runtime::{
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Map, Number, Value};
 
-use super::{args::DisplayArgs, error::CliError};
+use super::{error::CliError, options::DisplayArgs};
 
 const REDACTED: &str = "[redacted]";
 

@@ -1,14 +1,32 @@
 //! `outbox migrate`.
 
+use clap::ValueEnum;
 use outbox_runtime::{MigrateOptions, admin::Schema, relay::MAX_LANES};
 use sea_orm::{DatabaseConnection, DbBackend};
 use serde_json::json;
 
 use super::{
-    args::{Part, SqlDialect},
     error::CliError,
     output::{Output, plural},
 };
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Part {
+    /// Tables for producers and relays
+    Outbox,
+    /// Tables for consumers
+    Inbox,
+    /// Outbox and inbox tables
+    Both,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum SqlDialect {
+    Postgres,
+    #[value(alias = "mariadb")]
+    Mysql,
+    Sqlite,
+}
 
 pub(super) async fn run(
     db: &DatabaseConnection,

@@ -12,8 +12,8 @@ use tracing::Level;
 use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _};
 
 use super::{
-    args::LogFormat,
     error::{CliError, error_chain},
+    options::LogFormat,
 };
 
 /// Without upkeep, histogram samples accumulate in memory until the next scrape.

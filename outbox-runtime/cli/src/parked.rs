@@ -1,7 +1,13 @@
 //! `outbox parked`.
 
-use std::{collections::BTreeSet, fmt::Write as _, io, path::Path};
+use std::{
+    collections::BTreeSet,
+    fmt::Write as _,
+    io,
+    path::{Path, PathBuf},
+};
 
+use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use outbox_runtime::{
     Envelope,
     admin::{
@@ -16,15 +22,204 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    args::{DisplayArgs, PageArgs, ParkedCommand, RepairArgs},
     consumers,
     error::{CliError, EXIT_FAILURE, error_chain},
     locked_schema, names,
+    options::{DisplayArgs, ModeArgs, PageArgs, RepairArgs, example, ignored_yes},
     output::{Output, escape, format_aggregate, format_elapsed, format_time, plural, table, truncate, with_fields},
     prompt::confirm,
 };
 
 const REVEAL_HINT: &str = "\n\nSome errors may quote redacted fields. Add --reveal to show them.";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ParkedCommand {
+    /// Count parked events by cause, type and error
+    #[command(after_help = example("parked groups --consumer billing"))]
+    Groups {
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Maximum number of groups to list, largest first
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+        limit: u32,
+        /// Show error messages that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
+    },
+    /// List the outbox's quarantined events, or a consumer's parked events
+    #[command(after_help = example("parked list --consumer billing --event-type order.placed"))]
+    List {
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        filter: FilterArgs,
+        #[command(flatten)]
+        page: PageArgs,
+        /// Show error messages that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
+    },
+    /// Show an event's error and payload
+    #[command(after_help = example(r#"parked show "$EVENT_ID" --consumer billing"#))]
+    Show {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        display: DisplayArgs,
+    },
+    /// Retry one event, or all quarantined events
+    #[command(after_help = example("parked retry --all --consumer billing --error timeout"))]
+    #[command(arg = ignored_yes())]
+    Retry {
+        /// ID of the event
+        #[arg(required_unless_present = "all", conflicts_with_all = BULK_OPTIONS)]
+        event_id: Option<Uuid>,
+        /// Retry all events that match the filters, preserving the order within each aggregate
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Reason to record in the audit log
+        #[arg(long, default_value = "retried from the command line")]
+        reason: String,
+        /// Name to record in the audit log
+        #[arg(long, env = "USER", hide_env_values = true, default_value = "unknown")]
+        actor: String,
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        mode: ModeArgs,
+    },
+    /// Replace an event's payload and retry it
+    #[command(after_help = example(
+        r#"parked replace "$EVENT_ID" --payload fixed.json --schemas schemas --reason typo"#
+    ))]
+    Replace {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        target: TargetArgs,
+        /// JSON file with a payload of the current schema version, or `-` for standard input
+        #[arg(long, value_name = "FILE")]
+        payload: PathBuf,
+        /// Validate against the latest locked schema in this directory; required unless the event type is linked into
+        /// this program
+        #[arg(long, value_name = "DIR")]
+        schemas: Option<PathBuf>,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Skip one event, or all quarantined events; consumers get a marker in place of each
+    #[command(after_help = example(r#"parked skip "$EVENT_ID" --consumer billing --reason "test order""#))]
+    Skip {
+        /// ID of the event
+        #[arg(required_unless_present = "all", conflicts_with_all = BULK_OPTIONS)]
+        event_id: Option<Uuid>,
+        /// Skip all events that match the filters, except those that fail after they were counted
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        filter: FilterArgs,
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Let a consumer apply an event although earlier events are missing
+    #[command(after_help = example(
+        r#"parked accept-gap "$EVENT_ID" --consumer billing --reason "events expired""#
+    ))]
+    AcceptGap {
+        /// ID of the first event after the gap
+        event_id: Uuid,
+        /// Consumer that parked the event
+        #[arg(long, value_name = "NAME")]
+        consumer: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Remove a parked event whose sequence is wrong, without moving the consumer's position
+    #[command(after_help = example(r#"parked discard "$EVENT_ID" --consumer billing --reason "wrong sequence""#))]
+    Discard {
+        /// ID of the event
+        event_id: Uuid,
+        /// Consumer that parked the event
+        #[arg(long, value_name = "NAME")]
+        consumer: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+}
+
+impl ParkedCommand {
+    pub(super) fn target(&self) -> Target<'_> {
+        match self {
+            Self::Groups { target, .. }
+            | Self::List { target, .. }
+            | Self::Show { target, .. }
+            | Self::Retry { target, .. }
+            | Self::Replace { target, .. }
+            | Self::Skip { target, .. } => target.consumer.as_deref().map_or(Target::Outbox, Target::Consumer),
+            Self::AcceptGap { consumer, .. } | Self::Discard { consumer, .. } => Target::Consumer(consumer),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct TargetArgs {
+    /// Operate on this consumer's parked events instead of the outbox
+    #[arg(long, value_name = "NAME")]
+    consumer: Option<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct FilterArgs {
+    /// Filter by aggregate type
+    #[arg(long, value_name = "NAME")]
+    aggregate_type: Option<String>,
+    /// Filter by tenant; omits the events of shared sequences
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Filter by event type
+    #[arg(long, value_name = "TYPE")]
+    event_type: Option<String>,
+    /// Filter by why the events are parked; a repair of a consumer's events defaults to `quarantined`
+    #[arg(long, value_parser = parse_cause)]
+    cause: Option<Reason>,
+    /// Filter by a part of the error message
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    error: Option<String>,
+    /// Filter by an error group that `parked groups` has listed
+    #[arg(long, value_name = "GROUP")]
+    error_group: Option<String>,
+}
+
+impl FilterArgs {
+    pub(super) fn filter(&self) -> RepairFilter<'_> {
+        let mut filter = RepairFilter::default();
+        filter.aggregate_type = self.aggregate_type.as_deref();
+        filter.tenant = self.tenant.as_deref();
+        filter.event_type = self.event_type.as_deref();
+        filter.reason = self.cause.as_ref();
+        filter.error = self.error.as_deref();
+        filter.error_group = self.error_group.as_deref();
+        filter
+    }
+}
+
+const BULK_OPTIONS: [&str; 7] = ["all", "aggregate_type", "tenant", "event_type", "cause", "error", "error_group"];
+
+fn parse_cause(text: &str) -> Result<Reason, String> {
+    let reason = Reason::from_stored(&text.replace([' ', '-'], "_"));
+    if Reason::ALL.contains(&reason) {
+        return Ok(reason);
+    }
+    Err(format!("expected one of: {}", Reason::ALL.iter().map(Reason::as_str).collect::<Vec<_>>().join(", ")))
+}
 
 pub(super) async fn run(db: &DatabaseConnection, command: &ParkedCommand) -> Result<Output, CliError> {
     let consumer = match command.target() {

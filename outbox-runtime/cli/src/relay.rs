@@ -1,28 +1,106 @@
 //! `outbox relay`.
 
-use std::{io, time::Duration};
+use std::{io, net::SocketAddr, time::Duration};
 
+use clap::{Args, builder::NonEmptyStringValueParser};
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared, try_join_all},
 };
 use outbox_runtime::{
-    Relay, RetryPolicy, Service, ServiceBuilder, ServiceError, admin::Sampler, relay::RelayError,
+    Relay, RetryPolicy, Service, ServiceBuilder, ServiceError,
+    admin::{Sampler, unstable::parse_duration},
+    relay::RelayError,
+    retention::Retention,
     transport::BoxPublisher,
 };
 use sea_orm::DatabaseConnection;
 use tokio::sync::watch;
 
 use super::{
-    args::{LogFormat, RelayArgs},
-    broker::{self, Connect},
-    databases::Shard,
+    broker::{self, BrokerArgs, Connect},
+    databases::{DEFAULT_CONNECTIONS, Shard},
     error::{CliError, error_chain},
     monitoring::{self, Endpoints, ShardState, ShardStates},
+    options::LogFormat,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+#[derive(derive_more::Debug, Args)]
+pub(super) struct RelayArgs {
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
+    /// Address on which to serve /metrics, /live and /ready, without authentication
+    #[arg(long, value_name = "IP:PORT", env = "OUTBOX_HTTP_ADDRESS", default_value = "127.0.0.1:9464")]
+    pub(super) http_address: SocketAddr,
+    /// Log level: error, warn, info, debug or trace
+    #[arg(long, value_name = "LEVEL", env = "OUTBOX_LOG_LEVEL", default_value = "info")]
+    pub(super) log_level: tracing::Level,
+    /// How long to keep published events: a duration such as 30d, or `forever`; by default, this relay deletes nothing
+    #[arg(long, env = "OUTBOX_RETENTION", value_parser = parse_retention)]
+    pub(super) retention: Option<Retention>,
+    /// ID that is unique among running relays; defaults to a new UUID
+    #[arg(long, value_name = "ID", env = "OUTBOX_RELAY_ID")]
+    pub(super) relay_id: Option<String>,
+    /// Name of the outbox; all of its relays must have the same one
+    #[arg(long, value_name = "NAME", env = "OUTBOX_NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) outbox_name: Option<String>,
+    /// Name to compare instead of the broker's identity; must differ between servers
+    #[arg(long, value_name = "NAME", env = "OUTBOX_BROKER_NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) broker_name: Option<String>,
+    /// Wake up on PostgreSQL notifications, in addition to polling
+    #[cfg(feature = "postgres")]
+    #[arg(long, env = "OUTBOX_LISTEN")]
+    pub(super) listen: bool,
+    /// Database URL for notifications, to bypass a pooler; implies --listen
+    #[cfg(feature = "postgres")]
+    #[arg(long, value_name = "URL", env = "OUTBOX_LISTEN_URL", hide_env_values = true)]
+    #[debug(skip)]
+    pub(super) listen_url: Option<String>,
+    /// Pool size for each database; above 3, the relay also opens connections of its own
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_CONNECTIONS", default_value_t = DEFAULT_CONNECTIONS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(super) max_connections: u32,
+    /// Maximum interval between polls of an empty outbox
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_POLL_INTERVAL", default_value = "1500ms")]
+    #[arg(value_parser = parse_duration)]
+    pub(super) poll_interval: Duration,
+    /// Time after which other relays take over from a crashed relay
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_LEASE", default_value = "15s")]
+    #[arg(value_parser = parse_duration)]
+    pub(super) lease: Duration,
+    /// Maximum time to wait for an acknowledgement; must be shorter than four fifths of the lease
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_PUBLISH_TIMEOUT", default_value = "10s")]
+    #[arg(value_parser = parse_duration)]
+    pub(super) publish_timeout: Duration,
+    /// Maximum time to finish publishes and release lanes after a signal
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_SHUTDOWN_TIMEOUT", default_value = "20s")]
+    #[arg(value_parser = parse_duration)]
+    pub(super) shutdown_timeout: Duration,
+    /// Target number of events per read
+    #[arg(long, value_name = "EVENTS", env = "OUTBOX_FETCH_SIZE", default_value_t = 2_000)]
+    pub(super) fetch_size: usize,
+    /// Approximate memory limit for buffered events
+    #[arg(long, value_name = "BYTES", env = "OUTBOX_MAX_BUFFER_BYTES", default_value_t = 64 << 20)]
+    pub(super) max_buffer_bytes: usize,
+    /// Maximum number of concurrent publishes
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_IN_FLIGHT", default_value_t = 256)]
+    pub(super) max_in_flight: usize,
+    /// Maximum number of attempts for an event that the broker rejects; outages do not count
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_ATTEMPTS", default_value_t = 8)]
+    pub(super) max_attempts: u32,
+}
+
+/// Rejects `none` and `0`, which could mean either "delete nothing" or "keep nothing".
+fn parse_retention(text: &str) -> Result<Retention, &'static str> {
+    match (text, parse_duration(text)) {
+        ("forever", _) => Ok(Retention::Forever),
+        (_, Ok(duration)) if !duration.is_zero() => Ok(Retention::For(duration)),
+        _ => Err("expected a positive duration such as 30d, or `forever`"),
+    }
+}
 
 /// Runs a relay for each database. Fails at startup only if none of them can start.
 pub(super) async fn run(

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use chrono::{DateTime, Utc};
+use clap::Args;
 use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{
@@ -22,10 +24,10 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::{
-    args::ReplayArgs,
-    broker::{self, Connect},
+    broker::{self, BrokerArgs, Connect},
     error::{CliError, EXIT_FAILURE, error_chain},
     names,
+    options::ModeArgs,
     output::{Output, escape, plural},
     prompt::confirm,
 };
@@ -36,6 +38,65 @@ const STALL_WARNING_DELAY: Duration = Duration::from_secs(10);
 const RESUME_POINT_INTERVAL: Duration = Duration::from_mins(1);
 const STALL_WARNING: &str = "warning: no events sent yet; the broker is unavailable, or a relay has not published the \
     first events. Still retrying; press Ctrl-C to stop.";
+
+#[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub(super) struct ReplayArgs {
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
+    /// Address the events to this consumer; all others ignore them
+    #[arg(long, value_name = "NAME", conflicts_with = "resume")]
+    #[arg(required_unless_present_any = ["all_consumers", "resume", "dry_run"])]
+    pub(super) consumer: Option<String>,
+    /// Address the events to all subscribers of the destination
+    #[arg(long, conflicts_with_all = ["consumer", "resume"])]
+    pub(super) all_consumers: bool,
+    /// Filter by aggregate type
+    #[arg(long, value_name = "NAME")]
+    pub(super) aggregate_type: Option<String>,
+    /// Filter by aggregate ID; a tenant's aggregate also requires --tenant
+    #[arg(long, value_name = "ID", requires = "aggregate_type")]
+    pub(super) aggregate_id: Option<String>,
+    /// Tenant of the aggregate
+    #[arg(long, requires = "aggregate_id", conflicts_with = "resume")]
+    pub(super) tenant: Option<String>,
+    /// Select the aggregate without a tenant, although its type now requires one
+    #[arg(long, requires = "aggregate_id", conflicts_with_all = ["tenant", "resume"])]
+    pub(super) no_tenant: bool,
+    /// Filter by the aggregate's sequence numbers, including both ends
+    #[arg(long, num_args = 2, action = clap::ArgAction::Set, value_names = ["FIRST", "LAST"], requires = "aggregate_id")]
+    pub(super) sequences: Vec<i64>,
+    /// Filter by event type; ordered consumers may see the other events as gaps
+    #[arg(long, value_name = "TYPE")]
+    pub(super) event_type: Option<String>,
+    /// Select events published at or after this time, such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME")]
+    pub(super) from: Option<DateTime<Utc>>,
+    /// Select events recorded before this time
+    #[arg(long, value_name = "TIME")]
+    pub(super) until: Option<DateTime<Utc>>,
+    /// Maximum number of events per second
+    #[arg(long, value_name = "EVENTS")]
+    pub(super) rate_limit: Option<u32>,
+    /// Replay aggregates even if some of their events are missing from the log
+    #[arg(long)]
+    pub(super) accept_gaps: bool,
+    /// Skip the events that the broker rejects instead of stopping
+    #[arg(long)]
+    pub(super) skip_rejected: bool,
+    /// Show error messages that may quote redacted fields
+    #[arg(long)]
+    pub(super) reveal: bool,
+    /// Resume an interrupted replay from a point that it printed
+    #[arg(long, value_name = "POINT")]
+    #[arg(conflicts_with_all = ["aggregate_type", "sequences", "event_type", "from", "until", "dry_run"])]
+    pub(super) resume: Option<String>,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) mode: ModeArgs,
+}
 
 /// Returns whether the log has an event of this type. The search ends at the newest one.
 async fn has_event_type(db: &DatabaseConnection, name: &str) -> Result<bool, CliError> {

@@ -1,12 +1,13 @@
 //! `outbox retire`.
 
+use clap::Subcommand;
 use outbox_runtime::admin;
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{
-    args::{RepairArgs, RetireCommand},
     error::CliError,
+    options::{RepairArgs, example},
     output::{Output, plural},
     prompt::confirm,
 };
@@ -14,6 +15,22 @@ use super::{
 const RELAY_WARNING: &str = "A later relay will not publish the events in between, and a replay cannot restore all of \
     them for a consumer that joins mid-stream. Each consumer of the broker then needs `verify --repair`, followed by \
     `verify --run-unhandled`, before those events expire.";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum RetireCommand {
+    /// Stop keeping events for the broker, once all relays have stopped
+    #[command(after_help = example(r#"retire relay --reason "Kafka is no longer used""#))]
+    Relay {
+        /// Never publish the pending and parked events to the broker; the feed still delivers them
+        #[arg(long)]
+        discard_backlog: bool,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Stop adding events to the feed, once its subscriptions have been removed
+    #[command(after_help = example(r#"retire feed --reason "all consumers read Kafka""#))]
+    Feed(RepairArgs),
+}
 
 pub(super) async fn run(db: &DatabaseConnection, command: &RetireCommand) -> Result<Output, CliError> {
     match command {

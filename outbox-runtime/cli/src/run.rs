@@ -17,17 +17,24 @@ use sea_orm::DatabaseConnection;
 use tokio::sync::Semaphore;
 
 use super::{
-    args::{
-        Cli, Command, ConsumersCommand, DatabaseCommand, EventsCommand, LogFormat, ParkedCommand, SagaCommand,
-        SchemaCommand, TimersCommand,
-    },
-    asyncapi, cleanup, consumers, copy,
+    args::{Cli, Command, DatabaseCommand, SchemaCommand},
+    asyncapi, cleanup,
+    consumers::{self, ConsumersCommand},
+    copy,
     databases::{self, DEFAULT_CONNECTIONS, Shard},
     debezium, doctor, erase,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
-    events, local_types, migrate, names,
+    events::{self, EventsCommand},
+    local_types, migrate, names,
+    options::LogFormat,
     output::{Output, escape, sanitize},
-    owner, parked, producer, relay, replay, retire, saga, status, subscriptions, timers, top, verify,
+    owner,
+    parked::{self, ParkedCommand},
+    producer, relay, replay, retire,
+    saga::{self, SagaCommand},
+    status, subscriptions,
+    timers::{self, TimersCommand},
+    top, verify,
 };
 
 /// The number of databases that `status` and `doctor` examine at a time.

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use clap::{Args, Subcommand, ValueEnum};
 use outbox_runtime::{
     admin::{
         sagas::{self, BufferedEvent, SagaFilter, SagaInstance, SagaSummary},
@@ -13,12 +14,108 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::{
-    args::{DisplayArgs, InstanceArgs, RepairArgs, SagaCommand, SagaPhase},
     error::CliError,
     locked_schema,
+    options::{DisplayArgs, RepairArgs, example},
     output::{Output, escape, format_elapsed, format_time, table, truncate, with_fields},
     prompt::confirm,
 };
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SagaCommand {
+    /// List saga instances by name and key
+    #[command(after_help = example("saga list --name checkout --stuck"))]
+    List {
+        /// Filter by saga name
+        #[arg(long)]
+        name: Option<String>,
+        /// Filter by phase
+        #[arg(long, value_enum)]
+        phase: Option<SagaPhase>,
+        /// List only saga instances that cannot continue on their own
+        #[arg(long)]
+        stuck: bool,
+        /// Maximum number of saga instances to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+        /// Start after this saga instance, the last one of the previous page
+        #[arg(long, value_name = "NAME/KEY")]
+        after: Option<String>,
+    },
+    /// List outside events that are waiting for their step, earliest deadline first
+    #[command(after_help = example("saga buffered --name checkout"))]
+    Buffered {
+        /// Filter by saga name
+        #[arg(long)]
+        name: Option<String>,
+        /// Filter by key
+        #[arg(long, requires = "name")]
+        key: Option<String>,
+        /// Maximum number of events to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+    },
+    /// Show a saga instance's state and history
+    #[command(after_help = example("saga show checkout 42"))]
+    Show {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        display: DisplayArgs,
+    },
+    /// Send the command or compensation of a stuck saga instance again
+    #[command(after_help = example(r#"saga retry checkout 42 --reason "provider is back""#))]
+    Retry {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Continue a stuck saga instance after performing its command or compensation manually
+    #[command(after_help = example(r#"saga resolve checkout 42 --step charge --reason "charged manually""#))]
+    Resolve {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        /// Step that was performed or compensated; must be the current step
+        #[arg(long)]
+        step: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Compensate a running saga instance, unless it has reached an irreversible step
+    #[command(after_help = example(r#"saga abort checkout 42 --reason "order cancelled""#))]
+    Abort {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// End a saga instance without compensating it, even if its record is corrupt
+    #[command(after_help = example(r#"saga abandon checkout 42 --reason "settled manually""#))]
+    Abandon {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum SagaPhase {
+    Running,
+    Compensating,
+    Completed,
+    Compensated,
+    Abandoned,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct InstanceArgs {
+    /// Name of the saga
+    pub(super) name: String,
+    /// Key of the saga instance
+    pub(super) key: String,
+}
 
 pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Result<Output, CliError> {
     match command {

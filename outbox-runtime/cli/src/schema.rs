@@ -2,15 +2,55 @@
 
 use std::collections::BTreeSet;
 
+use clap::Subcommand;
 use outbox_runtime::schema::{SchemaLock, diff};
 use serde_json::{Value, json};
 
 use super::{
-    args::LockCommand,
     error::{CliError, EXIT_PROBLEMS_FOUND},
+    options::{LockFileArgs, example},
     output::Output,
     titles::add_titles,
 };
+
+#[derive(Debug, Subcommand)]
+pub(super) enum LockCommand {
+    /// Check this program's event types against the lock files
+    #[command(after_help = example("schema check --against origin/main"))]
+    Check {
+        #[command(flatten)]
+        files: LockFileArgs,
+        /// Also compare with the lock files at this Git revision, such as origin/main
+        #[arg(long, value_name = "REVISION")]
+        against: Option<String>,
+    },
+    /// Lock new schema versions and optional fields, and update descriptions and redaction rules
+    #[command(after_help = example("schema add --schemas schemas"))]
+    Add {
+        #[command(flatten)]
+        files: LockFileArgs,
+    },
+    /// Show the locked schemas of an event type, or list all locked types
+    #[command(after_help = example("schema show order.placed"))]
+    Show {
+        #[command(flatten)]
+        files: LockFileArgs,
+        /// Event type, such as order.placed
+        event_type: Option<String>,
+    },
+    /// Show the differences between two versions of an event type
+    #[command(after_help = example("schema diff order.placed 1 2"))]
+    Diff {
+        #[command(flatten)]
+        files: LockFileArgs,
+        /// Event type, such as order.placed
+        event_type: String,
+        /// Version to compare from
+        old: u16,
+        /// Version to compare to
+        new: u16,
+    },
+}
 
 pub(super) fn run(command: &LockCommand) -> Result<Output, CliError> {
     match command {

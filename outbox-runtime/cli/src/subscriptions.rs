@@ -1,19 +1,35 @@
 //! `outbox subscriptions`.
 
+use clap::Subcommand;
 use outbox_runtime::admin::{self, AdminError, unstable::SubscriptionInfo};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::{
-    args::{RepairArgs, SubscriptionsCommand},
     error::CliError,
     names,
+    options::{RepairArgs, example},
     output::{Output, format_age, plural, table},
     prompt::confirm,
 };
 
 const AFTER_SWITCH: &str = "A consumer that has finished switching to the broker loses no events. If you switch it \
     back to the feed after the removal, it waits if any of its events have expired.";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SubscriptionsCommand {
+    /// List subscriptions with their backlog
+    #[command(after_help = example("subscriptions list"))]
+    List,
+    /// Remove the subscription of a stopped consumer and discard its backlog
+    #[command(after_help = example(r#"subscriptions remove billing --reason "service retired""#))]
+    Remove {
+        /// Name of the consumer
+        consumer: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+}
 
 pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand) -> Result<Output, CliError> {
     let subscriptions = admin::unstable::subscriptions(db).await?;

@@ -1,5 +1,6 @@
 //! `outbox timers`.
 
+use clap::Subcommand;
 use outbox_runtime::{
     ServiceBuilder,
     admin::{
@@ -13,9 +14,9 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{
-    args::{LogFormat, RepairArgs, TimersCommand},
     error::CliError,
     monitoring,
+    options::{LogFormat, RepairArgs, example},
     output::{Output, escape, format_aggregate, format_time, table},
     prompt::confirm,
     relay::shutdown_signal,
@@ -25,6 +26,45 @@ use super::{
 const RESTARTS: &str = " A service that still declares this schedule restarts it from the current time.";
 const ADDS: &str = " Firing a recurring timer early adds an occurrence only once a service that declares it \
                     is running, and does not change its schedule.";
+
+#[derive(Clone, Debug, Subcommand)]
+pub(super) enum TimersCommand {
+    /// List the next timers to fire
+    #[command(after_help = example("timers list --aggregate-id 42"))]
+    List {
+        /// Only the timers of aggregates with this ID
+        #[arg(long, value_name = "ID")]
+        aggregate_id: Option<String>,
+        /// Only the timers of this tenant
+        #[arg(long)]
+        tenant: Option<String>,
+        /// Maximum number of timers to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+        /// Show errors that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
+    },
+    /// Cancel a timer, so that its event is never appended
+    #[command(after_help = example(r#"timers cancel "$TIMER_ID" --reason "paid by phone""#))]
+    Cancel {
+        /// ID of the timer
+        timer_id: Uuid,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Make a timer due now
+    #[command(after_help = example(r#"timers fire "$TIMER_ID" --reason "trial ended early""#))]
+    Fire {
+        /// ID of the timer
+        timer_id: Uuid,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Fire due timers until Ctrl-C or SIGTERM; needed if no relay or service fires them
+    #[command(after_help = example("timers run"))]
+    Run,
+}
 
 pub(super) async fn run(
     db: &DatabaseConnection,

@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
-use chrono::DateTime;
+use chrono::{DateTime, Utc};
+use clap::{ArgGroup, Args};
 use outbox_runtime::admin::{
     self, ConsumerProgress, Schema,
     repair::Audit,
-    unstable::Finding,
+    unstable::{Finding, parse_duration},
     verify::{Action, EventState, Report, Verdict, Verify},
 };
 use sea_orm::DatabaseConnection;
@@ -15,11 +16,11 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{
-    args::VerifyArgs,
     consumers::progress_json,
     databases::{self, DEFAULT_CONNECTIONS},
     error::{CliError, EXIT_PROBLEMS_FOUND, EXIT_UNKNOWN, error_chain},
     names,
+    options::ModeArgs,
     output::{Output, escape, format_time, plural, table, with_fields},
     prompt::confirm,
 };
@@ -33,6 +34,58 @@ const UNCHECKED: &str = "The consumer began to read those aggregates partway thr
     applied their earliest events. If it needs that data, emit snapshot events.";
 const KEEP_DATA: &str = "\nA rebuild cannot restore data from expired events. To keep the data instead, correct it \
     with snapshot events, or repeat any missed erasures with `erase --from`. Then use --accept-loss --reason TEXT";
+
+#[derive(derive_more::Debug, Args)]
+#[command(group(ArgGroup::new("action").requires("reason").requires("actor")))]
+#[command(group(ArgGroup::new("selection").requires("action").conflicts_with_all(["repair", "accept_loss"])))]
+#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
+pub(super) struct VerifyArgs {
+    /// Consumer to verify; --database-url is its database
+    #[arg(long, value_name = "NAME")]
+    pub(super) consumer: String,
+    /// Database URL of a producer; can be repeated, and defaults to the consumer's database
+    #[arg(long = "outbox", value_name = "URL", env = "OUTBOX_PRODUCER_URL", hide_env_values = true)]
+    #[debug(skip)]
+    pub(super) outboxes: Vec<String>,
+    /// Aggregate type that the consumer reads; can be repeated, and defaults to all
+    #[arg(long = "aggregate-type", value_name = "NAME")]
+    pub(super) aggregate_types: Vec<String>,
+    /// Maximum time to wait for the consumer to process events that are in transit
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
+    pub(super) wait: Duration,
+    /// Assume that the broker holds no more events for the consumer; RabbitMQ and SQS cannot prove it
+    #[arg(long)]
+    pub(super) assume_drained: bool,
+    /// Copy the missing events from the log to the consumer
+    #[arg(long, group = "action")]
+    pub(super) repair: bool,
+    /// Run the unhandled and skipped events out of order, with effects; requires --since or --event
+    #[arg(long, group = "action", requires = "selection")]
+    pub(super) run_unhandled: bool,
+    /// Stop reporting the unhandled and skipped events. They cannot be run afterwards
+    #[arg(long, group = "action")]
+    pub(super) dismiss: bool,
+    /// Accept the loss of events that have left the log, and of expired evidence, or waive a projection's rebuild
+    #[arg(long, group = "action")]
+    pub(super) accept_loss: bool,
+    /// Run or dismiss only events recorded at or after this time, such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", group = "selection")]
+    pub(super) since: Option<DateTime<Utc>>,
+    /// Run or dismiss only this event; can be repeated
+    #[arg(long = "event", value_name = "EVENT_ID", group = "selection")]
+    pub(super) events: Vec<Uuid>,
+    /// Reason to record in the audit log; required for any change
+    #[arg(long)]
+    pub(super) reason: Option<String>,
+    /// Name to record in the audit log
+    #[arg(long, env = "USER", hide_env_values = true)]
+    pub(super) actor: Option<String>,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) mode: ModeArgs,
+}
 
 /// `db` is the consumer's database.
 pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Output, CliError> {
