@@ -5,7 +5,7 @@ use std::io::Write;
 use clap::Args;
 use outbox_dashboard::{Access, Dashboard};
 
-use super::{args::Cli, databases::Shard, error::CliError, monitoring};
+use super::{databases::Shard, error::CliError, monitoring, options::LogFormat};
 
 #[derive(Debug, Args)]
 pub(super) struct DashboardArgs {
@@ -26,10 +26,11 @@ pub(super) struct DashboardArgs {
 pub(super) async fn run(
     shards: &[Shard],
     args: &DashboardArgs,
-    cli: &Cli,
+    log_format: LogFormat,
+    as_json: bool,
     out: &mut (dyn Write + Send),
 ) -> Result<(), CliError> {
-    monitoring::log_to_stderr(tracing::Level::INFO, cli.log_format);
+    monitoring::log_to_stderr(tracing::Level::INFO, log_format);
     let actor = args.actor.as_deref().unwrap_or("local user");
     if actor.trim().is_empty() {
         return Err(CliError::Usage("--actor must not be blank".into()));
@@ -45,7 +46,7 @@ pub(super) async fn run(
     let bound = dashboard.bind_local(args.port).await;
     let server =
         bound.map_err(|error| format!("failed to listen on port {}: {error}; pass another --port", args.port))?;
-    if cli.json {
+    if as_json {
         writeln!(out, "{}", serde_json::json!({ "url": server.url() }))?;
     } else {
         let mode = if args.allow_repairs { "with repairs" } else { "read-only" };

@@ -240,7 +240,7 @@ async fn execute_on_several(
         DatabaseCommand::Dashboard(args) => {
             // A server with many tenants has no connections to spare between page views.
             let shards = databases::open(urls, DEFAULT_CONNECTIONS, Some(Duration::from_secs(1))).await?;
-            super::dashboard::run(&shards, args, cli, out).await?;
+            super::dashboard::run(&shards, args, cli.log_format, cli.json, out).await?;
             return Ok(None);
         }
         DatabaseCommand::Status | DatabaseCommand::Doctor => (MAX_CONCURRENT_REPORTS, REPORT_TIMEOUT),
@@ -329,7 +329,7 @@ async fn execute_on(
         DatabaseCommand::Erasures(args) => Box::pin(erase::report(db, args)).await?,
         #[cfg(feature = "dashboard")]
         DatabaseCommand::Dashboard(args) => {
-            super::dashboard::run(&only(db), args, cli, out).await?;
+            super::dashboard::run(&only(db), args, cli.log_format, cli.json, out).await?;
             return Ok(None);
         }
         DatabaseCommand::Doctor => doctor::run(db).await?,
