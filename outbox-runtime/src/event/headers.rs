@@ -220,10 +220,16 @@ mod tests {
             builder
         };
         assert_eq!(filled(32, 128).validate(&filled(32, 128)), Ok(()));
-        let error = filled(1, 129).validate(&filled(32, 128)).unwrap_err();
-        assert!(error.0.starts_with("32 custom headers with 4097 bytes"), "{error}");
-        let error = filled(1, 2).validate(&filled(33, 2)).unwrap_err();
-        assert!(error.0.starts_with("33 custom headers with 66 bytes"), "{error}");
+        let result = filled(1, 129).validate(&filled(32, 128));
+        assert!(
+            matches!(&result, Err(HeaderError(why)) if why.starts_with("32 custom headers with 4097 bytes")),
+            "{result:?}"
+        );
+        let result = filled(1, 2).validate(&filled(33, 2));
+        assert!(
+            matches!(&result, Err(HeaderError(why)) if why.starts_with("33 custom headers with 66 bytes")),
+            "{result:?}"
+        );
     }
 
     #[test]
