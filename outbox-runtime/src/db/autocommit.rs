@@ -11,7 +11,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, QueryResult, 
 use super::{
     classify::{is_connection_lost, is_immediately_retryable},
     deadline,
-    dedicated::Route,
+    dedicated::PoolSelector,
     error::{StoreError, TxError},
     failover::reconnect_if_read_only,
     pooler::is_behind_pooler,
@@ -231,7 +231,7 @@ async fn run_with_retry<O: Operation>(
         Plan::Cached(db) => (db, is_behind_pooler(db)),
         Plan::Custom(db) => (db, db.get_database_backend() == DbBackend::Postgres),
     };
-    let route = Route::new(db);
+    let selector = PoolSelector::new(db);
     let mut attempt = 1;
     loop {
         let statement = qualify(db, statement());
@@ -241,11 +241,11 @@ async fn run_with_retry<O: Operation>(
         } else {
             let needs_write_lock = db.get_database_backend() == DbBackend::Sqlite && is_write(&statement.sql);
             let _waiter = if needs_write_lock { WaiterPermit::acquire(db).await? } else { None };
-            let db = *pool.insert(route.select().await?);
+            let db = *pool.insert(selector.select().await?);
             operation.run(ConnectionRef::pool(db), (!deadline::applies_to(db)).then_some(db), statement).await
         };
         match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {
-            Some(error) if pool.is_some_and(|pool| route.must_repeat(pool, error)) => continue,
+            Some(error) if pool.is_some_and(|pool| selector.must_repeat(pool, error)) => continue,
             // A relay's pool does not test connections before every use.
             Some(error) if O::RETRY_ON_DISCONNECT && is_connection_lost(error) => {}
             // The default isolation level may be `SERIALIZABLE`. Retry at `READ COMMITTED`, which waits for concurrent

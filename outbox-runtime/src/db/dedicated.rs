@@ -2,7 +2,7 @@
 //!
 //! These connections are optional, because the server or the role may have none to spare. Whenever a pool has no idle
 //! connection, sqlx opens another and retries until its timeout, even if one becomes idle meanwhile. Statements
-//! therefore leave the opening to a background task, and a [`Route`] sends them to a pool that can serve them.
+//! therefore leave the opening to a background task, and a [`PoolSelector`] finds a pool that can serve them.
 //!
 //! The application's pool has the same weakness, so the task leaves it enough of the role's connections.
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(unused, reason = "SQLite shares its pool"))]
@@ -17,7 +17,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{BoxFuture, join};
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, join},
+};
 use sea_orm::{
     ConnAcquireErr, DatabaseConnection, DatabaseConnectionType, DbErr, QueryResult, RuntimeErr,
     sqlx::{self, Connection, Database, Pool},
@@ -99,13 +102,13 @@ pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
 }
 
 /// Selects the pool for one statement or transaction. Changes nothing unless `db` is a dedicated pool.
-pub(super) struct Route<'a> {
+pub(super) struct PoolSelector<'a> {
     db: &'a DatabaseConnection,
     dedicated: Option<Arc<Dedicated>>,
     started_at: Instant,
 }
 
-impl<'a> Route<'a> {
+impl<'a> PoolSelector<'a> {
     pub(super) fn new(db: &'a DatabaseConnection) -> Self {
         let dedicated = registry().get(&PoolInfo::of(db).address).cloned();
         Self { db, dedicated, started_at: Instant::now() }
@@ -232,11 +235,14 @@ impl Dedicated {
             self.is_refused.store(result.is_err(), Ordering::Release);
             let Err(reason) = result else {
                 backoff = None;
+                // The statements that waited for this connection have asked for more, and sqlx is still releasing it.
+                sleep(GRACE_PERIOD).await;
+                self.wanted.notified().now_or_never();
                 continue;
             };
             let delays = backoff.get_or_insert_with(|| {
                 tracing::warn!(%reason, "cannot open a dedicated connection; using the application's pool meanwhile");
-                Backoff::new(Duration::from_millis(100), Duration::from_secs(10))
+                Backoff::new(Duration::from_millis(100), Duration::from_secs(1))
             });
             sleep(delays.next()).await;
         }
@@ -262,7 +268,7 @@ impl<DB: Database> RoleLimit<DB>
 where
     QueryResult: From<DB::Row>,
 {
-    /// Returns `None` if there is no limit, or if the application's pool did not answer in time.
+    /// Returns `None` if there is no limit, or if the query has failed. The next call then repeats it.
     async fn get(&self) -> Option<usize> {
         let read = || {
             let (acquire, query) = (self.application.acquire(), self.query);
@@ -273,12 +279,12 @@ where
                     connection.close_on_drop();
                     return None;
                 };
-                let limit = QueryResult::from(rows.ok()?.pop()?).try_get_by_index::<i64>(0).ok()?;
-                usize::try_from(limit).ok()
+                let row = rows.ok()?.pop().map(QueryResult::from);
+                Some(row.and_then(|row| usize::try_from(row.try_get_by_index::<i64>(0).ok()?).ok()))
             }));
-            async move { task.await.ok().flatten() }
+            async move { task.await.ok().flatten().ok_or(()) }
         };
-        *self.value.get_or_init(read).await
+        *self.value.get_or_try_init(read).await.ok()?
     }
 }
 

@@ -76,12 +76,21 @@ impl HeartbeatPool {
         (!self.is_stuck.load(Ordering::Acquire)).then_some(&self.dedicated)
     }
 
-    /// Stops using the dedicated connection until it has been released or closed. Returns `false` if there is none, in
-    /// which case the slow write is waiting for the application's pool.
-    pub(crate) fn mark_stuck(&self) -> bool {
-        let is_stuck = Usage::of(&self.dedicated).size > 0;
-        self.is_stuck.store(is_stuck, Ordering::Release);
-        is_stuck
+    /// Returns the pool on which to repeat a write that is taking too long.
+    ///
+    /// If the dedicated connection is occupied, it is not used again until it has been released or closed. Otherwise
+    /// the write is in the queue of the application's pool, and this waits until a dedicated connection has opened.
+    pub(crate) async fn alternative(&self) -> &DatabaseConnection {
+        let usage = Usage::of(&self.dedicated);
+        if usage.size > usage.idle {
+            self.is_stuck.store(true, Ordering::Release);
+            return &self.application;
+        }
+        while Usage::of(&self.dedicated).idle == 0 {
+            open_early(&self.dedicated);
+            sleep(PING_INTERVAL / 4).await;
+        }
+        &self.dedicated
     }
 
     /// Returns for how long the application's pool has failed to provide a working connection.

@@ -80,7 +80,7 @@ impl Relay {
     ///
     /// On PostgreSQL and MySQL, the relay uses at most three connections. If `db` allows more than three, the relay
     /// opens its own with the same options, so that application load cannot delay its lease renewals. SeaORM's metric
-    /// callback does not see statements on those connections.
+    /// callback does not see statements on those connections. While it cannot open one, it uses `db`.
     pub fn builder(db: DatabaseConnection, publisher: impl Publisher) -> RelayBuilder {
         RelayBuilder {
             db,

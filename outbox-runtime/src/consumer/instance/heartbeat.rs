@@ -182,7 +182,7 @@ impl<'a> Heartbeat<'a> {
 /// Returns `false` if the row is locked.
 ///
 /// The dedicated connection can be dropped silently. The error would arrive after the lease has ended, so a slow write
-/// is repeated on the application's pool.
+/// is repeated on the other pool.
 async fn store_report(
     instance: &Instance,
     pool: Option<&HeartbeatPool>,
@@ -201,10 +201,7 @@ async fn store_report(
     let (Some(pool), Some(_)) = (pool, dedicated) else { return write.await };
     let fallback = async {
         sleep(FALLBACK_DELAY).await;
-        if !pool.mark_stuck() {
-            std::future::pending::<()>().await;
-        }
-        store.heartbeat.try_write(db, report).await
+        store.heartbeat.try_write(pool.alternative().await, report).await
     };
     tokio::select! {
         result = write => result,

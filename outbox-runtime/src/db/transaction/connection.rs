@@ -7,7 +7,7 @@ use sea_orm::{
 };
 
 use super::guard::{TransactionGuard, begin, default_options};
-use crate::db::{deadline, dedicated::Route, error::TxError, pooler::is_behind_pooler};
+use crate::db::{deadline, dedicated::PoolSelector, error::TxError, pooler::is_behind_pooler};
 
 /// Runs statements, and finishes a cancelled one in a background task if the driver requires that.
 ///
@@ -50,8 +50,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, DbErr>> + Send + 'static,
 {
-    let route = Route::new(db);
-    let db = route.select().await?;
+    let selector = PoolSelector::new(db);
+    let db = selector.select().await?;
     let statement = statement(db.clone());
     if deadline::applies_to(db) { deadline::run(db, Box::pin(statement)).await } else { statement.await }
 }

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::db::{
     deadline,
-    dedicated::Route,
+    dedicated::PoolSelector,
     error::TxError,
     pooler,
     quota::WaiterPermit,
@@ -64,11 +64,11 @@ pub(crate) fn default_options(db: &DatabaseConnection) -> TransactionOptions {
 ///
 /// Cancelling sqlx's `begin` can return a PostgreSQL connection to the pool inside a transaction (sqlx issue 4385).
 pub(crate) async fn begin(db: &DatabaseConnection, options: TransactionOptions) -> Result<TransactionGuard, TxError> {
-    let route = Route::new(db);
+    let selector = PoolSelector::new(db);
     loop {
-        let pool = route.select().await.map_err(TxError::Begin)?;
+        let pool = selector.select().await.map_err(TxError::Begin)?;
         match Box::pin(begin_on(pool, options)).await {
-            Err(TxError::Begin(error)) if route.must_repeat(pool, &error) => {}
+            Err(TxError::Begin(error)) if selector.must_repeat(pool, &error) => {}
             result => return result,
         }
     }
