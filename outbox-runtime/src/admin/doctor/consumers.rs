@@ -18,6 +18,9 @@ use crate::{
     telemetry::{format_duration, shell_word},
 };
 
+/// A dependency can ask for a delay of minutes. Matches `OutboxConsumerDependencyUnavailable`.
+const UNAVAILABLE_THRESHOLD: Duration = Duration::from_mins(15);
+
 const MAX_CONSUMER_LAG: u64 = 1_000;
 
 /// Completes the remedies that verify a consumer of another database's events.
@@ -143,7 +146,11 @@ pub(super) fn check_parked(parked: &ParkedCount) -> Option<Finding> {
         );
     }
     let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
-    let keeps_failing = matches!(reason, Reason::Failing | Reason::Unavailable) && parked.oldest >= FAILING_THRESHOLD;
+    let keeps_failing = match reason {
+        Reason::Failing => parked.oldest >= FAILING_THRESHOLD,
+        Reason::Unavailable => parked.oldest >= UNAVAILABLE_THRESHOLD,
+        _ => false,
+    };
     let severity = if needs_operator || keeps_failing { Severity::Problem } else { Severity::Warning };
     Some(finding("consumers", severity, found, &remedy))
 }

@@ -183,13 +183,14 @@ async fn doctor_fails_once_an_event_has_been_failing_for_two_minutes(db: TestDb)
 }
 
 #[databases(sqlite)]
-async fn doctor_fails_once_a_dependency_has_been_unavailable_for_two_minutes(db: TestDb) {
+async fn doctor_fails_once_a_dependency_has_been_unavailable_for_fifteen_minutes(db: TestDb) {
     let severity = async || {
         let findings = Box::pin(examine(&db.conn)).await.unwrap();
         findings.into_iter().find(|finding| finding.found.contains("until a dependency")).unwrap().severity
     };
     let handler = async |_: Added, _: Delivery, _: &Tx| Err(outbox_runtime::consumer::unavailable("down"));
     run_and_stop(mail(&db).on(handler), &[event("a", 1)]).await;
+    advance_clock(&db.conn, Duration::from_mins(13)).await.unwrap();
     assert_eq!(severity().await, Severity::Warning);
     advance_clock(&db.conn, Duration::from_mins(2)).await.unwrap();
     assert_eq!(severity().await, Severity::Problem);
