@@ -36,11 +36,11 @@ pub mod admin;
 pub mod aggregate;
 #[cfg(feature = "_database")]
 mod backoff;
-#[cfg(feature = "_database")]
-mod bus;
 mod clock;
 #[cfg(feature = "_database")]
 pub mod consumer;
+#[cfg(feature = "_database")]
+mod database_transport;
 #[cfg(feature = "_database")]
 mod db;
 #[cfg_attr(

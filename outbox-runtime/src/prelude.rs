@@ -17,5 +17,5 @@ pub use crate::{
         effects::{EffectOutcome, Effects},
     },
     outside_transaction, transact, transact_with,
-    transport::{DatabaseBus, Destination, PublishError, Publisher, Source, StartFrom, Transport},
+    transport::{DatabaseTransport, Destination, PublishError, Publisher, Source, StartFrom, Transport},
 };

@@ -461,8 +461,8 @@ stage_benchmarks() {
   stage_build outbox-bench
   require_services
   require_kafka
-  for suite in producer verify relay latency growth consumer saga stream upcast brokers database-bus dashboard sample \
-    overhead memory modify-each index timers test-clock projection isolation fanout idle; do
+  for suite in producer verify relay latency growth consumer saga stream upcast brokers database-transport dashboard \
+    sample overhead memory modify-each index timers test-clock projection isolation fanout idle; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done

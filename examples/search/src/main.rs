@@ -18,7 +18,7 @@ mod purchase;
 use std::{env, future::pending, io, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
-use outbox_runtime::{Service, transport::DatabaseBus};
+use outbox_runtime::{Service, transport::DatabaseTransport};
 use sea_orm::{
     ConnectOptions, Database, DatabaseConnection,
     sqlx::sqlite::{SqliteJournalMode, SqliteSynchronous},
@@ -51,7 +51,7 @@ async fn serve(directory: &Path) -> Result<()> {
     let db = connect(directory, SHOP).await?;
     let search = SearchIndex::open(connect(directory, index::NAME).await?).await?;
     let service = Service::builder(db.clone())
-        .transport(DatabaseBus::new(db).lease(LEASE))
+        .transport(DatabaseTransport::new(db).lease(LEASE))
         // Small pages make the fill last through several kills.
         .index_with(index::NAME, search, |index| index.batch_size(50).lease(LEASE));
     let service = Box::pin(service.start()).await?;

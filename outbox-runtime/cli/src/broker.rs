@@ -7,7 +7,7 @@ use outbox_brokers::TlsConfig;
 use outbox_runtime::{
     BoxError,
     event::CloudEvents,
-    transport::{BoxPublisher, DatabaseBus, Publisher as _},
+    transport::{BoxPublisher, DatabaseTransport, Publisher as _},
 };
 use sea_orm::DatabaseConnection;
 use tokio::{net::TcpStream, time::timeout};
@@ -91,7 +91,7 @@ pub(super) async fn publisher(
         return Err("--min-replicas requires a Redis URL".into());
     }
     let named = registered.iter().find(|(name, _)| name == to).map(|(_, publisher)| publisher.clone());
-    if let Some(publisher) = named.or_else(|| (to == DATABASE).then(|| DatabaseBus::new(db.clone()).boxed())) {
+    if let Some(publisher) = named.or_else(|| (to == DATABASE).then(|| DatabaseTransport::new(db.clone()).boxed())) {
         if args.destination.is_some() || args.source.is_some() || args.structured {
             return Err(format!("--destination, --source and --structured do not apply to `{to}`").into());
         }

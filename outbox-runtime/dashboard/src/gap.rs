@@ -12,7 +12,7 @@ use outbox_runtime::{
     },
     event::OrderingKey,
     replay::{Replay, Selection},
-    transport::{BoxPublisher, DatabaseBus, Publisher as _},
+    transport::{BoxPublisher, DatabaseTransport, Publisher as _},
 };
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -65,7 +65,7 @@ impl<'a> Gap<'a> {
                     .iter()
                     .any(|subscription| subscription.consumer == consumer)
             {
-                gap.publisher = Some(DatabaseBus::new(db.clone()).boxed());
+                gap.publisher = Some(DatabaseTransport::new(db.clone()).boxed());
             }
         }
         Ok(Some(gap))

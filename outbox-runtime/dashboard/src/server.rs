@@ -88,7 +88,7 @@ impl Dashboard {
     /// Lets operators replay the events that a consumer is missing. Pass the publisher that the relay uses.
     ///
     /// By default, the dashboard can only do this for the database transport, and otherwise shows the command to run.
-    /// The publisher serves every database, so do not pass the `DatabaseBus` of one of several.
+    /// The publisher serves every database, so do not pass the `DatabaseTransport` of one of several.
     pub fn publisher(mut self, publisher: impl Publisher) -> Self {
         self.publisher = Some(publisher.boxed());
         self

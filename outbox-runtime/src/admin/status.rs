@@ -26,7 +26,7 @@ pub struct Status {
     pub producer_id: Option<String>,
     /// The connector's slot, if Debezium publishes the outbox. The backlog then excludes new events.
     pub debezium_slot: Option<SlotInfo>,
-    /// Whether the [database transport](crate::transport::DatabaseBus) has subscriptions.
+    /// Whether the [database transport](crate::transport::DatabaseTransport) has subscriptions.
     pub uses_feed: bool,
     /// Whether events go to both the feed and a relay. This remains true while no relay runs, until one side is retired.
     pub has_relay_beside_feed: bool,

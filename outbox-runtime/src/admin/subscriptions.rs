@@ -15,7 +15,7 @@ use crate::{
     telemetry::shell_word,
 };
 
-/// Lists the subscriptions to the [database transport](crate::transport::DatabaseBus), ordered by consumer.
+/// Lists the subscriptions to the [database transport](crate::transport::DatabaseTransport), ordered by consumer.
 ///
 /// It counts the pending events, which takes time proportional to their number.
 ///

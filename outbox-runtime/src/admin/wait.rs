@@ -135,7 +135,7 @@ pub enum WaitError {
 ///
 /// `db` contains the outbox and the reader's inbox; otherwise use [`wait_until_caught_up_with`]. The reader can run in
 /// any processes, and can start after the call. A consumer must read the
-/// [database transport](crate::transport::DatabaseBus), but a projection or index can also read a broker.
+/// [database transport](crate::transport::DatabaseTransport), but a projection or index can also read a broker.
 ///
 /// The wait does not cover:
 ///

@@ -24,7 +24,8 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 ///
 /// A notifier only reduces latency: without one, they find new events at their next poll. They opt in with
 /// [`RelayBuilder::listen`](crate::relay::RelayBuilder::listen) or
-/// [`DatabaseBus::listen`](crate::transport::DatabaseBus::listen). One notifier covers all saves in the process.
+/// [`DatabaseTransport::listen`](crate::transport::DatabaseTransport::listen). One notifier covers all saves in the
+/// process.
 ///
 /// - It sends `NOTIFY` on one additional connection, opened at the first commit. Until that is open, it uses `db`.
 ///   Sending inside the application's transactions would serialize their commits, which reduced throughput to 53% with

@@ -47,7 +47,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A handle to a background task that publishes committed events at least once, in order per aggregate.
 ///
 /// Any number of relays can serve one outbox. They divide its lanes among themselves, and also fire its timers.
-/// The [database transport](crate::transport::DatabaseBus) needs no relay, and is refused as its publisher.
+/// The [database transport](crate::transport::DatabaseTransport) needs no relay, and is refused as its publisher.
 ///
 /// Call [`stop`](Self::stop) for a graceful shutdown. Dropping the handle aborts the task: its lanes stay idle until
 /// their leases expire, and events in flight are published again.
@@ -250,7 +250,7 @@ impl RelayBuilder {
     }
 
     /// Lets the relay publish an outbox that consumers also read through the
-    /// [database transport](crate::transport::DatabaseBus). By default, the two refuse each other.
+    /// [database transport](crate::transport::DatabaseTransport). By default, the two refuse each other.
     ///
     /// Starting the relay stores this choice in the outbox. It then applies to every process, also after a rollback,
     /// until the relay or the feed is retired. The first such

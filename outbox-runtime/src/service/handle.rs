@@ -28,7 +28,7 @@ use crate::{
     relay::{Relay, RelayBuilder},
     retention::{CleanupConfig, LogRetention, Retention},
     store::outbox::local_types,
-    transport::{BoxPublisher, BoxSource, BoxTransport, DatabaseBus, Publisher, Source, Transport},
+    transport::{BoxPublisher, BoxSource, BoxTransport, DatabaseTransport, Publisher, Source, Transport},
 };
 
 const SECOND_BROKER: &str =
@@ -75,8 +75,8 @@ pub struct Service {
 impl Service {
     /// Returns a builder for a service that delivers the events of the outbox in `db` to consumers in that database.
     ///
-    /// The service uses the [database transport](DatabaseBus), unless [`transport`](ServiceBuilder::transport) selects
-    /// a broker. In both cases, it fires timers and applies its [retention](ServiceBuilder::retention).
+    /// The service uses the [database transport](DatabaseTransport), unless [`transport`](ServiceBuilder::transport)
+    /// selects a broker. In both cases, it fires timers and applies its [retention](ServiceBuilder::retention).
     ///
     /// To combine components that have no database in common, start with [`ServiceBuilder::default`].
     pub fn builder(db: DatabaseConnection) -> ServiceBuilder {
@@ -148,7 +148,7 @@ pub struct ServiceBuilder {
 
 impl ServiceBuilder {
     /// Sets the transport to which the service publishes, and from which its consumers and projections read. Defaults
-    /// to a [`DatabaseBus`] in the service's database, which needs no relay.
+    /// to a [`DatabaseTransport`] in the service's database, which needs no relay.
     ///
     /// The transport also applies to the consumers and relay options that precede this call. A later call replaces it.
     /// To keep the consumers on the database transport, use [`publish_to`](Self::publish_to) instead.
@@ -172,7 +172,7 @@ impl ServiceBuilder {
     }
 
     /// Also publishes the events to `broker`, while the service's consumers and projections continue to read its
-    /// [`DatabaseBus`]. [`start`](Self::start) fails if the service already has a broker, or is built
+    /// [`DatabaseTransport`]. [`start`](Self::start) fails if the service already has a broker, or is built
     /// [`without_relay`](Self::without_relay).
     ///
     /// This adds a relay [beside the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. The relay
@@ -209,7 +209,7 @@ impl ServiceBuilder {
             return *relay;
         }
         let db = self.database("relay");
-        let mut relay = Relay::builder(db.clone(), DatabaseBus::new(db));
+        let mut relay = Relay::builder(db.clone(), DatabaseTransport::new(db));
         relay.retention_mut().clone_from(&self.retention);
         relay
     }
@@ -475,7 +475,8 @@ impl ServiceBuilder {
         })
     }
 
-    /// Creates the publisher and the sources. Drops the transport, because a `LocalBus` must close with its relay.
+    /// Creates the publisher and the sources. Drops the transport, because a `LocalTransport` must close with its
+    /// relay.
     async fn into_components(mut self) -> Result<Components, ServiceError> {
         if let Some(error) = self.components.error.take() {
             return Err(error);
@@ -493,7 +494,7 @@ impl ServiceBuilder {
         }
         let default_feed = db.clone().filter(|_| self.transport.is_none());
         let transport =
-            self.transport.take().unwrap_or_else(|| Box::new(DatabaseBus::new(db.clone().unwrap_or_default())));
+            self.transport.take().unwrap_or_else(|| Box::new(DatabaseTransport::new(db.clone().unwrap_or_default())));
         match db {
             Some(db) if self.omits_relay => {
                 self.components.add_retention(db.clone(), self.retention.clone())?;

@@ -100,7 +100,7 @@ impl Supervisor {
     /// Stops the remaining components. Returns the failure of a relay, or else the first one.
     pub(super) async fn stop(mut self, mut failures: Vec<ServiceError>) -> Option<ServiceError> {
         self.shutdown.cancel();
-        // A publish to a `LocalBus` completes only while its consumers are running.
+        // A publish to a `LocalTransport` completes only while its consumers are running.
         while let Some(result) = self.relays.next().await {
             failures.extend(result.err());
         }
@@ -115,7 +115,7 @@ impl Supervisor {
             let error = chain(failure);
             tracing::error!(error, "service stopped with an error");
         }
-        // A failed relay drops its `LocalBus`, so a closed source may only be a consequence.
+        // A failed relay drops its `LocalTransport`, so a closed source may only be a consequence.
         failures.into_iter().min_by_key(|failure| !matches!(failure, ServiceError::Relay(_)))
     }
 }

@@ -12,7 +12,6 @@ use uuid::Uuid;
 
 use super::clock::now;
 use crate::{
-    bus::buffer::Entry,
     consumer::{
         base::{
             arrival::{Arrival, DeliveryDecision, decide},
@@ -20,6 +19,7 @@ use crate::{
         },
         lifecycle::{beginning::restart, step::may_replace},
     },
+    database_transport::buffer::Entry,
     event::Envelope,
     store::{
         inbox::{
@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// The default of both the consumer and the bus.
+/// The default of both the consumer and the transport.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
 pub(super) const PRODUCER: &str = "shop";
 pub(super) const SUBSCRIPTION: i64 = 1;

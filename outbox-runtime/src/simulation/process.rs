@@ -1,4 +1,4 @@
-//! One process: its unreliable connection, its heartbeat and the reader of its bus.
+//! One process: its unreliable connection, its heartbeat and the reader of its transport.
 
 use std::{
     cell::{Cell, RefCell},
@@ -14,8 +14,8 @@ use super::{
     database::{Database, LEASE, SUBSCRIPTION},
 };
 use crate::{
-    bus::{buffer::Buffer, options::Options, subscriber::Subscriber},
     consumer::{base::config::Config, instance::presence::Presence},
+    database_transport::{buffer::Buffer, options::Options, subscriber::Subscriber},
     store::inbox::instances::{HEARTBEAT_INTERVAL, LIVENESS_PROBE},
     transport::ConsumerInfo,
 };
@@ -149,7 +149,7 @@ impl<'a> Process<'a> {
         }
     }
 
-    /// Plays `bus::reader` until the buffer is closed.
+    /// Plays `database_transport::reader` until the buffer is closed.
     pub(super) async fn read_feed(&self) {
         let consumer = ConsumerInfo {
             is_exclusive: self.world.config.is_serial(),

@@ -15,47 +15,47 @@ use crate::{
 /// Number of messages buffered per consumer.
 const CHANNEL_CAPACITY: usize = 64;
 
-/// An error while creating a [`LocalBus`] or one of its sources.
+/// An error while creating a [`LocalTransport`] or one of its sources.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum LocalBusError {
+pub enum LocalTransportError {
     /// No consumer was declared, so every event would be acknowledged and lost.
-    #[error("local bus has no consumers; pass a name to `LocalBus::new`")]
+    #[error("local transport has no consumers; pass a name to `LocalTransport::new`")]
     NoConsumers,
     /// The same consumer name was declared more than once.
-    #[error("duplicate consumer `{0}`; names passed to `LocalBus::new` must be unique")]
+    #[error("duplicate consumer `{0}`; names passed to `LocalTransport::new` must be unique")]
     DuplicateConsumer(String),
-    /// The consumer was not declared in [`LocalBus::new`].
-    #[error("unknown consumer `{0}`; declare it in `LocalBus::new`")]
+    /// The consumer was not declared in [`LocalTransport::new`].
+    #[error("unknown consumer `{0}`; declare it in `LocalTransport::new`")]
     UnknownConsumer(String),
     /// A source for this consumer already exists.
     #[error("consumer `{0}` is already running; drop its source first or declare another consumer")]
     AlreadyRunning(String),
 }
 
-/// An in-memory broker for the library's own tests, with a fixed set of consumers. Clones share the same bus.
+/// An in-memory broker for the library's own tests, with a fixed set of consumers. Clones share the same transport.
 ///
-/// Applications use [`DatabaseBus`](crate::transport::DatabaseBus). The list of consumers exists only in memory, so
-/// a consumer never receives the events that a process without it has published.
+/// Applications use [`DatabaseTransport`](crate::transport::DatabaseTransport). The list of consumers exists only in
+/// memory, so a consumer never receives the events that a process without it has published.
 ///
-/// The bus stores nothing. A publish succeeds once every consumer has committed or parked the event, and returns
+/// The transport stores nothing. A publish succeeds once every consumer has committed or parked the event, and returns
 /// [`PublishError::Unavailable`] while any consumer has no [`LocalSource`]. Each consumer has its own inbox, so a
 /// failure in one neither rejects the event for the others nor makes them apply it twice.
 ///
 /// Dropping the last clone closes the sources, which stops their consumers.
 ///
 /// ```
-/// use outbox_runtime::testing::{LocalBus, LocalBusError};
+/// use outbox_runtime::testing::{LocalTransport, LocalTransportError};
 ///
-/// let bus = LocalBus::new(["billing", "loyalty"])?;
-/// let billing = bus.source("billing")?; // pass this to `ConsumerBuilder::start`
-/// assert_eq!(bus.source("billing").err(), Some(LocalBusError::AlreadyRunning("billing".into())));
+/// let transport = LocalTransport::new(["billing", "loyalty"])?;
+/// let billing = transport.source("billing")?; // pass this to `ConsumerBuilder::start`
+/// assert_eq!(transport.source("billing").err(), Some(LocalTransportError::AlreadyRunning("billing".into())));
 /// drop(billing);
-/// assert!(bus.source("billing").is_ok());
-/// # Ok::<(), LocalBusError>(())
+/// assert!(transport.source("billing").is_ok());
+/// # Ok::<(), LocalTransportError>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct LocalBus {
+pub struct LocalTransport {
     /// The declared consumers, in a fixed order.
     slots: Arc<watch::Sender<Vec<Slot>>>,
 }
@@ -74,23 +74,23 @@ struct Message {
     ack: oneshot::Sender<()>,
 }
 
-impl LocalBus {
-    /// Creates a bus that delivers every event to each of the named consumers.
+impl LocalTransport {
+    /// Creates a transport that delivers every event to each of the named consumers.
     ///
     /// # Errors
-    /// Returns [`LocalBusError::NoConsumers`] if `consumers` is empty, and [`LocalBusError::DuplicateConsumer`] if a
-    /// name is repeated.
-    pub fn new(consumers: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, LocalBusError> {
+    /// Returns [`LocalTransportError::NoConsumers`] if `consumers` is empty, and
+    /// [`LocalTransportError::DuplicateConsumer`] if a name is repeated.
+    pub fn new(consumers: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, LocalTransportError> {
         let mut slots: Vec<Slot> = Vec::new();
         for name in consumers {
             let name: String = name.into();
             if slots.iter().any(|slot| *slot.name == *name) {
-                return Err(LocalBusError::DuplicateConsumer(name));
+                return Err(LocalTransportError::DuplicateConsumer(name));
             }
             slots.push(Slot { name: name.into(), sender: None });
         }
         if slots.is_empty() {
-            return Err(LocalBusError::NoConsumers);
+            return Err(LocalTransportError::NoConsumers);
         }
         Ok(Self { slots: Arc::new(watch::Sender::new(slots)) })
     }
@@ -98,10 +98,10 @@ impl LocalBus {
     /// Creates the source for a consumer. The consumer counts as running until the source is dropped.
     ///
     /// # Errors
-    /// Returns [`LocalBusError::UnknownConsumer`] if the name was not declared, and [`LocalBusError::AlreadyRunning`]
-    /// if the consumer already has a source.
-    pub fn source(&self, consumer: &str) -> Result<LocalSource, LocalBusError> {
-        let unknown = || LocalBusError::UnknownConsumer(consumer.to_owned());
+    /// Returns [`LocalTransportError::UnknownConsumer`] if the name was not declared, and
+    /// [`LocalTransportError::AlreadyRunning`] if the consumer already has a source.
+    pub fn source(&self, consumer: &str) -> Result<LocalSource, LocalTransportError> {
+        let unknown = || LocalTransportError::UnknownConsumer(consumer.to_owned());
         let index = self.slots.borrow().iter().position(|slot| *slot.name == *consumer).ok_or_else(unknown)?;
         let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let is_attached = self.slots.send_if_modified(|slots| match slots.get_mut(index) {
@@ -112,7 +112,7 @@ impl LocalBus {
             _ => false,
         });
         if !is_attached {
-            return Err(LocalBusError::AlreadyRunning(consumer.to_owned()));
+            return Err(LocalTransportError::AlreadyRunning(consumer.to_owned()));
         }
         Ok(LocalSource { index, receiver, slots: Arc::downgrade(&self.slots) })
     }
@@ -124,7 +124,7 @@ impl LocalBus {
     }
 }
 
-impl Transport for LocalBus {
+impl Transport for LocalTransport {
     type Publisher = Self;
     type Source = LocalSource;
 
@@ -141,7 +141,7 @@ fn not_running(consumer: &str) -> PublishError {
     PublishError::unavailable(format!("consumer `{consumer}` is not running"))
 }
 
-impl Publisher for LocalBus {
+impl Publisher for LocalTransport {
     /// Returns twice a consumer's default concurrency, which keeps the consumer busy without a long queue.
     fn max_in_flight(&self) -> Option<usize> {
         Some(32)
@@ -174,7 +174,7 @@ impl Publisher for LocalBus {
     }
 }
 
-/// One consumer's subscription to a [`LocalBus`], created by [`LocalBus::source`].
+/// One consumer's subscription to a [`LocalTransport`], created by [`LocalTransport::source`].
 ///
 /// After it is dropped, a new source can be created for the same consumer.
 #[derive(Debug)]

@@ -35,7 +35,7 @@ pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
 pub use fakes::should_fail;
 #[doc(hidden)]
-pub use local::{LocalBus, LocalBusError, LocalSource};
+pub use local::{LocalSource, LocalTransport, LocalTransportError};
 pub use map::EventMap;
 pub use mock::MockOutbox;
 pub use recording::RecordingPublisher;

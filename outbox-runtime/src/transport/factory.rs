@@ -10,7 +10,7 @@ use crate::event::BoxError;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a transport",
     label = "a service needs a `Transport`",
-    note = "use an adapter such as `DatabaseBus`, or pass a publisher and sources to `ServiceBuilder::add_relay` and `add_consumer`",
+    note = "use an adapter such as `DatabaseTransport`, or pass a publisher and sources to `ServiceBuilder::add_relay` and `add_consumer`",
     note = "to add a publisher beside the database transport, use `add_relay(Relay::builder(db, publisher).beside_feed())`"
 )]
 #[doc(alias = "broker")]

@@ -28,4 +28,4 @@ pub use source::{ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;
 
 #[cfg(feature = "_database")]
-pub use crate::bus::{DatabaseBus, DatabaseSource};
+pub use crate::database_transport::{DatabaseSource, DatabaseTransport};

@@ -62,7 +62,7 @@ pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Sen
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event source",
     label = "a consumer needs a `Source`",
-    note = "use an adapter such as `DatabaseBus::source`, or implement `Source` for `{Self}`"
+    note = "use an adapter such as `DatabaseTransport::source`, or implement `Source` for `{Self}`"
 )]
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {

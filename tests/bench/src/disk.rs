@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    database_bus::setup::{TIMEOUT, wait_for},
+    database_transport::setup::{TIMEOUT, wait_for},
     order::{Order, Placed},
     report::{IS_SET, RunOptions},
 };

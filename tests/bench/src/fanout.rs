@@ -10,7 +10,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement, sea_query::Qu
 use crate::{
     cost::measure_cost,
     database::{BenchDatabase, DatabaseKind, connect_with},
-    database_bus::{
+    database_transport::{
         CONNECTIONS, WRITERS,
         setup::{CONSUMER, TIMEOUT, wait_for},
     },

@@ -10,7 +10,7 @@ mod consumer;
 mod cost;
 mod dashboard;
 mod database;
-mod database_bus;
+mod database_transport;
 mod disk;
 mod evolution;
 mod fanout;
@@ -106,10 +106,10 @@ enum Suite {
     #[cfg(feature = "brokers")]
     Brokers(brokers::BrokersArguments),
     /// Measures how the database transport scales with consumers, instances and the size of the log.
-    DatabaseBus(database_bus::DatabaseBusArguments),
-    /// Child process of `database-bus`. Runs a replica until killed.
+    DatabaseTransport(database_transport::DatabaseTransportArguments),
+    /// Child process of `database-transport`. Runs a replica until killed.
     #[command(hide = true)]
-    DatabaseBusChild {
+    DatabaseTransportChild {
         url: String,
         #[arg(long)]
         notify: bool,
@@ -186,7 +186,7 @@ impl Suite {
             Self::Upcast(arguments) => (None, arguments.options.json),
             #[cfg(feature = "brokers")]
             Self::Brokers(arguments) => (postgres, arguments.options.json),
-            Self::DatabaseBus(arguments) => (postgres, arguments.options.json),
+            Self::DatabaseTransport(arguments) => (postgres, arguments.options.json),
             Self::Fanout(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Isolation(arguments) => (postgres, arguments.options.json),
             Self::Cleanup(arguments) => (Some(arguments.database), arguments.options.json),
@@ -203,7 +203,7 @@ impl Suite {
             | Self::IndexChild(_)
             | Self::ModifyEachChild { .. }
             | Self::SagaChild { .. }
-            | Self::DatabaseBusChild { .. }
+            | Self::DatabaseTransportChild { .. }
             | Self::IsolationChild { .. }
             | Self::LatencyChild { .. }
             | Self::MemoryChild { .. }
@@ -270,8 +270,8 @@ async fn main() -> anyhow::Result<ExitCode> {
         Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.options).await,
         #[cfg(feature = "brokers")]
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,
-        Suite::DatabaseBus(arguments) => Box::pin(database_bus::run(&arguments)).await,
-        Suite::DatabaseBusChild { url, notify } => Box::pin(database_bus::run_replica(&url, notify)).await,
+        Suite::DatabaseTransport(arguments) => Box::pin(database_transport::run(&arguments)).await,
+        Suite::DatabaseTransportChild { url, notify } => Box::pin(database_transport::run_replica(&url, notify)).await,
         Suite::Fanout(arguments) => Box::pin(fanout::run(&arguments)).await,
         Suite::Isolation(arguments) => Box::pin(isolation::run(&arguments)).await,
         Suite::IsolationChild { incident, url } => Box::pin(isolation::run_replica(incident, &url)).await,

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{Delivery, Projection, Tx, consumer::ConsumerStatus, transport::DatabaseBus};
+use outbox_runtime::{Delivery, Projection, Tx, consumer::ConsumerStatus, transport::DatabaseTransport};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement, sqlx};
 use tokio::time::timeout;
 
 use crate::{
     database::{BenchDatabase, DatabaseKind, connect},
-    database_bus::setup::{CREATE_APPLIED, applied_rate, count_applied, record},
+    database_transport::setup::{CREATE_APPLIED, applied_rate, count_applied, record},
     machine::{child_peak_memory, print_peak_memory},
     order::Raised,
     report::{Case, Goal, IS_SET, RunOptions, Side},
@@ -148,7 +148,7 @@ async fn project(db: &DatabaseConnection, events: u32, batch_size: usize) -> Res
     } else {
         builder.batch_size(1).on(record::<Raised>)
     };
-    let projection = builder.start(DatabaseBus::new(db.clone()).source()).await?;
+    let projection = builder.start(DatabaseTransport::new(db.clone()).source()).await?;
     let mut status = projection.status();
     let is_done = |status: &ConsumerStatus| status.caught_up && status.applied >= u64::from(events);
     // The borrowed status must be released before the projection can stop.

@@ -3,7 +3,7 @@
 
 use std::env;
 
-use outbox_runtime::{BoxError, prelude::*, testing::LocalBus};
+use outbox_runtime::{BoxError, prelude::*, testing::LocalTransport};
 use sea_orm::{ConnectionTrait as _, Database};
 
 use super::{ParcelEvent, describe, new_parcel};
@@ -19,8 +19,8 @@ pub(crate) async fn run() -> Result<(), BoxError> {
         new_parcel(command.parse()?).save(&db).await?;
         return Ok(());
     }
-    let bus = LocalBus::new(["desk"])?;
-    let relay = Relay::builder(db.clone(), bus.clone()).start().await?;
+    let transport = LocalTransport::new(["desk"])?;
+    let relay = Relay::builder(db.clone(), transport.clone()).start().await?;
     let consumer = Consumer::builder(db, "desk").on(async |event: ParcelEvent, delivery: Delivery, tx: &Tx| {
         let id = delivery.aggregate_id();
         let sequence = delivery.aggregate_sequence();
@@ -29,7 +29,7 @@ pub(crate) async fn run() -> Result<(), BoxError> {
         Ok(())
     });
     // Runs until the process is killed.
-    consumer.run(bus.source("desk")?).await?;
+    consumer.run(transport.source("desk")?).await?;
     relay.stop().await?;
     Ok(())
 }

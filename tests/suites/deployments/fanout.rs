@@ -238,8 +238,9 @@ async fn add_line(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> Result<()> {
 async fn serve_shop(url: &str, servers: Option<&str>) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let db = database::open(url, false).await?;
-    let mut service = crate::domain::service(&db, DatabaseBus::new(db.clone()), journal::attach_to_revenue, configure)
-        .projection(LEDGER, ledger);
+    let mut service =
+        crate::domain::service(&db, DatabaseTransport::new(db.clone()), journal::attach_to_revenue, configure)
+            .projection(LEDGER, ledger);
     if let Some(servers) = servers {
         service = service.publish_to(KafkaTransport::new(kafka_config(servers)));
     }

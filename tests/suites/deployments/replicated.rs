@@ -32,7 +32,7 @@ pub async fn run(arguments: &[&str]) -> Result<()> {
     match arguments {
         ["database", directory] => Box::pin(deploy(directory, None)).await,
         ["kafka", directory] => Box::pin(deploy(directory, Some(Kafka::start(directory).await?))).await,
-        ["serve", url] => Box::pin(serve(url, DatabaseBus::new)).await,
+        ["serve", url] => Box::pin(serve(url, DatabaseTransport::new)).await,
         ["serve", url, servers] => Box::pin(serve(url, |_| KafkaTransport::new(kafka_config(servers)))).await,
         _ => bail!("expected `database` or `kafka`, and a directory for the servers"),
     }

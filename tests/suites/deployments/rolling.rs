@@ -157,7 +157,7 @@ async fn serve(url: &str, index: i32, release: &str) -> Result<()> {
     });
     let db = database::open(url, false).await?;
     let mut builder = Service::builder(db.clone())
-        .transport(DatabaseBus::new(db.clone()).lease(LEASE))
+        .transport(DatabaseTransport::new(db.clone()).lease(LEASE))
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)).lease(LEASE))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)).lease(LEASE));
     if release == NEW {

@@ -4,7 +4,7 @@
 // Needs any program other than `area_contracts`, and shares this one to save a link step.
 mod unlinked_upcaster;
 
-use outbox_runtime::{MigrateError, Relay, relay::RelayError, testing::LocalBus};
+use outbox_runtime::{MigrateError, Relay, relay::RelayError, testing::LocalTransport};
 
 macro_rules! emitter {
     ($module:ident, $name:tt) => {
@@ -35,7 +35,7 @@ emitter!(user, "user");
 #[tokio::test]
 async fn relay_names_both_structs() {
     let db = sea_orm::Database::connect("sqlite::memory:").await.unwrap();
-    let error = Relay::builder(db, LocalBus::new(["billing"]).unwrap()).start().await.unwrap_err();
+    let error = Relay::builder(db, LocalTransport::new(["billing"]).unwrap()).start().await.unwrap_err();
     assert!(matches!(error, RelayError::DuplicateEvent(_)), "{error:?}");
     let expected = "`duplicate_events::order::Created` and `duplicate_events::user::Created` both emit version 1 of";
     assert!(error.to_string().starts_with(expected), "{error}");

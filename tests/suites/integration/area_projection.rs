@@ -3,5 +3,5 @@
 #[macro_use]
 extern crate outbox_test_macros;
 
-mod bus;
+mod database_transport;
 mod projection;

@@ -14,7 +14,7 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, SaveError, Timer, with_tenant},
     event::EventOf,
     prelude::*,
-    testing::{LocalBus, MockOutbox, TestService},
+    testing::{LocalTransport, MockOutbox, TestService},
 };
 use outbox_test_support::{
     Failed, Kind, RETRY, TestDb, assert_error,
@@ -115,7 +115,8 @@ async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
 
 /// Starts a service that only fires timers.
 async fn start_timers(db: &TestDb) -> Service {
-    let service = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap()).without_relay();
+    let service =
+        Service::builder(db.conn.clone()).transport(LocalTransport::new(["billing"]).unwrap()).without_relay();
     service.without_timers().add_timers(db.conn.clone()).start().await.unwrap()
 }
 
@@ -169,7 +170,7 @@ async fn service_without_a_relay_fires_timers_unless_they_are_turned_off(db: Tes
 #[databases(sqlite, postgres, mariadb)]
 async fn test_service_without_a_relay_fires_timers_but_publishes_nothing(db: TestDb) {
     let new = || Service::builder(db.conn.clone());
-    let consuming = || new().transport(LocalBus::new(["billing"]).unwrap()).without_relay();
+    let consuming = || new().transport(LocalTransport::new(["billing"]).unwrap()).without_relay();
     schedule::<Alarm>(&db, 1, "wake", earlier(), rang(7)).await;
     for (builder, fired) in [(new().without_timers(), 0), (consuming().without_timers(), 0), (consuming(), 1)] {
         let app = Box::pin(TestService::new(builder)).await.unwrap();
@@ -190,7 +191,7 @@ async fn service_without_a_relay_starts_with_only_an_inbox(kind: Kind) {
 #[databases(sqlite, postgres, mariadb)]
 async fn options_that_contradict_a_relay_are_refused(db: TestDb) {
     let new = || Service::builder(db.conn.clone());
-    let broker = || LocalBus::new(["billing"]).unwrap();
+    let broker = || LocalTransport::new(["billing"]).unwrap();
     let cases = || {
         [
             (new().without_relay().publish_to(broker()), "`publish_to`"),

@@ -3,14 +3,14 @@
 use outbox_runtime::{
     ServiceBuilder, admin,
     prelude::*,
-    testing::{LocalBus, TestService, Transcript},
+    testing::{LocalTransport, TestService, Transcript},
 };
 use outbox_test_support::{TestDb, test_service::service};
 
 use crate::fixture::{Paid, ResetRequested, SECRET, paid, record_paid_as_local, reset, save};
 
-fn broker() -> LocalBus {
-    LocalBus::new(["finance"]).unwrap()
+fn broker() -> LocalTransport {
+    LocalTransport::new(["finance"]).unwrap()
 }
 
 /// Returns a service with `mailer` on the feed, and `finance` on the broker.

@@ -47,7 +47,7 @@ async fn request_refunds(db: &DatabaseConnection) -> Result<()> {
 /// Runs the consumers and the dashboard until the process is interrupted.
 #[expect(clippy::print_stdout, reason = "the example prints its URL")]
 pub async fn serve(db: &DatabaseConnection) -> Result<()> {
-    let service = domain::service(db, DatabaseBus::new(db.clone()), journal::attach_to_revenue, journal::attach)
+    let service = domain::service(db, DatabaseTransport::new(db.clone()), journal::attach_to_revenue, journal::attach)
         .consumer(CONSUMER, |consumer| consumer.start_from(StartFrom::Now).on(check_refund))
         .start()
         .await?;

@@ -48,11 +48,11 @@ pub async fn run(
     counter: &PurchaseCounter,
     bar: &ProgressBar,
 ) -> Result<()> {
-    let bus = DatabaseBus::new(db.clone()).lease(LEASE);
+    let transport = DatabaseTransport::new(db.clone()).lease(LEASE);
     let configure =
         |consumer| journal::attach(consumer).start_from(StartFrom::Beginning).lease(LEASE).batch_size(batch_size);
     let configure_projection = |projection| journal::attach_to_revenue(projection).lease(LEASE);
-    let service = domain::service(db, bus, configure_projection, configure).start().await?;
+    let service = domain::service(db, transport, configure_projection, configure).start().await?;
     let status = service.status();
     let consumer = |name: &str| status.consumer(name).context("unknown consumer");
     let waits = [

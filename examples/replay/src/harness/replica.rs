@@ -61,7 +61,7 @@ pub async fn serve(url: &str, release: Release) -> Result<()> {
         process::exit(1);
     });
     let db = connect(url).await?;
-    let service = Service::builder(db.clone()).transport(DatabaseBus::new(db).lease(LEASE));
+    let service = Service::builder(db.clone()).transport(DatabaseTransport::new(db).lease(LEASE));
     let unreliable = |projection| with_failures(projection, release).lease(LEASE);
     let service = match release {
         Release::Faulty => service

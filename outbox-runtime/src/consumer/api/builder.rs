@@ -77,12 +77,12 @@ use crate::{
 ///     Ok(())
 /// }
 ///
-/// async fn start(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> anyhow::Result<()> {
+/// async fn start(db: sea_orm::DatabaseConnection, transport: DatabaseTransport) -> anyhow::Result<()> {
 ///     let consumer = Consumer::builder(db, "billing")
 ///         .retries(RetryPolicy::default().max_attempts(5))
 ///         .handler_timeout(Duration::from_secs(10))
 ///         .on(bill)
-///         .start(bus.source())
+///         .start(transport.source())
 ///         .await?;
 ///     consumer.status().wait_for(|status| status.applied >= 10).await?;
 ///     consumer.stop().await?;
@@ -169,9 +169,9 @@ impl Consumer {
 
 /// A consumer that only derives tables from events, and can therefore do so again.
 ///
-/// A projection applies every event in the order of the [database transport](crate::transport::DatabaseBus)'s feed,
-/// whether it is catching up, running live or being rebuilt. One instance applies one transaction at a time, and the
-/// others stand by. Its handlers cannot emit events, change timers or erase aggregates.
+/// A projection applies every event in the order of the [database transport](crate::transport::DatabaseTransport)'s
+/// feed, whether it is catching up, running live or being rebuilt. One instance applies one transaction at a time, and
+/// the others stand by. Its handlers cannot emit events, change timers or erase aggregates.
 ///
 /// **A failure halts the projection** until that event succeeds or is [repaired](crate::admin::repair). Its tables
 /// become stale meanwhile, but never reflect another order. See
@@ -924,9 +924,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Names the aggregates that emit the handled events, for a program that does not contain their `#[aggregate]`. Use
     /// the [name in their ordering key](crate::event::OrderingKey::name).
     ///
-    /// A consumer that first starts on the [database transport](crate::transport::DatabaseBus) writes nothing for the
-    /// events of other aggregates. By default it finds its aggregates in the program, and records every event if none
-    /// of them emits one of its types.
+    /// A consumer that first starts on the [database transport](crate::transport::DatabaseTransport) writes nothing for
+    /// the events of other aggregates. By default it finds its aggregates in the program, and records every event if
+    /// none of them emits one of its types.
     ///
     /// If another aggregate emits a handled type, the consumer reads that one too, starting with this event. It never
     /// stops reading an aggregate. A handler for [`Erased`](crate::event::Erased) receives the erasures of all

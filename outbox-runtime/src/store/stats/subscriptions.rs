@@ -10,7 +10,7 @@ use crate::{
     store::outbox::{feed::END, route::Route},
 };
 
-/// A consumer's subscription to the [database transport](crate::transport::DatabaseBus).
+/// A consumer's subscription to the [database transport](crate::transport::DatabaseTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SubscriptionInfo {

@@ -16,12 +16,12 @@ use super::{
     worker::{Feed, Worker, unprocessed},
 };
 use crate::{
-    bus::subscribe::subscribe,
     clock::{self, test_clock::TestClock},
     consumer::{
         ConsumerError,
         stepping::stepper::{Stepper, Subscribed},
     },
+    database_transport::subscribe::subscribe,
     db::StoreError,
     relay::RelayError,
     service::{Blueprint, Duty, ServiceError},

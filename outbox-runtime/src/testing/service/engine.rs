@@ -310,7 +310,9 @@ impl Engine {
     pub(super) async fn receive(&mut self, event: Envelope) -> Result<(), TestError> {
         if !self.workers.iter().any(|worker| worker.feed().is_none() && worker.stepper().handles(&event)) {
             let problem = format!("no consumer on a broker handles `{}`", event.event_type);
-            return Err(TestError::Invalid(format!("{problem}; with `DatabaseBus`, append the event to its outbox")));
+            return Err(TestError::Invalid(format!(
+                "{problem}; with `DatabaseTransport`, append the event to its outbox"
+            )));
         }
         self.publish(None).await?;
         let message = Message { event: Arc::new(event), position: None };

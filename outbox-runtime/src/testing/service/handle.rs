@@ -73,11 +73,11 @@ use crate::{
 ///
 /// # Transports
 ///
-/// A consumer of a [`DatabaseBus`](crate::transport::DatabaseBus) reads the real feed. All other transports become one
-/// simulated broker, which retains every event of every relay. It has no topics, but a consumer with its own source
-/// receives only the producers that it [accepts](crate::consumer::ConsumerBuilder::accept_producers). Publishers,
-/// sources and their wrappers are never used. An outbox [without a relay](ServiceBuilder::without_relay) publishes
-/// nothing to the broker, unless another service of the test does so.
+/// A consumer of a [`DatabaseTransport`](crate::transport::DatabaseTransport) reads the real feed. All other transports
+/// become one simulated broker, which retains every event of every relay. It has no topics, but a consumer with its own
+/// source receives only the producers that it [accepts](crate::consumer::ConsumerBuilder::accept_producers).
+/// Publishers, sources and their wrappers are never used. An outbox [without a relay](ServiceBuilder::without_relay)
+/// publishes nothing to the broker, unless another service of the test does so.
 ///
 /// # Deployments
 ///

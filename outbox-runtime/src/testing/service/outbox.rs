@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{error::TestError, queue::Message, recorder::Recorder};
 use crate::{
-    bus::page,
+    database_transport::page,
     db::StoreError,
     event::{LOCAL_EVENT, has_redacted_fields},
     service::Duty,

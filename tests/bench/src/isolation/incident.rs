@@ -13,7 +13,7 @@ use sea_orm::DatabaseConnection;
 use tokio::time::sleep;
 
 use crate::{
-    database_bus::setup::{CONSUMER, record, wait_for},
+    database_transport::setup::{CONSUMER, record, wait_for},
     order::{Order, Placed, Raised},
 };
 

@@ -13,7 +13,7 @@ use self::replicas::Replicas;
 pub(crate) use self::{incident::Incident, replicas::run_replica};
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    database_bus::setup::{CREATE_APPLIED, TIMEOUT, count_applied},
+    database_transport::setup::{CREATE_APPLIED, TIMEOUT, count_applied},
     latency::{Pacer, write},
     report::{Case, Goal, IS_SET, RunOptions, Side, percentile, selected_or_all},
 };

@@ -12,7 +12,7 @@ use tokio::{
 use super::Incident;
 use crate::{
     database::{BenchDatabase, connect},
-    database_bus::instances::{REBALANCE_TIME, spawn_until_ready},
+    database_transport::instances::{REBALANCE_TIME, spawn_until_ready},
 };
 
 pub(super) struct Replicas {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use outbox_runtime::{prelude::*, retention::Retention, testing::LocalBus, transport::StartFrom};
+use outbox_runtime::{prelude::*, retention::Retention, testing::LocalTransport, transport::StartFrom};
 use rand::Rng as _;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Statement};
 use tokio::time::MissedTickBehavior;
@@ -73,9 +73,9 @@ async fn run_writers(db: &DatabaseConnection, rate: u32) -> Result<()> {
 }
 
 async fn run_pipeline(db: DatabaseConnection) -> Result<()> {
-    let bus = LocalBus::new(["soak"])?;
-    let source = bus.source("soak")?;
-    let _relay = Relay::builder(db.clone(), bus)
+    let transport = LocalTransport::new(["soak"])?;
+    let source = transport.source("soak")?;
+    let _relay = Relay::builder(db.clone(), transport)
         .lease(Duration::from_secs(5))
         .publish_timeout(Duration::from_secs(3))
         .retention(Retention::For(RETENTION))

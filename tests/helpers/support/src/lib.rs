@@ -19,7 +19,6 @@
     reason = "only tests use this crate, and they fail by panicking"
 )]
 
-pub mod bus;
 pub mod cancellation;
 pub mod child;
 pub mod cli;
@@ -28,6 +27,7 @@ pub mod cost;
 pub mod database;
 pub mod database_server;
 pub mod database_slots;
+pub mod database_transport;
 pub mod error;
 pub mod fixtures;
 pub mod gateway;

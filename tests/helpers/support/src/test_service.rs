@@ -22,8 +22,9 @@ pub async fn deploy(
     db: &TestDb,
     consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
 ) -> Result<TestService, TestError> {
-    let bus = DatabaseBus::new(db.conn.clone());
-    let service = consumers.into_iter().fold(service(db), |service, next| service.add_consumer(next, bus.source()));
+    let transport = DatabaseTransport::new(db.conn.clone());
+    let service =
+        consumers.into_iter().fold(service(db), |service, next| service.add_consumer(next, transport.source()));
     Box::pin(TestService::new(service)).await
 }
 

@@ -17,12 +17,12 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb, assert_error,
-    bus::subscribe,
     consumer::{
         Broker, effects, event, last_sequence, parked, run_and_stop,
         shop::{book, expire_inbox, publish, raise, shop},
         until,
     },
+    database_transport::subscribe,
     fixtures::order::{OrderPlaced, OrderRaised},
     retention::age,
     verify::verify,

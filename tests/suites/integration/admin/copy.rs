@@ -14,8 +14,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb, assert_error,
-    bus::{bus, connect, create_tables, open, record, until_instances, within},
     cli::outbox_ok,
+    database_transport::{connect, create_tables, new_transport, open, record, until_instances, within},
     fixtures::tally::{Raised, TallyEvent},
     publisher::Recorder,
     relay::long_lease_relay,
@@ -100,7 +100,7 @@ async fn child_process() {
         "undescribed" => Box::pin(relay(db, Recorder::new())).await,
         "replay" => Box::pin(replay(db, Remote("NATS"))).await,
         "webhook-replay" => Box::pin(replay(db, Remote("HTTP"))).await,
-        "feed-replay" => Box::pin(replay(db.clone(), DatabaseBus::new(db))).await,
+        "feed-replay" => Box::pin(replay(db.clone(), DatabaseTransport::new(db))).await,
         "source" => billing(Consumer::builder(db, "remote")).run(Remote("NATS")).await.unwrap(),
         name => Box::pin(serve(db, name)).await,
     }
@@ -187,12 +187,12 @@ async fn database_with_a_running_relay_or_consumer_cannot_be_marked(db: TestDb) 
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn outbox_cannot_be_marked_while_subscribed_or_subscribed_while_marked(db: TestDb) {
-    let mut source = connect(&bus(&db), "billing").await;
+    let mut source = connect(&new_transport(&db), "billing").await;
     until_instances(&db, 1).await;
     assert_in_use(&db).await;
     source.disconnect().await;
     admin::unstable::set_copy(&db.conn, true, AUDIT).await.unwrap();
-    let error = bus(&db).source().connect(&ConsumerInfo::new("billing")).await.unwrap_err();
+    let error = new_transport(&db).source().connect(&ConsumerInfo::new("billing")).await.unwrap_err();
     assert!(format!("{error:?}").contains("is marked as a copy"), "{error:?}");
 }
 

@@ -23,9 +23,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Failed, Kind, RETRY, TestDb, assert_error,
-    bus::{bus, connect, next, publish_to_feed, run_relay, subscribe},
     cli::{outbox, outbox_ok},
     consumer::{Broker, fast_retries, parked},
+    database_transport::{connect, new_transport, next, publish_to_feed, run_relay, subscribe},
     fixtures::patient::{
         Address, Admitted, Diet, Examined, Fed, Guest, Insurance, Patient, SECRET, admit, admitted, erase, examine,
         original_and_marker, publish,
@@ -415,7 +415,7 @@ async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
 
-    let mut source = connect(&bus(&db), "clinic").await;
+    let mut source = connect(&new_transport(&db), "clinic").await;
     let original = next(&mut source).await;
     assert_eq!(original.envelope().payload, erased_payload(1));
     assert!(original.envelope().is_erased());
@@ -1262,7 +1262,7 @@ async fn unread_event_of_the_feed_is_delivered_erased(db: TestDb) {
     admin::unstable::set_producer_id(&db.conn, "renamed").await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
-    let mut source = connect(&bus(&db), "stopped").await;
+    let mut source = connect(&new_transport(&db), "stopped").await;
     let event = next(&mut source).await.envelope().clone();
     assert_eq!((event.is_erased(), event.payload), (true, erased_payload(1)));
 }

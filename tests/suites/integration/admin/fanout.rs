@@ -17,12 +17,12 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb, assert_error,
-    bus::{
-        bus, consumer, create_tables, open, publish_to_feed, raise, record, register, run_relay, subscribe,
-        until_applied, within,
-    },
     cli::{outbox, outbox_ok},
     consumer::{Added, Broker, event, run_and_stop, run_parked},
+    database_transport::{
+        consumer, create_tables, new_transport, open, publish_to_feed, raise, record, register, run_relay, subscribe,
+        until_applied, within,
+    },
     publisher::{Failing, Recorder},
     relay::long_lease_relay,
     retention::age,
@@ -43,7 +43,7 @@ pub async fn quarantine(db: &TestDb) -> Uuid {
 
 /// Runs `billing` on the feed until it has applied `events` in total and stored its position.
 async fn read_feed(db: &TestDb, events: i64) {
-    let billing = within(consumer(&db.conn, "billing").start(bus(db).source())).await.unwrap();
+    let billing = within(consumer(&db.conn, "billing").start(new_transport(db).source())).await.unwrap();
     until_applied(db, "billing", events).await;
     let unfinished = "SELECT count(*) FROM outbox_subscriptions
                       WHERE next_position < (SELECT max(next_position) FROM outbox_feed) OR protected_at IS NOT NULL";
@@ -144,7 +144,7 @@ async fn replay_to_the_feed_ignores_holds_and_repairs(db: TestDb) {
     let held = quarantine(&db).await;
     let to_broker = within(Replay::publish(db.conn.clone(), Selection::all(), Recorder::new()).run()).await.unwrap();
     assert_eq!((to_broker.sent, to_broker.held.len()), (0, 1));
-    let to_feed = within(Replay::publish(db.conn.clone(), Selection::all(), bus(&db)).run()).await.unwrap();
+    let to_feed = within(Replay::publish(db.conn.clone(), Selection::all(), new_transport(&db)).run()).await.unwrap();
     assert_eq!((to_feed.sent, to_feed.held.len()), (2, 0));
 
     within(EventRepair::new(Target::Outbox, held, Change::Skip).apply(&db.conn, AUDIT)).await.unwrap();

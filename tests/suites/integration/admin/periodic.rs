@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Service, ServiceBuilder, ServiceError, Tx,
     admin::{self, verify::Verdict},
-    transport::{DatabaseBus, StartFrom},
+    transport::{DatabaseTransport, StartFrom},
 };
 use outbox_test_support::{
     Kind, TestDb,
@@ -33,7 +33,7 @@ async fn service_verifies_repeatedly_against_the_log_of_its_transport(db: TestDb
     fixtures::create_tables(&producer).await;
     save_orders(&producer, 1, 1).await;
     let builder = Service::builder(db.conn.clone())
-        .transport(DatabaseBus::new(producer.conn.clone()))
+        .transport(DatabaseTransport::new(producer.conn.clone()))
         .without_relay()
         .consumer("billing", |consumer| consumer.start_from(StartFrom::Beginning).on(ignore));
     let service = within(builder.verify_every(INTERVAL).start()).await.unwrap();

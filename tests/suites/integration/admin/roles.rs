@@ -1,8 +1,8 @@
 //! Checks the database roles that the book documents. Each role's privileges must be sufficient and necessary for its
 //! workload, and statements outside the role must be denied.
 
-mod bus;
 mod consumer;
+mod database_transport;
 mod fixture;
 mod grants;
 mod least_privilege;

@@ -12,8 +12,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{run_relay, subscribe},
     consumer::run_and_stop,
+    database_transport::{run_relay, subscribe},
     fixtures,
     metrics::{gauges, sample},
     relay::save_orders,

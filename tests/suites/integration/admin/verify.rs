@@ -20,16 +20,16 @@ use outbox_runtime::{
     consumer::{ConsumerBuilder, effects::Effects},
     replay::Selection,
     retention::CleanupConfig,
-    transport::{DatabaseBus, StartFrom},
+    transport::{DatabaseTransport, StartFrom},
 };
 use outbox_test_support::{
     Kind, TestDb, assert_error,
-    bus::{publish_to_feed, subscribe, until_read},
     consumer::{
         Broker, effects, run_and_stop, run_parked, run_until_empty,
         shop::{book, publish, raise, shop},
         until,
     },
+    database_transport::{publish_to_feed, subscribe, until_read},
     fixtures::{
         self,
         ledger::{self, Booked, Wallet},
@@ -159,10 +159,10 @@ async fn consumer_is_ahead_of_restored_producer(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let bus = DatabaseBus::new(db.conn.clone());
+    let transport = DatabaseTransport::new(db.conn.clone());
     subscribe(&db, "billing").await.unwrap();
     let builder = Service::builder(db.conn.clone())
-        .transport(bus)
+        .transport(transport)
         .consumer("billing", |consumer| consumer.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())));
     let service = within(builder.start()).await.unwrap();
     let first = save_orders(&db, 1, 1).await[0];
@@ -195,7 +195,7 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn dead_consumer_of_the_feed_does_not_pass(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let source = DatabaseBus::new(db.conn.clone()).source();
+    let source = DatabaseTransport::new(db.conn.clone()).source();
     let consumer = within(billing(&db).start_from(StartFrom::Beginning).start(source)).await.unwrap();
     until(&mut consumer.status(), |status| status.caught_up).await;
     let first = save_orders(&db, 1, 1).await[0];

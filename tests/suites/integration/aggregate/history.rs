@@ -7,7 +7,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb, assert_error,
-    bus::{open, raise},
+    database_transport::{open, raise},
     fixtures::{
         ledger::Wallet,
         patient::{Guest, Patient, PatientEvent, admit, erase},

@@ -4,7 +4,7 @@ use chrono::Utc;
 use outbox_runtime::{aggregate::SaveError, prelude::*, testing::ProblemKind};
 use outbox_test_support::{
     TestDb, assert_error,
-    bus::until_read,
+    database_transport::until_read,
     fixtures::order::{self, Order, OrderPlaced, OrderRaised},
     projection::{caught_up, rebuild, start},
     test_service::{assert_problem, settle},

@@ -11,14 +11,14 @@ use std::{
 use outbox_runtime::{
     BoxError, Envelope,
     testing::{
-        LocalBus, LocalSource,
+        LocalSource, LocalTransport,
         conformance::{Broker, Case, check},
     },
-    transport::{DatabaseBus, DatabaseSource, Destination, PublishError, Publisher},
+    transport::{DatabaseSource, DatabaseTransport, Destination, PublishError, Publisher},
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::append,
+    database_transport::append,
     network::{Link, LinkState},
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
@@ -74,11 +74,11 @@ macro_rules! each_case {
                 check(&Redis::start().await, Case::$case).await.unwrap();
             })*
         }
-        mod database_bus {
+        mod database_transport {
             use super::*;
             $(#[databases(sqlite, postgres, mariadb)]
             async fn $name(db: TestDb) {
-                check_database_bus(&db, Case::$case).await;
+                check_database_transport(&db, Case::$case).await;
             })*
         }
         #[test]
@@ -120,13 +120,13 @@ impl Publisher for LogPublisher {
 }
 
 /// The database transport, behind a proxy that can cut its connections. SQLite has no outages.
-struct ProxiedBus {
+struct ProxiedTransport {
     publisher: LogPublisher,
-    bus: DatabaseBus,
+    transport: DatabaseTransport,
     link: Option<Link>,
 }
 
-impl Broker for ProxiedBus {
+impl Broker for ProxiedTransport {
     type Publisher = LogPublisher;
     type Source = DatabaseSource;
 
@@ -135,7 +135,7 @@ impl Broker for ProxiedBus {
     }
 
     async fn source(&self, _group: &str) -> Result<DatabaseSource, BoxError> {
-        Ok(self.bus.source())
+        Ok(self.transport.source())
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {
@@ -156,7 +156,7 @@ impl Broker for ProxiedBus {
     }
 }
 
-async fn check_database_bus(db: &TestDb, case: Case) {
+async fn check_database_transport(db: &TestDb, case: Case) {
     let (pool, link) = if db.kind == Kind::Sqlite {
         (db.conn.clone(), None)
     } else {
@@ -166,14 +166,14 @@ async fn check_database_bus(db: &TestDb, case: Case) {
         (Box::pin(Database::connect(options)).await.unwrap(), Some(link))
     };
     // A source that is closed during an outage keeps its assignment until its lease expires.
-    let bus = DatabaseBus::new(pool.clone()).lease(Duration::from_secs(2));
-    Box::pin(check(&ProxiedBus { publisher: LogPublisher(pool), bus, link }, case)).await.unwrap();
+    let transport = DatabaseTransport::new(pool.clone()).lease(Duration::from_secs(2));
+    Box::pin(check(&ProxiedTransport { publisher: LogPublisher(pool), transport, link }, case)).await.unwrap();
 }
 
 /// Publishes ordered batches and fails every seventh event.
 #[derive(Clone)]
 struct FlakyBatchPublisher {
-    bus: LocalBus,
+    transport: LocalTransport,
     count: Arc<AtomicU64>,
     /// Whether to violate the contract by publishing the rest of a batch after a failure.
     continues_after_failure: bool,
@@ -181,7 +181,7 @@ struct FlakyBatchPublisher {
 
 impl FlakyBatchPublisher {
     fn new(continues_after_failure: bool) -> Self {
-        Self { bus: LocalBus::new(["tests"]).unwrap(), count: Arc::default(), continues_after_failure }
+        Self { transport: LocalTransport::new(["tests"]).unwrap(), count: Arc::default(), continues_after_failure }
     }
 }
 
@@ -190,7 +190,7 @@ impl Publisher for FlakyBatchPublisher {
         if self.count.fetch_add(1, Ordering::SeqCst) % 7 == 6 {
             return Err(PublishError::unavailable("injected failure"));
         }
-        self.bus.publish(event).await
+        self.transport.publish(event).await
     }
 
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
@@ -213,7 +213,7 @@ impl Publisher for FlakyBatchPublisher {
     }
 
     fn destination(&self) -> Destination {
-        self.bus.destination()
+        self.transport.destination()
     }
 }
 
@@ -226,7 +226,7 @@ impl Broker for FlakyBatchPublisher {
     }
 
     async fn source(&self, _group: &str) -> Result<LocalSource, BoxError> {
-        Ok(self.bus.source("tests")?)
+        Ok(self.transport.source("tests")?)
     }
 }
 
@@ -239,26 +239,26 @@ async fn suite_detects_batch_that_continues_after_failure() {
 
 /// Has no size limit, outages or batches.
 struct MinimalBroker {
-    bus: LocalBus,
+    transport: LocalTransport,
     skipped: Vec<Case>,
 }
 
 impl MinimalBroker {
     fn skipping(cases: &[Case]) -> Self {
-        Self { bus: LocalBus::new(["tests"]).unwrap(), skipped: cases.to_vec() }
+        Self { transport: LocalTransport::new(["tests"]).unwrap(), skipped: cases.to_vec() }
     }
 }
 
 impl Broker for MinimalBroker {
-    type Publisher = LocalBus;
+    type Publisher = LocalTransport;
     type Source = LocalSource;
 
-    async fn publisher(&self) -> Result<LocalBus, BoxError> {
-        Ok(self.bus.clone())
+    async fn publisher(&self) -> Result<LocalTransport, BoxError> {
+        Ok(self.transport.clone())
     }
 
     async fn source(&self, _group: &str) -> Result<LocalSource, BoxError> {
-        Ok(self.bus.source("tests")?)
+        Ok(self.transport.source("tests")?)
     }
 
     fn skipped_cases(&self) -> &[Case] {

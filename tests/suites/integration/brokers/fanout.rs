@@ -5,8 +5,8 @@ use std::time::Duration;
 use outbox_runtime::{Relay, consumer::ConsumerState, testing::conformance::Broker};
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{until_empty, within},
     consumer::{effects, make_ledger, until},
+    database_transport::{until_empty, within},
     projection::{
         Activity, join,
         journal::{journal, record},

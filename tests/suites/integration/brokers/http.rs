@@ -20,8 +20,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, until_empty, within},
     consumer::{event, make_ledger},
+    database_transport::{new_transport, until_empty, within},
     fixtures,
     projection::{
         join,
@@ -191,8 +191,10 @@ async fn feed_and_webhook_both_deliver() {
     // The outage lasts until these are cleared.
     *receiver.responses.lock().unwrap() = vec![(StatusCode::SERVICE_UNAVAILABLE, None); 100_000];
     let relay = long_lease_relay(&db.conn, HttpPublisher::new(receiver.url()).unwrap()).beside_feed();
-    let service =
-        Service::builder(db.conn.clone()).transport(bus(&db)).add_relay(relay).projection("journal", |_| journal(&db));
+    let service = Service::builder(db.conn.clone())
+        .transport(new_transport(&db))
+        .add_relay(relay)
+        .projection("journal", |_| journal(&db));
     let service = within(service.start()).await.unwrap();
     join(&db, 1..=1).await;
     let mut relay = service.status().relay().unwrap();

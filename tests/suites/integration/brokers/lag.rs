@@ -5,9 +5,9 @@ use std::{ops::Range, time::Duration};
 use outbox_brokers::{PARTITIONS, async_nats::jetstream, redis};
 use outbox_runtime::{
     testing::conformance::Broker,
-    transport::{ConsumerInfo, DatabaseBus, Lag, Publisher as _, Source},
+    transport::{ConsumerInfo, DatabaseTransport, Lag, Publisher as _, Source},
 };
-use outbox_test_support::{TestDb, bus::append, consumer::event, wait::within};
+use outbox_test_support::{TestDb, consumer::event, database_transport::append, wait::within};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 
@@ -177,8 +177,8 @@ async fn redis_reports_its_lag_and_dropped_messages() {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn database_transport_reports_its_lag(db: TestDb) {
-    let bus = DatabaseBus::new(db.conn.clone());
-    let mut source = bus.source();
+    let transport = DatabaseTransport::new(db.conn.clone());
+    let mut source = transport.source();
     within(source.connect(&ConsumerInfo::new("billing"))).await.unwrap();
     for sequence in 1..=3 {
         append(&db.conn, &event("a", sequence)).await.unwrap();

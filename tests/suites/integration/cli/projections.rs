@@ -12,9 +12,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::bus,
     cli::{CliOutput, outbox, outbox_ok},
     consumer::{until, until_health},
+    database_transport::new_transport,
     metrics::sampled_gauges,
     projection::{Ordered, create_model, join, model, order, rebuild, rebuild_on, seed, start, totals, totals_then},
     retention::age,
@@ -109,7 +109,7 @@ async fn dismissed_skip_is_not_reported_after_a_rebuild(db: TestDb) {
 async fn skip_is_not_reported_after_a_rebuild_that_forgets_repairs(db: TestDb) {
     assert!(Box::pin(skip_as_suggested(&db)).await.contains("--forget-repairs"));
     let forget = |request: Rebuild| request.forget_repairs(true);
-    let report = rebuild_on(&db.conn, totals(&db.conn), bus(&db).source(), forget).await.unwrap();
+    let report = rebuild_on(&db.conn, totals(&db.conn), new_transport(&db).source(), forget).await.unwrap();
     assert!(report.skipped.is_empty(), "{report:?}");
     assert_eq!(model(&db).await, (2, 1));
     assert_eq!(verify(&db, "").await.code, ExitCode::SUCCESS);

@@ -4,13 +4,13 @@ use std::process::ExitCode;
 
 use outbox_runtime::{
     Delivery, Service, Tx, admin,
-    transport::{DatabaseBus, StartFrom},
+    transport::{DatabaseTransport, StartFrom},
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::subscribe,
     cli::{outbox, outbox_ok},
     consumer::until,
+    database_transport::subscribe,
     fixtures::{self, order::OrderEvent},
     relay::save_orders,
     wait::within,
@@ -20,10 +20,10 @@ use serde_json::json;
 /// Publishes three events to `billing`, which is running, and to `retired`, which is not.
 pub async fn start_billing(db: &TestDb) -> Service {
     fixtures::create_tables(db).await;
-    let bus = DatabaseBus::new(db.conn.clone());
+    let transport = DatabaseTransport::new(db.conn.clone());
     subscribe(db, "retired").await.unwrap();
     save_orders(db, 3, 1).await;
-    let builder = Service::builder(db.conn.clone()).transport(bus).consumer("billing", |consumer| {
+    let builder = Service::builder(db.conn.clone()).transport(transport).consumer("billing", |consumer| {
         consumer.start_from(StartFrom::Beginning).on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()))
     });
     let service = within(builder.start()).await.unwrap();

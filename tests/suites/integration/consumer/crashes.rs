@@ -5,13 +5,15 @@ use std::{env, future::pending, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::effects::Effects,
-    transport::{DatabaseBus, StartFrom},
+    transport::{DatabaseTransport, StartFrom},
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, consumer, create_tables, open, publish_to_feed, record, register, until_applied, until_instances},
     child::Child,
     consumer::{fast_retries, last_errors},
+    database_transport::{
+        consumer, create_tables, new_transport, open, publish_to_feed, record, register, until_applied, until_instances,
+    },
     fixtures::tally::TallyEvent,
 };
 use sea_orm::Database;
@@ -29,7 +31,7 @@ const ISOLATED: &str = "SELECT count(isolated_event) FROM consumer_instances";
 async fn child_process() {
     let (Ok(url), Ok(mode)) = (env::var("OUTBOX_CHILD_URL"), env::var("OUTBOX_CHILD_MODE")) else { return };
     let db = Database::connect(url).await.unwrap();
-    let transport = DatabaseBus::new(db.clone()).lease(Duration::from_secs(2));
+    let transport = DatabaseTransport::new(db.clone()).lease(Duration::from_secs(2));
     let fails_first = mode == "retry";
     let billing = Consumer::builder(db.clone(), "billing")
         .start_from(StartFrom::Beginning)
@@ -108,7 +110,7 @@ async fn event_that_succeeds_after_two_isolated_crashes_is_applied(db: TestDb) {
     let _ = open(&db, 7, 1).await;
     let isolated = format!("{ISOLATED} WHERE consumer_name = 'billing'");
     supervise(&db, "single", 1, async || db.count(&isolated).await == 2).await;
-    let _fixed = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
+    let _fixed = consumer(&db.conn, "billing").start(new_transport(&db).source()).await.unwrap();
     until_applied(&db, "billing", 1).await;
     db.until(&isolated, 0).await;
     assert_eq!(db.rows("consumer_parked").await, 0);
@@ -137,12 +139,12 @@ async fn saturated_instance_gives_up_its_assignment_until_a_job_ends(db: TestDb)
             Ok(())
         },
     );
-    let _stuck = stuck.start(bus(&db).source()).await.unwrap();
+    let _stuck = stuck.start(new_transport(&db).source()).await.unwrap();
     for id in 1..=60 {
         let _ = open(&db, id, 1).await;
     }
     db.until("SELECT count(*) FROM consumer_effects", 1).await;
-    let _healthy = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
+    let _healthy = consumer(&db.conn, "billing").start(new_transport(&db).source()).await.unwrap();
     until_applied(&db, "billing", 60).await;
     until_instances(&db, 1).await;
     release.send_replace(true);

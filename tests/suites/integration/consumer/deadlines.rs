@@ -6,11 +6,12 @@ use futures_util::future::try_join_all;
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::Obstacle,
-    transport::{DatabaseBus, Incoming, SourceError},
+    transport::{DatabaseTransport, Incoming, SourceError},
 };
 use outbox_test_support::{
-    ConsumerBuilderExt as _, TestDb, bus as feed,
+    ConsumerBuilderExt as _, TestDb,
     consumer::{Added, Broker, add, effects, event, fast_retries, make_ledger, until},
+    database_transport as feed,
     network::Link,
     wait::within,
 };
@@ -43,7 +44,7 @@ async fn idle_consumer_resumes_after_silent_failover(db: TestDb) {
     let (link, pool) = Box::pin(connect(&db)).await;
     let consumer = feed::consumer(&pool, "billing");
     let mut status = consumer.status();
-    tokio::spawn(consumer.run(DatabaseBus::new(pool).source()));
+    tokio::spawn(consumer.run(DatabaseTransport::new(pool).source()));
     let mut tally = feed::open(&db, 1, 1).await;
     until(&mut status, |status| status.applied == 1).await;
 

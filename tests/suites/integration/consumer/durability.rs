@@ -7,9 +7,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::messages,
     consumer::{Added, Broker, add, event, event_of, make_ledger},
     database_server::DatabaseServer,
+    database_transport::messages,
     wait::within,
 };
 

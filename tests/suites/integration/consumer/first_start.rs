@@ -1,14 +1,14 @@
 //! Which earlier events make a new consumer wait for a start, and which events it owes after one.
 
-use outbox_runtime::{consumer::ConsumerState, prelude::*, testing::LocalBus};
+use outbox_runtime::{consumer::ConsumerState, prelude::*, testing::LocalTransport};
 use outbox_test_support::{
     TestDb,
-    bus::{create_tables, open, publish_to_feed, record},
     consumer::{
         Broker,
         shop::{book, booked, bookings, publish, raise, shop},
         until,
     },
+    database_transport::{create_tables, open, publish_to_feed, record},
     fixtures::{
         order,
         tally::{Closed, Tally},
@@ -100,7 +100,7 @@ async fn expired_events_need_a_start(db: TestDb) {
 async fn waits_on_broker(db: &TestDb, has_log: bool) -> bool {
     seed_tallies(db).await;
     published_long_ago(db).await;
-    let service = Service::builder(db.conn.clone()).transport(LocalBus::new(["mailer"]).unwrap());
+    let service = Service::builder(db.conn.clone()).transport(LocalTransport::new(["mailer"]).unwrap());
     let service = service.consumer("mailer", |consumer| {
         let consumer = consumer.on(async |_: Closed, _: Delivery, _: &Tx| Ok(()));
         if has_log { consumer.outbox(db.conn.clone()) } else { consumer }

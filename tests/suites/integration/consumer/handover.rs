@@ -5,8 +5,10 @@ use std::time::Duration;
 use outbox_runtime::{Delivery, Projection, Tx, admin, consumer::ConsumerState};
 use outbox_test_support::{
     TestDb,
-    bus::{bus, create_tables, envelope, open, publish_to_feed, record, register, until_applied, until_instances},
     consumer::{AUDIT, Broker, shop::Gate, until, until_health},
+    database_transport::{
+        create_tables, envelope, new_transport, open, publish_to_feed, record, register, until_applied, until_instances,
+    },
     fixtures::tally::TallyEvent,
     projection::rebuild,
     wait::within,
@@ -91,7 +93,7 @@ async fn joining_replica_leaves_the_lease_to_a_rebuild(db: TestDb) {
     create_tables(&db).await;
     open_tallies(&db, 3, 1).await;
     let totals = |pool| Projection::builder(pool, "totals").table("applied").lease(HOUR);
-    let start = async || within(totals(db.conn.clone()).on(record).start(bus(&db).source())).await.unwrap();
+    let start = async || within(totals(db.conn.clone()).on(record).start(new_transport(&db).source())).await.unwrap();
     let first = start().await;
     until_applied(&db, "totals", 3).await;
     within(first.stop()).await.unwrap();
@@ -152,9 +154,9 @@ async fn standby_stays_ready_while_a_frozen_instance_keeps_its_transaction(db: T
         blocker.pass(&delivery).await;
         record(event, delivery, tx).await
     });
-    let _frozen = within(frozen.start(bus(&db).source())).await.unwrap();
+    let _frozen = within(frozen.start(new_transport(&db).source())).await.unwrap();
     gate.wait_for_arrivals(1).await;
-    let standby = within(totals(db.conn.clone()).on(record).start(bus(&db).source())).await.unwrap();
+    let standby = within(totals(db.conn.clone()).on(record).start(new_transport(&db).source())).await.unwrap();
 
     let health = until_health(&db, |health| health.last_error.is_some()).await;
     assert_eq!(health.instances[0].problem.as_deref(), Some("its heartbeat has expired"));

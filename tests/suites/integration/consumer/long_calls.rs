@@ -8,7 +8,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{consumer, create_tables, register},
+    database_transport::{consumer, create_tables, register},
     fixtures::tally::TallyEvent,
 };
 use tokio::time::{sleep, timeout};

@@ -8,8 +8,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, consumer, open},
     consumer::shop::Gate,
+    database_transport::{consumer, new_transport, open},
     fixtures::tally::TallyEvent,
     wait::within,
 };
@@ -42,7 +42,7 @@ pub fn mailer(db: &DatabaseConnection, call: Call, gate: &Gate) -> ConsumerBuild
 }
 
 pub async fn start_on_feed(db: &TestDb, builder: ConsumerBuilder) -> Consumer {
-    within(builder.start(bus(db).source())).await.unwrap()
+    within(builder.start(new_transport(db).source())).await.unwrap()
 }
 
 /// Saves the tallies `1..=count`, each with this number of events.

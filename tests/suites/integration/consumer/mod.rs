@@ -28,7 +28,7 @@ pub mod heartbeat;
 pub mod idle;
 pub mod idle_timeout;
 pub mod initial_position;
-pub mod local_bus;
+pub mod local_transport;
 pub mod metrics;
 pub mod ordering;
 pub mod ordering_key;

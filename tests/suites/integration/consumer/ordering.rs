@@ -159,16 +159,16 @@ async fn gap_ends_when_the_consumer_becomes_unordered(db: TestDb) {
     use outbox_runtime::transport::Publisher as _;
 
     make_ledger(&db.conn).await;
-    let bus = outbox_runtime::testing::LocalBus::new(["billing"]).unwrap();
+    let transport = outbox_runtime::testing::LocalTransport::new(["billing"]).unwrap();
     let ordered = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
     let mut status = ordered.status();
-    let run = tokio::spawn(ordered.run(bus.source("billing").unwrap()));
-    bus.publish(&event("a", 2)).await.unwrap();
+    let run = tokio::spawn(ordered.run(transport.source("billing").unwrap()));
+    transport.publish(&event("a", 2)).await.unwrap();
     until(&mut status, |status| status.parked == 1).await;
     run.abort();
     let _ = run.await;
 
     let unordered = Consumer::builder(db.conn.clone(), "billing").unordered().on(add::<1>);
-    tokio::spawn(unordered.run(bus.source("billing").unwrap()));
+    tokio::spawn(unordered.run(transport.source("billing").unwrap()));
     db.until("SELECT count(*) FROM ledger", 1).await;
 }

@@ -2,12 +2,14 @@
 
 use std::{env, future::pending, time::Duration};
 
-use outbox_runtime::{Projection, consumer::ProjectionBuilder, transport::DatabaseBus};
+use outbox_runtime::{Projection, consumer::ProjectionBuilder, transport::DatabaseTransport};
 use outbox_test_support::{
     TestDb,
-    bus::{bus, consumer, create_tables, open, record, register, until_applied, until_instances},
     child::Child,
     consumer::shop::Gate,
+    database_transport::{
+        consumer, create_tables, new_transport, open, record, register, until_applied, until_instances,
+    },
     wait::within,
 };
 use sea_orm::{Database, DatabaseConnection};
@@ -33,7 +35,7 @@ async fn child_process() {
     let Ok(mode) = setting("MODE") else { return };
     let db = Database::connect(setting("URL").unwrap()).await.unwrap();
     let gate = gate_at(setting("BLOCKED").unwrap().parse().unwrap());
-    let source = |lease| DatabaseBus::new(db.clone()).lease(lease).source();
+    let source = |lease| DatabaseTransport::new(db.clone()).lease(lease).source();
     let started = match mode.as_str() {
         "billing" => consumer(&db, "billing").lease(HOUR).start(source(HOUR)).await,
         "totals" => totals(&db).start(source(HOUR)).await,
@@ -106,7 +108,7 @@ async fn restarted_consumer_takes_over_unexpired_slots(db: TestDb) {
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn restarted_projection_takes_over_unexpired_lease(db: TestDb) {
     kill_idle_process(&db, "totals").await;
-    let _totals = within(totals(&db.conn).start(bus(&db).source())).await.unwrap();
+    let _totals = within(totals(&db.conn).start(new_transport(&db).source())).await.unwrap();
     open_tallies(&db, 40, 1).await;
     until_applied(&db, "totals", 41).await;
 }

@@ -9,9 +9,9 @@ use std::{
 
 use outbox_runtime::{admin::Rebuild, testing::fault::FaultPoint};
 use outbox_test_support::{
-    bus::{bus, connect},
     child::{Child, faketime_env},
     consumer::AUDIT,
+    database_transport::{connect, new_transport},
     network::LinkState,
     signal::Signal,
 };
@@ -320,7 +320,7 @@ impl Pipeline {
                     self.spawn(Role::Consumer, 1, None, None);
                     (Role::Reader, None)
                 } else {
-                    (Role::Consumer, Some(connect(&bus(&self.stack.producer), journal::SUBSCRIPTION).await))
+                    (Role::Consumer, Some(connect(&new_transport(&self.stack.producer), journal::SUBSCRIPTION).await))
                 };
                 // Kill a catch-up on its second page, so that it has progress to resume from.
                 let (history, occurrence) =

@@ -13,7 +13,7 @@ use outbox_runtime::{
         fault::{Fault, FaultGuard, arm},
     },
     transact,
-    transport::{BoxPublisher, DatabaseBus, Destination, PublishError, Publisher, Source, StartFrom},
+    transport::{BoxPublisher, DatabaseTransport, Destination, PublishError, Publisher, Source, StartFrom},
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _,
@@ -101,7 +101,7 @@ async fn run(role: &str) {
             let db = connect(setting("CONSUMER").unwrap()).await;
             let port = numeric_setting("PORT").unwrap().try_into().unwrap();
             match &*setting("BROKER").unwrap() {
-                "database" => consume(db, database_bus(&producer).source()).await,
+                "database" => consume(db, database_transport(&producer).source()).await,
                 "nats" => consume(db, Nats::at(port).source("orders").await.unwrap()).await,
                 "kafka" => {
                     let instance = numeric_setting("INSTANCE").unwrap().try_into().unwrap();
@@ -116,7 +116,7 @@ async fn run(role: &str) {
             }
         }
         "reader" => {
-            let source = database_bus(&producer).source();
+            let source = database_transport(&producer).source();
             let result = Box::pin(consumer(producer).quarantine_gaps(true).run(source)).await;
             panic!("{result:?}");
         }
@@ -126,14 +126,14 @@ async fn run(role: &str) {
                     Box::pin(write(&producer)).await;
                 }
             };
-            tokio::join!(consume(producer.clone(), database_bus(&producer).source()), writing);
+            tokio::join!(consume(producer.clone(), database_transport(&producer).source()), writing);
         }
         other => panic!("{other}"),
     }
 }
 
-fn database_bus(db: &DatabaseConnection) -> DatabaseBus {
-    DatabaseBus::new(db.clone()).lease(Duration::from_secs(3))
+fn database_transport(db: &DatabaseConnection) -> DatabaseTransport {
+    DatabaseTransport::new(db.clone()).lease(Duration::from_secs(3))
 }
 
 async fn publisher() -> BoxPublisher {

@@ -4,10 +4,11 @@ use std::fmt;
 
 use outbox_runtime::{
     testing::{conformance::Broker as _, fault::FaultPoint},
-    transport::{ConsumerInfo, DatabaseBus, Source as _},
+    transport::{ConsumerInfo, DatabaseTransport, Source as _},
 };
 use outbox_test_support::{
-    Kind, TestDb, bus::enable_fanout, consumer::register, database_server::DatabaseServer, fixtures, network::Link,
+    Kind, TestDb, consumer::register, database_server::DatabaseServer, database_transport::enable_fanout, fixtures,
+    network::Link,
 };
 use tempfile::NamedTempFile;
 
@@ -194,22 +195,22 @@ impl Stack {
 
     /// Creates the subscriptions of the database transport: the journal's, and the consumer's unless it must catch up.
     pub async fn subscribe(&self, scenario: Scenario) {
-        let bus = DatabaseBus::new(self.producer.conn.clone());
+        let transport = DatabaseTransport::new(self.producer.conn.clone());
         if self.backends.has_fanout() {
             // The relays must owe the broker every event. The journal does not subscribe, which would prevent cleanup.
             enable_fanout(&self.producer).await;
             if !scenario.catches_up() {
-                register(&self.producer, "orders", bus.source()).await;
+                register(&self.producer, "orders", transport.source()).await;
             }
         }
         if self.backends.has_broker() {
             return;
         }
-        let mut source = bus.source();
+        let mut source = transport.source();
         source.connect(&ConsumerInfo::new(journal::SUBSCRIPTION)).await.unwrap();
         source.disconnect().await;
         if !scenario.catches_up() && scenario != Scenario::Rebuild {
-            register(&self.consumer, "orders", bus.source()).await;
+            register(&self.consumer, "orders", transport.source()).await;
         }
     }
 

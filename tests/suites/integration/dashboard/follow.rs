@@ -2,9 +2,9 @@
 
 use outbox_test_support::{
     Kind, TestDb,
-    bus::subscribe,
     cli::outbox_ok,
     consumer::{Broker, until},
+    database_transport::subscribe,
     publisher::Recorder,
     relay::fast_relay,
 };

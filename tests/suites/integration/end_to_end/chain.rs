@@ -1,6 +1,6 @@
 //! A handler that saves an aggregate commits the new event atomically with its other writes.
 
-use outbox_runtime::{Consumer, Delivery, Tx, testing::LocalBus};
+use outbox_runtime::{Consumer, Delivery, Tx, testing::LocalTransport};
 use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
     fixtures::{
@@ -15,7 +15,7 @@ use outbox_test_support::{
 async fn event_emitted_by_handler_reaches_next_consumer(db: TestDb) {
     fixtures::create_tables(&db).await;
     db.run("CREATE TABLE seen (cents bigint)").await;
-    let bus = LocalBus::new(["ledger", "audit"]).unwrap();
+    let transport = LocalTransport::new(["ledger", "audit"]).unwrap();
     let ledger = Consumer::builder(db.conn.clone(), "ledger").on(async |event: OrderEvent, _: Delivery, tx: &Tx| {
         if let OrderEvent::OrderPlaced(placed) = event {
             let mut account = match Account::load_optional(tx, 1_i64).await? {
@@ -35,9 +35,9 @@ async fn event_emitted_by_handler_reaches_next_consumer(db: TestDb) {
     });
     let mut ledger_status = ledger.status();
     let mut audit_status = audit.status();
-    tokio::spawn(ledger.run(bus.source("ledger").unwrap()));
-    tokio::spawn(audit.run(bus.source("audit").unwrap()));
-    let relay = fast_relay(&db.conn, bus).start().await.unwrap();
+    tokio::spawn(ledger.run(transport.source("ledger").unwrap()));
+    tokio::spawn(audit.run(transport.source("audit").unwrap()));
+    let relay = fast_relay(&db.conn, transport).start().await.unwrap();
     for cents in 1..=20 {
         Order::place(cents).save(&db.conn).await.unwrap();
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, Relay, Tx, aggregate::NotCancelSafe, testing::LocalBus, transact,
+    Consumer, Delivery, Envelope, Relay, Tx, aggregate::NotCancelSafe, testing::LocalTransport, transact,
     transport::Publisher as _,
 };
 use outbox_test_support::{
@@ -45,8 +45,8 @@ async fn resumes_on_new_primary(kind: Kind) {
         old.run("CREATE USER app; GRANT SELECT, INSERT, UPDATE, DELETE ON *.* TO app").await;
     }
     // The copy of a MariaDB server is not a replica, so the consumer's record must precede it.
-    let bus = LocalBus::new(["billing"]).unwrap();
-    register(&old, "billing", bus.source("billing").unwrap()).await;
+    let transport = LocalTransport::new(["billing"]).unwrap();
+    register(&old, "billing", transport.source("billing").unwrap()).await;
     let new_server = old_server.start_copy().await;
     let new = Database::connect(old.url_at(new_server.address())).await.unwrap();
     let link = Link::to(old_server.address().to_string()).await;
@@ -55,9 +55,9 @@ async fn resumes_on_new_primary(kind: Kind) {
     let consumer =
         Consumer::builder(full_pool(&url).await, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut consumed = consumer.status();
-    let consumer = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
+    let consumer = tokio::spawn(consumer.run(transport.source("billing").unwrap()));
     let shared = full_pool(&url).await;
-    let relay = Relay::builder(shared.clone(), bus.clone()).start().await.unwrap();
+    let relay = Relay::builder(shared.clone(), transport.clone()).start().await.unwrap();
     let saving = full_pool(&url).await;
     let transacting = full_pool(&url).await;
     consumed.wait_for(|status| status.health().ready).await.unwrap();
@@ -72,7 +72,7 @@ async fn resumes_on_new_primary(kind: Kind) {
     assert!(health.reason.as_ref().unwrap().contains("read-only"), "{health:?}");
     let mut waiting = Envelope::new("order.placed", 1, json!({ "total_cents": 1 }));
     waiting.context.aggregate_sequence = 1;
-    let delivery = tokio::spawn(async move { bus.publish(&waiting).await });
+    let delivery = tokio::spawn(async move { transport.publish(&waiting).await });
     let health = consumed.wait_for(|status| !status.health().ready).await.unwrap().health();
     assert!(health.reason.as_ref().unwrap().contains("read-only"), "{health:?}");
 

@@ -1,7 +1,8 @@
 //! Custom headers, from `emit` and `save` to a handler.
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, Tx, aggregate::SaveError, correlated, event::Headers, testing::LocalBus, with_headers,
+    Consumer, Delivery, Envelope, Tx, aggregate::SaveError, correlated, event::Headers, testing::LocalTransport,
+    with_headers,
 };
 use outbox_test_support::{
     TestDb,
@@ -33,13 +34,13 @@ async fn headers_reach_handler_and_are_forwarded_only_explicitly(db: TestDb) {
     let save = with_headers([("tenant", "acme"), ("actor", "save")], Box::pin(order.save(&db.conn)));
     let cause = correlated("request-17", save).await.unwrap().events[1].event_id.to_string();
 
-    let bus = LocalBus::new(["audit"]).unwrap();
+    let transport = LocalTransport::new(["audit"]).unwrap();
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let consumer = Consumer::builder(db.conn.clone(), "audit")
         .on(forward_tenant)
         .on(async move |_: Envelope, delivery: Delivery, _: &Tx| Ok(sender.send(delivery.headers().clone())?));
-    tokio::spawn(consumer.run(bus.source("audit").unwrap()));
-    let relay = fast_relay(&db.conn, bus).start().await.unwrap();
+    tokio::spawn(consumer.run(transport.source("audit").unwrap()));
+    let relay = fast_relay(&db.conn, transport).start().await.unwrap();
     let tenant = ("tenant", "acme");
     let request = ("correlationid", "request-17");
     for expected in [

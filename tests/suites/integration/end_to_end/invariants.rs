@@ -17,9 +17,9 @@ use outbox_runtime::{
     consumer::ConsumerStatus,
     relay::DEFAULT_LANES,
     replay::{Replay, Selection},
-    testing::LocalBus,
+    testing::LocalTransport,
     transact_with,
-    transport::{DatabaseBus, Destination, PublishError, Publisher, StartFrom, Transport},
+    transport::{DatabaseTransport, Destination, PublishError, Publisher, StartFrom, Transport},
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, Failed, Kind, TestDb,
@@ -45,22 +45,22 @@ const CONSUMERS: [&str; 2] = ["billing", "loyalty"];
 
 /// Duplicates every third publish, and reports every fifth as failed after delivering it.
 struct DuplicatingPublisher<P> {
-    bus: P,
+    transport: P,
     count: AtomicU64,
 }
 
 impl<P: Publisher> Publisher for DuplicatingPublisher<P> {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        self.bus.publish(event).await?;
+        self.transport.publish(event).await?;
         let nth = self.count.fetch_add(1, Ordering::SeqCst);
         if nth.is_multiple_of(3) {
-            self.bus.publish(event).await?;
+            self.transport.publish(event).await?;
         }
         if nth % 5 == 4 { Err(PublishError::unavailable("acknowledgement lost")) } else { Ok(()) }
     }
 
     fn destination(&self) -> Destination {
-        self.bus.destination()
+        self.transport.destination()
     }
 }
 
@@ -81,7 +81,7 @@ struct RunningConsumer {
     status: watch::Receiver<ConsumerStatus>,
 }
 
-fn start_consumers(db: &DatabaseConnection, bus: &impl Transport) -> [RunningConsumer; 2] {
+fn start_consumers(db: &DatabaseConnection, transport: &impl Transport) -> [RunningConsumer; 2] {
     CONSUMERS.map(|name| {
         let consumer = Consumer::builder(db.clone(), name)
             .start_from(StartFrom::Beginning)
@@ -100,7 +100,7 @@ fn start_consumers(db: &DatabaseConnection, bus: &impl Transport) -> [RunningCon
                 }
                 Ok(())
             });
-        let source = bus.source(name).unwrap();
+        let source = transport.source(name).unwrap();
         let status = consumer.status();
         let task = tokio::spawn(async move {
             consumer.run(source).await.unwrap();
@@ -112,13 +112,13 @@ fn start_consumers(db: &DatabaseConnection, bus: &impl Transport) -> [RunningCon
 async fn drop_consumers(consumers: [RunningConsumer; 2]) {
     for RunningConsumer { task, .. } in consumers {
         task.abort();
-        // Wait for the task to drop its source, which detaches the consumer from the bus.
+        // Wait for the task to drop its source, which detaches the consumer from the transport.
         assert!(task.await.unwrap_err().is_cancelled());
     }
 }
 
-async fn start_relays(pool: &DatabaseConnection, bus: &impl Transport) -> [Relay; 2] {
-    let publisher = || DuplicatingPublisher { bus: bus.publisher().unwrap(), count: AtomicU64::new(0) };
+async fn start_relays(pool: &DatabaseConnection, transport: &impl Transport) -> [Relay; 2] {
+    let publisher = || DuplicatingPublisher { transport: transport.publisher().unwrap(), count: AtomicU64::new(0) };
     [fast_relay(pool, publisher()).start().await.unwrap(), fast_relay(pool, publisher()).start().await.unwrap()]
 }
 
@@ -232,21 +232,21 @@ async fn create_effects_table(db: &TestDb) {
 async fn invariants_hold_under_cancellation_restarts_and_duplicates(db: TestDb) {
     // Relays and consumers use a separate pool.
     let pool = db.connect().await;
-    run_scenario(&db, &pool, &LocalBus::new(CONSUMERS).unwrap(), true).await;
+    run_scenario(&db, &pool, &LocalTransport::new(CONSUMERS).unwrap(), true).await;
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn invariants_hold_with_the_database_transport(db: TestDb) {
     let pool = db.connect().await;
-    let bus = DatabaseBus::new(pool.clone());
+    let transport = DatabaseTransport::new(pool.clone());
     for consumer in CONSUMERS {
-        register(&db, consumer, bus.source()).await;
+        register(&db, consumer, transport.source()).await;
     }
-    run_scenario(&db, &pool, &bus, false).await;
+    run_scenario(&db, &pool, &transport, false).await;
 }
 
 /// Runs the scenario. The seed determines the workload, but not the task interleaving.
-async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transport, has_relays: bool) {
+async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, transport: &impl Transport, has_relays: bool) {
     let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     report(&format!("OUTBOX_TEST_SEED={seed}"));
     let mut rng = StdRng::seed_from_u64(seed);
@@ -257,8 +257,8 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transpo
     let progress = Progress { phase: watch::Sender::new(0), done: watch::Sender::new(0) };
     let writers = progress.writers(&db.connect_with(24).await, &ids, rounds, &mut rng);
 
-    let mut consumers = start_consumers(pool, bus);
-    let mut relays = if has_relays { Some(start_relays(pool, bus).await) } else { None };
+    let mut consumers = start_consumers(pool, transport);
+    let mut relays = if has_relays { Some(start_relays(pool, transport).await) } else { None };
     for phase in 1..PHASES {
         // Restart halfway through the writes of the current phase.
         let middle = WRITERS * rounds * (2 * phase - 1) / (2 * PHASES);
@@ -272,7 +272,7 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transpo
         } else {
             consumers[0].status.wait_for(|status| status.applied >= 10).await.unwrap();
             // Without a relay, a replay provides the duplicates.
-            let replay = Replay::publish(pool.clone(), Selection::all(), bus.publisher().unwrap());
+            let replay = Replay::publish(pool.clone(), Selection::all(), transport.publisher().unwrap());
             Box::pin(replay.accept_gaps().run()).await.unwrap();
         }
         let consumers_first = rng.random();
@@ -283,8 +283,8 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transpo
             drop(relays);
             drop_consumers(consumers).await;
         }
-        consumers = start_consumers(pool, bus);
-        relays = if has_relays { Some(start_relays(pool, bus).await) } else { None };
+        consumers = start_consumers(pool, transport);
+        relays = if has_relays { Some(start_relays(pool, transport).await) } else { None };
         progress.phase.send_replace(phase);
     }
     let mut all = Ledger::default();

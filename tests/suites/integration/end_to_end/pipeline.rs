@@ -24,13 +24,13 @@ use outbox_runtime::{
     event::{Erased, SKIPPED_EVENT},
     replay::{Replay, Selection},
     transact,
-    transport::{DatabaseBus, Destination, PublishError, Publisher, StartFrom},
+    transport::{DatabaseTransport, Destination, PublishError, Publisher, StartFrom},
     with_headers,
 };
 use outbox_test_support::{
     Failed, Kind, TestDb,
-    bus::enable_fanout,
     consumer::catching_up,
+    database_transport::enable_fanout,
     fixtures::{
         account::{Account, AccountEvent, Credited},
         order::{self, Order, OrderEvent, OrderPlaced, OrderRaised},
@@ -103,23 +103,23 @@ fn name(role: Role) -> &'static str {
 }
 
 #[derive(Clone)]
-enum Bus {
+enum AnyPublisher {
     Broker(MemoryBroker),
-    Database(DatabaseBus),
+    Database(DatabaseTransport),
 }
 
-impl Publisher for Bus {
+impl Publisher for AnyPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         match self {
             Self::Broker(broker) => broker.publish(event).await,
-            Self::Database(bus) => bus.publish(event).await,
+            Self::Database(inner) => inner.publish(event).await,
         }
     }
 
     fn destination(&self) -> Destination {
         match self {
             Self::Broker(broker) => broker.destination(),
-            Self::Database(bus) => bus.destination(),
+            Self::Database(inner) => inner.destination(),
         }
     }
 }
@@ -127,7 +127,7 @@ impl Publisher for Bus {
 /// The relays' publisher, which can be unavailable or reject the events of selected orders.
 #[derive(Clone)]
 struct FaultyPublisher {
-    bus: Bus,
+    inner: AnyPublisher,
     recorder: Recorder,
     rejects: Arc<[AtomicBool; ORDERS]>,
     is_down: Arc<AtomicBool>,
@@ -143,13 +143,13 @@ impl Publisher for FaultyPublisher {
         if order.is_some_and(|order| self.rejects[order].load(Ordering::SeqCst)) && !is_marker {
             return Err(PublishError::rejected("order is rejected"));
         }
-        self.bus.publish(event).await?;
+        self.inner.publish(event).await?;
         self.recorder.record(event);
         Ok(())
     }
 
     fn destination(&self) -> Destination {
-        self.bus.destination()
+        self.inner.destination()
     }
 }
 
@@ -331,7 +331,7 @@ pub struct Pipeline {
     consumers: BTreeMap<Role, (Consumer, bool)>,
     application: Application,
     publisher: FaultyPublisher,
-    feed: DatabaseBus,
+    feed: DatabaseTransport,
     db: TestDb,
 }
 
@@ -345,13 +345,13 @@ impl Pipeline {
         if transport == Transport::Fanout {
             enable_fanout(&db).await;
         }
-        let feed = DatabaseBus::new(db.conn.clone());
-        let bus = match transport {
-            Transport::Broker | Transport::Fanout => Bus::Broker(MemoryBroker::default()),
-            Transport::Database => Bus::Database(feed.clone()),
+        let feed = DatabaseTransport::new(db.conn.clone());
+        let inner = match transport {
+            Transport::Broker | Transport::Fanout => AnyPublisher::Broker(MemoryBroker::default()),
+            Transport::Database => AnyPublisher::Database(feed.clone()),
         };
         let publisher =
-            FaultyPublisher { bus, recorder: Recorder::new(), rejects: Arc::default(), is_down: Arc::default() };
+            FaultyPublisher { inner, recorder: Recorder::new(), rejects: Arc::default(), is_down: Arc::default() };
         Self { consumers: BTreeMap::new(), application: Application::default(), publisher, feed, db }
     }
 
@@ -428,7 +428,7 @@ impl Pipeline {
                 Box::pin(Cleanup::older_than(Duration::ZERO).run(&db)).await.unwrap();
             }
             Step::Replay => {
-                let replay = Replay::publish(db, Selection::all(), self.publisher.bus.clone());
+                let replay = Replay::publish(db, Selection::all(), self.publisher.inner.clone());
                 Box::pin(replay.accept_gaps().run()).await.unwrap();
             }
             Step::Join { role, batches, .. } | Step::Start { role, batches } => {
@@ -544,14 +544,15 @@ impl Pipeline {
     }
 
     fn lose_for(&self, role: Option<Role>) {
-        if let Bus::Broker(broker) = &self.publisher.bus {
+        if let AnyPublisher::Broker(broker) = &self.publisher.inner {
             broker.lose_for(role.map(name));
         }
     }
 
     async fn relay(&self, reference: &Reference) {
-        if let Bus::Database(bus) = &self.publisher.bus {
-            let timers = Box::pin(Service::builder(self.db.conn.clone()).transport(bus.clone()).start()).await.unwrap();
+        if let AnyPublisher::Database(inner) = &self.publisher.inner {
+            let timers =
+                Box::pin(Service::builder(self.db.conn.clone()).transport(inner.clone()).start()).await.unwrap();
             self.converge(reference).await;
             return timers.stop().await.unwrap();
         }
@@ -608,8 +609,10 @@ impl Pipeline {
 
     async fn start(&mut self, reference: &Reference, role: Role, batches: bool) {
         let builder = self.consumer(reference, role).batch_size(if batches { 16 } else { 1 });
-        let consumer = match &self.publisher.bus {
-            Bus::Broker(broker) if !reference.reads_feed(role) => builder.start(broker.source()).await.unwrap(),
+        let consumer = match &self.publisher.inner {
+            AnyPublisher::Broker(broker) if !reference.reads_feed(role) => {
+                builder.start(broker.source()).await.unwrap()
+            }
             _ => builder.start(self.feed.source()).await.unwrap(),
         };
         consumer
@@ -686,7 +689,7 @@ impl Pipeline {
         let log = self.db.log().await;
         let catching_up = catching_up(&self.db).await;
         let mut queued = self.unread().await;
-        if let Bus::Broker(broker) = &self.publisher.bus {
+        if let AnyPublisher::Broker(broker) = &self.publisher.inner {
             queued.extend(broker.queued());
         }
         queued.extend(catching_up);

@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, Projection, Relay, Service, Tx,
     admin::{self, Rebuild, erasure::EraseOptions, repair::Audit},
     notify::{Notifications, Notifier},
-    testing::LocalBus,
+    testing::LocalTransport,
     transact,
 };
 use outbox_test_support::{
@@ -144,7 +144,7 @@ async fn pipeline_works_through_pooler() {
     const ORDERS: usize = 60;
     let (db, pooler) = setup(5).await;
     db.run("CREATE TABLE effects (consumer text, event_id uuid, cents bigint, PRIMARY KEY (consumer, event_id))").await;
-    let bus = LocalBus::new(["billing", "loyalty"]).unwrap();
+    let transport = LocalTransport::new(["billing", "loyalty"]).unwrap();
     let mut consumers = Vec::new();
     for name in ["billing", "loyalty"] {
         let pool = pooler.connect(&db, 4).await;
@@ -161,11 +161,11 @@ async fn pipeline_works_through_pooler() {
             },
         );
         let status = consumer.status();
-        consumers.push((tokio::spawn(consumer.run(bus.source(name).unwrap())), status));
+        consumers.push((tokio::spawn(consumer.run(transport.source(name).unwrap())), status));
     }
     let relays = [
-        long_lease_relay(&pooler.connect(&db, 3).await, bus.clone()).start().await.unwrap(),
-        long_lease_relay(&pooler.connect(&db, 3).await, bus.clone()).start().await.unwrap(),
+        long_lease_relay(&pooler.connect(&db, 3).await, transport.clone()).start().await.unwrap(),
+        long_lease_relay(&pooler.connect(&db, 3).await, transport.clone()).start().await.unwrap(),
     ];
     let pool = pooler.connect(&db, 8).await;
     let write = |nth: usize| {

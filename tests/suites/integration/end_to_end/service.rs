@@ -7,7 +7,7 @@ use outbox_runtime::{
     consumer::{ConsumerError, ConsumerState, Obstacle},
     prelude::*,
     relay::RelayError,
-    testing::LocalBus,
+    testing::LocalTransport,
     transport::{ConsumerInfo, Incoming, LagFuture, SourceError},
 };
 use outbox_test_support::{
@@ -33,10 +33,10 @@ async fn wait_for_reason(check: &ServiceStatus, reason: &str) {
     .await;
 }
 
-/// Delays each publish to the bus until the gate opens.
-struct GatedBus(Gated, LocalBus);
+/// Delays each publish to the transport until the gate opens.
+struct GatedTransport(Gated, LocalTransport);
 
-impl Publisher for GatedBus {
+impl Publisher for GatedTransport {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.0.publish(event).await?;
         self.1.publish(event).await
@@ -50,10 +50,10 @@ impl Publisher for GatedBus {
 #[databases(sqlite, postgres, mariadb)]
 async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
     db.create_table(order::Entity).await;
-    let bus = LocalBus::new(["billing", "audit"]).unwrap();
+    let transport = LocalTransport::new(["billing", "audit"]).unwrap();
     let gate = Gated::new();
     let conn = db.conn.clone();
-    let publisher = GatedBus(gate.clone(), bus.clone());
+    let publisher = GatedTransport(gate.clone(), transport.clone());
     let token = CancellationToken::new();
     let (started, check) = oneshot::channel();
     let shutdown = token.clone();
@@ -62,8 +62,8 @@ async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
         let audit = Consumer::builder(conn.clone(), "audit")
             .on(async |event: OrderEvent, delivery: Delivery, tx: &Tx| accept(event, delivery, tx).await);
         let builder = ServiceBuilder::default()
-            .add_consumer(billing, bus.source("billing").unwrap())
-            .add_consumer(audit, bus.source("audit").unwrap())
+            .add_consumer(billing, transport.source("billing").unwrap())
+            .add_consumer(audit, transport.source("audit").unwrap())
             .add_relay(Relay::builder(conn, publisher));
         let service = builder.start().await.unwrap();
         started.send(service.status()).unwrap();
@@ -115,7 +115,7 @@ async fn ended_consumer_is_named_and_the_others_continue() {
         db.create_table(order::Entity).await;
         let trigger = CancellationToken::new();
         let builder = Service::builder(db.conn.clone())
-            .transport(LocalBus::new(["billing"]).unwrap())
+            .transport(LocalTransport::new(["billing"]).unwrap())
             .consumer("billing", |consumer| consumer.on(accept))
             .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), EndingSource(trigger.clone(), end));
         let service = within(builder.start()).await.unwrap();
@@ -170,10 +170,10 @@ async fn refused_subscription_ends_the_service_before_it_publishes() {
 async fn consumer_startup_error_stops_the_relay() {
     let db = TestDb::with_one_lane(Kind::Sqlite).await;
     db.run("DROP TABLE IF EXISTS consumer_meta").await;
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let builder = ServiceBuilder::default()
-        .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), bus.source("billing").unwrap())
-        .add_relay(Relay::builder(db.conn.clone(), bus));
+        .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), transport.source("billing").unwrap())
+        .add_relay(Relay::builder(db.conn.clone(), transport));
     let error = within(builder.start()).await.unwrap_err();
     assert!(
         matches!(&error, ServiceError::Consumer { name, source: ConsumerError::Tables(_), .. } if name == "billing"),
@@ -205,13 +205,13 @@ async fn relay_startup_error_or_panic_is_returned() {
 }
 
 #[tokio::test]
-async fn relay_failure_is_reported_instead_of_its_closed_bus() {
+async fn relay_failure_is_reported_instead_of_its_closed_transport() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let pool = db.connect().await;
     let builder = ServiceBuilder::default()
-        .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), bus.source("billing").unwrap())
-        .add_relay(Relay::builder(pool.clone(), bus));
+        .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), transport.source("billing").unwrap())
+        .add_relay(Relay::builder(pool.clone(), transport));
     let service = within(builder.start()).await.unwrap();
     pool.close().await.unwrap();
     let result = within(service.run_until(pending::<()>())).await;
@@ -222,12 +222,12 @@ async fn relay_failure_is_reported_instead_of_its_closed_bus() {
 async fn relay_only_and_consumer_only_services_are_independent() {
     let db = TestDb::new(Kind::Sqlite).await;
     db.create_table(order::Entity).await;
-    let bus = LocalBus::new(["billing"]).unwrap();
-    let consuming = Service::builder(db.conn.clone()).transport(bus.clone()).without_relay();
+    let transport = LocalTransport::new(["billing"]).unwrap();
+    let consuming = Service::builder(db.conn.clone()).transport(transport.clone()).without_relay();
     let consuming = consuming.consumer("billing", |consumer| consumer.on(accept)).start().await.unwrap();
     assert!(consuming.status().relay().is_none());
     let mut status = consuming.status().consumer("billing").unwrap();
-    let relaying = Service::builder(db.conn.clone()).transport(bus.clone()).start().await.unwrap();
+    let relaying = Service::builder(db.conn.clone()).transport(transport.clone()).start().await.unwrap();
     Order::place(1).save(&db.conn).await.unwrap();
 
     let seen = relaying.run_until(until(&mut status, |status| status.applied == 1)).await.unwrap();
@@ -289,7 +289,7 @@ async fn missing_local_consumer_is_reported_without_repetition() {
     let db = TestDb::new(Kind::Sqlite).await;
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();
-    let relay = Relay::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
+    let relay = Relay::builder(db.conn.clone(), LocalTransport::new(["billing"]).unwrap());
     let service = ServiceBuilder::default().add_relay(relay).start().await.unwrap();
     let reason = "relay: the broker is unavailable: consumer `billing` is not running";
     wait_for_reason(&service.status(), reason).await;
@@ -314,7 +314,7 @@ async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();
     let builder = Service::builder(db.conn.clone())
-        .transport(LocalBus::new(["billing", "audit"]).unwrap())
+        .transport(LocalTransport::new(["billing", "audit"]).unwrap())
         .relay(|relay| relay.relay_id("configured"))
         .consumer("billing", |consumer| consumer.on(accept))
         .consumer("audit", |consumer| consumer.on(accept));
@@ -340,8 +340,8 @@ async fn last_transport_applies_wherever_it_stands_in_the_chain() {
             vec![|service| service.relay(|relay| relay.relay_id("configured")), |service| {
                 service.consumer("billing", |consumer| consumer.on(accept))
             }];
-        calls.insert(position, |service| service.transport(LocalBus::new(["billing"]).unwrap()));
-        let replaced = Service::builder(db.conn.clone()).transport(LocalBus::new(["other"]).unwrap());
+        calls.insert(position, |service| service.transport(LocalTransport::new(["billing"]).unwrap()));
+        let replaced = Service::builder(db.conn.clone()).transport(LocalTransport::new(["other"]).unwrap());
         let service = within(calls.iter().fold(replaced, |service, call| call(service)).start()).await.unwrap();
         until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 1).await;
         assert_eq!(db.texts("SELECT relay_id FROM outbox_relays").await, ["configured"]);
@@ -354,7 +354,7 @@ async fn last_transport_applies_wherever_it_stands_in_the_chain() {
 async fn second_broker_and_missing_database_are_refused() {
     let db = TestDb::new(Kind::Sqlite).await;
     let service = || Service::builder(db.conn.clone());
-    let broker = || LocalBus::new(["billing"]).unwrap();
+    let broker = || LocalTransport::new(["billing"]).unwrap();
     for (builder, expected) in [
         (service().transport(broker()).publish_to(broker()), "one broker"),
         (service().publish_to(broker()).transport(broker()), "one broker"),
@@ -389,7 +389,7 @@ async fn service_that_has_lost_its_broker_fails_to_start() {
 #[tokio::test]
 async fn transport_error_starts_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let builder = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap());
+    let builder = Service::builder(db.conn.clone()).transport(LocalTransport::new(["billing"]).unwrap());
     let result = builder.consumer("audit", |consumer| consumer.on(accept)).start().await;
     assert!(matches!(result, Err(ServiceError::Transport(_))), "{result:?}");
     assert_eq!(db.rows("outbox_relays").await, 0);
@@ -409,16 +409,16 @@ async fn database_transport_refuses_relay_options_and_a_missing_outbox() {
 #[tokio::test]
 async fn consumer_handle_stops_aborts_and_reports_failures() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let billing = || Consumer::builder(db.conn.clone(), "billing").on(accept);
 
-    let consumer = within(billing().start(bus.source("billing").unwrap())).await.unwrap();
+    let consumer = within(billing().start(transport.source("billing").unwrap())).await.unwrap();
     let status = consumer.status();
     assert!(status.borrow().health().live && status.borrow().obstacle() != Some(Obstacle::Starting));
     assert_eq!(within(consumer.run_until(async { 7 })).await.unwrap(), 7);
     assert_eq!(status.borrow().state(), ConsumerState::Stopped);
 
-    let consumer = within(billing().start(bus.source("billing").unwrap())).await.unwrap();
+    let consumer = within(billing().start(transport.source("billing").unwrap())).await.unwrap();
     let mut status = consumer.status();
     drop(consumer);
     until(&mut status, |status| status.state() == ConsumerState::Stopped).await;
@@ -454,11 +454,11 @@ impl outbox_runtime::transport::Transport for SharedGroups {
 #[tokio::test]
 async fn repeated_name_of_an_added_consumer_is_rejected() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let bus = LocalBus::new(["first", "second"]).unwrap();
+    let transport = LocalTransport::new(["first", "second"]).unwrap();
     let billing = || Consumer::builder(db.conn.clone(), "billing").on(accept);
     let builder = ServiceBuilder::default()
-        .add_consumer(billing(), bus.source("first").unwrap())
-        .add_consumer(billing(), bus.source("second").unwrap());
+        .add_consumer(billing(), transport.source("first").unwrap())
+        .add_consumer(billing(), transport.source("second").unwrap());
     let result = within(builder.start()).await;
     let is_rejected = matches!(result, Err(ServiceError::Consumer { source: ConsumerError::InvalidConfig(_), .. }));
     assert!(is_rejected, "{result:?}");

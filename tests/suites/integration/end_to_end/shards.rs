@@ -18,9 +18,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb, assert_error,
-    bus::{open, raise, start_relay},
     cli::outbox_ok,
     consumer::{Broker, shop::publish},
+    database_transport::{open, raise, start_relay},
     fixtures::{
         ledger::Wallet,
         tally::{self, Raised, Tally, TallyEvent},

@@ -18,7 +18,7 @@ use outbox_runtime::{
     aggregate::NotCancelSafe,
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    testing::{LocalBus, MockOutbox},
+    testing::{LocalTransport, MockOutbox},
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
@@ -37,7 +37,7 @@ use sea_orm::{DbBackend, DbErr, MockDatabase, MockExecResult};
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
-    let bus = LocalBus::new(["audit"]).unwrap();
+    let transport = LocalTransport::new(["audit"]).unwrap();
     let applied = Arc::new(Mutex::new(Vec::new()));
     let inbox = TestDb::new(Kind::Sqlite).await;
     let journal = Arc::clone(&applied);
@@ -49,8 +49,8 @@ async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
         },
     );
     let mut status = consumer.status();
-    tokio::spawn(consumer.run(bus.source("audit").unwrap()));
-    let relay = fast_relay(&db.conn, bus).start().await.unwrap();
+    tokio::spawn(consumer.run(transport.source("audit").unwrap()));
+    let relay = fast_relay(&db.conn, transport).start().await.unwrap();
     let committed = transfer_concurrently(&db, 4).await;
     let status = until(&mut status, |status| status.applied == committed.len() as u64).await;
     assert_eq!(*applied.lock().unwrap(), (1..).zip(committed).collect::<Vec<_>>());

@@ -10,7 +10,7 @@ use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Relay, RetryPolicy, Tx, correlated,
     event::{CAUSATION_HEADER, CORRELATION_HEADER},
-    testing::LocalBus,
+    testing::LocalTransport,
     transport::{Destination, PublishError, Publisher},
 };
 use outbox_test_support::{
@@ -25,7 +25,7 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 /// Rejects the first publish.
-struct RejectOnce(LocalBus, AtomicBool);
+struct RejectOnce(LocalTransport, AtomicBool);
 
 impl Publisher for RejectOnce {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
@@ -56,7 +56,7 @@ async fn one_trace_covers_request_retry_and_handler() {
 
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let conn = db.conn.clone();
     let billing =
         Consumer::builder(db.conn.clone(), "billing").on(async move |_: OrderEvent, delivery: Delivery, tx: &Tx| {
@@ -67,8 +67,8 @@ async fn one_trace_covers_request_retry_and_handler() {
             Ok(())
         });
     let mut status = billing.status();
-    tokio::spawn(billing.run(bus.source("billing").unwrap()));
-    let relay = Relay::builder(conn, RejectOnce(bus, AtomicBool::new(true)));
+    tokio::spawn(billing.run(transport.source("billing").unwrap()));
+    let relay = Relay::builder(conn, RejectOnce(transport, AtomicBool::new(true)));
     let retries = RetryPolicy::default().backoff(Duration::from_millis(10), Duration::from_millis(10));
     let relay = relay.retries(retries).start().await.unwrap();
 

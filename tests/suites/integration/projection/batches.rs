@@ -10,9 +10,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::publish_to_feed,
     cli::outbox,
     consumer::{fast_retries, until},
+    database_transport::publish_to_feed,
     projection::{Joined, catch_up, caught_up, join, rebuild_running, start},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionSession as _, TransactionTrait as _};

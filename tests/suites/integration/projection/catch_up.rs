@@ -15,8 +15,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{publish_to_feed, subscribe, until_read},
     consumer::{AUDIT, fast_retries, shop::Gate, until},
+    database_transport::{publish_to_feed, subscribe, until_read},
     projection::{
         Activity, Joined, apply, catch_up, caught_up, create_model, gated, is_caught_up, join, model, order, rebuild,
         require_user, seed, start, totals, totals_then, until_progress, visit,
@@ -198,7 +198,7 @@ async fn other_consumers_continue_during_a_catch_up(db: TestDb) {
 async fn subscribing_does_not_scan_the_aggregates(db: TestDb) {
     seed(&db, 3).await;
     let (pool, statements) = db.connect_recording().await;
-    let instance = within(totals(&pool).start(DatabaseBus::new(pool.clone()).source())).await.unwrap();
+    let instance = within(totals(&pool).start(DatabaseTransport::new(pool.clone()).source())).await.unwrap();
     caught_up(&instance).await;
     let statements: Vec<_> = statements.try_iter().map(|statement| statement.sql).collect();
     assert!(statements.iter().any(|sql| sql.contains("outbox_expired")));

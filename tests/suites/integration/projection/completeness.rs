@@ -8,12 +8,12 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb, assert_error,
-    bus::{bus, until_read},
     consumer::{
         Broker,
         shop::{self, Gate},
         until,
     },
+    database_transport::{new_transport, until_read},
     projection::{
         Activity, Joined, apply, assert_waits_for, catch_up, caught_up, create_model, expire, gated, is_caught_up,
         join, model, order, rebuild, rebuild_on_broker, rebuild_running, seed, start, start_on_broker, totals,
@@ -29,7 +29,7 @@ async fn expired_events_make_a_projection_wait_while_its_service_runs(db: TestDb
     assert_eq!(expire(&db).await, 4);
     let ignore = async |_: Activity, _: Delivery, _: &Tx| Ok(());
     let service = Service::builder(db.conn.clone())
-        .transport(bus(&db))
+        .transport(new_transport(&db))
         .projection("totals", |projection| projection.table("totals").on(apply))
         .consumer("mailer", |consumer| consumer.start_from(StartFrom::Now).on(ignore));
     let service = within(service.start()).await.unwrap();

@@ -13,8 +13,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, publish_to_feed, until_read},
     consumer::{fast_retries, make_ledger, until},
+    database_transport::{new_transport, publish_to_feed, until_read},
     projection::{
         Activity, Joined, Ordered, Visited, apply, catch_up, caught_up, create_model, join,
         journal::{applied, journal, record, without_handlers},
@@ -104,7 +104,7 @@ async fn halt_is_reported_and_affects_neither_readiness_nor_other_readers(db: Te
     make_ledger(&db.conn).await;
     create_model(&db).await;
     let service = Service::builder(db.conn.clone())
-        .transport(bus(&db))
+        .transport(new_transport(&db))
         .projection("journal", |_| failing_with(&db, || permanent("injected failure")))
         .projection("totals", |projection| projection.table("totals").on(apply));
     let service = within(service.start()).await.unwrap();
@@ -212,13 +212,14 @@ async fn setups_without_one_order_must_order_by_aggregate(db: TestDb) {
     let other = TestDb::new(db.kind).await;
     let named = |name: &str| Projection::builder(db.conn.clone(), name).unmanaged_tables().on(apply);
     assert_needs_option(|| named("broker").outbox(db.conn.clone()), || IdleSource::new(true).1).await;
-    assert_needs_option(|| named("concurrent").settings(concurrency(2)), || bus(&db).source()).await;
-    assert_needs_option(|| named("merged").outbox(other.conn.clone()), || bus(&db).source()).await;
-    assert_needs_option(|| named("remote"), || bus(&other).source()).await;
+    assert_needs_option(|| named("concurrent").settings(concurrency(2)), || new_transport(&db).source()).await;
+    assert_needs_option(|| named("merged").outbox(other.conn.clone()), || new_transport(&db).source()).await;
+    assert_needs_option(|| named("remote"), || new_transport(&other).source()).await;
 
     // Another pool is not another database.
     let pool = db.connect().await;
-    let local = named("local").settings(concurrency(1)).outbox(pool.clone()).start(DatabaseBus::new(pool).source());
+    let local =
+        named("local").settings(concurrency(1)).outbox(pool.clone()).start(DatabaseTransport::new(pool).source());
     caught_up(&within(Box::pin(local)).await.unwrap()).await;
 }
 

@@ -9,9 +9,11 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb, assert_error,
-    bus::{bus, connect, enable_fanout, publish_all, publish_to_feed, receive, subscribe, until_read},
     consumer::{AUDIT, make_ledger, shop::Gate},
     cost::cost,
+    database_transport::{
+        connect, enable_fanout, new_transport, publish_all, publish_to_feed, receive, subscribe, until_read,
+    },
     mysql_series,
     projection::{
         Joined, LEASE, Ordered, User, assert_waits_for, catch_up, caught_up, expire, join,
@@ -85,7 +87,7 @@ async fn catch_up_ignores_a_replay(db: TestDb) {
     make_ledger(&db.conn).await;
     subscribe(&db, "other").await.unwrap();
     join_in_reverse(&db, 1).await;
-    within(Box::pin(Replay::publish(db.conn.clone(), Selection::all(), bus(&db)).run())).await.unwrap();
+    within(Box::pin(Replay::publish(db.conn.clone(), Selection::all(), new_transport(&db)).run())).await.unwrap();
     assert!(db.count("SELECT count(headers) FROM outbox_feed").await > 0);
     join_in_reverse(&db, 3).await;
     let status = catch_up(&db, journal(&db)).await;
@@ -107,7 +109,7 @@ async fn disabling_debezium_queues_the_log_in_its_order(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn only_a_prefix_of_deleted_events_is_trimmed(db: TestDb) {
-    let mut source = connect(&bus(&db).lease(LEASE), "other").await;
+    let mut source = connect(&new_transport(&db).lease(LEASE), "other").await;
     for user in 1..=5 {
         join(&db, user..=user).await;
         receive(&mut source, 1).await;
@@ -182,7 +184,7 @@ async fn service_deletes_nothing_until_all_its_readers_have_subscribed(db: TestD
     let (is_reachable, source) = IdleSource::new(false);
     let late = Consumer::builder(db.conn.clone(), "late").start_from(StartFrom::Now).on(record::<Joined>);
     let service = Service::builder(db.conn.clone())
-        .transport(bus(&db))
+        .transport(new_transport(&db))
         .retention(Retention::For(HOUR))
         .cleanup_config(fast_cleanup())
         .add_consumer(late, source);

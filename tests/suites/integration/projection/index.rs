@@ -17,9 +17,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Failed, TestDb, assert_error,
-    bus::{bus, run_relay, until_read},
     cli::{outbox, outbox_ok},
     consumer::{AUDIT, Broker, fast_retries, until},
+    database_transport::{new_transport, run_relay, until_read},
     fixtures::tally::{self, Tally},
     load::{FillSpec, fill},
     projection::{
@@ -865,12 +865,12 @@ async fn unsupported_combinations_are_refused(db: TestDb) {
         new().settings(concurrency(2)).into(),
         new().rate_limit(1).into(),
     ] {
-        let error = Box::pin(index.start(bus(&db).source())).await.unwrap_err();
+        let error = Box::pin(index.start(new_transport(&db).source())).await.unwrap_err();
         assert!(matches!(&error, ConsumerError::InvalidConfig(text) if text.contains("`index` cannot")), "{error}");
     }
     let consumer = start(&db, Consumer::builder(db.conn.clone(), "journal").on(record::<Visited>)).await;
     within(consumer.stop()).await.unwrap();
-    let error = Box::pin(new().start(bus(&db).source())).await.unwrap_err();
+    let error = Box::pin(new().start(new_transport(&db).source())).await.unwrap_err();
     assert!(error.to_string().contains("has run as a consumer"), "{error}");
     assert_error!(admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::Refused), "is not an index");
 }

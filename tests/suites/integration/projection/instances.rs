@@ -6,13 +6,13 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, until_read},
     consumer::{
         Broker, fast_retries, last_errors,
         shop::{self, Gate},
         until,
     },
     database_server::DatabaseServer,
+    database_transport::{new_transport, until_read},
     projection::{
         Joined, LEASE, User, Visited, apply, catch_up, caught_up, create_model, join, model, order, require_user, seed,
         start, start_on_broker, totals, totals_then,
@@ -144,7 +144,7 @@ async fn name_cannot_change_its_kind(db: TestDb) {
     catch_up(&db, consumer("billing")).await;
     let projection = Projection::builder(db.conn.clone(), "billing").unmanaged_tables().on(apply);
     for changed in [consumer("totals"), projection.into()] {
-        let refused = within(changed.start(bus(&db).source())).await;
+        let refused = within(changed.start(new_transport(&db).source())).await;
         let Err(ConsumerError::InvalidConfig(problem)) = &refused else { panic!("{refused:?}") };
         assert!(problem.contains("cannot change"), "{problem}");
     }

@@ -18,9 +18,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Failed, TestDb,
-    bus::bus,
     cli::outbox,
     consumer::{AUDIT, until},
+    database_transport::new_transport,
     fixtures::journal::{self, Discounted, Fault, Journal, NAME, Priced, Release, Sale, Sold, Tariff},
     projection::{catch_up, caught_up, rebuild, rebuild_running, start, until_progress},
     retention::{HOUR, age, fast_cleanup, published_long_ago},
@@ -137,7 +137,7 @@ async fn retention_that_is_deployed_with_a_consumer_deletes_nothing_before_its_c
         Ok(())
     };
     let service = Service::builder(db.conn.clone())
-        .transport(bus(&db))
+        .transport(new_transport(&db))
         .retention(Retention::For(30 * 24 * HOUR))
         .cleanup_config(fast_cleanup())
         .consumer("archive", |consumer| consumer.start_from(StartFrom::Beginning).batch_size(64).on(archive));

@@ -14,8 +14,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{enable_fanout, until_read},
     consumer::{Broker, Lagging, event, make_ledger, shop, until},
+    database_transport::{enable_fanout, until_read},
     projection::{
         Joined, User, catch_up, caught_up, join,
         journal::{applied, journal},

@@ -11,12 +11,12 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb, assert_error,
-    bus::{publish_to_feed, until_read},
     consumer::{
         AUDIT, last_errors,
         shop::{self, Gate},
         until,
     },
+    database_transport::{publish_to_feed, until_read},
     projection::{
         Activity, Buy, LEASE, User, Visited, apply, catch_up, caught_up, expire, gated, is_caught_up, join, model,
         order, rebuild, rebuild_on_broker, rebuild_running, reset, seed, start, start_on_broker, totals,

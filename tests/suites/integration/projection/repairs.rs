@@ -16,8 +16,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::until_read,
     consumer::{AUDIT, make_ledger, until},
+    database_transport::until_read,
     projection::{
         catch_up, expire, join,
         journal::{applied, journal, without_handlers},

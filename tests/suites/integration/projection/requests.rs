@@ -6,8 +6,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb, assert_error,
-    bus::{publish_to_feed, until_read},
     consumer::AUDIT,
+    database_transport::{publish_to_feed, until_read},
     projection::{Visited, catch_up, caught_up, expire, join, model, order, seed, start, totals},
     retention::published_long_ago,
     wait::within,

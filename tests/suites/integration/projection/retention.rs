@@ -12,8 +12,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::until_read,
     consumer::AUDIT,
+    database_transport::until_read,
     projection::{catch_up, caught_up, seed, start, totals},
     retention::{HOUR, age, fast_cleanup},
     wait::within,

@@ -9,8 +9,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::{bus, publish_to_feed, until_read},
     consumer::{AUDIT, until},
+    database_transport::{new_transport, publish_to_feed, until_read},
     projection::{Ordered, User, Visited, assert_waits_for, catch_up, caught_up, expire, order, start},
     retention::{HOUR, age, published_long_ago},
     wait::within,
@@ -126,7 +126,7 @@ async fn renamed_consumer_bills_each_order_once_through_a_rollout_and_a_rollback
     let _rolled_back = start(&db, worker(&db, "billing")).await;
     order(&db, 110..=111).await;
     assert_billed(&db, 112).await;
-    let refused = within(worker(&db, "invoicing").start(bus(&db).source())).await;
+    let refused = within(worker(&db, "invoicing").start(new_transport(&db).source())).await;
     let Err(ConsumerError::InvalidConfig(problem)) = &refused else { panic!("{refused:?}") };
     assert!(problem.contains("stored_as"), "{problem}");
 }

@@ -3,9 +3,9 @@
 use outbox_runtime::{Envelope, admin, consumer::ConsumerState, prelude::*};
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, publish_to_feed, until_empty, until_read},
     cli::outbox,
     consumer::{AUDIT, Broker, until},
+    database_transport::{new_transport, publish_to_feed, until_empty, until_read},
     projection::{
         Activity, Joined, apply, assert_waits_for, caught_up, create_model, expire, is_caught_up, join, model, order,
         rebuild_on_broker, start, start_on_broker, totals, visit,
@@ -237,7 +237,7 @@ async fn local_readers_do_not_wait_for_a_source_that_cannot_connect(db: TestDb) 
     create_model(&db).await;
     let (_is_reachable, source) = IdleSource::new(false);
     let service = Service::builder(db.conn.clone())
-        .transport(bus(&db))
+        .transport(new_transport(&db))
         .add_consumer(billing(&db), source)
         .projection("totals", |totals| totals.table("totals").on(apply));
     let service = Box::pin(service.start()).await.unwrap();

@@ -10,8 +10,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb, assert_error,
-    bus::{bus, messages, until_read},
     consumer::{AUDIT, until},
+    database_transport::{messages, new_transport, until_read},
     fixtures::tally,
     projection::{
         apply, assert_waits_for, catch_up, caught_up, create_model, is_caught_up, join, model, order, rebuild, reset,
@@ -37,7 +37,7 @@ async fn create_child(db: &TestDb, name: &str, parent: &str, on_delete: &str) {
 async fn projection_must_declare_tables_that_exist(db: TestDb) {
     create_model(&db).await;
     for (builder, hint) in [(undeclared(&db, "totals"), "unmanaged_tables"), (totals(&db.conn).table("typo"), "typo")] {
-        let result = within(Box::pin(builder.start(bus(&db).source()))).await;
+        let result = within(Box::pin(builder.start(new_transport(&db).source()))).await;
         assert!(matches!(&result, Err(ConsumerError::InvalidConfig(problem)) if problem.contains(hint)), "{result:?}");
     }
     assert_eq!(db.rows("consumer_tables").await, 0);

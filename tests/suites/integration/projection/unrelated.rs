@@ -19,8 +19,8 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, RETRY, TestDb,
-    bus::{publish_to_feed, until_read},
     consumer::make_ledger,
+    database_transport::{publish_to_feed, until_read},
     load::{FillSpec, fill},
     projection::{
         Joined, Ordered, Visited, catch_up, caught_up, expire, join,

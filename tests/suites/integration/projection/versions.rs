@@ -9,12 +9,12 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    bus::until_read,
     consumer::{
         AUDIT, fast_retries,
         shop::{self, Gate},
         until,
     },
+    database_transport::until_read,
     projection::{
         Activity, LEASE, Ordered, Visited, apply, assert_waits_for, catch_up, caught_up, expire, gated, join, model,
         order, reset, seed, start, start_on_broker, totals, totals_then, until_progress,

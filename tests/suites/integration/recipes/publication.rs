@@ -8,7 +8,7 @@ use sea_orm::{DbBackend, Statement, entity::prelude::*};
 // ANCHOR_END: imports
 use outbox_test_support::{
     TestDb,
-    bus::{publish_to_feed, run_relay, subscribe},
+    database_transport::{publish_to_feed, run_relay, subscribe},
 };
 
 use super::order::{self, Order};

@@ -15,13 +15,13 @@ use outbox_runtime::{
     consumer::{permanent, unavailable},
     prelude::*,
     saga::Saga,
-    testing::{LocalBus, TestService},
+    testing::{LocalTransport, TestService},
 };
 use outbox_test_support::{
     TestDb,
-    bus::bus,
     cli::outbox_ok,
     consumer::until,
+    database_transport::new_transport,
     fixtures::chore::{ChoreDue, Release, Time, due, interval, timer},
     test_service::{DAY, HOUR, service},
     wait::within,
@@ -309,7 +309,7 @@ async fn projections_sagas_and_envelope_handlers_receive_every_occurrence(db: Te
 #[databases(sqlite)]
 async fn consumer_on_a_broker_receives_every_occurrence(db: TestDb) {
     let runs = Runs::default();
-    let release = sweep(&db, |consumer| runs.attach(consumer)).transport(LocalBus::new(["sweeper"]).unwrap());
+    let release = sweep(&db, |consumer| runs.attach(consumer)).transport(LocalTransport::new(["sweeper"]).unwrap());
     let app = run(vec![release], 0, 0).await;
     pause(&db, &app, &["sweeper"]).await;
     app.settle().await.unwrap();
@@ -357,7 +357,7 @@ impl Export {
         let consumer = consumer.effects(move |_: ChoreDue, delivery: Delivery, effects: Effects| {
             export.run(delivery.aggregate_sequence(), effects.timeout(HOUR))
         });
-        within(consumer.start(bus(db).source())).await.unwrap()
+        within(consumer.start(new_transport(db).source())).await.unwrap()
     }
 
     async fn run(self, sequence: i64, effects: Effects) -> anyhow::Result<()> {
@@ -461,7 +461,7 @@ async fn consumer_that_stays_behind_still_runs_the_job(db: TestDb) {
             Ok(())
         },
     );
-    let instance = within(consumer.start(bus(&db).source())).await.unwrap();
+    let instance = within(consumer.start(new_transport(&db).source())).await.unwrap();
     until(&mut instance.status(), |status| status.caught_up).await;
     let _schedule = hourly(service(&db), "sweep", Missed::Last).start().await.unwrap();
     let fire = async |sequence| {

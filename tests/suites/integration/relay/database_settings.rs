@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, Projection, Tx, aggregate::TxPolicy, testing::LocalBus, transact_with};
+use outbox_runtime::{Consumer, Delivery, Projection, Tx, aggregate::TxPolicy, testing::LocalTransport, transact_with};
 use outbox_test_support::{
     ConsumerBuilderExt as _, Failed, Kind, TestDb,
-    bus::register_projection,
     consumer::Broker,
+    database_transport::register_projection,
     fixtures::{
         self,
         order::{Order, OrderEvent},
@@ -33,17 +33,17 @@ async fn serializable_default_isolation_causes_no_errors() {
     // Fails if the locale is not installed.
     let _ = db.conn.execute_unprepared(&format!("ALTER DATABASE {name} SET lc_messages = 'de_DE.utf8'")).await;
 
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let billing =
         Consumer::builder(db.connect().await, "billing").on(async |_: OrderEvent, delivery: Delivery, tx: &Tx| {
             tx.execute_unprepared(&format!("INSERT INTO effects VALUES ('{}')", delivery.event_id())).await?;
             Ok(())
         });
     let mut applied = billing.status();
-    let consumer = tokio::spawn(billing.run(bus.source("billing").unwrap()));
+    let consumer = tokio::spawn(billing.run(transport.source("billing").unwrap()));
     let mut relays = Vec::new();
     for _ in 0..4 {
-        let relay = fast_relay(&db.connect_with(3).await, bus.clone());
+        let relay = fast_relay(&db.connect_with(3).await, transport.clone());
         let relay = relay.lease(Duration::from_secs(6)).publish_timeout(Duration::from_secs(4));
         relays.push(relay.start().await.unwrap());
     }
@@ -93,7 +93,7 @@ async fn isolation(db: &sea_orm::DatabaseConnection) -> String {
 async fn one_connection_per_component_is_enough(db: TestDb) {
     fixtures::create_tables(&db).await;
     db.run("CREATE TABLE effects (event_id char(36) PRIMARY KEY)").await;
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let billing = Consumer::builder(db.connect_with(1).await, "billing").concurrency(4).on(
         async |_: OrderEvent, delivery: Delivery, tx: &Tx| {
             tx.execute_unprepared(&format!("INSERT INTO effects VALUES ('{}')", delivery.event_id())).await?;
@@ -101,8 +101,8 @@ async fn one_connection_per_component_is_enough(db: TestDb) {
         },
     );
     let mut applied = billing.status();
-    let consumer = tokio::spawn(billing.run(bus.source("billing").unwrap()));
-    let builder = long_lease_relay(&db.connect_with(1).await, bus);
+    let consumer = tokio::spawn(billing.run(transport.source("billing").unwrap()));
+    let builder = long_lease_relay(&db.connect_with(1).await, transport);
     // The listener connects outside the pool.
     let builder = if db.kind == Kind::Postgres { builder.listen(true) } else { builder };
     let relay = builder.start().await.unwrap();

@@ -5,7 +5,7 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx, admin, metrics,
     retention::{CleanupConfig, Retention},
     testing::{
-        LocalBus,
+        LocalTransport,
         fault::{Fault, FaultPoint, arm},
     },
     transport::PublishError,
@@ -68,14 +68,14 @@ async fn cleanup_deletions_and_failures_are_counted() {
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
     save_orders(&db, 3, 1).await;
-    let bus = LocalBus::new(["billing"]).unwrap();
-    let relay = long_lease_relay(&db.conn, bus.clone()).start().await.unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
+    let relay = long_lease_relay(&db.conn, transport.clone()).start().await.unwrap();
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .inbox_retention(HOUR)
         .cleanup_config(fast_cleanup())
         .on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
-    let running = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
+    let running = tokio::spawn(consumer.run(transport.source("billing").unwrap()));
     relay.status().wait_for(|status| status.published == 3).await.unwrap();
     relay.stop().await.unwrap();
     age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;

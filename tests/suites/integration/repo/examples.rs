@@ -54,8 +54,11 @@ fn examples_use_no_hidden_api() {
         methods
             .extend(find(&hidden_method, text).into_iter().filter(|name| !members.contains(name)).map(str::to_owned));
     });
-    let mistakes = "use outbox_runtime::{admin::sagas, testing::LocalBus}; sagas::list(); lock.check_events();";
-    assert_eq!(hidden_names(mistakes, &methods), ["LocalBus", "testing::LocalBus", "sagas::list", "check_events"]);
+    let mistakes = "use outbox_runtime::{admin::sagas, testing::LocalTransport}; sagas::list(); lock.check_events();";
+    assert_eq!(
+        hidden_names(mistakes, &methods),
+        ["LocalTransport", "testing::LocalTransport", "sagas::list", "check_events"]
+    );
 
     let mut found = Vec::new();
     visit(&root.join("examples"), &mut |file, code| {

@@ -18,7 +18,7 @@ const LAYERS: [&[&str]; 14] = [
     &["notify"],
     &["retention", "timers"],
     &["transport"],
-    &["aggregate", "relay", "consumer", "bus"],
+    &["aggregate", "relay", "consumer", "database_transport"],
     &["replay", "recurring"],
     &["schema"],
     &["admin"],

@@ -3,7 +3,7 @@
 use outbox_runtime::admin::Cleanup;
 use outbox_test_support::{
     TestDb,
-    bus::{create_tables, open},
+    database_transport::{create_tables, open},
     retention::{HOUR, age},
 };
 

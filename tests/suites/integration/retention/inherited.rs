@@ -7,7 +7,7 @@ use outbox_runtime::{
     Consumer, Service,
     admin::{self, Consumption},
     retention::Retention,
-    testing::LocalBus,
+    testing::LocalTransport,
 };
 use outbox_test_support::{
     TestDb,
@@ -32,8 +32,8 @@ async fn rows_after_a_pass(db: &TestDb) -> i64 {
 async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
     let service = |retention| {
-        let bus = LocalBus::new(["billing"]).unwrap();
-        Service::builder(db.conn.clone()).transport(bus).without_relay().retention(Retention::For(retention))
+        let transport = LocalTransport::new(["billing"]).unwrap();
+        Service::builder(db.conn.clone()).transport(transport).without_relay().retention(Retention::For(retention))
     };
     let consumer = |name: &str| Consumer::builder(db.conn.clone(), name).cleanup_config(fast_cleanup()).on(book);
     for name in ["billing", "explicit"] {

@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, Relay, Tx,
     relay::{RelayBuilder, RelayError, RelayStatus},
     retention::Retention,
-    testing::LocalBus,
+    testing::LocalTransport,
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
@@ -152,20 +152,20 @@ async fn zero_retention_is_rejected(db: TestDb) {
     assert_eq!(db.rows("outbox_relays").await, 0);
 }
 
-/// Events for an offline `LocalBus` consumer stay unpublished, so retention does not apply to them.
+/// Events for an offline `LocalTransport` consumer stay unpublished, so retention does not apply to them.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn events_for_offline_consumer_are_kept(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 4, 2).await;
     age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
-    let bus = LocalBus::new(["billing"]).unwrap();
-    let relay = relay_with_retention(&db, bus.clone(), Retention::For(24 * HOUR)).start().await.unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
+    let relay = relay_with_retention(&db, transport.clone(), Retention::For(24 * HOUR)).start().await.unwrap();
     let mut status = relay.status();
     let snapshot = wait_for_cleanup(&mut status).await;
     assert_eq!((snapshot.published, snapshot.cleanup.deleted, snapshot.cleanup.kept), (0, 0, 8));
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut applied = consumer.status();
-    let running = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
+    let running = tokio::spawn(consumer.run(transport.source("billing").unwrap()));
     applied.wait_for(|status| status.applied == 8).await.unwrap();
     // The events were published late, so their retention starts now.
     status.wait_for(|status| status.published == 8).await.unwrap();

@@ -7,13 +7,13 @@ use outbox_runtime::{
     Delivery, Service, ServiceBuilder, ServiceError, Tx,
     admin::{self, Cleanup, CleanupError, unstable::Severity},
     retention::Retention,
-    testing::LocalBus,
+    testing::LocalTransport,
     transport::Source as _,
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, connect, create_tables, next, open, receive},
     cli::outbox_ok,
+    database_transport::{connect, create_tables, new_transport, next, open, receive},
     fixtures::tally::TallyEvent,
     metrics::sampled_gauges,
     retention::{HOUR, age, fast_cleanup, published_long_ago},
@@ -23,7 +23,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 const EVENTS: &str = "SELECT count(*) FROM outbox_events";
 
 fn service(db: &TestDb, retention: Retention) -> ServiceBuilder {
-    Service::builder(db.conn.clone()).transport(bus(db)).retention(retention).cleanup_config(fast_cleanup())
+    Service::builder(db.conn.clone()).transport(new_transport(db)).retention(retention).cleanup_config(fast_cleanup())
 }
 
 /// Waits until this number of subscriptions have stored that they have read the whole feed.
@@ -35,9 +35,9 @@ async fn until_read(db: &TestDb, subscriptions: i64) {
 #[databases(sqlite, postgres, mariadb)]
 async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
     create_tables(&db).await;
-    let bus = bus(&db);
-    let mut fast = connect(&bus, "fast").await;
-    let mut slow = connect(&bus, "slow").await;
+    let transport = new_transport(&db);
+    let mut fast = connect(&transport, "fast").await;
+    let mut slow = connect(&transport, "slow").await;
     let _ = open(&db, 1, 2).await;
     receive(&mut fast, 2).await;
     receive(&mut slow, 2).await;
@@ -65,7 +65,7 @@ async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
     // The manual pass was the first, so an automatic one has ended when the third begins.
     db.until("SELECT count(*) FROM outbox_cleanup_leases WHERE fence >= 3", 1).await;
     assert_eq!(db.count(EVENTS).await, 3);
-    let mut slow = connect(&bus, "slow").await;
+    let mut slow = connect(&transport, "slow").await;
     assert_eq!(receive(&mut slow, 3).await, [1, 2, 3]);
     db.until(EVENTS, 0).await;
     running.stop().await.unwrap();
@@ -117,7 +117,7 @@ async fn service_cleans_up_with_either_transport(db: TestDb) {
         let _ = open(&db, i64::from(has_relay) + 1, 2).await;
         published_long_ago(&db).await;
         let started = if has_relay {
-            let builder = Service::builder(db.conn.clone()).transport(LocalBus::new(["billing"]).unwrap());
+            let builder = Service::builder(db.conn.clone()).transport(LocalTransport::new(["billing"]).unwrap());
             builder.retention(retention).cleanup_config(fast_cleanup()).start().await
         } else {
             service(&db, retention).start().await
@@ -155,7 +155,7 @@ async fn clean(db: &TestDb) {
 async fn assert_names_a_stopped_subscription_once_a_day(kind: Kind) {
     let db = TestDb::new(kind).await;
     create_tables(&db).await;
-    connect(&bus(&db), "mail").await.disconnect().await;
+    connect(&new_transport(&db), "mail").await.disconnect().await;
     db.run("DELETE FROM outbox_subscribers").await;
     let _ = open(&db, 1, 2).await;
     assert_eq!(warnings(clean(&db)).await, [""; 0], "a restart keeps no expired event");
@@ -168,7 +168,7 @@ async fn assert_names_a_stopped_subscription_once_a_day(kind: Kind) {
         assert!(matches!(&found[..], [line] if line.contains("consumer=\"mail\"")), "{found:?}");
         if running.is_none() {
             // This one is as far behind, but is being read.
-            let _unacknowledged = next(running.insert(connect(&bus(&db).lease(HOUR), "billing").await)).await;
+            let _unacknowledged = next(running.insert(connect(&new_transport(&db).lease(HOUR), "billing").await)).await;
             db.until("SELECT count(*) FROM outbox_subscribers WHERE slots <> 0", 1).await;
         }
     }

@@ -22,7 +22,7 @@ use outbox_runtime::{
     prelude::*,
     replay::{Replay, Selection},
     saga::{Repair, Saga},
-    testing::LocalBus,
+    testing::LocalTransport,
     transport::StartFrom,
 };
 use outbox_test_support::{
@@ -117,21 +117,21 @@ async fn events_before_the_start_create_no_instance_even_in_a_replay(db: TestDb)
     shop::place(&db.conn, 2, 1, 100).await.unwrap();
 
     // Neither a restart nor another name moves the start.
-    let bus = LocalBus::new(["shop"]).unwrap();
+    let transport = LocalTransport::new(["shop"]).unwrap();
     let consumer = define("shop", StartFrom::At(Utc::now()));
     let mut status = consumer.status();
     let service = ServiceBuilder::default()
-        .add_relay(fast_relay(&db.conn, bus.clone()))
-        .add_consumer(consumer, bus.source("shop").unwrap())
+        .add_relay(fast_relay(&db.conn, transport.clone()))
+        .add_consumer(consumer, transport.source("shop").unwrap())
         .start()
         .await
         .unwrap();
     until(&mut status, |status| (status.applied, status.unhandled, status.before_start) == (1, 1, 1)).await;
     service.stop().await.unwrap();
-    let bus = LocalBus::new(["shop"]).unwrap();
+    let transport = LocalTransport::new(["shop"]).unwrap();
     let renamed = define("renamed", StartFrom::Beginning).stored_as("shop");
-    let renamed = renamed.start(bus.source("shop").unwrap()).await.unwrap();
-    let outcome = within(Replay::publish(db.conn.clone(), Selection::of("purchase"), bus.clone()).run()).await;
+    let renamed = renamed.start(transport.source("shop").unwrap()).await.unwrap();
+    let outcome = within(Replay::publish(db.conn.clone(), Selection::of("purchase"), transport.clone()).run()).await;
     assert_eq!(outcome.unwrap().sent, 2);
     until(&mut renamed.status(), |status| status.before_start + status.duplicates == 2).await;
     renamed.stop().await.unwrap();

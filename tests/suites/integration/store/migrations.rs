@@ -242,8 +242,8 @@ async fn lane_count_is_stored_and_lanes_start_at_zero(kind: Kind) {
     }
 }
 
-/// Transaction IDs lose their meaning when a dump is restored into another cluster. `bus::feed` tests that feed writers
-/// tolerate a foreign `sweep_xid`.
+/// Transaction IDs lose their meaning when a dump is restored into another cluster. `database_transport::feed` tests
+/// that feed writers tolerate a foreign `sweep_xid`.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn schema_stores_no_transaction_ids_or_snapshots() {

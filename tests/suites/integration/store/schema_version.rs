@@ -11,9 +11,9 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    bus::{bus, create_tables, open, raise, record, register_projection, until_applied},
     cli::{outbox, outbox_ok},
     consumer::{Broker, add, make_ledger},
+    database_transport::{create_tables, new_transport, open, raise, record, register_projection, until_applied},
     projection::rebuild_on_broker,
     publisher::Recorder,
     relay::fast_relay,
@@ -184,8 +184,9 @@ async fn interrupted_migration_fails_the_check_on_mariadb() {
 /// Starts a replica of the current release, as its `main` function would.
 async fn start_replica(db: &TestDb) -> Service {
     assert!(MigrateOptions::default().run(&db.conn).await.unwrap().is_empty());
-    let service =
-        Service::builder(db.conn.clone()).transport(bus(db)).consumer("billing", |consumer| consumer.on(record));
+    let service = Service::builder(db.conn.clone())
+        .transport(new_transport(db))
+        .consumer("billing", |consumer| consumer.on(record));
     within(service.start()).await.unwrap()
 }
 

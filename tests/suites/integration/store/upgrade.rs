@@ -8,7 +8,7 @@ use outbox_runtime::{
     Consumer, Delivery, RetryPolicy, Tx,
     admin::repair::{self, Change, EventRepair, Target},
     relay::lane_of,
-    testing::LocalBus,
+    testing::LocalTransport,
 };
 use outbox_test_support::{
     Kind, RETRY, TestDb, fixtures::order::OrderEvent, publisher::Recorder, relay::fast_relay, released::schema_of_0_1,
@@ -142,7 +142,7 @@ async fn drain_outbox(db: &TestDb) {
 }
 
 async fn drain_inbox(db: &TestDb) {
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .retries(RetryPolicy::default().backoff(Duration::from_millis(5), Duration::from_millis(50)))
@@ -150,7 +150,7 @@ async fn drain_inbox(db: &TestDb) {
             sender.send(delivery.aggregate_sequence()).unwrap();
             Ok(())
         });
-    let source = bus.source("billing").unwrap();
+    let source = transport.source("billing").unwrap();
     let running = tokio::spawn(consumer.run(source));
     assert_eq!((received.recv().await, received.recv().await), (Some(1), Some(2)));
     until(db, Duration::from_secs(20), "SELECT count(*) FROM consumer_parked", |parked| parked == 0).await;

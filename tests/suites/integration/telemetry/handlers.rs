@@ -17,7 +17,7 @@ use outbox_runtime::{
     correlated,
     event::CAUSATION_HEADER,
     metrics,
-    testing::LocalBus,
+    testing::LocalTransport,
     transport::Incoming,
 };
 use outbox_test_support::{
@@ -135,7 +135,7 @@ async fn collector_receives_one_trace_from_request_to_second_handler() {
     let telemetry = Telemetry::install();
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let consumer = billing(&db)
         .effects(async |_: OrderEvent, _: Delivery, effects: Effects| {
             effects.idempotent("charge", async |_| Ok(())).await?;
@@ -147,9 +147,9 @@ async fn collector_receives_one_trace_from_request_to_second_handler() {
             }
             Ok(())
         });
-    let consumer = Box::pin(consumer.start(bus.source("billing").unwrap())).await.unwrap();
+    let consumer = Box::pin(consumer.start(transport.source("billing").unwrap())).await.unwrap();
     until(&mut consumer.status(), |status| status.caught_up).await;
-    let relay = Relay::builder(db.conn.clone(), bus.clone()).start().await.unwrap();
+    let relay = Relay::builder(db.conn.clone(), transport.clone()).start().await.unwrap();
     let request = Box::pin(async { Order::place(4_200).save(&db.conn).await.unwrap() });
     let saved = correlated("request-17", request).instrument(info_span!("request")).await;
     until(&mut consumer.status(), |status| status.applied == 2).await;

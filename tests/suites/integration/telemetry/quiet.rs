@@ -10,7 +10,7 @@ use outbox_runtime::{
     notify::{Notifications, Notifier},
     prelude::*,
     retention::{CleanupConfig, Retention},
-    testing::LocalBus,
+    testing::LocalTransport,
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
@@ -34,13 +34,13 @@ async fn assert_quiet(db: DatabaseConnection) {
 
     let day = Duration::from_hours(24);
     let cleanup = CleanupConfig::default().interval(Duration::from_millis(100));
-    let bus = LocalBus::new(["billing"]).unwrap();
+    let transport = LocalTransport::new(["billing"]).unwrap();
     let consumer = Consumer::builder(db.clone(), "billing").inbox_retention(day);
     let mut consumed = consumer.status();
-    tokio::spawn(consumer.cleanup_config(cleanup).on(handle).run(bus.source("billing").unwrap()));
+    tokio::spawn(consumer.cleanup_config(cleanup).on(handle).run(transport.source("billing").unwrap()));
     until(&mut consumed, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
     let _notifier = (backend == DbBackend::Postgres).then(|| Notifier::start(&db));
-    let relay = Relay::builder(db.clone(), bus)
+    let relay = Relay::builder(db.clone(), transport)
         .lease(Duration::from_secs(2))
         .publish_timeout(Duration::from_secs(1))
         .listen(backend == DbBackend::Postgres)

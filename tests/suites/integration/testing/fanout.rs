@@ -3,7 +3,7 @@
 use outbox_runtime::{
     ServiceBuilder,
     prelude::*,
-    testing::{LocalBus, ProblemKind, TestService},
+    testing::{LocalTransport, ProblemKind, TestService},
 };
 use outbox_test_support::{
     Kind, TestDb,
@@ -18,7 +18,7 @@ fn local(db: &TestDb) -> ServiceBuilder {
 }
 
 fn combined(db: &TestDb) -> ServiceBuilder {
-    local(db).publish_to(LocalBus::new(["audit"]).unwrap())
+    local(db).publish_to(LocalTransport::new(["audit"]).unwrap())
 }
 
 /// Starts `shop` and a consumer on the broker.
@@ -77,7 +77,7 @@ async fn consumer_switches_to_the_broker_and_back(kind: Kind) {
     open(&db, 1).await;
     settle(&db, [payments(&db)]).await.unwrap();
 
-    let broker = LocalBus::new(["audit"]).unwrap();
+    let broker = LocalTransport::new(["audit"]).unwrap();
     let switched = service(&db).add_consumer(audit(), broker.source("audit").unwrap()).publish_to(broker);
     let app = TestService::new(switched).await.unwrap();
     open(&db, 2).await;

@@ -6,7 +6,7 @@ use futures_util::{FutureExt as _, future::LocalBoxFuture};
 use outbox_runtime::{
     ServiceBuilder,
     prelude::*,
-    testing::{LocalBus, TestError, explore},
+    testing::{LocalTransport, TestError, explore},
 };
 use outbox_test_support::{
     Kind, TestDb,
@@ -104,7 +104,7 @@ pub fn report(db: &TestDb) -> ProjectionBuilder {
 
 /// Returns a service on a broker that accepts one consumer.
 pub fn on_broker(db: &TestDb, consumer: &str) -> ServiceBuilder {
-    Service::builder(db.conn.clone()).transport(LocalBus::new([consumer]).unwrap())
+    Service::builder(db.conn.clone()).transport(LocalTransport::new([consumer]).unwrap())
 }
 
 /// Returns the number of seeds to explore. Each needs a new database, so servers get fewer.

@@ -13,8 +13,8 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
 use crate::{
     Failed, TestDb,
-    bus::bus,
     consumer::{AUDIT, Broker, shop::Gate, until},
+    database_transport::new_transport,
     retention::{HOUR, published_long_ago},
     wait::within,
 };
@@ -141,7 +141,7 @@ pub fn gated(db: &TestDb, gate: &Gate) -> ProjectionBuilder {
 
 /// Starts an instance on the database transport.
 pub async fn start<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) -> Consumer {
-    within(Box::pin(builder.start(bus(db).source()))).await.unwrap()
+    within(Box::pin(builder.start(new_transport(db).source()))).await.unwrap()
 }
 
 pub async fn start_on_broker(builder: impl Into<ProjectionBuilder>) -> (Consumer, Broker) {
@@ -168,7 +168,7 @@ pub async fn rebuild_running(db: &TestDb, name: &str) -> Result<RebuildReport, R
 
 /// Runs an instance on the database transport for one rebuild.
 pub async fn rebuild(db: &TestDb, builder: impl Into<ProjectionBuilder>) -> Result<RebuildReport, RebuildError> {
-    Box::pin(rebuild_on(&db.conn, builder, bus(db).source(), identity)).await
+    Box::pin(rebuild_on(&db.conn, builder, new_transport(db).source(), identity)).await
 }
 
 /// Runs an instance on an idle broker for one rebuild.

@@ -61,7 +61,7 @@ async fn consumer_privileges_are_sufficient_for_an_index() {
         }
         let client = fixture.login_as(&["outbox_consumer"]).await.db;
         let index = Index::builder(client.clone(), "search", EmptyIndex);
-        let instance = Box::pin(index.start(DatabaseBus::new(client).source())).await.unwrap();
+        let instance = Box::pin(index.start(DatabaseTransport::new(client).source())).await.unwrap();
         let operator = fixture.login_as(&["outbox_operator"]).await.db;
         admin::wait_until_caught_up(&operator, "search", Duration::from_mins(1)).await.unwrap();
         Order::place(1).save(&db.conn).await.unwrap();

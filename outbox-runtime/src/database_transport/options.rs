@@ -1,0 +1,22 @@
+//! The options of a transport, which [`DatabaseTransport`](crate::transport::DatabaseTransport) documents.
+
+use std::time::Duration;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Options {
+    pub(crate) lease: Duration,
+    pub(crate) poll_interval: Duration,
+    #[cfg(feature = "postgres")]
+    pub(crate) listen: Option<sea_orm::DatabaseConnection>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            lease: Duration::from_secs(10),
+            poll_interval: Duration::from_millis(100),
+            #[cfg(feature = "postgres")]
+            listen: None,
+        }
+    }
+}
