@@ -403,7 +403,7 @@ groups:
           and max without (instance, pod) (outbox_table_bytes offset 6d)
             - max without (instance, pod) (outbox_table_bytes offset 12d) > 1e9
           unless max without (instance, pod) (
-            outbox_table_bytes{table=~"outbox_sequences|consumer_positions"}
+            outbox_table_bytes{table=~"outbox_sequences|outbox_consumer_positions"}
           ) <= 100e9
         for: 1h
         labels: { severity: warning }

@@ -93,7 +93,7 @@ pub(super) async fn read(db: &DatabaseConnection, has_table: impl Fn(&str) -> bo
         status.lanes = overview::lanes(db).await?;
         status.relays = overview::relays(db).await?;
     }
-    if has_table("consumer_parked") {
+    if has_table("outbox_consumer_parked") {
         status.parked = overview::parked_groups(db).await?;
         status.parked.sort_by(|a, b| a.consumer.cmp(&b.consumer).then(b.oldest.cmp(&a.oldest)));
         status.consumers = StoreError::unless_denied(consumers::list(db).await)?.unwrap_or_default();
@@ -106,7 +106,7 @@ pub(super) async fn read(db: &DatabaseConnection, has_table: impl Fn(&str) -> bo
     if status.producer_id.is_some() && !has_delivery && status.backlog.parked == 0 {
         status.lacks_transport = StoreError::unless_denied(owner::is_claimed(db).await)? == Some(false);
     }
-    if has_table("consumer_sagas") {
+    if has_table("outbox_consumer_sagas") {
         status.sagas = StoreError::unless_denied(sagas::problems(db).await)?.unwrap_or_default();
     }
     Ok(status)

@@ -4,8 +4,8 @@
 //! list of steps, so a deployment cannot reorder them.
 //!
 //! A reply names its command. The causation ID covers only one handler, so a command also carries its ID in a header
-//! that handlers inherit. `consumer_parked` indexes that ID, and a deadline looks there first, which covers every
-//! reason for parking. Whether a key has been used is read from the sequence of its commands, which outlives the
+//! that handlers inherit. `outbox_consumer_parked` indexes that ID, and a deadline looks there first, which covers
+//! every reason for parking. Whether a key has been used is read from the sequence of its commands, which outlives the
 //! instance.
 //!
 //! The lock order is key, instance, buffered events, sequence. Replies and deadlines have an instance, so they omit the

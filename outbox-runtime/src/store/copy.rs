@@ -21,7 +21,7 @@ pub(crate) async fn is_in_use(db: &DatabaseConnection, schema: Schema) -> Result
              UNION SELECT 1 FROM outbox_subscribers WHERE heartbeat_until > {now}"
         )
     } else {
-        format!("SELECT 1 FROM consumer_instances WHERE state <> 'stopped' AND heartbeat_at > {cutoff} LIMIT 1")
+        format!("SELECT 1 FROM outbox_consumer_instances WHERE state <> 'stopped' AND heartbeat_at > {cutoff} LIMIT 1")
     };
     Ok(autocommit::query_one(db, &dialect.statement(sql, [])).await?.is_some())
 }

@@ -153,10 +153,10 @@ pub(crate) struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Returns a table named `q`. The outbox's has the same columns as `consumer_parked`.
+    /// Returns a table named `q`. The outbox's has the same columns as `outbox_consumer_parked`.
     pub(super) fn table(&self) -> String {
         if self.consumer.is_some() {
-            return "consumer_parked q".into();
+            return "outbox_consumer_parked q".into();
         }
         let states = if self.event_id.is_some() { "'quarantined', 'retrying'" } else { "'quarantined'" };
         format!(
@@ -200,7 +200,7 @@ impl Selection<'_> {
     /// Returns SQL for the number of repairs of the event in row `q`.
     fn revision(&self) -> &'static str {
         if self.consumer.is_some() {
-            "(SELECT count(*) FROM consumer_repairs a WHERE a.consumer_name = q.consumer_name AND a.event_id = q.event_id)"
+            "(SELECT count(*) FROM outbox_consumer_repairs a WHERE a.consumer_name = q.consumer_name AND a.event_id = q.event_id)"
         } else {
             "(SELECT count(*) FROM outbox_audit a WHERE a.event_id = q.event_id)"
         }
@@ -229,7 +229,7 @@ pub(crate) async fn list(
 ) -> Result<Vec<ParkedEvent>, StoreError> {
     let own = if selection.consumer.is_some() {
         "substr(aggregate_type, 1, 255) AS tracked_type, ordering_key AS sequence_id,
-         (SELECT p.last_sequence FROM consumer_positions p
+         (SELECT p.last_sequence FROM outbox_consumer_positions p
           WHERE p.consumer_name = q.consumer_name AND p.ordering_key = q.ordering_key) AS last_applied_sequence"
     } else {
         &format!("{TRACKED_TYPE} AS tracked_type, sequence_id, NULL AS last_applied_sequence")

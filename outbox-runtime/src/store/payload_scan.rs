@@ -66,7 +66,7 @@ pub(crate) async fn parked(
     let mut id = Uuid::nil();
     let after = dialect.follows(["consumer_name", "event_id"], ["$1", "$2"]);
     let sql = format!(
-        "SELECT consumer_name, event_id, envelope FROM consumer_parked
+        "SELECT consumer_name, event_id, envelope FROM outbox_consumer_parked
          WHERE {after} ORDER BY consumer_name, event_id LIMIT {PAGE_ROWS}"
     );
     loop {

@@ -103,7 +103,7 @@ pub(crate) async fn find_table(
 pub(crate) async fn documents(db: &DatabaseConnection, index: &str) -> Result<Vec<Deadline>, StoreError> {
     let sql = "SELECT consumer_name AS name, document_id AS subject, due_at, last_error,
                  COALESCE(stale_since, due_at) AS since
-               FROM consumer_documents WHERE consumer_name = $1 ORDER BY document_id";
+               FROM outbox_consumer_documents WHERE consumer_name = $1 ORDER BY document_id";
     fetch(db, sql, vec![index.into()]).await
 }
 
@@ -142,10 +142,11 @@ pub(crate) async fn timers(db: &DatabaseConnection) -> Result<Vec<Deadline>, Sto
 pub(crate) async fn saga_deadlines(db: &DatabaseConnection, saga: &str) -> Result<Vec<Deadline>, StoreError> {
     let instances = "SELECT saga_name AS name, saga_key AS subject, deadline AS due_at, stuck_reason AS last_error,
                        COALESCE(stuck_since, started_at) AS since
-                     FROM consumer_sagas WHERE saga_name = $1 AND (deadline IS NOT NULL OR stuck_since IS NOT NULL)";
+                     FROM outbox_consumer_sagas
+                     WHERE saga_name = $1 AND (deadline IS NOT NULL OR stuck_since IS NOT NULL)";
     let buffered = "SELECT saga_name AS name, saga_key AS subject, last_error, deadline AS since,
                       CASE WHEN retry_at > deadline THEN retry_at ELSE deadline END AS due_at
-                    FROM consumer_saga_buffer WHERE saga_name = $1 AND deadline IS NOT NULL";
+                    FROM outbox_consumer_saga_buffer WHERE saga_name = $1 AND deadline IS NOT NULL";
     let mut deadlines = fetch::<Deadline>(db, instances, vec![saga.into()]).await?;
     deadlines.extend(fetch::<Deadline>(db, buffered, vec![saga.into()]).await?);
     Ok(deadlines)
@@ -155,7 +156,8 @@ pub(crate) async fn saga_deadlines(db: &DatabaseConnection, saga: &str) -> Resul
 pub(crate) async fn parked(db: &DatabaseConnection, consumer: &str) -> Result<Vec<Parked>, StoreError> {
     let sql = "SELECT event_id, event_type, aggregate_type, aggregate_id, ordering_key, reason, attempt_count,
                  retry_at, last_error, since, changed_at
-               FROM consumer_parked WHERE consumer_name = $1 AND (reason <> 'behind_parked' OR retry_at IS NOT NULL)
+               FROM outbox_consumer_parked
+               WHERE consumer_name = $1 AND (reason <> 'behind_parked' OR retry_at IS NOT NULL)
                ORDER BY event_id";
     fetch(db, sql, vec![consumer.into()]).await
 }
@@ -167,7 +169,7 @@ pub(crate) async fn set_retry_time(
     time: DateTime<Utc>,
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "UPDATE consumer_parked SET retry_at = $3 WHERE consumer_name = $1 AND event_id = $2";
+    let sql = "UPDATE outbox_consumer_parked SET retry_at = $3 WHERE consumer_name = $1 AND event_id = $2";
     execute(db, sql, vec![consumer.into(), dialect.uuid(event_id), dialect.timestamp(time)]).await
 }
 
@@ -178,7 +180,7 @@ pub(crate) async fn set_document_time(
     time: DateTime<Utc>,
 ) -> Result<(), StoreError> {
     let time = Dialect::of(db)?.timestamp(time);
-    let sql = "UPDATE consumer_documents SET due_at = $3 WHERE consumer_name = $1 AND document_id = $2";
+    let sql = "UPDATE outbox_consumer_documents SET due_at = $3 WHERE consumer_name = $1 AND document_id = $2";
     execute(db, sql, vec![index.into(), document_id.into(), time]).await
 }
 
@@ -191,7 +193,8 @@ pub(crate) async fn make_timer_due(db: &DatabaseConnection, timer_id: Uuid) -> R
 /// Lets a consumer's cancelled calls time out.
 pub(crate) async fn expire_calls(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
     let now = Dialect::of(db)?.now();
-    let sql = format!("UPDATE consumer_effects SET busy_until = {now} WHERE consumer_name = $1 AND state = 'started'");
+    let sql =
+        format!("UPDATE outbox_consumer_effects SET busy_until = {now} WHERE consumer_name = $1 AND state = 'started'");
     execute(db, &sql, vec![consumer.into()]).await
 }
 
@@ -202,6 +205,6 @@ pub(crate) async fn remove_other_instances(
     own: Uuid,
 ) -> Result<(), StoreError> {
     let own = Dialect::of(db)?.uuid(own);
-    let sql = "DELETE FROM consumer_instances WHERE consumer_name = $1 AND instance_id <> $2";
+    let sql = "DELETE FROM outbox_consumer_instances WHERE consumer_name = $1 AND instance_id <> $2";
     execute(db, sql, vec![consumer.into(), own]).await
 }

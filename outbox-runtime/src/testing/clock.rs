@@ -25,15 +25,15 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 19] = [
     ("outbox_holds", &["retry_at", "since"]),
     ("outbox_published", &["published_at"]),
     ("outbox_idempotency_keys", &["recorded_at"]),
-    ("consumer_processed", &["processed_at"]),
-    ("consumer_positions", &["failing_since"]),
-    ("consumer_parked", &["retry_at", "since"]),
-    ("consumer_effects", &["started_at", "ended_at"]),
-    ("consumer_attempts", &["failed_at", "expires_at"]),
-    ("consumer_erasures", &["received_at", "next_pass_at"]),
-    ("consumer_documents", &["stale_since", "due_at", "repeat_at"]),
-    ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
-    ("consumer_saga_buffer", &["deadline", "retry_at"]),
+    ("outbox_consumer_processed", &["processed_at"]),
+    ("outbox_consumer_positions", &["failing_since"]),
+    ("outbox_consumer_parked", &["retry_at", "since"]),
+    ("outbox_consumer_effects", &["started_at", "ended_at"]),
+    ("outbox_consumer_attempts", &["failed_at", "expires_at"]),
+    ("outbox_consumer_erasures", &["received_at", "next_pass_at"]),
+    ("outbox_consumer_documents", &["stale_since", "due_at", "repeat_at"]),
+    ("outbox_consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
+    ("outbox_consumer_saga_buffer", &["deadline", "retry_at"]),
 ];
 
 /// Simulates that `duration` has passed, so that timers fire, retries and saga deadlines become due and old rows
@@ -63,7 +63,7 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
         let sql = format!("UPDATE {table} SET {}", assignments.join(", "));
         autocommit::execute(db, &dialect.statement(sql, [micros.into()])).await?;
     }
-    if autocommit::query_one(db, &dialect.table_exists("consumer_registry")).await?.is_some() {
+    if autocommit::query_one(db, &dialect.table_exists("outbox_consumer_registry")).await?.is_some() {
         // These times are compared with `recorded_at`, or with the clock.
         let shift = |Entry { record, .. }: &mut Entry| {
             for time in record.times_mut() {

@@ -57,7 +57,8 @@ enum Workload {
 }
 
 /// The tables that a consumer fills.
-const TABLES: &[&str] = &["bench_effects", "consumer_processed", "consumer_positions", "consumer_parked"];
+const TABLES: &[&str] =
+    &["bench_effects", "outbox_consumer_processed", "outbox_consumer_positions", "outbox_consumer_parked"];
 /// Creates the table that the handler writes to.
 pub(crate) const CREATE_EFFECTS: &str = "CREATE TABLE bench_effects (event_id uuid PRIMARY KEY, by_cents bigint)";
 const INSERT_EFFECT: &str = "INSERT INTO bench_effects (event_id, by_cents) VALUES ($1, $2)";

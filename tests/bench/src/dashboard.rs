@@ -83,8 +83,9 @@ impl Site {
         database.fill_holds(10, 10).await?;
         database.fill_queue().await?;
         for sql in [
-            "INSERT INTO consumer_registry (consumer_name, record) VALUES ('bench', '{\"stage\":\"live\"}')",
-            "INSERT INTO consumer_processed (consumer_name, event_id) SELECT 'bench', event_id FROM outbox_events",
+            "INSERT INTO outbox_consumer_registry (consumer_name, record) VALUES ('bench', '{\"stage\":\"live\"}')",
+            "INSERT INTO outbox_consumer_processed (consumer_name, event_id) SELECT 'bench', event_id \
+             FROM outbox_events",
             "VACUUM ANALYZE",
         ] {
             database.conn.execute_unprepared(sql).await?;

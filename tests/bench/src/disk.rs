@@ -24,7 +24,8 @@ use crate::{
 
 const CONSUMERS: [&str; 3] = ["billing", "shipping", "reporting"];
 /// The tables that grow with every event or aggregate. The queue and the feed hold only a backlog.
-const TABLES: [&str; 4] = ["outbox_events", "consumer_processed", "outbox_sequences", "consumer_positions"];
+const TABLES: [&str; 4] =
+    ["outbox_events", "outbox_consumer_processed", "outbox_sequences", "outbox_consumer_positions"];
 const PAYLOAD_BYTES: usize = 206;
 const EVENTS_PER_TRANSACTION: usize = 1_000;
 
@@ -135,7 +136,7 @@ async fn fill(db: &DatabaseConnection, events: u32, per_aggregate: usize) -> Res
 async fn clean_up(db: &DatabaseConnection) -> Result<()> {
     let service = Box::pin(start(db, Some(Duration::from_secs(1)))).await?;
     let started = Instant::now();
-    for table in ["outbox_events", "consumer_processed"] {
+    for table in ["outbox_events", "outbox_consumer_processed"] {
         while count_rows(db, table).await? > 0.0 {
             ensure!(started.elapsed() < TIMEOUT, "cleanup did not empty {table}");
             tokio::time::sleep(Duration::from_millis(200)).await;

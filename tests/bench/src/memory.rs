@@ -59,7 +59,7 @@ pub(crate) async fn run(arguments: &MemoryArguments) -> Result<()> {
         let name = format!("{role}, {events} events of 500 kB");
         let mut case = Case::pair("memory", name, "peak RSS in MiB", "default settings", "limit", Goal::AtMost(1.0));
         for _ in 0..options.round_count {
-            database.clear(&["bench_effects", "consumer_processed", "consumer_positions"]).await?;
+            database.clear(&["bench_effects", "outbox_consumer_processed", "outbox_consumer_positions"]).await?;
             if role == "relay" {
                 database.fill_queue().await?;
             }

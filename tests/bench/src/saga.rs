@@ -91,9 +91,9 @@ pub(crate) async fn run(SagaArguments { sagas, waiting, options }: &SagaArgument
     let crowded = BenchDatabase::create(DatabaseKind::Postgres).await?;
     start(&crowded.conn, &[Uuid::now_v7()]).await?;
     let copy = format!(
-        "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at, deadline)
+        "INSERT INTO outbox_consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at, deadline)
          SELECT saga_name, gen_random_uuid(), phase, step, record, revision, started_at, deadline
-         FROM consumer_sagas, generate_series(2, {waiting})"
+         FROM outbox_consumer_sagas, generate_series(2, {waiting})"
     );
     crowded.conn.execute_unprepared(&copy).await?;
     crowded.checkpoint((*waiting).into()).await?;

@@ -14,7 +14,7 @@ use crate::{
 
 const PLAIN_READS: [&str; 2] = [
     "SELECT sequence_id, last_sequence FROM outbox_sequences",
-    "SELECT ordering_key, last_sequence FROM consumer_positions",
+    "SELECT ordering_key, last_sequence FROM outbox_consumer_positions",
 ];
 
 #[derive(Clone, Debug, clap::Args)]
@@ -33,9 +33,9 @@ pub(crate) async fn run(VerifyArguments { sequences, options }: &VerifyArguments
     let fill = format!(
         "INSERT INTO outbox_sequences SELECT 'order', lpad(n::text, 36, '0'), 3, producer_id, NULL
          FROM outbox_meta, generate_series(1, {sequences}) n;
-         INSERT INTO consumer_positions SELECT 'bench', producer_id || '/order/' || sequence_id, last_sequence
+         INSERT INTO outbox_consumer_positions SELECT 'bench', producer_id || '/order/' || sequence_id, last_sequence
          FROM outbox_sequences;
-         INSERT INTO consumer_registry (consumer_name, record) VALUES ('bench', '{{\"stage\":\"live\"}}')"
+         INSERT INTO outbox_consumer_registry (consumer_name, record) VALUES ('bench', '{{\"stage\":\"live\"}}')"
     );
     db.execute_unprepared(&fill).await?;
     db.execute_unprepared("VACUUM ANALYZE").await?;

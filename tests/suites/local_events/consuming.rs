@@ -49,7 +49,10 @@ async fn feed_delivers_the_event_and_a_consumer_of_the_broker_passes_its_marker(
     assert_eq!(transcript.events::<ResetRequested>().len(), 1);
     assert_eq!(handled(&transcript, "mailer"), [ResetRequested::TYPE]);
     assert_eq!(handled(&transcript, "finance"), [Paid::TYPE]);
-    assert_eq!(db.rows("consumer_processed WHERE consumer_name = 'finance' AND unhandled_type IS NULL").await, 2);
+    assert_eq!(
+        db.rows("outbox_consumer_processed WHERE consumer_name = 'finance' AND unhandled_type IS NULL").await,
+        2
+    );
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -64,7 +67,7 @@ async fn consumer_of_the_broker_catches_up_on_markers(db: TestDb) {
         )
     });
     Box::pin(TestService::new(service)).await.unwrap().settle().await.unwrap();
-    assert_eq!(db.rows("consumer_processed WHERE consumer_name = 'finance'").await, 2);
+    assert_eq!(db.rows("outbox_consumer_processed WHERE consumer_name = 'finance'").await, 2);
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -129,7 +129,7 @@ async fn fill_with_kills(
 /// Returns the stored progress of the fill. Fails if the fill has ended, because a kill would then not interrupt it.
 async fn filled_documents(db: &DatabaseConnection) -> Result<usize> {
     let has_caught_up = Projection::has_caught_up_once(db, index::NAME).await?;
-    let query = index::statement("SELECT record ->> '$.fill.documents' FROM consumer_registry", []);
+    let query = index::statement("SELECT record ->> '$.fill.documents' FROM outbox_consumer_registry", []);
     let stored = db.query_one_raw(query).await?.map(|row| row.try_get_by_index::<Option<i64>>(0)).transpose()?;
     match stored.flatten() {
         Some(documents) => Ok(documents.try_into()?),

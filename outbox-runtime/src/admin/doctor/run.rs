@@ -127,7 +127,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
     }
     let settings = doctor::settings(db).await?;
     // Other findings report an inbox that cannot be read.
-    if tables.contains("consumer_registry") && registry::list(db).await.is_ok_and(|all| !all.is_empty()) {
+    if tables.contains("outbox_consumer_registry") && registry::list(db).await.is_ok_and(|all| !all.is_empty()) {
         blocking.extend(check_idle_transactions(&settings));
     }
     findings.extend(check_settings(db.get_database_backend(), &settings, blocking));

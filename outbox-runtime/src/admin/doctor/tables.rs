@@ -20,11 +20,11 @@ use crate::{
 const PERMANENT_TABLES: [&str; 7] = [
     "outbox_sequences",
     "outbox_audit",
-    "consumer_positions",
-    "consumer_repairs",
-    "consumer_erasures",
-    "consumer_omissions",
-    "consumer_saga_keys",
+    "outbox_consumer_positions",
+    "outbox_consumer_repairs",
+    "outbox_consumer_erasures",
+    "outbox_consumer_omissions",
+    "outbox_consumer_saga_keys",
 ];
 
 /// Returns `None` if this build can use the revision of `schema`.

@@ -7,7 +7,7 @@
 //!   three seconds. The log keeps the original. If an attempt is in flight during the repair, the broker may receive
 //!   the original followed by the repaired event.
 //! - [`Target::Consumer`]: the consumer picks up the repair within two seconds. Other consumers are not affected.
-//!   `consumer_repairs` keeps the original. A rebuild of a projection does not repeat the repair.
+//!   `outbox_consumer_repairs` keeps the original. A rebuild of a projection does not repeat the repair.
 //!
 //! ```
 //! use outbox_runtime::admin::{AdminError, repair::{self, Audit, RepairFilter, Target}};

@@ -26,7 +26,7 @@ pub enum Target<'a> {
     Consumer(&'a str),
 }
 
-/// The actor and reason of a repair, stored in `outbox_audit` or `consumer_repairs`.
+/// The actor and reason of a repair, stored in `outbox_audit` or `outbox_consumer_repairs`.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Audit<'a> {

@@ -110,7 +110,7 @@ impl Verify {
     /// Runs the verification in bounded memory, and stores its result for `outbox doctor` and the metrics.
     ///
     /// An unknown result never replaces a loss. With [`aggregate_type`](Self::aggregate_type), only a loss is stored.
-    /// Nothing is stored with [`since`](Self::since), or without the privilege to update `consumer_registry`.
+    /// Nothing is stored with [`since`](Self::since), or without the privilege to update `outbox_consumer_registry`.
     ///
     /// # Cancellation
     /// Cancel safe.

@@ -7,7 +7,7 @@
 //! the outbox lacks its number afterwards.
 //!
 //! Sequences have no gaps, so an ordered consumer's position accounts for all earlier events. Each consumer records the
-//! settings under which that does not hold in `consumer_registry`; its events are then looked up in the inbox.
+//! settings under which that does not hold in `outbox_consumer_registry`; its events are then looked up in the inbox.
 
 use std::{
     collections::{BTreeSet, HashMap},

@@ -721,7 +721,7 @@ impl<'a> InboxTx<'a> {
         let envelope = match entry.envelope {
             Ok(envelope) => envelope,
             Err(found) => {
-                let error = chain(&StoreError::Corrupt { table: "consumer_parked", found });
+                let error = chain(&StoreError::Corrupt { table: "outbox_consumer_parked", found });
                 return Ok(Plan::Commit(self.quarantine(info, error).await?));
             }
         };

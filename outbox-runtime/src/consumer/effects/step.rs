@@ -29,9 +29,9 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 /// [`ConsumerBuilder::effects`](crate::consumer::ConsumerBuilder::effects) or
 /// [`on_with_effects`](crate::consumer::ConsumerBuilder::on_with_effects).
 ///
-/// Each call is a named *step*, which is recorded in `consumer_effects` before it starts and after it ends. A step that
-/// has succeeded returns its stored response instead of running again. A crash or timeout can leave the outcome
-/// unknown, so choose the method that fits the remote service:
+/// Each call is a named *step*, which is recorded in `outbox_consumer_effects` before it starts and after it ends. A
+/// step that has succeeded returns its stored response instead of running again. A crash or timeout can leave the
+/// outcome unknown, so choose the method that fits the remote service:
 ///
 /// | The service supports | Method | After an unknown outcome |
 /// | --- | --- | --- |

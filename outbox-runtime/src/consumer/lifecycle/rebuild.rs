@@ -424,7 +424,7 @@ async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> R
     loop {
         let page = instance.store.positions.list(&instance.db, &after).await?;
         let Some((first, _)) = page.first() else { return Ok(()) };
-        let key = parse_key("consumer_positions", first)?;
+        let key = parse_key("outbox_consumer_positions", first)?;
         let prefix = format!("{}/{}/", key.producer_id, key.name);
         let mut events = Vec::new();
         for (text, position) in &page {

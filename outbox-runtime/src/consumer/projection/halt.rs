@@ -72,7 +72,7 @@ pub(crate) fn next_attempt(instance: &Instance, halt: &Halt) -> Option<Duration>
 ///
 /// The marker's handler still runs at its place in the feed.
 async fn apply_erasures(instance: &Instance, log: &DatabaseConnection, halt: &Halt) -> Result<(), StoreError> {
-    let key = parse_key("consumer_parked", &halt.ordering_key)?;
+    let key = parse_key("outbox_consumer_parked", &halt.ordering_key)?;
     for marker in history::erasures_after(log, key, halt.aggregate_sequence).await? {
         let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
         if let Err(error) = Box::pin(apply_erasure(instance, &tx, halt, &marker)).await {

@@ -22,17 +22,17 @@ use crate::{
 
 /// Does not lock the row, which a waiting deletion would keep from the consumer's instances and from a rebuild.
 const HAS_LEASE: &str =
-    "EXISTS (SELECT 1 FROM consumer_registry d WHERE d.consumer_name = $1 AND d.owner = $4 AND d.fence = $5)";
+    "EXISTS (SELECT 1 FROM outbox_consumer_registry d WHERE d.consumer_name = $1 AND d.owner = $4 AND d.fence = $5)";
 
 /// The tables whose rows are deleted with their event's inbox row.
-const DEPENDENT_TABLES: [&str; 2] = ["consumer_effects", "consumer_attempts"];
+const DEPENDENT_TABLES: [&str; 2] = ["outbox_consumer_effects", "outbox_consumer_attempts"];
 
 const NOT_PARKED: &str =
-    "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id)";
+    "NOT EXISTS (SELECT 1 FROM outbox_consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id)";
 
 /// The report of an erasure depends on its inbox row, and a handler that is added later must be able to run it.
 const NOT_ERASURE: &str =
-    "(SELECT 1 FROM consumer_erasures x WHERE x.consumer_name = $1 AND x.event_id = e.event_id) IS NULL";
+    "(SELECT 1 FROM outbox_consumer_erasures x WHERE x.consumer_name = $1 AND x.event_id = e.event_id) IS NULL";
 
 /// How far a producer's clock may be ahead, so that an event appears to be newer than its inbox row.
 const CLOCK_MARGIN_MS: i64 = 60_000;
@@ -49,9 +49,10 @@ pub(crate) async fn scan(
     let cutoff = dialect.ago("$2");
     let tiebreaker = if dialect == Dialect::Sqlite { "rowid" } else { "event_id" };
     let columns = "event_id, unhandled_type, processed_at";
-    let index = dialect.force_index("consumer_processed_age");
+    let index = dialect.force_index("outbox_consumer_processed_age");
     let after = dialect.follows(["processed_at", tiebreaker], ["$3", "$4"]);
-    let rows = format!("FROM consumer_processed {index} WHERE consumer_name = $1 AND {after} AND processed_at <");
+    let rows =
+        format!("FROM outbox_consumer_processed {index} WHERE consumer_name = $1 AND {after} AND processed_at <");
     let oldest = if dialect == Dialect::Postgres {
         // The clock is volatile, so it only bounds the index scan from inside a subquery. The index does not order
         // the events of a batch, which share a time, so the scan reads the last batch completely.
@@ -134,11 +135,12 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
     for table in DEPENDENT_TABLES {
         let sql = format!(
             "DELETE FROM {table}
-             WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM consumer_processed e WHERE {deletable})"
+             WHERE consumer_name = $1
+             AND event_id IN (SELECT e.event_id FROM outbox_consumer_processed e WHERE {deletable})"
         );
         autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
     }
-    let sql = format!("DELETE FROM consumer_processed AS e WHERE {deletable}");
+    let sql = format!("DELETE FROM outbox_consumer_processed AS e WHERE {deletable}");
     autocommit::execute(db, &dialect.statement(sql, values)).await
 }
 
@@ -149,7 +151,7 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
 async fn record_expiry(lease: &CleanupLease<'_>, retention_ms: i64, last: DateTime<Utc>) -> Result<(), StoreError> {
     let dialect = lease.dialect();
     let margin = TimeDelta::milliseconds((retention_ms / 2).clamp(1, CLOCK_MARGIN_MS));
-    let sql = "UPDATE consumer_registry SET expired_before = $2
+    let sql = "UPDATE outbox_consumer_registry SET expired_before = $2
                WHERE consumer_name = $1 AND (expired_before IS NULL OR expired_before < $2)";
     let values: [Value; 2] = [lease.task.name().into(), dialect.timestamp(last + margin)];
     autocommit::execute(lease.db(), &dialect.statement(sql, values)).await.map(drop)
@@ -168,7 +170,7 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
     let mut deleted = 0;
     let sql = format!(
         "SELECT e.event_id FROM {keys} j
-         STRAIGHT_JOIN consumer_processed e ON e.consumer_name = $1 AND e.event_id = j.event_id
+         STRAIGHT_JOIN outbox_consumer_processed e ON e.consumer_name = $1 AND e.event_id = j.event_id
          WHERE e.processed_at < {cutoff} AND {NOT_PARKED} AND {HAS_LEASE}"
     );
     let confirmed = tx.query_all_raw(statement(sql, ids)).await?.decode::<Uuid>()?;
@@ -185,7 +187,7 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
         }
         // Check the age again: a rebuild may have replaced the row since the read.
         let is_expired = format!("WHERE e.processed_at < {cutoff}");
-        deleted = tx.execute_raw(delete_from("consumer_processed", &is_expired)).await?.rows_affected();
+        deleted = tx.execute_raw(delete_from("outbox_consumer_processed", &is_expired)).await?.rows_affected();
     }
     tx.commit().await.map_err(TxError::from_commit)?;
     Ok(deleted)

@@ -20,7 +20,7 @@ pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 const WARNING_INTERVAL: Duration = Duration::from_hours(24);
 
 const LOG_TABLE: &str = "outbox_cleanup_leases";
-const INBOX_TABLE: &str = "consumer_registry";
+const INBOX_TABLE: &str = "outbox_consumer_registry";
 
 /// Name of the task that cleans the event log. Inbox tasks are named after their consumer.
 const LOG_TASK: &str = "cleanup";

@@ -14,7 +14,7 @@ use crate::{
 pub(crate) async fn keeping_log(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
     let dialect = Dialect::of(db)?;
     let mut names = Vec::new();
-    if autocommit::query_one(db, &dialect.table_exists("consumer_registry")).await?.is_none() {
+    if autocommit::query_one(db, &dialect.table_exists("outbox_consumer_registry")).await?.is_none() {
         return Ok(names);
     }
     let mut entries = registry::list(db).await?;
@@ -26,7 +26,7 @@ pub(crate) async fn keeping_log(db: &DatabaseConnection) -> Result<Vec<String>, 
         let reads_log =
             record.stage() == Stage::New || record.input().feed_producer() == Some(&id) || record.catch_up.has_log(&id);
         // A removed projection keeps its record, but has no heartbeats.
-        let sql = "SELECT 1 FROM consumer_instances WHERE consumer_name = $1 LIMIT 1";
+        let sql = "SELECT 1 FROM outbox_consumer_instances WHERE consumer_name = $1 LIMIT 1";
         let heartbeat = dialect.statement(sql, [entry.name.as_str().into()]);
         if reads_log && autocommit::query_one(db, &heartbeat).await?.is_some() {
             names.push(entry.name);

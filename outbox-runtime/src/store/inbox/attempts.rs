@@ -1,4 +1,4 @@
-//! The latest failed attempts of each event (`consumer_attempts`).
+//! The latest failed attempts of each event (`outbox_consumer_attempts`).
 
 use std::time::Duration;
 
@@ -50,7 +50,8 @@ pub struct Attempt {
 /// Fails if the database cannot be read.
 pub async fn attempts(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<Vec<Attempt>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
-    let sql = "SELECT attempt_number, failed_at, instance_id, instance_label, event_type, error FROM consumer_attempts
+    let sql = "SELECT attempt_number, failed_at, instance_id, instance_label, event_type, error
+               FROM outbox_consumer_attempts
                WHERE consumer_name = $1 AND event_id = $2 ORDER BY failed_at, attempt_number";
     autocommit::fetch_all(db, &scope.event_statement(sql, event_id, [])).await
 }
@@ -71,7 +72,7 @@ impl Attempts {
         let dialect = self.scope.dialect();
         let context = &event.context;
         let slot = self.next_slot(tx, context.event_id).await?;
-        let row = self.scope.event_row("consumer_attempts", context.event_id);
+        let row = self.scope.event_row("outbox_consumer_attempts", context.event_id);
         let upsert = row
             .value("slot", slot)
             .value("aggregate_key", storable(&aggregate_key_of(context), 640))
@@ -89,7 +90,7 @@ impl Attempts {
 
     /// Returns an unused slot, or else that of the oldest attempt. Attempt numbers repeat after a repair.
     async fn next_slot(&self, tx: &Tx, event_id: Uuid) -> Result<i32, DbErr> {
-        let sql = "SELECT slot FROM consumer_attempts
+        let sql = "SELECT slot FROM outbox_consumer_attempts
                    WHERE consumer_name = $1 AND event_id = $2 ORDER BY failed_at, attempt_number";
         let used = tx.query_all_raw(self.scope.event_statement(sql, event_id, [])).await?.decode::<i32>()?;
         let unused = (0..KEPT_PER_EVENT).find(|slot| !used.contains(slot));
@@ -98,7 +99,7 @@ impl Attempts {
 
     /// Deletes the expired attempts in batches. Takes no lock if there are none.
     pub(crate) async fn expire(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        const ROWS: &str = "FROM consumer_attempts WHERE consumer_name = $1 AND expires_at <=";
+        const ROWS: &str = "FROM outbox_consumer_attempts WHERE consumer_name = $1 AND expires_at <=";
 
         let dialect = self.scope.dialect();
         let sql = format!("SELECT expires_at {ROWS} (SELECT {}) ORDER BY 1 LIMIT {DELETE_BATCH}", dialect.now());

@@ -60,7 +60,7 @@ impl Batches {
         if ranges.is_empty() {
             return Ok(HashSet::new());
         }
-        self.upsert_positions(tx, &ranges, |_| (0, 0), "consumer_positions.last_sequence").await?;
+        self.upsert_positions(tx, &ranges, |_| (0, 0), "outbox_consumer_positions.last_sequence").await?;
         // Only a new statement sees the changes committed during the lock wait.
         let ranges = self.retain_next(tx, ranges).await?;
 
@@ -75,7 +75,7 @@ impl Batches {
         };
         let (time_column, time) = super::processed::test_time(self.scope.dialect());
         let sql = format!(
-            "INSERT INTO consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
+            "INSERT INTO outbox_consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
              SELECT {time}$1, {rows}"
         );
         let events = json_list(ranges.iter().flat_map(|range| &range.events).map(|event| json!(event)));
@@ -100,7 +100,7 @@ impl Batches {
             (table.as_str(), index, key, json_list(keys.iter().map(|key| json!([key, 0, 0]))))
         };
         let sql = format!(
-            "SELECT (SELECT p.last_sequence FROM consumer_positions p
+            "SELECT (SELECT p.last_sequence FROM outbox_consumer_positions p
                      WHERE p.consumer_name = $1 AND p.ordering_key = {key} LIMIT 1) AS last_sequence
              FROM {table} ORDER BY {index}"
         );
@@ -141,24 +141,24 @@ impl Batches {
                SELECT r.key, r.last, r.latest, b.ctid AS seen_ctid, b.xmin AS seen_xmin
                FROM unnest((SELECT {keys}::text[]), (SELECT {afters}::bigint[]), (SELECT {lasts}::bigint[]),
                  (SELECT {times}::bigint[])) WITH ORDINALITY AS r (key, after, last, latest, ord)
-               LEFT JOIN LATERAL (SELECT ctid, xmin, first_sequence, last_sequence FROM consumer_positions
+               LEFT JOIN LATERAL (SELECT ctid, xmin, first_sequence, last_sequence FROM outbox_consumer_positions
                  WHERE consumer_name = $1 AND ordering_key = r.key LIMIT 1) b ON true
                WHERE EXISTS (SELECT 1 FROM timeouts)
-                 AND (SELECT 1 FROM consumer_parked q WHERE {parked} LIMIT 1) IS NULL
+                 AND (SELECT 1 FROM outbox_consumer_parked q WHERE {parked} LIMIT 1) IS NULL
                  AND r.after = COALESCE(b.last_sequence, 0) AND (b.first_sequence > r.after + 1) IS NOT TRUE
                ORDER BY r.ord
              ), inserted AS (
-               INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
+               INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
                SELECT $1, r.key, r.last, r.latest FROM ready r WHERE r.seen_ctid IS NULL
                ON CONFLICT DO NOTHING RETURNING ordering_key
              ), updated AS (
-               UPDATE consumer_positions p
+               UPDATE outbox_consumer_positions p
                SET last_sequence = r.last, latest_event_micros = GREATEST(p.latest_event_micros, r.latest) FROM ready r
                WHERE p.ctid = r.seen_ctid AND p.xmin = r.seen_xmin RETURNING p.ordering_key
              ), advanced AS (
                SELECT ordering_key FROM inserted UNION ALL SELECT ordering_key FROM updated
              ), recorded AS (
-               INSERT INTO consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
+               INSERT INTO outbox_consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
                SELECT {time}$1, e.event_id, NULLIF(e.unhandled_type, '')
                FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[]),
                  (SELECT {unhandled_types}::text[]))
@@ -186,10 +186,10 @@ impl Batches {
         let latest = dialect.excluded("latest_event_micros");
         // SQLite asks for a `WHERE` clause in an upsert's `SELECT`, so that `ON` is not parsed as a join condition.
         let sql = format!(
-            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
+            "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
              SELECT $1, {}, {}, {} FROM {} WHERE 1 = 1 ORDER BY {}
              {on_conflict} last_sequence = {updated},
-               latest_event_micros = {greatest}(consumer_positions.latest_event_micros, {latest})",
+               latest_event_micros = {greatest}(outbox_consumer_positions.latest_event_micros, {latest})",
             list.key, list.sequence, list.latest, list.table, list.index
         );
         tx.execute_raw(self.scope.statement(sql, [PositionList::encode(ranges, values)])).await.map(drop)
@@ -208,10 +208,10 @@ impl Batches {
         let sql = format!(
             "SELECT
                (SELECT CASE WHEN p.first_sequence > p.last_sequence + 1 THEN -1 ELSE p.last_sequence END
-                FROM consumer_positions p
+                FROM outbox_consumer_positions p
                 WHERE p.consumer_name = $1 AND p.ordering_key = {key}
                 LIMIT 1) AS last_sequence,
-               (SELECT q.event_id FROM consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked
+               (SELECT q.event_id FROM outbox_consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked
              FROM {table} ORDER BY {index}"
         );
         let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(&ranges, |_| (0, 0))])).await?;

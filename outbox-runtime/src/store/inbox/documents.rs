@@ -1,4 +1,4 @@
-//! The documents that an index has to send (`consumer_documents`).
+//! The documents that an index has to send (`outbox_consumer_documents`).
 //!
 //! A delivery *marks* a document in its event's transaction, and the holder of the lease deletes the row after it has
 //! sent the document. Each mark has a random token, so that one which commits during the call keeps its row.
@@ -17,7 +17,7 @@ use crate::{
     store::outbox::feed::random_id,
 };
 
-const TABLE: &str = "consumer_documents";
+const TABLE: &str = "outbox_consumer_documents";
 /// The time between the two calls that send the documents of an erasure.
 const REPEAT_DELAY: Duration = Duration::from_mins(5);
 const MAX_ROWS_PER_INSERT: usize = 256;

@@ -1,4 +1,4 @@
-//! The journal of a consumer's external calls (`consumer_effects`), with one row per step of an event.
+//! The journal of a consumer's external calls (`outbox_consumer_effects`), with one row per step of an event.
 //!
 //! Writes commit immediately, because a call cannot be rolled back with the handler's transaction. A step whose
 //! `last_error` is [`ERASED_TEXT`] records the state of its outcome, but no response or error.
@@ -75,7 +75,7 @@ impl EffectJournal {
         call: NewCall,
         event: &EventContext,
     ) -> Result<bool, StoreError> {
-        let row = self.scope.event_row("consumer_effects", self.event_id);
+        let row = self.scope.event_row("outbox_consumer_effects", self.event_id);
         let insert = row
             .value("step", step)
             .default_now("started_at")
@@ -102,7 +102,7 @@ impl EffectJournal {
         let until = dialect.after("$5");
         let state = dialect.durably("'started'");
         let sql = format!(
-            "UPDATE consumer_effects
+            "UPDATE outbox_consumer_effects
              SET state = {state}, attempt_count = attempt_count + 1, call_id = $4, instance_id = $7,
                busy_until = {until}, last_error = NULLIF(last_error, '{ERASED_TEXT}')
              WHERE {MATCH_STEP} AND call_id = $6 AND state <> 'succeeded'"
@@ -127,7 +127,7 @@ impl EffectJournal {
         let now = self.scope.dialect().now();
         let state = self.scope.dialect().durably("'succeeded'");
         let sql = format!(
-            "UPDATE consumer_effects SET state = {state}, ended_at = {now},
+            "UPDATE outbox_consumer_effects SET state = {state}, ended_at = {now},
                response = CASE WHEN last_error = '{ERASED_TEXT}' THEN NULL ELSE $4 END,
                last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $5 END
              WHERE {MATCH_STEP} AND state <> 'succeeded'"
@@ -149,7 +149,7 @@ impl EffectJournal {
         let dialect = self.scope.dialect();
         let now = dialect.now();
         let sql = format!(
-            "UPDATE consumer_effects SET state = $5, ended_at = {now},
+            "UPDATE outbox_consumer_effects SET state = $5, ended_at = {now},
                last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $6 END
              WHERE {MATCH_STEP} AND call_id = $4 AND state = 'started'"
         );
@@ -163,12 +163,12 @@ impl EffectJournal {
         let remaining = dialect.millis_until("busy_until");
         let sql = format!(
             "SELECT state, call_id, instance_id, attempt_count, response, last_error, {remaining} AS busy_for
-             FROM consumer_effects WHERE {MATCH_STEP}"
+             FROM outbox_consumer_effects WHERE {MATCH_STEP}"
         );
         let Some(row) = autocommit::query_one(db, &self.step_statement(sql, step, [])).await? else { return Ok(None) };
         let state: String = row.get("state")?;
         Ok(Some(EffectRow {
-            state: state.parse().map_err(|_| StoreError::Corrupt { table: "consumer_effects", found: state })?,
+            state: state.parse().map_err(|_| StoreError::Corrupt { table: "outbox_consumer_effects", found: state })?,
             call_id: row.get("call_id")?,
             instance_id: row.get::<Option<Uuid>>("instance_id")?.unwrap_or_default(),
             attempts: row.get("attempt_count")?,
@@ -179,7 +179,7 @@ impl EffectJournal {
 
     /// Returns whether every step that has started has succeeded.
     pub(crate) async fn is_complete(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
-        let sql = "SELECT 1 FROM consumer_effects
+        let sql = "SELECT 1 FROM outbox_consumer_effects
                    WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";
         Ok(autocommit::query_one(db, &self.scope.event_statement(sql, self.event_id, [])).await?.is_none())
     }
@@ -188,7 +188,7 @@ impl EffectJournal {
     pub(crate) async fn busy_for(&self, tx: &impl ConnectionTrait) -> Result<Option<Duration>, DbErr> {
         let remaining = self.scope.dialect().millis_until("busy_until");
         let sql = format!(
-            "SELECT {remaining} AS busy_for FROM consumer_effects
+            "SELECT {remaining} AS busy_for FROM outbox_consumer_effects
              WHERE consumer_name = $1 AND event_id = $2 AND state = 'started'"
         );
         let calls = tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?.decode::<Duration>()?;
@@ -198,7 +198,7 @@ impl EffectJournal {
     /// Returns the names of the steps whose response or error an erasure has cleared.
     pub(crate) async fn erased_steps(&self, tx: &impl ConnectionTrait) -> Result<Vec<String>, DbErr> {
         let sql = format!(
-            "SELECT step FROM consumer_effects
+            "SELECT step FROM outbox_consumer_effects
              WHERE consumer_name = $1 AND event_id = $2 AND last_error = '{ERASED_TEXT}'"
         );
         tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?.decode()

@@ -1,4 +1,4 @@
-//! The storage format of envelopes in the inbox tables, such as `consumer_parked`.
+//! The storage format of envelopes in the inbox tables, such as `outbox_consumer_parked`.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Clears a consumer's copies of an erased aggregate's events.
 //!
-//! Each erasure is also kept in `consumer_erasures`, so that it applies to an original that arrives later. A
+//! Each erasure is also kept in `outbox_consumer_erasures`, so that it applies to an original that arrives later. A
 //! running attempt can still store a response or an error, so the erasure pass is repeated at that row's
 //! `next_pass_at`.
 
@@ -22,7 +22,7 @@ use crate::{
 
 const PASS_DELAY_MILLIS: &str = "300000";
 
-const OMISSIONS: &str = "SELECT event_id, event_type, only_effects, in_doubt FROM consumer_omissions";
+const OMISSIONS: &str = "SELECT event_id, event_type, only_effects, in_doubt FROM outbox_consumer_omissions";
 
 /// An event of an erased aggregate that a consumer has not fully applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, FromRow)]
@@ -84,11 +84,11 @@ pub(crate) async fn progress(
     let event = "WHERE consumer_name = $1 AND event_id = $2";
     let sql = format!(
         "SELECT aggregate_key, aggregate_sequence, next_pass_at IS NOT NULL AS is_erasing, received_at,
-           (SELECT processed_at FROM consumer_processed {event}) AS processed_at, envelope,
-                EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
-           COALESCE((SELECT skipped FROM consumer_processed {event}),
-             EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard'))) AS is_skipped
-         FROM consumer_erasures {event}"
+           (SELECT processed_at FROM outbox_consumer_processed {event}) AS processed_at, envelope,
+                EXISTS (SELECT 1 FROM outbox_consumer_parked {event}) AS is_parked,
+           COALESCE((SELECT skipped FROM outbox_consumer_processed {event}),
+             EXISTS (SELECT 1 FROM outbox_consumer_repairs {event} AND kind IN ('skip', 'discard'))) AS is_skipped
+         FROM outbox_consumer_erasures {event}"
     );
     let statement = erasures.scope.event_statement(sql, marker, []);
     let Some(row) = autocommit::fetch_optional::<ProgressRow>(db, &statement).await? else {
@@ -117,8 +117,8 @@ pub(crate) async fn progress(
 /// Returns an event that was omitted for an error that may have been temporary, and has not been dismissed.
 pub(crate) async fn doubtful_omission(db: &DatabaseConnection, consumer: &str) -> Result<Option<Uuid>, StoreError> {
     let sql = format!(
-        "{OMISSIONS} WHERE consumer_name = $1 AND (SELECT p.unhandled_type FROM consumer_processed p
-             WHERE p.consumer_name = $1 AND p.event_id = consumer_omissions.event_id) IS NOT NULL LIMIT 1"
+        "{OMISSIONS} WHERE consumer_name = $1 AND (SELECT p.unhandled_type FROM outbox_consumer_processed p
+             WHERE p.consumer_name = $1 AND p.event_id = outbox_consumer_omissions.event_id) IS NOT NULL LIMIT 1"
     );
     autocommit::fetch_optional(db, &ConsumerScope::new(db, consumer)?.statement(sql, [])).await
 }
@@ -141,13 +141,13 @@ impl Erasures {
     }
 
     pub(crate) async fn is_recorded(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
-        let sql = "SELECT 1 FROM consumer_erasures WHERE consumer_name = $1 AND event_id = $2";
+        let sql = "SELECT 1 FROM outbox_consumer_erasures WHERE consumer_name = $1 AND event_id = $2";
         Ok(tx.query_one_raw(self.scope.event_statement(sql, marker.context.event_id, [])).await?.is_some())
     }
 
     async fn has_reached(&self, db: &DatabaseConnection, marker: &Envelope) -> Result<bool, StoreError> {
-        let sql =
-            "SELECT 1 FROM consumer_positions WHERE consumer_name = $1 AND ordering_key = $2 AND last_sequence >= $3";
+        let sql = "SELECT 1 FROM outbox_consumer_positions \
+                   WHERE consumer_name = $1 AND ordering_key = $2 AND last_sequence >= $3";
         let key = marker.context.ordering_key().to_string();
         let statement = self.scope.key_statement(sql, &key, [marker.context.aggregate_sequence.into()]);
         Ok(autocommit::query_one(db, &statement).await?.is_some())
@@ -158,7 +158,7 @@ impl Erasures {
     pub(crate) async fn repeat(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
         let has_parked = Box::pin(self.run_erasure_pass(tx, marker)).await?;
         let calls = format!(
-            "SELECT 1 FROM consumer_effects
+            "SELECT 1 FROM outbox_consumer_effects
              WHERE {} AND aggregate_sequence < $3 AND state = 'started' AND busy_until > {} LIMIT 1",
             self.of_aggregate(),
             self.scope.dialect().now()
@@ -185,12 +185,13 @@ impl Erasures {
             format!("AND NOT (state IN ('started', 'succeeded') AND aggregate_sequence IN ({}))", intact.join(", "))
         };
         let sql = format!(
-            "UPDATE consumer_effects SET response = NULL, last_error = $4 WHERE {} AND aggregate_sequence < $3 {spare}",
+            "UPDATE outbox_consumer_effects SET response = NULL, last_error = $4 \
+             WHERE {} AND aggregate_sequence < $3 {spare}",
             self.of_aggregate()
         );
         tx.execute_raw(self.aggregate_statement(sql, marker, [Value::from(ERASED_TEXT)])).await?;
         let sql = format!(
-            "UPDATE consumer_attempts SET error = $4 WHERE {} AND aggregate_sequence < $3",
+            "UPDATE outbox_consumer_attempts SET error = $4 WHERE {} AND aggregate_sequence < $3",
             self.of_aggregate()
         );
         tx.execute_raw(self.aggregate_statement(sql, marker, [Value::from(ERASED_TEXT)])).await?;
@@ -200,7 +201,7 @@ impl Erasures {
     /// Stores the marker unless it is known, and schedules its next erasure pass, which locks its row.
     async fn record(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
-        let row = self.scope.event_row("consumer_erasures", marker.context.event_id);
+        let row = self.scope.event_row("outbox_consumer_erasures", marker.context.event_id);
         let upsert = row
             .value("aggregate_key", aggregate_key_of(&marker.context))
             .value("aggregate_sequence", marker.context.aggregate_sequence)
@@ -214,20 +215,21 @@ impl Erasures {
     /// Returns the IDs of the markers whose erasure pass is due.
     pub(crate) async fn due(&self, db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
         let now = self.scope.dialect().now();
-        let sql = format!("SELECT event_id FROM consumer_erasures WHERE consumer_name = $1 AND next_pass_at <= {now}");
+        let sql =
+            format!("SELECT event_id FROM outbox_consumer_erasures WHERE consumer_name = $1 AND next_pass_at <= {now}");
         autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
     }
 
     /// Returns a marker if its erasure pass is due.
     pub(crate) async fn due_marker(&self, tx: &Tx, event_id: Uuid) -> Result<Option<Envelope>, StoreError> {
         let sql = format!(
-            "SELECT envelope FROM consumer_erasures
+            "SELECT envelope FROM outbox_consumer_erasures
              WHERE consumer_name = $1 AND event_id = $2 AND next_pass_at <= {}",
             self.scope.dialect().now()
         );
         let row = tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?;
         let marker = row.as_ref().map(envelope::from_row).transpose();
-        marker.map_err(|found| StoreError::Corrupt { table: "consumer_erasures", found })
+        marker.map_err(|found| StoreError::Corrupt { table: "outbox_consumer_erasures", found })
     }
 
     /// Returns an erased copy of `event` if it precedes a recorded erasure of its aggregate. In that case it also
@@ -237,7 +239,7 @@ impl Erasures {
             return Ok(None);
         }
         let sql = format!(
-            "SELECT event_id, envelope FROM consumer_erasures
+            "SELECT event_id, envelope FROM outbox_consumer_erasures
              WHERE {} AND aggregate_sequence > $3 ORDER BY aggregate_sequence LIMIT 1",
             self.of_aggregate()
         );
@@ -254,7 +256,7 @@ impl Erasures {
     /// Returns whether a later event of the same aggregate is a known erasure.
     pub(crate) async fn follows(&self, tx: &Tx, event: &Envelope) -> Result<bool, DbErr> {
         let sql = format!(
-            "SELECT 1 FROM consumer_erasures WHERE {} AND aggregate_sequence > $3 LIMIT 1",
+            "SELECT 1 FROM outbox_consumer_erasures WHERE {} AND aggregate_sequence > $3 LIMIT 1",
             self.of_aggregate()
         );
         Ok(tx.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
@@ -269,7 +271,7 @@ impl Erasures {
         let own = self.of_aggregate();
         let sql = format!(
             "{OMISSIONS} WHERE {own} AND NOT only_effects AND aggregate_sequence < $3 AND EXISTS (
-               SELECT 1 FROM consumer_erasures WHERE {own} AND aggregate_sequence > $3) LIMIT 1"
+               SELECT 1 FROM outbox_consumer_erasures WHERE {own} AND aggregate_sequence > $3) LIMIT 1"
         );
         Ok(event.is_erased() || db.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
     }
@@ -281,10 +283,10 @@ impl Erasures {
         if tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [only_effects.into()])).await?.is_some() {
             return Ok(());
         }
-        let sql = "SELECT 1 FROM consumer_effects
+        let sql = "SELECT 1 FROM outbox_consumer_effects
                    WHERE consumer_name = $1 AND event_id = $2 AND state IN ('started', 'unknown') LIMIT 1";
         let in_doubt = tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [])).await?.is_some();
-        let row = self.scope.event_row("consumer_omissions", context.event_id);
+        let row = self.scope.event_row("outbox_consumer_omissions", context.event_id);
         let entry = row
             .value("only_effects", only_effects)
             .value("omission_id", self.scope.dialect().uuid(Uuid::now_v7()))
@@ -297,7 +299,7 @@ impl Erasures {
 
     /// Deletes the omissions of the events that a rebuild applies again.
     pub(crate) async fn undo_omissions(&self, tx: &Tx) -> Result<(), DbErr> {
-        let sql = "DELETE FROM consumer_omissions WHERE consumer_name = $1 AND NOT only_effects";
+        let sql = "DELETE FROM outbox_consumer_omissions WHERE consumer_name = $1 AND NOT only_effects";
         tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
     }
 
@@ -313,8 +315,9 @@ impl Erasures {
 
     /// Sets a marker's `next_pass_at` to an SQL expression, which locks its row.
     async fn schedule(&self, tx: &Tx, marker: Uuid, time: &str) -> Result<(), DbErr> {
-        let sql =
-            format!("UPDATE consumer_erasures SET next_pass_at = {time} WHERE consumer_name = $1 AND event_id = $2");
+        let sql = format!(
+            "UPDATE outbox_consumer_erasures SET next_pass_at = {time} WHERE consumer_name = $1 AND event_id = $2"
+        );
         tx.execute_raw(self.scope.event_statement(sql, marker, [])).await.map(drop)
     }
 
@@ -349,17 +352,19 @@ impl Erasures {
             ""
         };
         let parked = parked_for(dialect, "$2");
-        let list =
-            format!("SELECT event_id FROM consumer_parked q WHERE {parked} AND aggregate_sequence < $3 {filter}");
-        let select = "SELECT envelope FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
-        let update = "UPDATE consumer_parked SET envelope = $3,
+        let list = format!(
+            "SELECT event_id FROM outbox_consumer_parked q WHERE {parked} AND aggregate_sequence < $3 {filter}"
+        );
+        let select = "SELECT envelope FROM outbox_consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        let update = "UPDATE outbox_consumer_parked SET envelope = $3,
                         error_group = CASE WHEN error_group IS NOT NULL THEN $5 END,
                         last_error = CASE WHEN last_error IS NOT NULL THEN $4 END
                       WHERE consumer_name = $1 AND event_id = $2";
         let key = context.ordering_key().to_string();
         // An event that was quarantined without an attempt may be an expired duplicate.
         let retry = format!(
-            "UPDATE consumer_parked SET reason = 'failing', attempt_count = 0, retry_at = {now}, changed_at = {now}
+            "UPDATE outbox_consumer_parked
+             SET reason = 'failing', attempt_count = 0, retry_at = {now}, changed_at = {now}
              WHERE consumer_name = $1 AND event_id = $2 AND reason IN ('failing', 'quarantined') AND attempt_count > 0",
             now = dialect.now()
         );
@@ -391,13 +396,13 @@ impl Erasures {
     async fn erase_buffered(&self, tx: &Tx, marker: &Envelope, erased: &Erased) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let list = format!(
-            "SELECT saga_name, saga_key, event_id FROM consumer_saga_buffer
+            "SELECT saga_name, saga_key, event_id FROM outbox_consumer_saga_buffer
              WHERE {} AND aggregate_sequence < $3 ORDER BY saga_name, saga_key, event_id",
             self.of_aggregate()
         );
         let filter = "WHERE saga_name = $1 AND saga_key = $2 AND event_id = $3";
-        let select = format!("SELECT envelope FROM consumer_saga_buffer {filter}");
-        let update = format!("UPDATE consumer_saga_buffer SET envelope = $4 {filter}");
+        let select = format!("SELECT envelope FROM outbox_consumer_saga_buffer {filter}");
+        let update = format!("UPDATE outbox_consumer_saga_buffer SET envelope = $4 {filter}");
         let rows = tx.query_all_raw(self.aggregate_statement(list, marker, [])).await?;
         for (name, key, event_id) in rows.decode::<(String, String, Uuid)>()? {
             let mut values = vec![Value::from(name), Value::from(key), dialect.uuid(event_id)];
@@ -411,11 +416,12 @@ impl Erasures {
     async fn erase_repairs(&self, tx: &Tx, marker: &Envelope, erased: &Erased) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let select = format!(
-            "SELECT repair_id, original, replacement FROM consumer_repairs
+            "SELECT repair_id, original, replacement FROM outbox_consumer_repairs
              WHERE {} AND aggregate_sequence < $3",
             self.of_aggregate()
         );
-        let update = "UPDATE consumer_repairs SET original = $2, replacement = $3, reason = $4 WHERE repair_id = $1";
+        let update =
+            "UPDATE outbox_consumer_repairs SET original = $2, replacement = $3, reason = $4 WHERE repair_id = $1";
         for row in tx.query_all_raw(self.aggregate_statement(select, marker, [])).await? {
             let values: [Value; 4] = [
                 dialect.uuid(row.get("repair_id")?),

@@ -54,7 +54,7 @@ async fn first(db: &DatabaseConnection, consumer: &str, filter: &str) -> Result<
     let sql = format!(
         "SELECT event_id, event_type, ordering_key, aggregate_sequence, reason, last_error,
                 {due_in} AS due_in, -{since} AS age
-         FROM consumer_parked WHERE {filter} ORDER BY since, aggregate_sequence LIMIT 1"
+         FROM outbox_consumer_parked WHERE {filter} ORDER BY since, aggregate_sequence LIMIT 1"
     );
     autocommit::fetch_optional(db, &scope.statement(sql, [])).await
 }

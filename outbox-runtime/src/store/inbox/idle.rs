@@ -22,7 +22,9 @@ use crate::db::{
 fn has_parked(dialect: Dialect) -> String {
     // Without an order, PostgreSQL may scan the events of other consumers. With one, MySQL sorts.
     let order = if dialect == Dialect::Postgres { "ORDER BY p.event_id" } else { "" };
-    format!("((SELECT 1 FROM consumer_parked p WHERE p.consumer_name = r.consumer_name {order} LIMIT 1) IS NOT NULL)")
+    format!(
+        "((SELECT 1 FROM outbox_consumer_parked p WHERE p.consumer_name = r.consumer_name {order} LIMIT 1) IS NOT NULL)"
+    )
 }
 
 /// A consumer's row, and whether anything else needs its attention.
@@ -53,7 +55,8 @@ impl Summarize {
         let has_recreated = if dialect == Dialect::Postgres && !tables.is_empty() {
             // This is the condition of `Tables::find_recreated`.
             format!(
-                "r.consumer_name IN (SELECT t.consumer_name FROM consumer_tables t, jsonb_array_elements({}::jsonb) d
+                "r.consumer_name IN (SELECT t.consumer_name
+                 FROM outbox_consumer_tables t, jsonb_array_elements({}::jsonb) d
                    WHERE t.table_name = CASE WHEN d ->> 1 = current_schema()::text THEN d ->> 2 ELSE d ->> 3 END
                      AND t.table_id <> to_regclass(d ->> 0))",
                 params.bind(json_list(tables))
@@ -122,7 +125,7 @@ struct Advance {
 impl Advance {
     fn into_sqlite(self) -> Statement {
         let sql = format!(
-            "UPDATE consumer_registry AS r SET applied_until = $3
+            "UPDATE outbox_consumer_registry AS r SET applied_until = $3
              WHERE consumer_name = $1 AND record = $2 AND (applied_until IS NULL OR applied_until < $3)
                AND NOT {}",
             has_parked(Dialect::Sqlite)
@@ -137,9 +140,9 @@ impl Request for Advance {
 
     fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, bool> {
         let sql = format!(
-            "UPDATE consumer_registry u SET applied_until = due.reached
+            "UPDATE outbox_consumer_registry u SET applied_until = due.reached
              FROM (SELECT r.consumer_name, (d ->> 3)::timestamptz AS reached, number
-               FROM consumer_registry r, jsonb_array_elements($1::jsonb) WITH ORDINALITY AS j (d, number)
+               FROM outbox_consumer_registry r, jsonb_array_elements($1::jsonb) WITH ORDINALITY AS j (d, number)
                WHERE r.consumer_name = d ->> 0 AND r.record = d ->> 1 AND {} = (d ->> 2)::bigint
                  AND (r.applied_until IS NULL OR r.applied_until < (d ->> 3)::timestamptz) AND NOT {}
                FOR NO KEY UPDATE OF r SKIP LOCKED) due

@@ -1,4 +1,4 @@
-//! The heartbeats of consumer instances (`consumer_instances`).
+//! The heartbeats of consumer instances (`outbox_consumer_instances`).
 
 use std::{env, sync::LazyLock, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::db::{
     group_commit,
 };
 
-const TABLE: &str = "consumer_instances";
+const TABLE: &str = "outbox_consumer_instances";
 const KEY: &str = "consumer_name, instance_id";
 /// The columns that each heartbeat overwrites.
 const UPDATED: [&str; 12] = [
@@ -130,7 +130,7 @@ pub(crate) async fn drained_at(db: &DatabaseConnection, consumer: &str) -> Resul
     let scope = ConsumerScope::new(db, consumer)?;
     let cutoff = scope.dialect().ago("$2");
     let sql = format!(
-        "SELECT drained_at FROM consumer_instances
+        "SELECT drained_at FROM outbox_consumer_instances
          WHERE consumer_name = $1 AND state IN ('running', 'stalled') AND heartbeat_at > {cutoff}"
     );
     let statement = scope.statement(sql, [millis(HEARTBEAT_TIMEOUT).into()]);
@@ -201,7 +201,7 @@ async fn write_unlocked(db: &DatabaseConnection, heartbeats: &[Heartbeat]) -> Re
     }
     let upsert = dialect.upsert(KEY, &UPDATED);
     if dialect == Dialect::Postgres {
-        let stored = "SELECT 1 FROM consumer_instances i
+        let stored = "SELECT 1 FROM outbox_consumer_instances i
             WHERE i.consumer_name = v.consumer_name AND i.instance_id = v.instance_id";
         let is_free = format!("({stored} FOR NO KEY UPDATE SKIP LOCKED) IS NOT NULL OR ({stored}) IS NULL");
         let statement = insert.build_where(&is_free, &format!("{upsert} RETURNING instance_id"));
@@ -326,7 +326,7 @@ impl InstanceRow {
         let dialect = self.scope.dialect();
         let deadline = dialect.after("$3");
         let sql = format!(
-            "UPDATE consumer_instances SET expires_at = {deadline}
+            "UPDATE outbox_consumer_instances SET expires_at = {deadline}
              WHERE consumer_name = $1 AND instance_id <> $2 AND expires_at > {deadline}"
         );
         autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), millis(LIVENESS_PROBE).into()]))
@@ -339,7 +339,7 @@ impl InstanceRow {
         let dialect = self.scope.dialect();
         let sql = format!(
             "SELECT state = 'stopped' AS is_stopped, {} AS is_expired, -{} AS silence
-             FROM consumer_instances WHERE consumer_name = $1 AND instance_id = $2",
+             FROM outbox_consumer_instances WHERE consumer_name = $1 AND instance_id = $2",
             self.expiry_condition(),
             dialect.millis_until("heartbeat_at")
         );
@@ -352,14 +352,15 @@ impl InstanceRow {
 
     /// Records that this instance has subscribed to the database transport.
     pub(crate) async fn set_reads_feed(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let sql = "UPDATE consumer_instances SET reads_feed = true WHERE consumer_name = $1 AND instance_id = $2";
+        let sql =
+            "UPDATE outbox_consumer_instances SET reads_feed = true WHERE consumer_name = $1 AND instance_id = $2";
         autocommit::execute(db, &self.scope.statement(sql, [self.scope.dialect().uuid(self.id)])).await.map(drop)
     }
 
     /// Returns whether a live instance reads the feed.
     pub(crate) async fn has_feed_reader(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
         let sql = format!(
-            "SELECT 1 FROM consumer_instances
+            "SELECT 1 FROM outbox_consumer_instances
              WHERE consumer_name = $1 AND reads_feed AND expires_at > {} LIMIT 1",
             self.scope.dialect().now()
         );
@@ -370,7 +371,7 @@ impl InstanceRow {
     pub(crate) async fn set_running(&self, db: &DatabaseConnection, events: &[Uuid]) -> Result<(), StoreError> {
         let dialect = self.scope.dialect();
         let sql = format!(
-            "UPDATE consumer_instances SET running_events = {} WHERE consumer_name = $1 AND instance_id = $2",
+            "UPDATE outbox_consumer_instances SET running_events = {} WHERE consumer_name = $1 AND instance_id = $2",
             dialect.without_flush("$3")
         );
         let list = events.iter().map(Uuid::to_string).collect::<Vec<_>>().join(" ");
@@ -385,7 +386,7 @@ impl InstanceRow {
         let sql = format!(
             "SELECT instance_id, isolated_event, -{heartbeat} AS silence, {heartbeat} - {started} AS lifetime,
                running_events, {} AS has_crashed
-             FROM consumer_instances WHERE consumer_name = $1 AND state <> 'stopped' AND version = $2",
+             FROM outbox_consumer_instances WHERE consumer_name = $1 AND state <> 'stopped' AND version = $2",
             self.expiry_condition()
         );
         let mut peers: Vec<Peer> =
@@ -396,7 +397,8 @@ impl InstanceRow {
 
     /// Records that the process is about to run only this event.
     pub(crate) async fn begin_isolation(&self, db: &DatabaseConnection, event_id: Uuid) -> Result<(), StoreError> {
-        let sql = "UPDATE consumer_instances SET isolated_event = $2 WHERE consumer_name = $1 AND instance_id = $3";
+        let sql =
+            "UPDATE outbox_consumer_instances SET isolated_event = $2 WHERE consumer_name = $1 AND instance_id = $3";
         let statement = self.scope.event_statement(sql, event_id, [self.scope.dialect().uuid(self.id)]);
         autocommit::execute(db, &statement).await.map(drop)
     }
@@ -408,7 +410,7 @@ impl InstanceRow {
         event_id: Uuid,
         resets_crashes: bool,
     ) -> Result<(), StoreError> {
-        let sql = "UPDATE consumer_instances SET isolated_event = NULL
+        let sql = "UPDATE outbox_consumer_instances SET isolated_event = NULL
                    WHERE consumer_name = $1 AND isolated_event = $2 AND (instance_id = $3 OR $4)";
         let values: [Value; 2] = [self.scope.dialect().uuid(self.id), resets_crashes.into()];
         autocommit::execute(db, &self.scope.event_statement(sql, event_id, values)).await.map(drop)
@@ -417,7 +419,7 @@ impl InstanceRow {
     /// Deletes the consumer's old rows. Call this after [`write`](Self::write), so that one row remains.
     pub(crate) async fn delete_old(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let cutoff = self.scope.dialect().ago("$2");
-        let sql = format!("DELETE FROM consumer_instances WHERE consumer_name = $1 AND heartbeat_at < {cutoff}");
+        let sql = format!("DELETE FROM outbox_consumer_instances WHERE consumer_name = $1 AND heartbeat_at < {cutoff}");
         let statement = self.scope.statement(sql, [millis(INCIDENT_RETENTION).into()]);
         autocommit::execute(db, &statement).await.map(drop)
     }

@@ -12,7 +12,7 @@ use crate::db::{Dialect, FromRow, Row as _, StoreError, autocommit};
 #[derive(Debug, FromRow)]
 #[allow(clippy::struct_excessive_bools, reason = "these are the columns of a query")]
 pub(crate) struct Recorded {
-    /// The value of `consumer_parked.reason`.
+    /// The value of `outbox_consumer_parked.reason`.
     pub(crate) parked: Option<String>,
     pub(crate) is_processed: bool,
     pub(crate) is_skipped: bool,
@@ -26,13 +26,13 @@ pub(crate) struct Recorded {
 fn columns(event_id: &str) -> String {
     let event = format!("t WHERE t.consumer_name = $1 AND t.event_id = {event_id}");
     format!(
-        "(SELECT reason FROM consumer_parked {event}) AS parked,
-         (SELECT 1 FROM consumer_processed {event}) IS NOT NULL AS is_processed,
-         (SELECT unhandled_type FROM consumer_processed {event}) IS NOT NULL AS is_unhandled,
-         (SELECT 1 FROM consumer_processed {event} AND superseded) IS NOT NULL AS is_superseded,
-         ((SELECT 1 FROM consumer_parked {event} AND late) IS NULL
-           AND COALESCE((SELECT skipped FROM consumer_processed {event}),
-             (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip' LIMIT 1) IS NOT NULL)) AS is_skipped"
+        "(SELECT reason FROM outbox_consumer_parked {event}) AS parked,
+         (SELECT 1 FROM outbox_consumer_processed {event}) IS NOT NULL AS is_processed,
+         (SELECT unhandled_type FROM outbox_consumer_processed {event}) IS NOT NULL AS is_unhandled,
+         (SELECT 1 FROM outbox_consumer_processed {event} AND superseded) IS NOT NULL AS is_superseded,
+         ((SELECT 1 FROM outbox_consumer_parked {event} AND late) IS NULL
+           AND COALESCE((SELECT skipped FROM outbox_consumer_processed {event}),
+             (SELECT 1 FROM outbox_consumer_repairs {event} AND kind = 'skip' LIMIT 1) IS NOT NULL)) AS is_skipped"
     )
 }
 
@@ -64,12 +64,12 @@ pub(crate) async fn has_parked(
     until: DateTime<Utc>,
 ) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT 1 FROM consumer_parked WHERE consumer_name = $1 AND since <= $2 LIMIT 1";
+    let sql = "SELECT 1 FROM outbox_consumer_parked WHERE consumer_name = $1 AND since <= $2 LIMIT 1";
     Ok(autocommit::query_one(db, &dialect.statement(sql, [consumer.into(), dialect.timestamp(until)])).await?.is_some())
 }
 
 pub(crate) async fn count_parked(db: &DatabaseConnection, consumer: &str) -> Result<u64, StoreError> {
-    let sql = "SELECT count(*) FROM consumer_parked WHERE consumer_name = $1";
+    let sql = "SELECT count(*) FROM outbox_consumer_parked WHERE consumer_name = $1";
     autocommit::fetch_one(db, &Dialect::of(db)?.statement(sql, [consumer.into()])).await
 }
 

@@ -32,7 +32,8 @@ impl Occurrences {
     fn select(&self, column: &str, event: &EventContext, clauses: &str, sequence: i64) -> Statement {
         let parked = parked_for(self.scope.dialect(), "$2");
         let sql = format!(
-            "SELECT {column} FROM consumer_parked q WHERE {parked} AND supersedable AND aggregate_id = $3 {clauses}"
+            "SELECT {column} FROM outbox_consumer_parked q \
+             WHERE {parked} AND supersedable AND aggregate_id = $3 {clauses}"
         );
         let values = [event.aggregate_id.as_str().into(), sequence.into()];
         self.scope.key_statement(sql, &event.ordering_key().to_string(), values)
@@ -54,7 +55,8 @@ impl Occurrences {
         let clauses =
             "AND aggregate_sequence < $4 AND reason IN ('failing', 'newer_version', 'quarantined', 'unavailable')";
         let now = self.scope.dialect().now();
-        let update = format!("UPDATE consumer_parked SET retry_at = {now} WHERE consumer_name = $1 AND event_id = $2");
+        let update =
+            format!("UPDATE outbox_consumer_parked SET retry_at = {now} WHERE consumer_name = $1 AND event_id = $2");
         for event_id in tx.query_all_raw(self.select("event_id", event, clauses, newest)).await?.decode::<Uuid>()? {
             tx.execute_raw(self.scope.event_statement(update.as_str(), event_id, [])).await?;
         }
@@ -64,7 +66,7 @@ impl Occurrences {
     /// Records that the event's job is failing, unless it already was.
     pub(crate) async fn mark_failing(&self, tx: &impl ConnectionTrait, event: &EventContext) -> Result<(), DbErr> {
         let sql = format!(
-            "UPDATE consumer_positions SET failing_since = {}
+            "UPDATE outbox_consumer_positions SET failing_since = {}
              WHERE consumer_name = $1 AND ordering_key = $2 AND failing_since IS NULL",
             self.scope.dialect().now()
         );
@@ -73,14 +75,14 @@ impl Occurrences {
 
     /// Records that the event's job works again. A failed attempt rolls this back.
     pub(crate) async fn clear_failing(&self, tx: &impl ConnectionTrait, event: &EventContext) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_positions SET failing_since = NULL
+        let sql = "UPDATE outbox_consumer_positions SET failing_since = NULL
                    WHERE consumer_name = $1 AND ordering_key = $2 AND failing_since IS NOT NULL";
         tx.execute_raw(self.scope.key_statement(sql, &event.ordering_key().to_string(), [])).await.map(drop)
     }
 
     /// Marks an event that `tx` has recorded as processed.
     pub(crate) async fn mark_superseded(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_processed SET superseded = true WHERE consumer_name = $1 AND event_id = $2";
+        let sql = "UPDATE outbox_consumer_processed SET superseded = true WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
     }
 
@@ -93,7 +95,7 @@ impl Occurrences {
         let tx = begin(db, read_committed(db)).await?;
         self.scope.set_timeouts(&tx).await?;
         Positions::new(self.scope.clone()).lock(&tx, &event.ordering_key().to_string()).await?;
-        let sql = "SELECT superseded FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
+        let sql = "SELECT superseded FROM outbox_consumer_processed WHERE consumer_name = $1 AND event_id = $2";
         let found = tx.query_one_raw(self.scope.event_statement(sql, event.event_id, [])).await?.decode::<bool>()?;
         tx.rollback().await?;
         Ok(found == Some(true))

@@ -1,4 +1,4 @@
-//! Events that a consumer has acknowledged but cannot apply yet (`consumer_parked`).
+//! Events that a consumer has acknowledged but cannot apply yet (`outbox_consumer_parked`).
 
 use std::{collections::HashSet, sync::OnceLock, time::Duration};
 
@@ -196,7 +196,7 @@ impl ParkedEvents {
         // Each number of rows is another prepared statement, so only a few are used.
         for size in [64, 8, 1] {
             while let Some((chunk, rest)) = events.split_at_checked(size) {
-                let mut insert = Insert::new(dialect, "consumer_parked");
+                let mut insert = Insert::new(dialect, "outbox_consumer_parked");
                 for event in chunk {
                     let row = insert
                         .next_row()
@@ -216,7 +216,7 @@ impl ParkedEvents {
     /// Returns the IDs among `ids` of the events that are parked or processed.
     pub(crate) async fn find_known(&self, tx: &impl ConnectionTrait, ids: &[Uuid]) -> Result<HashSet<Uuid>, DbErr> {
         let dialect = self.scope.dialect();
-        let [parked, processed] = ["consumer_parked", "consumer_processed"].map(|table| {
+        let [parked, processed] = ["outbox_consumer_parked", "outbox_consumer_processed"].map(|table| {
             format!("(SELECT 1 FROM {table} t WHERE t.consumer_name = $1 AND t.event_id = j.event_id) = 1")
         });
         let sql = format!("SELECT j.event_id FROM {} j WHERE {parked} OR {processed}", dialect.uuid_table("$2"));
@@ -260,7 +260,7 @@ impl ParkedEvents {
     }
 
     fn row(&self, event_id: Uuid, state: &ParkState) -> Insert {
-        let row = self.scope.event_row("consumer_parked", event_id);
+        let row = self.scope.event_row("outbox_consumer_parked", event_id);
         row.value("reason", state.reason.into_str())
             .value("attempt_count", i32::try_from(state.attempts).unwrap_or(i32::MAX))
             .after("retry_at", state.retry_after)
@@ -269,7 +269,7 @@ impl ParkedEvents {
     }
 
     pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
-        let sql = "DELETE FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        let sql = "DELETE FROM outbox_consumer_parked WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
     }
 
@@ -294,7 +294,7 @@ impl ParkedEvents {
         until: Option<DateTime<Utc>>,
     ) -> Result<bool, StoreError> {
         let filter = if until.is_some() { "AND since <= $2" } else { "" };
-        let sql = format!("SELECT 1 FROM consumer_parked WHERE consumer_name = $1 {filter} LIMIT 1");
+        let sql = format!("SELECT 1 FROM outbox_consumer_parked WHERE consumer_name = $1 {filter} LIMIT 1");
         let statement = self.scope.statement(sql, until.map(|time| self.scope.dialect().timestamp(time)));
         Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
@@ -338,7 +338,7 @@ impl ParkedEvents {
         let sql = format!(
             "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {envelope}, reason, attempt_count,
                COALESCE({due}, 1 = 0) AS is_due, {due_in} AS due_in, -{since} AS age, late
-             FROM consumer_parked q WHERE {filter}"
+             FROM outbox_consumer_parked q WHERE {filter}"
         );
         (sql, start)
     }
@@ -379,14 +379,14 @@ impl ParkedEvents {
         let declined = self.select_declined();
         let sql = format!(
             "SELECT * FROM ({declined} LIMIT $2) declined UNION ALL
-             SELECT * FROM (SELECT ordering_key FROM consumer_parked p
+             SELECT * FROM (SELECT ordering_key FROM outbox_consumer_parked p
                WHERE consumer_name = $1 AND retry_at <= {now} AND {eligible} {order} LIMIT $2) due"
         );
         let due: Vec<String> = autocommit::fetch_all(db, &self.scope.statement(sql, [i64::from(limit).into()])).await?;
         let mut keys: Vec<String> = Vec::new();
         if due.len() >= limit as usize {
             let sql = format!(
-                "SELECT ordering_key FROM (SELECT ordering_key, changed_at FROM consumer_parked
+                "SELECT ordering_key FROM (SELECT ordering_key, changed_at FROM outbox_consumer_parked
                    WHERE consumer_name = $1 AND retry_at <= {now} ORDER BY retry_at DESC LIMIT 1024) latest
                  ORDER BY changed_at DESC LIMIT 16"
             );
@@ -406,7 +406,7 @@ impl ParkedEvents {
         // Only one event of an ordered aggregate is eligible, and grouping would check all rows despite the limit.
         let group = if self.order == RetryOrder::Sequence { "" } else { "GROUP BY ordering_key" };
         let sql = format!(
-            "SELECT ordering_key FROM consumer_parked p
+            "SELECT ordering_key FROM outbox_consumer_parked p
              WHERE {HAS_OWN_PROBLEM} AND retry_at > {now} AND {failed} AND {eligible} {group} LIMIT $2"
         );
         autocommit::fetch_all(db, &self.scope.statement(sql, [i64::from(limit).into(), start])).await
@@ -419,8 +419,8 @@ impl ParkedEvents {
         let declined = self.select_declined();
         let sql = format!(
             "SELECT CASE WHEN EXISTS ({declined}) THEN 0 ELSE {remaining} END AS wait,
-               (SELECT count(s.paused_at) FROM consumer_registry s WHERE s.consumer_name = $1) AS pauses
-             FROM (SELECT retry_at FROM consumer_parked p
+               (SELECT count(s.paused_at) FROM outbox_consumer_registry s WHERE s.consumer_name = $1) AS pauses
+             FROM (SELECT retry_at FROM outbox_consumer_parked p
                WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible} ORDER BY p.retry_at LIMIT 1) earliest"
         );
         let row = autocommit::fetch_optional::<(Option<Duration>, i64)>(db, &self.scope.statement(sql, [])).await?;
@@ -430,7 +430,7 @@ impl ParkedEvents {
 
     fn select_declined(&self) -> String {
         format!(
-            "SELECT ordering_key FROM consumer_parked p WHERE consumer_name = $1 AND {} AND {}",
+            "SELECT ordering_key FROM outbox_consumer_parked p WHERE consumer_name = $1 AND {} AND {}",
             self.declined_by_another(),
             self.eligible_for_retry()
         )
@@ -439,11 +439,11 @@ impl ParkedEvents {
     /// Returns the condition that the parked event `p` is not blocked by a pause or the retry order.
     fn eligible_for_retry(&self) -> String {
         let parked = parked_for(self.scope.dialect(), "p.ordering_key");
-        let is_active = "(SELECT u.paused_at FROM consumer_registry u WHERE u.consumer_name = $1) IS NULL";
+        let is_active = "(SELECT u.paused_at FROM outbox_consumer_registry u WHERE u.consumer_name = $1) IS NULL";
         // PostgreSQL turns `NOT EXISTS` into a join. With the statistics of an empty table, that join reads all of the
         // consumer's parked events for each scheduled retry.
         let is_head = format!(
-            "(SELECT 1 FROM consumer_parked q WHERE {parked}
+            "(SELECT 1 FROM outbox_consumer_parked q WHERE {parked}
                AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id) LIMIT 1) IS NULL"
         );
         match self.order {
@@ -472,8 +472,8 @@ impl ParkedEvents {
 
     /// Makes events due that wait for the start of their sequence.
     async fn reschedule_initial_gaps(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let filter = "reason = 'gap' AND COALESCE((SELECT s.last_sequence FROM consumer_positions s
-                        WHERE s.consumer_name = $1 AND s.ordering_key = consumer_parked.ordering_key), 0) = 0";
+        let filter = "reason = 'gap' AND COALESCE((SELECT s.last_sequence FROM outbox_consumer_positions s
+                        WHERE s.consumer_name = $1 AND s.ordering_key = outbox_consumer_parked.ordering_key), 0) = 0";
         self.make_due(db, filter, Vec::new()).await.map(drop)
     }
 
@@ -495,11 +495,13 @@ impl ParkedEvents {
         let sql = match self.scope.dialect() {
             Dialect::Postgres => format!(
                 "WITH unlocked AS MATERIALIZED (
-                   SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED)
-                 UPDATE consumer_parked {set} WHERE consumer_name = $1 AND event_id IN (SELECT event_id FROM unlocked)"
+                   SELECT event_id FROM outbox_consumer_parked
+                   WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED)
+                 UPDATE outbox_consumer_parked {set}
+                 WHERE consumer_name = $1 AND event_id IN (SELECT event_id FROM unlocked)"
             ),
             Dialect::MySql => return self.make_due_mysql(db, &set, filter, values).await,
-            Dialect::Sqlite => format!("UPDATE consumer_parked {set} WHERE consumer_name = $1 AND {filter}"),
+            Dialect::Sqlite => format!("UPDATE outbox_consumer_parked {set} WHERE consumer_name = $1 AND {filter}"),
         };
         autocommit::execute(db, &self.scope.statement(sql, values)).await
     }
@@ -520,10 +522,10 @@ impl ParkedEvents {
         let dialect = self.scope.dialect();
         let id_table = mysql::uuid_table("$2");
         let select = format!(
-            "SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED"
+            "SELECT event_id FROM outbox_consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED"
         );
         let update = format!(
-            "UPDATE {id_table} j STRAIGHT_JOIN consumer_parked p FORCE INDEX (PRIMARY)
+            "UPDATE {id_table} j STRAIGHT_JOIN outbox_consumer_parked p FORCE INDEX (PRIMARY)
                ON p.consumer_name = $1 AND p.event_id = j.event_id {set}"
         );
         let tx = begin(db, read_committed(db)).await?;

@@ -1,4 +1,4 @@
-//! The last applied sequence of each aggregate (`consumer_positions`).
+//! The last applied sequence of each aggregate (`outbox_consumer_positions`).
 //!
 //! The row lock on a position serializes work on the aggregate across all instances of a consumer.
 
@@ -12,7 +12,7 @@ use crate::{
 };
 
 const SELECT_FIRST: &str =
-    "SELECT first_sequence FROM consumer_positions WHERE consumer_name = $1 AND ordering_key = $2";
+    "SELECT first_sequence FROM outbox_consumer_positions WHERE consumer_name = $1 AND ordering_key = $2";
 
 /// The result of [`Positions::try_fast_path`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,21 +52,21 @@ impl Positions {
     pub(crate) async fn lock(&self, tx: &impl ConnectionTrait, key: &str) -> Result<i64, DbErr> {
         if self.scope.dialect() == Dialect::MySql {
             // MySQL has no `RETURNING`, but `LAST_INSERT_ID(x)` reports `x` in the same round trip.
-            let sql = "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+            let sql = "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence)
                  VALUES ($1, $2, LAST_INSERT_ID(0))
                  ON DUPLICATE KEY UPDATE last_sequence = LAST_INSERT_ID(last_sequence)";
             let result = tx.execute_raw(self.scope.key_statement(sql, key, [])).await?;
             let position = result.last_insert_id();
             return i64::try_from(position)
-                .map_err(|_| DbErr::Custom(format!("invalid position in `consumer_positions`: {position}")));
+                .map_err(|_| DbErr::Custom(format!("invalid position in `outbox_consumer_positions`: {position}")));
         }
         // The update leaves the value unchanged but gives the row a new `xmin`. The fast path and batches rely on that.
-        let sql = "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+        let sql = "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence)
              VALUES ($1, $2, 0)
              ON CONFLICT (consumer_name, ordering_key)
-             DO UPDATE SET last_sequence = consumer_positions.last_sequence RETURNING last_sequence";
+             DO UPDATE SET last_sequence = outbox_consumer_positions.last_sequence RETURNING last_sequence";
         let row = tx.query_one_raw(self.scope.key_statement(sql, key, [])).await?;
-        row.ok_or_else(|| DbErr::Custom("upsert into `consumer_positions` returned no row".into()))?
+        row.ok_or_else(|| DbErr::Custom("upsert into `outbox_consumer_positions` returned no row".into()))?
             .get("last_sequence")
     }
 
@@ -78,7 +78,7 @@ impl Positions {
         if self.scope.dialect() == Dialect::Sqlite {
             return Ok(true);
         }
-        let select = "SELECT last_sequence FROM consumer_positions
+        let select = "SELECT last_sequence FROM outbox_consumer_positions
                       WHERE consumer_name = $1 AND ordering_key = $2";
         let lock = format!("{select} FOR UPDATE SKIP LOCKED");
         // `SKIP LOCKED` does not distinguish a locked row from a missing one.
@@ -89,7 +89,7 @@ impl Positions {
 
     /// Sets a position that this transaction has [locked](Self::lock).
     pub(crate) async fn advance(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_positions SET last_sequence = $3
+        let sql = "UPDATE outbox_consumer_positions SET last_sequence = $3
                    WHERE consumer_name = $1 AND ordering_key = $2";
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
@@ -102,7 +102,7 @@ impl Positions {
         event: &EventContext,
     ) -> Result<(), DbErr> {
         let sql = format!(
-            "UPDATE consumer_positions SET last_sequence = $3, latest_event_micros = {}(latest_event_micros, $4)
+            "UPDATE outbox_consumer_positions SET last_sequence = $3, latest_event_micros = {}(latest_event_micros, $4)
              WHERE consumer_name = $1 AND ordering_key = $2",
             self.scope.dialect().greatest()
         );
@@ -112,14 +112,14 @@ impl Positions {
 
     /// Stores the first number that the consumer owes in a [locked](Self::lock) sequence.
     pub(crate) async fn join(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_positions SET first_sequence = $3
+        let sql = "UPDATE outbox_consumer_positions SET first_sequence = $3
                    WHERE consumer_name = $1 AND ordering_key = $2";
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
     /// Raises the first owed number past `sequence`, unless the consumer has begun the [locked](Self::lock) sequence.
     pub(crate) async fn join_after(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_positions SET first_sequence = $3
+        let sql = "UPDATE outbox_consumer_positions SET first_sequence = $3
                    WHERE consumer_name = $1 AND ordering_key = $2 AND last_sequence = 0
                      AND COALESCE(first_sequence, 0) < $3";
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.saturating_add(1).into()])).await.map(drop)
@@ -128,9 +128,10 @@ impl Positions {
     /// Like [`join`](Self::join), but needs no lock, and does nothing if the consumer has joined the sequence.
     pub(crate) async fn join_once(&self, db: &DatabaseConnection, key: &str, sequence: i64) -> Result<(), StoreError> {
         let sql = format!(
-            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, first_sequence)
+            "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence, first_sequence)
              VALUES ($1, $2, 0, $3) {} first_sequence =
-               COALESCE(consumer_positions.first_sequence, CASE WHEN consumer_positions.last_sequence = 0 THEN $3 END)",
+               COALESCE(outbox_consumer_positions.first_sequence, CASE WHEN outbox_consumer_positions.last_sequence = 0
+               THEN $3 END)",
             self.scope.dialect().upsert("consumer_name, ordering_key", &[])
         );
         autocommit::execute(db, &self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
@@ -138,7 +139,7 @@ impl Positions {
 
     /// Lowers a [locked](Self::lock) position. The producer reuses the later numbers, so the consumer owes all of them.
     pub(crate) async fn reset(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_positions SET last_sequence = $3, first_sequence =
+        let sql = "UPDATE outbox_consumer_positions SET last_sequence = $3, first_sequence =
                      CASE WHEN $3 = 0 THEN NULL WHEN first_sequence > $3 THEN $3 + 1 ELSE first_sequence END
                    WHERE consumer_name = $1 AND ordering_key = $2";
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
@@ -159,13 +160,14 @@ impl Positions {
         let dialect = self.scope.dialect();
         let sql = format!(
             "SELECT ({SELECT_FIRST}) AS first_sequence,
-               (SELECT latest_event_micros FROM consumer_positions
+               (SELECT latest_event_micros FROM outbox_consumer_positions
                 WHERE consumer_name = $1 AND ordering_key = $2) AS latest_event_micros,
-               EXISTS (SELECT 1 FROM consumer_processed WHERE consumer_name = $1 AND event_id = $3) AS is_processed,
-               (SELECT expired_before FROM consumer_registry WHERE consumer_name = $1) AS expired_before"
+               EXISTS (SELECT 1 FROM outbox_consumer_processed
+               WHERE consumer_name = $1 AND event_id = $3) AS is_processed,
+               (SELECT expired_before FROM outbox_consumer_registry WHERE consumer_name = $1) AS expired_before"
         );
         let row = tx.query_one_raw(self.scope.key_statement(sql, key, [dialect.uuid(event.event_id)])).await?;
-        let row = row.ok_or_else(|| DbErr::Custom("query of `consumer_positions` returned no row".into()))?;
+        let row = row.ok_or_else(|| DbErr::Custom("query of `outbox_consumer_positions` returned no row".into()))?;
         Ok(Evidence {
             first_sequence: row.get("first_sequence")?,
             is_processed: row.get("is_processed")?,
@@ -178,9 +180,10 @@ impl Positions {
     pub(crate) async fn list(&self, db: &DatabaseConnection, after: &str) -> Result<Vec<(String, i64)>, StoreError> {
         let parked = parked_for(self.scope.dialect(), "p.ordering_key");
         let sql = format!(
-            "SELECT ordering_key, COALESCE((SELECT max(q.aggregate_sequence) FROM consumer_parked q
+            "SELECT ordering_key, COALESCE((SELECT max(q.aggregate_sequence) FROM outbox_consumer_parked q
                  WHERE {parked} AND q.aggregate_sequence > p.last_sequence), last_sequence)
-             FROM consumer_positions p WHERE consumer_name = $1 AND ordering_key > $2 ORDER BY ordering_key LIMIT 1000"
+             FROM outbox_consumer_positions p WHERE consumer_name = $1 AND ordering_key > $2 ORDER BY ordering_key
+             LIMIT 1000"
         );
         Ok(autocommit::query_all(db, || self.scope.key_statement(&sql, after, [])).await?.decode()?)
     }
@@ -209,22 +212,23 @@ impl Positions {
         // All checks use the snapshot from the start of the statement, which is stale after a lock wait. So the
         // statement skips a position whose `xmin` has changed, because parking an event writes the position first.
         let advance = if event.aggregate_sequence == 1 {
-            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
+            "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence, latest_event_micros)
              SELECT $1, $2, $3, $6 FROM ready ON CONFLICT DO NOTHING"
         } else {
-            "UPDATE consumer_positions p SET last_sequence = $3, latest_event_micros = GREATEST(latest_event_micros, $6)
+            "UPDATE outbox_consumer_positions p
+             SET last_sequence = $3, latest_event_micros = GREATEST(latest_event_micros, $6)
              WHERE EXISTS (SELECT FROM ready) AND consumer_name = $1 AND ordering_key = $2 AND last_sequence = $3 - 1
-               AND p.xmin = (SELECT b.xmin FROM consumer_positions b WHERE b.consumer_name = $1 AND b.ordering_key = $2)"
+               AND p.xmin = (SELECT b.xmin FROM outbox_consumer_positions b WHERE b.consumer_name = $1 AND b.ordering_key = $2)"
         };
         let (time_column, time) = super::processed::test_time(self.scope.dialect());
         let sql = format!(
             "WITH ready AS MATERIALIZED (
-               {timeouts} AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked})
+               {timeouts} AND NOT EXISTS (SELECT 1 FROM outbox_consumer_parked q WHERE {parked})
              ), advanced AS (
                {advance}
                RETURNING consumer_name
              ), recorded AS (
-               INSERT INTO consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
+               INSERT INTO outbox_consumer_processed ({time_column}consumer_name, event_id, unhandled_type)
                SELECT {time}consumer_name, $4, $7 FROM advanced
                ON CONFLICT DO NOTHING RETURNING event_id
              )

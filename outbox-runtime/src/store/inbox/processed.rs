@@ -1,4 +1,4 @@
-//! Deduplication by event ID (`consumer_processed`).
+//! Deduplication by event ID (`outbox_consumer_processed`).
 //!
 //! The inbox has an index by time. It causes a quarter of the WAL of a batch's bookkeeping. The primary key cannot
 //! replace it, because the ID of a foreign or replayed event says nothing about the age of its row. Every cleanup pass
@@ -33,7 +33,7 @@ impl ProcessedEvents {
     }
 
     pub(crate) async fn contains(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
-        let sql = "SELECT 1 FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
+        let sql = "SELECT 1 FROM outbox_consumer_processed WHERE consumer_name = $1 AND event_id = $2";
         Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?.is_some())
     }
 
@@ -45,7 +45,7 @@ impl ProcessedEvents {
         is_skipped: bool,
         unhandled_type: Option<&str>,
     ) -> Result<bool, DbErr> {
-        let row = self.scope.event_row("consumer_processed", event_id).value("skipped", is_skipped);
+        let row = self.scope.event_row("outbox_consumer_processed", event_id).value("skipped", is_skipped);
         let row = row.value("unhandled_type", unhandled_type.map(str::to_owned)).default_now("processed_at");
         Ok(tx.execute_raw(row.unless_present(&["consumer_name", "event_id"])).await?.rows_affected() == 1)
     }
@@ -59,7 +59,7 @@ impl ProcessedEvents {
     ) -> Result<bool, DbErr> {
         // `COALESCE` makes the index of unhandled events inapplicable.
         let sql = format!(
-            "UPDATE consumer_processed SET skipped = $3, unhandled_type = NULL, processed_at = {}
+            "UPDATE outbox_consumer_processed SET skipped = $3, unhandled_type = NULL, processed_at = {}
              WHERE consumer_name = $1 AND event_id = $2 AND COALESCE(unhandled_type, '') <> ''",
             self.scope.dialect().now()
         );
@@ -76,14 +76,14 @@ impl ProcessedEvents {
         event_id: Uuid,
     ) -> Result<(), DbErr> {
         let Some(event_type) = unhandled_type(event_type) else { return Ok(()) };
-        let sql = "UPDATE consumer_processed SET unhandled_type = $3 WHERE consumer_name = $1 AND event_id = $2";
+        let sql = "UPDATE outbox_consumer_processed SET unhandled_type = $3 WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(self.scope.event_statement(sql, event_id, [event_type.into()])).await.map(drop)
     }
 
     /// Marks a skipped event as unhandled. It must still be parked, because that row keeps its original type.
     pub(crate) async fn mark_skipped(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
-        let sql =
-            "UPDATE consumer_processed SET unhandled_type = (SELECT NULLIF(q.event_type, '') FROM consumer_parked q
+        let sql = "UPDATE outbox_consumer_processed
+             SET unhandled_type = (SELECT NULLIF(q.event_type, '') FROM outbox_consumer_parked q
                      WHERE q.consumer_name = $1 AND q.event_id = $2
                        AND (q.event_type NOT LIKE 'outbox.%' OR q.event_type = 'outbox.erased'))
                    WHERE consumer_name = $1 AND event_id = $2";

@@ -1,4 +1,5 @@
-//! The row of each consumer (`consumer_registry`), and the generation of each projection (`consumer_generations`).
+//! The row of each consumer (`outbox_consumer_registry`), and the generation of each projection
+//! (`outbox_consumer_generations`).
 //!
 //! Deliveries never lock the row. Those of a projection share a lock on its generation, which an
 //! [exclusion](Registry::exclude) takes before the row.
@@ -22,9 +23,10 @@ use super::{
 };
 use crate::db::{Decode as _, Dialect, FromRow, Row as _, StoreError, TxError, autocommit, begin, read_committed};
 
-const TABLE: &str = "consumer_registry";
-pub(super) const WITH_LEASE: &str = "(SELECT i.expires_at FROM consumer_instances i WHERE NOT i.is_withdrawn
-    AND i.consumer_name = consumer_registry.consumer_name AND i.instance_id = consumer_registry.reader_id)";
+const TABLE: &str = "outbox_consumer_registry";
+pub(super) const WITH_LEASE: &str = "(SELECT i.expires_at FROM outbox_consumer_instances i WHERE NOT i.is_withdrawn
+    AND i.consumer_name = outbox_consumer_registry.consumer_name
+    AND i.instance_id = outbox_consumer_registry.reader_id)";
 /// For the transactions of applications, which may lack access to the heartbeats or conflict with them.
 const WITHOUT_LEASE: &str = "NULL";
 
@@ -221,7 +223,7 @@ impl Registry {
     /// Writes the record and alias of a [locked](Self::lock) row.
     pub(crate) async fn write(&self, tx: &impl ConnectionTrait, entry: &Entry) -> Result<(), DbErr> {
         let record = entry.encode_record()?;
-        let sql = "UPDATE consumer_registry SET record = $2, alias = $3 WHERE consumer_name = $1";
+        let sql = "UPDATE outbox_consumer_registry SET record = $2, alias = $3 WHERE consumer_name = $1";
         tx.execute_raw(self.scope.statement(sql, [record.into(), entry.alias.clone().into()])).await.map(drop)
     }
 
@@ -259,7 +261,7 @@ impl Registry {
 
     async fn next_generation(&self, tx: &impl ConnectionTrait, entry: &mut Entry) -> Result<(), DbErr> {
         entry.record.next_generation();
-        let sql = "UPDATE consumer_generations SET generation = $2 WHERE consumer_name = $1";
+        let sql = "UPDATE outbox_consumer_generations SET generation = $2 WHERE consumer_name = $1";
         tx.execute_raw(self.scope.statement(sql, [entry.record.generation().into()])).await.map(drop)
     }
 
@@ -273,7 +275,7 @@ impl Registry {
     ) -> Result<(), DbErr> {
         entry.index_version = entry.index_version.saturating_add(1).max(entry.now.timestamp_micros());
         entry.stored_record = entry.encode_record()?;
-        let sql = "UPDATE consumer_registry SET record = $2, index_version = $3 WHERE consumer_name = $1";
+        let sql = "UPDATE outbox_consumer_registry SET record = $2, index_version = $3 WHERE consumer_name = $1";
         let values = [entry.stored_record.as_str().into(), entry.index_version.into()];
         tx.execute_raw(self.scope.statement(sql, values)).await.map(drop)
     }
@@ -328,7 +330,7 @@ impl Registry {
 
     /// Clears [`Entry::applied_until`] in a [locked](Self::lock) row.
     pub(crate) async fn clear_applied_until(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_registry SET applied_until = NULL WHERE consumer_name = $1";
+        let sql = "UPDATE outbox_consumer_registry SET applied_until = NULL WHERE consumer_name = $1";
         tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
     }
 
@@ -393,7 +395,7 @@ impl Registry {
             entry.record.next_generation();
         }
         entry.reader = Some(self.instance.id());
-        tx.execute_raw(self.as_instance("UPDATE consumer_registry SET reader_id = $2 WHERE consumer_name = $1"))
+        tx.execute_raw(self.as_instance("UPDATE outbox_consumer_registry SET reader_id = $2 WHERE consumer_name = $1"))
             .await?;
         // The transaction may have kept the heartbeat from being written.
         self.instance.renew(tx, ttl).await?;
@@ -401,7 +403,7 @@ impl Registry {
     }
 
     pub(crate) async fn release(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let sql = "UPDATE consumer_registry SET reader_id = NULL WHERE consumer_name = $1 AND reader_id = $2";
+        let sql = "UPDATE outbox_consumer_registry SET reader_id = NULL WHERE consumer_name = $1 AND reader_id = $2";
         autocommit::execute(db, &self.as_instance(sql)).await.map(drop)
     }
 
@@ -417,7 +419,8 @@ impl Registry {
             tx.execute_raw(dialect.statement(sql, [])).await?;
         }
         let upsert = dialect.upsert("consumer_name", &["consumer_name"]);
-        let sql = format!("INSERT INTO consumer_generations (consumer_name, generation) VALUES ($1, 0) {upsert}");
+        let sql =
+            format!("INSERT INTO outbox_consumer_generations (consumer_name, generation) VALUES ($1, 0) {upsert}");
         tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
     }
 
@@ -450,7 +453,7 @@ impl Registry {
                 Ok(tx.query_one_raw(Dialect::Postgres.statement(sql, [])).await?.is_some())
             }
             Dialect::MySql => {
-                let select = "SELECT 1 FROM consumer_generations WHERE consumer_name = $1";
+                let select = "SELECT 1 FROM outbox_consumer_generations WHERE consumer_name = $1";
                 let lock = self.scope.statement(format!("{select} FOR UPDATE SKIP LOCKED"), []);
                 Ok(tx.query_one_raw(lock).await?.is_some()
                     || tx.query_one_raw(self.scope.statement(select, [])).await?.is_none())
@@ -479,8 +482,8 @@ impl Registry {
             Dialect::Sqlite => "",
         };
         let sql = format!(
-            "SELECT generation, EXISTS (SELECT 1 FROM consumer_parked WHERE {HAS_OWN_PROBLEM}) AS has_failure
-             FROM consumer_generations WHERE consumer_name = $1 {lock}"
+            "SELECT generation, EXISTS (SELECT 1 FROM outbox_consumer_parked WHERE {HAS_OWN_PROBLEM}) AS has_failure
+             FROM outbox_consumer_generations WHERE consumer_name = $1 {lock}"
         );
         Ok(Some(tx.query_one_raw(self.scope.statement(sql, [])).await?.decode::<Fence>()?.unwrap_or_default()))
     }
@@ -498,12 +501,15 @@ impl Registry {
 
     /// The table's ID keeps the inboxes of different schemas apart.
     fn advisory_key(&self) -> String {
-        format!("'consumer_generations'::regclass::oid::int, {}", xxh3_64(self.scope.consumer().as_bytes()) >> 33)
+        format!(
+            "'outbox_consumer_generations'::regclass::oid::int, {}",
+            xxh3_64(self.scope.consumer().as_bytes()) >> 33
+        )
     }
 
     /// Deletes the positions, and the processed and parked events. The positions go first, to wait for repairs.
     pub(crate) async fn clear_progress(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
-        for table in ["consumer_positions", "consumer_parked", "consumer_processed"] {
+        for table in ["outbox_consumer_positions", "outbox_consumer_parked", "outbox_consumer_processed"] {
             tx.execute_raw(self.scope.statement(format!("DELETE FROM {table} WHERE consumer_name = $1"), [])).await?;
         }
         Ok(())

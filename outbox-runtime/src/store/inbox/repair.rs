@@ -1,4 +1,4 @@
-//! Operator repairs of parked events and positions, and their history (`consumer_repairs`).
+//! Operator repairs of parked events and positions, and their history (`outbox_consumer_repairs`).
 //!
 //! Events parked as `behind_parked` need no repair of their own, so they can be neither listed nor repaired.
 
@@ -32,9 +32,9 @@ fn select_repairable(dialect: Dialect) -> String {
 fn select_parked(dialect: Dialect) -> String {
     format!(
         "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {} AS envelope, reason, attempt_count,
-           since, ordering_key, (SELECT count(*) FROM consumer_repairs r
-             WHERE r.consumer_name = consumer_parked.consumer_name AND r.event_id = consumer_parked.event_id) AS revision
-         FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2",
+           since, ordering_key, (SELECT count(*) FROM outbox_consumer_repairs r
+             WHERE r.consumer_name = outbox_consumer_parked.consumer_name AND r.event_id = outbox_consumer_parked.event_id) AS revision
+         FROM outbox_consumer_parked WHERE consumer_name = $1 AND event_id = $2",
         preview::as_text(dialect, "envelope")
     )
 }
@@ -109,10 +109,10 @@ pub(crate) fn audit_statement(
     audit_entry(dialect, owner, event_id, Uuid::now_v7(), fields).value("original", json!([subject])).build("")
 }
 
-/// Starts a row of `consumer_repairs` with the columns that every row has, except for `original`.
+/// Starts a row of `outbox_consumer_repairs` with the columns that every row has, except for `original`.
 pub(super) fn audit_entry(dialect: Dialect, owner: &str, event_id: Uuid, repair_id: Uuid, fields: [&str; 3]) -> Insert {
     let [kind, actor, reason] = fields;
-    Insert::new(dialect, "consumer_repairs")
+    Insert::new(dialect, "outbox_consumer_repairs")
         .default_now("repaired_at")
         .value("consumer_name", owner)
         .value("event_id", dialect.uuid(event_id))
@@ -132,7 +132,7 @@ pub(crate) async fn blocked_by(
     let Some(head) = find(db, consumer, event_id).await? else { return Ok(Vec::new()) };
     let scope = ConsumerScope::new(db, consumer)?;
     let sql = format!(
-        "SELECT aggregate_sequence, event_id FROM consumer_parked q
+        "SELECT aggregate_sequence, event_id FROM outbox_consumer_parked q
          WHERE {} AND aggregate_sequence > $3 AND reason = 'behind_parked' ORDER BY aggregate_sequence LIMIT $4",
         parked_for(scope.dialect(), "$2")
     );
@@ -145,7 +145,7 @@ pub(crate) async fn blocked_by(
 pub(crate) async fn count_parked(db: &DatabaseConnection, consumer: &str, event_type: &str) -> Result<u64, StoreError> {
     let (column, value) =
         if event_type == ANY_EVENT_TYPE { ("reason", "newer_version") } else { ("event_type", event_type) };
-    let sql = format!("SELECT count(*) FROM consumer_parked WHERE consumer_name = $1 AND {column} = $2");
+    let sql = format!("SELECT count(*) FROM outbox_consumer_parked WHERE consumer_name = $1 AND {column} = $2");
     let statement = ConsumerScope::new(db, consumer)?.statement(sql, [value.into()]);
     Ok(autocommit::fetch_optional(db, &statement).await?.unwrap_or(0))
 }
@@ -177,9 +177,10 @@ pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> 
     } else {
         &["tables", "instances"]
     };
-    let delete =
-        |table| dialect.statement(format!("DELETE FROM consumer_{table} WHERE consumer_name = $1"), [consumer.into()]);
-    let clear = "UPDATE consumer_repairs SET original = '[null]', replacement = NULL, reason = $2
+    let delete = |table| {
+        dialect.statement(format!("DELETE FROM outbox_consumer_{table} WHERE consumer_name = $1"), [consumer.into()])
+    };
+    let clear = "UPDATE outbox_consumer_repairs SET original = '[null]', replacement = NULL, reason = $2
                  WHERE consumer_name = $1 AND aggregate_key IS NOT NULL";
     let clear = deletes_inbox.then(|| dialect.statement(clear, [consumer.into(), ERASED_TEXT.into()]));
     tables.iter().map(delete).chain(clear).chain([registry::set_paused(dialect, consumer, false)]).collect()
@@ -234,7 +235,7 @@ impl PositionReset {
         positions.reset(&tx, key, self.target).await?;
         let now = dialect.now();
         let parked = parked_for(dialect, "$2");
-        let sql = format!("UPDATE consumer_parked AS q SET retry_at = {now} WHERE {parked} AND reason = $3");
+        let sql = format!("UPDATE outbox_consumer_parked AS q SET retry_at = {now} WHERE {parked} AND reason = $3");
         tx.execute_raw(scope.key_statement(sql, key, ["sequence_conflict".into()])).await?;
         ParkedEvents::new(scope, RetryOrder::Sequence).unblock_head(&tx, key, self.target).await?;
         tx.commit().await.map_err(TxError::from_commit)?;
@@ -288,7 +289,8 @@ impl ParkedRepair {
     pub(crate) async fn has_duplicate_sequence(&self) -> Result<bool, StoreError> {
         let parked = parked_for(self.scope.dialect(), "$2");
         let sql = format!(
-            "SELECT 1 FROM consumer_parked q WHERE {parked} AND aggregate_sequence = $3 AND event_id <> $4 LIMIT 1"
+            "SELECT 1 FROM outbox_consumer_parked q WHERE {parked} AND aggregate_sequence = $3 AND event_id <> $4 \
+             LIMIT 1"
         );
         let values = [self.row.aggregate_sequence.into(), self.scope.dialect().uuid(self.row.event_id)];
         Ok(self.tx.query_one_raw(self.scope.key_statement(sql, &self.row.ordering_key, values)).await?.is_some())
@@ -309,7 +311,7 @@ impl ParkedRepair {
     async fn make_due(self) -> Result<(), StoreError> {
         let now = self.scope.dialect().now();
         let sql = format!(
-            "UPDATE consumer_parked SET attempt_count = 0, retry_at = {now}, changed_at = {now},
+            "UPDATE outbox_consumer_parked SET attempt_count = 0, retry_at = {now}, changed_at = {now},
                reason = CASE WHEN reason = 'quarantined' THEN 'failing' ELSE reason END
              WHERE consumer_name = $1 AND event_id = $2 AND reason <> 'behind_parked'"
         );
@@ -329,7 +331,7 @@ impl ParkedRepair {
         self.record(kind, Some(json.clone()), actor, reason).await?;
         let now = self.scope.dialect().now();
         let sql = format!(
-            "UPDATE consumer_parked SET envelope = $3, attempt_count = 0, retry_at = {now}, reason = 'failing',
+            "UPDATE outbox_consumer_parked SET envelope = $3, attempt_count = 0, retry_at = {now}, reason = 'failing',
                changed_at = {now}
              WHERE consumer_name = $1 AND event_id = $2"
         );
@@ -401,7 +403,7 @@ impl ParkedRepair {
             .source(|row, params| {
                 let name = params.bind(consumer);
                 let id = params.bind(dialect.uuid(event_id));
-                format!("SELECT {row} FROM consumer_parked WHERE consumer_name = {name} AND event_id = {id}")
+                format!("SELECT {row} FROM outbox_consumer_parked WHERE consumer_name = {name} AND event_id = {id}")
             });
         self.tx.execute_raw(insert).await.map(drop)
     }

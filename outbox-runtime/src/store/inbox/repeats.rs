@@ -1,4 +1,4 @@
-//! Reads the repairs that a projection repeats when it is rebuilt, from `consumer_repairs`.
+//! Reads the repairs that a projection repeats when it is rebuilt, from `outbox_consumer_repairs`.
 //!
 //! A skip without a replacement has discarded a duplicate or a conflict, and does not concern the event in the log.
 
@@ -43,7 +43,7 @@ impl Repeats {
         db: &DatabaseConnection,
         since: DateTime<Utc>,
     ) -> Result<BTreeMap<Uuid, Repair>, StoreError> {
-        let sql = "SELECT repair_id, event_id, kind = 'skip' AS is_skip FROM consumer_repairs
+        let sql = "SELECT repair_id, event_id, kind = 'skip' AS is_skip FROM outbox_consumer_repairs
                    WHERE consumer_name = $1 AND kind IN ('skip', 'replace') AND replacement IS NOT NULL
                      AND repaired_at > $2 ORDER BY repaired_at, repair_id";
         let statement = self.scope.statement(sql, [self.scope.dialect().timestamp(since)]);
@@ -60,7 +60,7 @@ impl Repeats {
         markers: &[Envelope],
     ) -> Result<Option<Envelope>, StoreError> {
         let dialect = self.scope.dialect();
-        let sql = "SELECT replacement AS envelope FROM consumer_repairs WHERE repair_id = $1";
+        let sql = "SELECT replacement AS envelope FROM outbox_consumer_repairs WHERE repair_id = $1";
         let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(repair.id)])).await?;
         let Some(Ok(mut event)) = row.as_ref().map(envelope::from_row) else { return Ok(None) };
         let key = aggregate_key_of(&event.context);
@@ -78,7 +78,7 @@ impl Repeats {
         kind: &str,
         since: DateTime<Utc>,
     ) -> Result<bool, DbErr> {
-        let sql = "SELECT 1 FROM consumer_repairs
+        let sql = "SELECT 1 FROM outbox_consumer_repairs
                    WHERE consumer_name = $1 AND event_id = $2 AND kind = $3 AND repaired_at > $4 LIMIT 1";
         let values = [kind.into(), self.scope.dialect().timestamp(since)];
         Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, values)).await?.is_some())

@@ -1,4 +1,4 @@
-//! Buffered outside events (`consumer_saga_buffer`), and the locks of their keys (`consumer_saga_keys`).
+//! Buffered outside events (`outbox_consumer_saga_buffer`), and the locks of their keys (`outbox_consumer_saga_keys`).
 //!
 //! An event can precede its instance, whose row cannot be locked yet. A start, an arrival and an expiry therefore lock
 //! the key's row first, so that the later of them sees the result of the earlier.
@@ -20,7 +20,7 @@ use crate::{
     saga::{Origin, OutsideEvent},
 };
 
-const TABLE: &str = "consumer_saga_buffer";
+const TABLE: &str = "outbox_consumer_saga_buffer";
 const OF_KEY: &str = "saga_name = $1 AND saga_key = $2";
 
 /// An outside event that is waiting for its step or its saga instance, without its payload.
@@ -66,13 +66,13 @@ impl SagaBuffer {
     /// the changes of the previous holder then fails and is retried.
     pub(crate) async fn lock_key(&self, tx: &impl ConnectionTrait, key: &str) -> Result<(), DbErr> {
         let on_conflict = self.scope.dialect().upsert("saga_name, saga_key", &["saga_key"]);
-        let sql = format!("INSERT INTO consumer_saga_keys (saga_name, saga_key) VALUES ($1, $2) {on_conflict}");
+        let sql = format!("INSERT INTO outbox_consumer_saga_keys (saga_name, saga_key) VALUES ($1, $2) {on_conflict}");
         tx.execute_raw(self.scope.key_statement(sql, key, [])).await.map(drop)
     }
 
     /// Records that an instance has started with a locked key. Returns whether it is the first one.
     pub(crate) async fn mark_started(&self, tx: &impl ConnectionTrait, key: &str) -> Result<bool, DbErr> {
-        let sql = format!("UPDATE consumer_saga_keys SET has_started = true WHERE {OF_KEY} AND NOT has_started");
+        let sql = format!("UPDATE outbox_consumer_saga_keys SET has_started = true WHERE {OF_KEY} AND NOT has_started");
         Ok(tx.execute_raw(self.scope.key_statement(sql, key, [])).await?.rows_affected() == 1)
     }
 
@@ -208,7 +208,7 @@ pub(crate) async fn list(
 pub(crate) async fn removed_consumers(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
     let sql = format!(
         "SELECT DISTINCT consumer_name FROM {TABLE}
-         WHERE consumer_name NOT IN (SELECT consumer_name FROM consumer_registry) ORDER BY consumer_name"
+         WHERE consumer_name NOT IN (SELECT consumer_name FROM outbox_consumer_registry) ORDER BY consumer_name"
     );
     let statement = Dialect::of(db)?.statement(sql, []);
     autocommit::fetch_all(db, &statement).await

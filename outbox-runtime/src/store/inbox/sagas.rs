@@ -1,7 +1,7 @@
-//! Saga instances (`consumer_sagas`). The row lock serializes the replies, deadlines and repairs of an instance.
+//! Saga instances (`outbox_consumer_sagas`). The row lock serializes the replies, deadlines and repairs of an instance.
 //!
 //! Instances belong to a saga's name, not to a consumer. So does the saga's [`Registration`], which is in
-//! `consumer_saga_definitions`.
+//! `outbox_consumer_saga_definitions`.
 
 use std::time::Duration;
 
@@ -136,8 +136,8 @@ impl Sagas {
     /// Fails unless the role can read, insert and update instances. Changes nothing.
     pub(crate) async fn check_privileges(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         for sql in [
-            "INSERT INTO consumer_sagas SELECT * FROM consumer_sagas WHERE 1 = 0",
-            "UPDATE consumer_sagas SET record = record WHERE 1 = 0",
+            "INSERT INTO outbox_consumer_sagas SELECT * FROM outbox_consumer_sagas WHERE 1 = 0",
+            "UPDATE outbox_consumer_sagas SET record = record WHERE 1 = 0",
         ] {
             autocommit::execute(db, &self.scope.dialect().statement(sql, [])).await?;
         }
@@ -147,22 +147,23 @@ impl Sagas {
     /// Creates an empty registration, unless the saga has one.
     pub(crate) async fn create_registration(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let on_conflict = self.scope.dialect().keep_existing("record");
-        let sql =
-            format!("INSERT INTO consumer_saga_definitions (saga_name, record) VALUES ($1, '{{}}') {on_conflict}");
+        let sql = format!(
+            "INSERT INTO outbox_consumer_saga_definitions (saga_name, record) VALUES ($1, '{{}}') {on_conflict}"
+        );
         autocommit::execute(db, &self.scope.statement(sql, [])).await.map(drop)
     }
 
     /// Returns the registration, which is empty at first. With `lock`, also locks it.
     pub(crate) async fn registration(&self, tx: &impl ConnectionTrait, lock: bool) -> Result<Registration, DbErr> {
         let lock = if lock { self.scope.dialect().for_update() } else { "" };
-        let sql = format!("SELECT record FROM consumer_saga_definitions WHERE saga_name = $1 {lock}");
+        let sql = format!("SELECT record FROM outbox_consumer_saga_definitions WHERE saga_name = $1 {lock}");
         let record = tx.query_one_raw(self.scope.statement(sql, [])).await?.decode::<String>()?;
         Ok(record.and_then(|record| serde_json::from_str(&record).ok()).unwrap_or_default())
     }
 
     pub(crate) async fn register(&self, tx: &impl ConnectionTrait, registration: &Registration) -> Result<(), DbErr> {
         let record = serde_json::to_string(registration).map_err(|error| DbErr::Json(error.to_string()))?;
-        let sql = "UPDATE consumer_saga_definitions SET record = $2 WHERE saga_name = $1";
+        let sql = "UPDATE outbox_consumer_saga_definitions SET record = $2 WHERE saga_name = $1";
         tx.execute_raw(self.scope.statement(sql, [record.into()])).await.map(drop)
     }
 
@@ -216,7 +217,7 @@ impl Sagas {
         headers: &Headers,
         timeout: Option<Duration>,
     ) -> Result<Insert, DbErr> {
-        Ok(Insert::new(self.scope.dialect(), "consumer_sagas")
+        Ok(Insert::new(self.scope.dialect(), "outbox_consumer_sagas")
             .value("saga_name", self.scope.consumer())
             .value("saga_key", key)
             .value("phase", progress.phase().to_string())
@@ -234,7 +235,7 @@ impl Sagas {
         progress: &Progress,
         headers: &Headers,
     ) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_sagas SET record = $3 WHERE saga_name = $1 AND saga_key = $2";
+        let sql = "UPDATE outbox_consumer_sagas SET record = $3 WHERE saga_name = $1 AND saga_key = $2";
         tx.execute_raw(self.scope.key_statement(sql, key, [encode(progress, headers)?.into()])).await.map(drop)
     }
 
@@ -260,9 +261,9 @@ impl Sagas {
     ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let subject = audit_subject(key, headers);
-        let select = "SELECT repair_id, original FROM consumer_repairs
+        let select = "SELECT repair_id, original FROM outbox_consumer_repairs
                       WHERE consumer_name = $1 AND event_id = $2 AND kind LIKE 'saga%'";
-        let update = "UPDATE consumer_repairs SET reason = $2 WHERE repair_id = $1";
+        let update = "UPDATE outbox_consumer_repairs SET reason = $2 WHERE repair_id = $1";
         let rows = tx.query_all_raw(self.scope.event_statement(select, Uuid::nil(), [])).await?;
         for (repair_id, original) in rows.decode::<(Uuid, serde_json::Value)>()? {
             if original == subject {
@@ -274,20 +275,20 @@ impl Sagas {
 
     /// Returns whether a key has buffered outside events.
     pub(crate) async fn has_buffered(&self, tx: &impl ConnectionTrait, key: &str) -> Result<bool, DbErr> {
-        let sql = "SELECT 1 FROM consumer_saga_buffer WHERE saga_name = $1 AND saga_key = $2 LIMIT 1";
+        let sql = "SELECT 1 FROM outbox_consumer_saga_buffer WHERE saga_name = $1 AND saga_key = $2 LIMIT 1";
         Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [])).await?.is_some())
     }
 
     /// Returns an instance without locking it.
     pub(crate) async fn find(&self, db: &DatabaseConnection, key: &str) -> Result<Option<SagaInstance>, StoreError> {
-        let sql = format!("SELECT {COLUMNS} FROM consumer_sagas WHERE saga_name = $1 AND saga_key = $2");
+        let sql = format!("SELECT {COLUMNS} FROM outbox_consumer_sagas WHERE saga_name = $1 AND saga_key = $2");
         autocommit::fetch_optional(db, &self.scope.key_statement(sql, key, [])).await
     }
 
     /// Locks an instance until the transaction ends.
     pub(crate) async fn lock(&self, tx: &impl ConnectionTrait, key: &str) -> Result<Option<SagaInstance>, StoreError> {
         let lock = self.scope.dialect().for_update();
-        let sql = format!("SELECT {COLUMNS} FROM consumer_sagas WHERE saga_name = $1 AND saga_key = $2 {lock}");
+        let sql = format!("SELECT {COLUMNS} FROM outbox_consumer_sagas WHERE saga_name = $1 AND saga_key = $2 {lock}");
         Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [])).await?.decode()?)
     }
 
@@ -301,7 +302,7 @@ impl Sagas {
         let lock = if dialect == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
         let timeouts = if dialect == Dialect::Postgres { self.scope.timeouts() } else { "1" };
         let sql = format!(
-            "SELECT {COLUMNS}, {} AS remaining, {timeouts} FROM consumer_sagas
+            "SELECT {COLUMNS}, {} AS remaining, {timeouts} FROM outbox_consumer_sagas
              WHERE saga_name = $1 AND saga_key = $2 {lock}",
             dialect.millis_until("deadline")
         );
@@ -314,7 +315,7 @@ impl Sagas {
     pub(crate) async fn due(&self, db: &DatabaseConnection, limit: u16) -> Result<Vec<String>, StoreError> {
         let now = self.scope.dialect().stable_now();
         let sql = format!(
-            "SELECT saga_key FROM consumer_sagas WHERE deadline <= {now} AND {NAME_FILTER}
+            "SELECT saga_key FROM outbox_consumer_sagas WHERE deadline <= {now} AND {NAME_FILTER}
              ORDER BY deadline LIMIT {limit}"
         );
         autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
@@ -332,7 +333,7 @@ impl Sagas {
         let now = dialect.now();
         let deadline = dialect.after("$4");
         let sql = format!(
-            "UPDATE consumer_sagas SET stuck_reason = $3, stuck_since = COALESCE(stuck_since, {now}),
+            "UPDATE outbox_consumer_sagas SET stuck_reason = $3, stuck_since = COALESCE(stuck_since, {now}),
                deadline = {deadline}
              WHERE saga_name = $1 AND saga_key = $2 AND deadline <= {now}"
         );
@@ -354,7 +355,7 @@ impl Sagas {
         let types: Vec<_> = event_types.iter().map(|name| params.bind(*name)).collect();
         let commands: Vec<_> = commands.iter().map(|id| params.bind(id.to_string())).collect();
         let sql = format!(
-            "SELECT event_id FROM consumer_parked WHERE event_type IN ({}) AND reply_to IN ({}) LIMIT 1",
+            "SELECT event_id FROM outbox_consumer_parked WHERE event_type IN ({}) AND reply_to IN ({}) LIMIT 1",
             types.join(", "),
             commands.join(", ")
         );
@@ -376,7 +377,7 @@ impl Sagas {
         let types: Vec<_> = event_types.iter().map(|name| params.bind(*name)).collect();
         // Like `NAME_FILTER`, this avoids the primary key.
         let sql = format!(
-            "SELECT envelope FROM consumer_parked
+            "SELECT envelope FROM outbox_consumer_parked
              WHERE event_type IN ({}) AND substr(consumer_name, 1) = {} LIMIT {limit}",
             types.join(", "),
             params.bind(consumer)
@@ -393,7 +394,7 @@ impl Sagas {
         event_id: Uuid,
     ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
-        let sql = "SELECT 1 FROM consumer_repairs WHERE consumer_name = $1 AND event_id = $2 AND kind = 'retry'";
+        let sql = "SELECT 1 FROM outbox_consumer_repairs WHERE consumer_name = $1 AND event_id = $2 AND kind = 'retry'";
         Ok(tx.query_one_raw(dialect.statement(sql, [consumer.into(), dialect.uuid(event_id)])).await?.is_some())
     }
 
@@ -408,12 +409,16 @@ impl Sagas {
         let is_expired = format!("finished_at < {} - {}", dialect.stable_now(), dialect.interval("$2"));
         let expired = format!("WHERE {is_expired} AND {NAME_FILTER} ORDER BY finished_at LIMIT {limit}");
         let sql = match dialect {
-            Dialect::MySql => format!("DELETE FROM consumer_sagas {expired}"),
+            Dialect::MySql => format!("DELETE FROM outbox_consumer_sagas {expired}"),
             Dialect::Postgres => format!(
-                "DELETE FROM consumer_sagas WHERE ctid = ANY (ARRAY(SELECT ctid FROM consumer_sagas {expired}))"
+                "DELETE FROM outbox_consumer_sagas \
+                 WHERE ctid = ANY (ARRAY(SELECT ctid FROM outbox_consumer_sagas {expired}))"
             ),
             Dialect::Sqlite => {
-                format!("DELETE FROM consumer_sagas WHERE rowid IN (SELECT rowid FROM consumer_sagas {expired})")
+                format!(
+                    "DELETE FROM outbox_consumer_sagas \
+                     WHERE rowid IN (SELECT rowid FROM outbox_consumer_sagas {expired})"
+                )
             }
         };
         autocommit::execute(db, &self.scope.statement(sql, [millis(retention).into()])).await
@@ -437,7 +442,7 @@ pub(crate) async fn list(
     let limit = params.bind(i64::from(limit));
     let sql = format!(
         "SELECT saga_name, saga_key, phase, step, substr(stuck_reason, 1, 2000) AS stuck_reason, started_at, deadline
-         FROM consumer_sagas WHERE (saga_name, saga_key) > ({after_name}, {after_key})
+         FROM outbox_consumer_sagas WHERE (saga_name, saga_key) > ({after_name}, {after_key})
            {name}{phase}{stuck} ORDER BY saga_name, saga_key LIMIT {limit}"
     );
     autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await
@@ -448,9 +453,9 @@ pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems
     let dialect = Dialect::of(db)?;
     let sql = format!(
         "SELECT saga_name, count(stuck) AS stuck, count(overdue) AS overdue FROM (
-           SELECT saga_name, 1 AS stuck, NULL AS overdue FROM consumer_sagas WHERE stuck_since IS NOT NULL
-           UNION ALL SELECT saga_name, NULL, 1 FROM consumer_sagas WHERE deadline < {0} - {1}
-           UNION ALL SELECT saga_name, NULL, 1 FROM consumer_saga_buffer WHERE deadline < {0} - {1}
+           SELECT saga_name, 1 AS stuck, NULL AS overdue FROM outbox_consumer_sagas WHERE stuck_since IS NOT NULL
+           UNION ALL SELECT saga_name, NULL, 1 FROM outbox_consumer_sagas WHERE deadline < {0} - {1}
+           UNION ALL SELECT saga_name, NULL, 1 FROM outbox_consumer_saga_buffer WHERE deadline < {0} - {1}
          ) problems GROUP BY saga_name ORDER BY saga_name",
         dialect.stable_now(),
         dialect.interval("60000")

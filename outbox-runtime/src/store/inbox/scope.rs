@@ -146,8 +146,8 @@ fn timeouts_sql(limit: Option<Duration>) -> String {
     })
 }
 
-/// Returns the condition that row `q` of `consumer_parked` belongs to the consumer and has the ordering key `key`,
-/// an SQL expression. On PostgreSQL, the collation selects the `consumer_parked_order` index.
+/// Returns the condition that row `q` of `outbox_consumer_parked` belongs to the consumer and has the ordering key
+/// `key`, an SQL expression. On PostgreSQL, the collation selects the `outbox_consumer_parked_order` index.
 pub(super) fn parked_for(dialect: Dialect, key: &str) -> String {
     format!("q.consumer_name = $1{} AND q.ordering_key = {key}", dialect.bytewise())
 }

@@ -1,4 +1,4 @@
-//! The application's tables that a projection has declared, and their owners (`consumer_tables`).
+//! The application's tables that a projection has declared, and their owners (`outbox_consumer_tables`).
 
 use std::{collections::BTreeMap, fmt};
 
@@ -161,7 +161,7 @@ impl Tables {
         Self { scope }
     }
 
-    /// Returns those of `tables` that the projection does not own, by their key in `consumer_tables`.
+    /// Returns those of `tables` that the projection does not own, by their key in `outbox_consumer_tables`.
     async fn unclaimed<'t>(
         &self,
         tx: &impl ConnectionTrait,
@@ -174,7 +174,7 @@ impl Tables {
             Dialect::Sqlite => "SELECT 'main'",
         };
         let current = tx.query_one_raw(dialect.statement(sql, [])).await?.decode::<Option<String>>()?.flatten();
-        let sql = "SELECT table_name FROM consumer_tables WHERE consumer_name = $1";
+        let sql = "SELECT table_name FROM outbox_consumer_tables WHERE consumer_name = $1";
         let owned = tx.query_all_raw(self.scope.statement(sql, [])).await?.decode::<String>()?;
         let key = |table: &Table| if table.schema == current { table.name.clone() } else { table.to_string() };
         Ok(tables.iter().map(|table| (key(table), table)).filter(|(key, _)| !owned.contains(key)).collect())
@@ -213,7 +213,7 @@ impl Tables {
         tx: &impl ConnectionTrait,
         tables: &[Table],
     ) -> Result<Option<Conflict>, StoreError> {
-        tx.execute_raw(self.scope.statement("DELETE FROM consumer_tables WHERE consumer_name = $1", [])).await?;
+        tx.execute_raw(self.scope.statement("DELETE FROM outbox_consumer_tables WHERE consumer_name = $1", [])).await?;
         self.claim_in(tx, tables, false).await
     }
 
@@ -241,13 +241,13 @@ impl Tables {
                 table.name.as_str().into(),
                 table.to_string().into(),
             ];
-            let select = self.scope.statement(format!("SELECT 1 FROM consumer_tables {FILTER}"), values.clone());
+            let select = self.scope.statement(format!("SELECT 1 FROM outbox_consumer_tables {FILTER}"), values.clone());
             if autocommit::query_one(db, &select).await?.is_none() {
                 continue;
             }
             let tx = begin(db, read_committed(db)).await?;
             self.scope.set_timeouts(&tx).await?;
-            let sql = format!("UPDATE consumer_tables SET table_id = to_regclass($2) {FILTER}");
+            let sql = format!("UPDATE outbox_consumer_tables SET table_id = to_regclass($2) {FILTER}");
             let is_recreated = tx.execute_raw(self.scope.statement(sql, values)).await?.rows_affected() > 0;
             let mut entry = registry.lock(&tx).await?;
             if is_recreated && registry.has_own_version(&entry) {
@@ -273,7 +273,7 @@ impl Tables {
             let quoted = (dialect == Dialect::Postgres).then(|| Value::from(table.quoted(dialect)));
             let id = if quoted.is_some() { "to_regclass($3)" } else { "NULL" };
             let sql = format!(
-                "INSERT INTO consumer_tables (consumer_name, table_name, table_id) VALUES ($1, $2, {id}) {}",
+                "INSERT INTO outbox_consumer_tables (consumer_name, table_name, table_id) VALUES ($1, $2, {id}) {}",
                 dialect.count_new()
             );
             let is_new = match tx.execute_raw(self.scope.key_statement(sql, &key, quoted)).await {
@@ -284,9 +284,9 @@ impl Tables {
             if is_new && must_be_empty && table.contents(tx).await? != Contents::Empty {
                 return Ok(Some(Conflict::NotEmpty { table: key }));
             }
-            let sql = "SELECT consumer_name FROM consumer_tables WHERE table_name = $1";
+            let sql = "SELECT consumer_name FROM outbox_consumer_tables WHERE table_name = $1";
             let owner = tx.query_one_raw(dialect.statement(sql, [key.as_str().into()])).await?.decode::<String>()?;
-            let owner = owner.ok_or(StoreError::RowMissing { table: "consumer_tables" })?;
+            let owner = owner.ok_or(StoreError::RowMissing { table: "outbox_consumer_tables" })?;
             if owner != self.scope.consumer() {
                 return Ok(Some(Conflict::Owned { table: key, owner }));
             }

@@ -47,9 +47,9 @@ pub(crate) async fn page(
         (!record.coverage.handles(ANY_EVENT_TYPE)).then(|| dialect.list(record.coverage.event_types().keys().cloned()));
     let is_handled = if types.is_some() { dialect.in_list("unhandled_type", "$3") } else { "1 = 1".to_owned() };
     let sql = format!(
-        "SELECT event_id, skipped, processed_at FROM consumer_processed e
+        "SELECT event_id, skipped, processed_at FROM outbox_consumer_processed e
          WHERE consumer_name = $1 AND event_id > $2 AND unhandled_type IS NOT NULL AND {is_handled}
-           AND (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id) IS NULL
+           AND (SELECT 1 FROM outbox_consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id) IS NULL
          ORDER BY event_id LIMIT 1000"
     );
     autocommit::fetch_all(db, &scope.event_statement(sql, after.unwrap_or_default(), types)).await
@@ -90,7 +90,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let context = &event.context;
     let key = event.context.ordering_key().to_string();
     let is_passed = context.aggregate_sequence <= Positions::new(scope.clone()).lock(tx, &key).await?;
-    let sql = "SELECT unhandled_type FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
+    let sql = "SELECT unhandled_type FROM outbox_consumer_processed WHERE consumer_name = $1 AND event_id = $2";
     let is_owed = match tx.query_one_raw(scope.event_statement(sql, context.event_id, [])).await? {
         Some(row) => late && row.get::<Option<String>>("unhandled_type")?.is_some(),
         None if late || (is_passed && record.policy().is_unordered) => {
@@ -117,7 +117,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let is_new = parked.insert(tx, erased.as_ref().unwrap_or(event), &state).await?;
     // A consumer that has passed the event without ordering may enforce the order by now.
     if is_new && (late || is_passed) {
-        let sql = "UPDATE consumer_parked SET late = true WHERE consumer_name = $1 AND event_id = $2";
+        let sql = "UPDATE outbox_consumer_parked SET late = true WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(scope.event_statement(sql, context.event_id, [])).await?;
     }
     Ok(is_new)

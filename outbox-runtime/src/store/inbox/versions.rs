@@ -56,7 +56,7 @@ impl Fleet {
             "SELECT instance_id, version, (state <> 'stopped' AND expires_at > {}) IS TRUE AS is_running,
                (state = 'stopped' AND problem IS NULL) AS has_stopped_cleanly, started_at, heartbeat_at,
                -{} AS silence, refusal
-             FROM consumer_instances WHERE consumer_name = $1",
+             FROM outbox_consumer_instances WHERE consumer_name = $1",
             dialect.now(),
             dialect.millis_until("heartbeat_at")
         );

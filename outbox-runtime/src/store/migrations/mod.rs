@@ -55,24 +55,24 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_audit",
 ];
 const INBOX_TABLES: &[&str] = &[
-    "consumer_meta",
-    "consumer_processed",
-    "consumer_positions",
-    "consumer_parked",
-    "consumer_registry",
-    "consumer_generations",
-    "consumer_tables",
-    "consumer_documents",
-    "consumer_repairs",
-    "consumer_instances",
-    "consumer_erasures",
-    "consumer_omissions",
-    "consumer_attempts",
-    "consumer_effects",
-    "consumer_saga_definitions",
-    "consumer_sagas",
-    "consumer_saga_keys",
-    "consumer_saga_buffer",
+    "outbox_consumer_meta",
+    "outbox_consumer_processed",
+    "outbox_consumer_positions",
+    "outbox_consumer_parked",
+    "outbox_consumer_registry",
+    "outbox_consumer_generations",
+    "outbox_consumer_tables",
+    "outbox_consumer_documents",
+    "outbox_consumer_repairs",
+    "outbox_consumer_instances",
+    "outbox_consumer_erasures",
+    "outbox_consumer_omissions",
+    "outbox_consumer_attempts",
+    "outbox_consumer_effects",
+    "outbox_consumer_saga_definitions",
+    "outbox_consumer_sagas",
+    "outbox_consumer_saga_keys",
+    "outbox_consumer_saga_buffer",
 ];
 
 /// The content of a meta table that decides which builds can use the schema.
@@ -138,7 +138,7 @@ impl Schema {
     pub(super) fn meta_table(self) -> &'static str {
         match self {
             Self::Outbox => "outbox_meta",
-            Self::Inbox => "consumer_meta",
+            Self::Inbox => "outbox_consumer_meta",
         }
     }
 
@@ -146,7 +146,7 @@ impl Schema {
     pub(crate) fn main_table(self) -> &'static str {
         match self {
             Self::Outbox => "outbox_events",
-            Self::Inbox => "consumer_processed",
+            Self::Inbox => "outbox_consumer_processed",
         }
     }
 
@@ -249,7 +249,7 @@ pub(crate) async fn pin_schemas(db: &DatabaseConnection) -> Result<Option<Arc<Sc
     let sql = match dialect {
         Dialect::Postgres => {
             "SELECT (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('outbox_meta')),
-               (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('consumer_meta')),
+               (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('outbox_consumer_meta')),
                current_setting('search_path')"
         }
         Dialect::MySql => "SELECT CONCAT('`', REPLACE(DATABASE(), '`', '``'), '`'), NULL, ''",

@@ -25,7 +25,7 @@ impl Installation {
                      pg_table_is_visible(c.oid) IS TRUE AS is_visible
                    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                    JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = 'only_row'
-                   WHERE c.relname IN ('outbox_meta', 'consumer_meta') AND c.relkind = 'r'
+                   WHERE c.relname IN ('outbox_meta', 'outbox_consumer_meta') AND c.relkind = 'r'
                    ORDER BY 3 DESC, 1";
         Dialect::Postgres.statement(sql, [])
     }

@@ -62,7 +62,7 @@ pub(super) fn meta_row(schema: Schema, dialect: Dialect, lanes: u16) -> String {
             "INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALUES ({lanes}, {id}, 1, 1)"
         ),
         Schema::Inbox => {
-            format!("INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES ({id}, 1, 1)")
+            format!("INSERT INTO outbox_consumer_meta (inbox_id, revision, compatible_revision) VALUES ({id}, 1, 1)")
         }
     }
 }

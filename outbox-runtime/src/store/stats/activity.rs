@@ -27,7 +27,7 @@ pub(crate) async fn throughput(db: &DatabaseConnection, consumer: Option<&str>) 
     let dialect = Dialect::of(db)?;
     let (rows, time) = match consumer {
         None => ("outbox_events WHERE", "recorded_at"),
-        Some(_) => ("consumer_processed WHERE consumer_name = $1 AND", "processed_at"),
+        Some(_) => ("outbox_consumer_processed WHERE consumer_name = $1 AND", "processed_at"),
     };
     let cutoff = dialect.cutoff(&THROUGHPUT_WINDOW.as_millis().to_string());
     let age = millis_since(dialect, time);
@@ -84,7 +84,7 @@ pub(crate) async fn audit_log(
     let sql = if is_inbox {
         "SELECT repair_id AS id, repaired_at, kind, event_id, actor, reason, NULLIF(consumer_name, '') AS consumer,
            CASE WHEN kind LIKE 'saga%' THEN original END AS saga
-         FROM consumer_repairs WHERE repair_id < $1 ORDER BY repair_id DESC LIMIT $2"
+         FROM outbox_consumer_repairs WHERE repair_id < $1 ORDER BY repair_id DESC LIMIT $2"
     } else {
         "SELECT audit_id AS id, repaired_at, kind, event_id, actor, reason, consumer_name AS consumer, NULL AS saga
          FROM outbox_audit WHERE audit_id < $1 ORDER BY audit_id DESC LIMIT $2"

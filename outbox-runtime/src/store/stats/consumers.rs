@@ -157,7 +157,7 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
     let sql = format!(
         "SELECT i.consumer_name, instance_id, instance_label, state, problem, last_error, lag_events,
            {ages}, {paused} AS paused_ms, (expires_at <= {now}) IS TRUE AS is_expired
-         FROM consumer_instances i LEFT JOIN consumer_registry p ON p.consumer_name = i.consumer_name
+         FROM outbox_consumer_instances i LEFT JOIN outbox_consumer_registry p ON p.consumer_name = i.consumer_name
          ORDER BY started_at, instance_id"
     );
     let entries = registry::list(db).await?;
@@ -229,7 +229,7 @@ impl Inputs {
 
 pub(crate) async fn inputs(db: &DatabaseConnection) -> Result<Vec<Inputs>, StoreError> {
     let mut all = Vec::new();
-    if autocommit::query_one(db, &Dialect::of(db)?.table_exists("consumer_registry")).await?.is_none() {
+    if autocommit::query_one(db, &Dialect::of(db)?.table_exists("outbox_consumer_registry")).await?.is_none() {
         return Ok(all);
     }
     for Entry { name, record, .. } in registry::list(db).await? {

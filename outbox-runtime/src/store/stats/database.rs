@@ -25,7 +25,7 @@ pub(crate) async fn label(db: &DatabaseConnection) -> Result<Arc<str>, StoreErro
         // Tenants can share an outbox and have separate inboxes.
         let sql = "SELECT DISTINCT CAST(n.nspname AS text) AS name
                    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-                   WHERE c.oid IN (to_regclass('outbox_meta'), to_regclass('consumer_meta')) ORDER BY 1";
+                   WHERE c.oid IN (to_regclass('outbox_meta'), to_regclass('outbox_consumer_meta')) ORDER BY 1";
         schemas = fetch(db, sql, &[]).await?;
     }
     Ok(with_schema(locate(db).0, &schemas.join(",")).into())

@@ -166,37 +166,37 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
     }
     let event = "event_id, aggregate_type, aggregate_id, aggregate_sequence";
     let statements = [
-        insert("consumer_processed", "consumer_name, event_id"),
-        "UPDATE consumer_processed SET unhandled_type = NULL".into(),
-        insert("consumer_parked", &format!("consumer_name, ordering_key, {event}, envelope, reason")),
-        "UPDATE consumer_parked SET retry_at = NULL".into(),
-        "DELETE FROM consumer_parked".into(),
-        insert("consumer_positions", "consumer_name, ordering_key, last_sequence"),
-        "UPDATE consumer_positions SET last_sequence = 0".into(),
+        insert("outbox_consumer_processed", "consumer_name, event_id"),
+        "UPDATE outbox_consumer_processed SET unhandled_type = NULL".into(),
+        insert("outbox_consumer_parked", &format!("consumer_name, ordering_key, {event}, envelope, reason")),
+        "UPDATE outbox_consumer_parked SET retry_at = NULL".into(),
+        "DELETE FROM outbox_consumer_parked".into(),
+        insert("outbox_consumer_positions", "consumer_name, ordering_key, last_sequence"),
+        "UPDATE outbox_consumer_positions SET last_sequence = 0".into(),
         insert(
-            "consumer_omissions",
+            "outbox_consumer_omissions",
             "consumer_name, event_id, only_effects, omission_id, aggregate_key, aggregate_sequence, event_type, \
              in_doubt",
         ),
-        "UPDATE consumer_repairs SET original = original".into(),
+        "UPDATE outbox_consumer_repairs SET original = original".into(),
         insert(
-            "consumer_erasures",
+            "outbox_consumer_erasures",
             "consumer_name, event_id, aggregate_key, aggregate_sequence, envelope, received_at",
         ),
-        "UPDATE consumer_erasures SET next_pass_at = next_pass_at".into(),
+        "UPDATE outbox_consumer_erasures SET next_pass_at = next_pass_at".into(),
         insert(
-            "consumer_attempts",
+            "outbox_consumer_attempts",
             "consumer_name, event_id, slot, aggregate_key, aggregate_sequence, event_type, attempt_number, error, \
              instance_id, failed_at, expires_at",
         ),
-        "UPDATE consumer_attempts SET error = error".into(),
-        "DELETE FROM consumer_attempts".into(),
-        insert("consumer_effects", "consumer_name, event_id, step, state, call_id, busy_until"),
-        "UPDATE consumer_effects SET response = response".into(),
-        "DELETE FROM consumer_effects".into(),
-        "SELECT revision FROM consumer_meta".into(),
-        insert("consumer_registry", "consumer_name, record"),
-        "UPDATE consumer_registry SET record = record".into(),
+        "UPDATE outbox_consumer_attempts SET error = error".into(),
+        "DELETE FROM outbox_consumer_attempts".into(),
+        insert("outbox_consumer_effects", "consumer_name, event_id, step, state, call_id, busy_until"),
+        "UPDATE outbox_consumer_effects SET response = response".into(),
+        "DELETE FROM outbox_consumer_effects".into(),
+        "SELECT revision FROM outbox_consumer_meta".into(),
+        insert("outbox_consumer_registry", "consumer_name, record"),
+        "UPDATE outbox_consumer_registry SET record = record".into(),
     ];
     probe(db, &statements).await
 }
@@ -247,9 +247,9 @@ pub(crate) async fn denied_outbox_activities(db: &DatabaseConnection) -> Vec<&'s
 /// Like [`denied_outbox_activities`], for the inbox.
 pub(crate) async fn denied_inbox_activities(db: &DatabaseConnection) -> Vec<&'static str> {
     let operator = [
-        "UPDATE consumer_parked SET retry_at = retry_at".into(),
-        "DELETE FROM consumer_parked".into(),
-        insert("consumer_repairs", "repair_id, consumer_name, event_id, kind, original, actor, reason"),
+        "UPDATE outbox_consumer_parked SET retry_at = retry_at".into(),
+        "DELETE FROM outbox_consumer_parked".into(),
+        insert("outbox_consumer_repairs", "repair_id, consumer_name, event_id, kind, original, actor, reason"),
     ];
     let mut denied = Vec::new();
     if check_consumer_privileges(db).await.is_err() {

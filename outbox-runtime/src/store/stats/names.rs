@@ -12,7 +12,7 @@ use crate::{db::StoreError, event::OrderingKey};
 /// # Errors
 /// Returns [`StoreError`] if the inbox tables are missing or the query fails.
 pub async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    Ok(fetch::<String>(db, "SELECT consumer_name FROM consumer_registry", &[]).await?.into_iter().collect())
+    Ok(fetch::<String>(db, "SELECT consumer_name FROM outbox_consumer_registry", &[]).await?.into_iter().collect())
 }
 
 /// Returns the aggregate types of which any consumer has applied or parked an event. The new name of a renamed
@@ -22,8 +22,8 @@ pub(crate) async fn inbox_aggregate_types(db: &DatabaseConnection) -> Result<BTr
     for consumer in consumers(db).await? {
         // Parking an event creates its position.
         types.extend(received_names(db, &consumer).await?.into_iter().map(|(_, name)| name));
-        // SQLite needs the redundant condition to use the index `consumer_parked_heads`.
-        let sql = "SELECT DISTINCT aggregate_type FROM consumer_parked
+        // SQLite needs the redundant condition to use the index `outbox_consumer_parked_heads`.
+        let sql = "SELECT DISTINCT aggregate_type FROM outbox_consumer_parked
                    WHERE consumer_name = $1 AND reason = 'quarantined' AND reason <> 'behind_parked'";
         types.extend(fetch::<String>(db, sql, &[Value::from(consumer)]).await?);
     }
@@ -40,7 +40,7 @@ pub(crate) async fn has_sequence(db: &DatabaseConnection, name: &str, prefix: &s
 
 /// Returns whether any consumer has a position in a sequence whose ID starts with `prefix`.
 pub(crate) async fn has_position(db: &DatabaseConnection, prefix: &str) -> Result<bool, StoreError> {
-    let sql = "SELECT ordering_key FROM consumer_positions WHERE consumer_name = $1 AND ordering_key >= $2
+    let sql = "SELECT ordering_key FROM outbox_consumer_positions WHERE consumer_name = $1 AND ordering_key >= $2
                ORDER BY ordering_key LIMIT 1";
     for consumer in consumers(db).await? {
         for (producer_id, name) in received_names(db, &consumer).await? {

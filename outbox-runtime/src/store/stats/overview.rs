@@ -15,10 +15,11 @@ const PARKED_SAMPLE: i64 = 20_000;
 
 /// Tables that grow, or that are updated often enough to bloat.
 const MONITORED_TABLES: &str = "'outbox_events', 'outbox_pending', 'outbox_published', 'outbox_holds',
-    'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'consumer_processed', 'consumer_parked',
-    'consumer_positions', 'consumer_effects', 'consumer_sagas', 'consumer_repairs', 'outbox_feed', 'outbox_audit',
-    'outbox_timers', 'outbox_repairs', 'consumer_saga_buffer', 'consumer_saga_keys', 'consumer_attempts',
-    'consumer_erasures', 'consumer_omissions', 'consumer_documents'";
+    'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'outbox_consumer_processed',
+    'outbox_consumer_parked', 'outbox_consumer_positions', 'outbox_consumer_effects', 'outbox_consumer_sagas',
+    'outbox_consumer_repairs', 'outbox_feed', 'outbox_audit', 'outbox_timers', 'outbox_repairs',
+    'outbox_consumer_saga_buffer', 'outbox_consumer_saga_keys', 'outbox_consumer_attempts', 'outbox_consumer_erasures',
+    'outbox_consumer_omissions', 'outbox_consumer_documents'";
 
 #[derive(Debug, FromRow)]
 pub(crate) struct TableStats {
@@ -126,15 +127,16 @@ pub struct ParkedCount {
 fn parked_sample(dialect: Dialect, columns: &str) -> String {
     let select = format!("SELECT {columns} FROM");
     let is_head = if dialect == Dialect::MySql {
-        // MySQL has no partial indexes. Listing the reasons lets it use `consumer_parked_heads`.
+        // MySQL has no partial indexes. Listing the reasons lets it use `outbox_consumer_parked_heads`.
         "reason IN ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'sequence_conflict')"
     } else {
         "reason <> 'behind_parked'"
     };
-    let guard = skip_if_empty(dialect, "consumer_parked");
+    let guard = skip_if_empty(dialect, "outbox_consumer_parked");
     format!(
-        "{select} ({select} consumer_parked WHERE {is_head} LIMIT $1) heads
-         UNION ALL {select} ({select} consumer_parked {guard} LIMIT $1) first_rows WHERE reason = 'behind_parked'"
+        "{select} ({select} outbox_consumer_parked WHERE {is_head} LIMIT $1) heads
+         UNION ALL {select} ({select} outbox_consumer_parked {guard} LIMIT $1) first_rows
+         WHERE reason = 'behind_parked'"
     )
 }
 
@@ -165,7 +167,7 @@ pub(crate) async fn failing_jobs(db: &DatabaseConnection) -> Result<Vec<FailingJ
     let sql = format!(
         "SELECT * FROM (
            SELECT q.consumer_name AS consumer, q.aggregate_id AS name,
-             (SELECT {age} FROM consumer_positions p WHERE p.consumer_name = q.consumer_name
+             (SELECT {age} FROM outbox_consumer_positions p WHERE p.consumer_name = q.consumer_name
                 AND p.ordering_key = q.ordering_key AND p.failing_since < q.first_parked) AS failing_for
            FROM (SELECT consumer_name, ordering_key, aggregate_id, min(since) AS first_parked FROM ({samples}) sampled
                  WHERE supersedable GROUP BY consumer_name, ordering_key, aggregate_id) q) jobs

@@ -141,7 +141,8 @@ pub(crate) async fn expired_before(
     db: &DatabaseConnection,
     consumer: &str,
 ) -> Result<Option<DateTime<Utc>>, StoreError> {
-    let sql = "SELECT expired_before FROM consumer_registry WHERE consumer_name = $1 AND expired_before IS NOT NULL";
+    let sql =
+        "SELECT expired_before FROM outbox_consumer_registry WHERE consumer_name = $1 AND expired_before IS NOT NULL";
     Ok(fetch::<DateTime<Utc>>(db, sql, &[consumer.into()]).await?.pop())
 }
 
@@ -162,27 +163,27 @@ pub(crate) async fn outlook(db: &DatabaseConnection, consumer: &str, within: Dur
     let cutoff = dialect.ago("$2");
     let limit = dialect.after("$3");
     let active = format!(
-        "SELECT 1 FROM consumer_instances i WHERE i.consumer_name = $1
+        "SELECT 1 FROM outbox_consumer_instances i WHERE i.consumer_name = $1
            AND i.state NOT IN ('stopped', 'stalled') AND i.heartbeat_at > {cutoff}"
     );
     let sql = format!(
         "SELECT (r.paused_at IS NULL AND EXISTS ({active})) AS is_active,
            EXISTS ({active} AND (i.drained_at IS NOT NULL OR i.lag_events > 0
              OR i.lag_events = 0 AND i.started_at > {cutoff})) AS may_drain,
-           EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.retry_at <= {limit}
+           EXISTS (SELECT 1 FROM outbox_consumer_parked q WHERE q.consumer_name = $1 AND q.retry_at <= {limit}
              AND (q.reason IN ('failing', 'unavailable') OR q.retry_at <= {now})
-             AND (q.late OR NOT EXISTS (SELECT 1 FROM consumer_parked g WHERE g.consumer_name = $1
+             AND (q.late OR NOT EXISTS (SELECT 1 FROM outbox_consumer_parked g WHERE g.consumer_name = $1
                AND g.ordering_key = q.ordering_key AND g.aggregate_sequence < q.aggregate_sequence
                AND g.reason = 'gap' AND g.retry_at IS NULL))) AS will_retry
-         FROM consumer_registry r WHERE r.consumer_name = $1"
+         FROM outbox_consumer_registry r WHERE r.consumer_name = $1"
     );
     let values: [Value; 3] = [consumer.into(), millis(HEARTBEAT_TIMEOUT).into(), millis(within).into()];
-    fetch::<Outlook>(db, &sql, &values).await?.pop().ok_or(StoreError::RowMissing { table: "consumer_registry" })
+    fetch::<Outlook>(db, &sql, &values).await?.pop().ok_or(StoreError::RowMissing { table: "outbox_consumer_registry" })
 }
 
 /// Counts the unhandled events that are parked to run out of order.
 pub(crate) async fn count_late(db: &DatabaseConnection, consumer: &str) -> Result<u64, StoreError> {
-    let sql = "SELECT count(*) AS total FROM consumer_parked WHERE consumer_name = $1 AND late";
+    let sql = "SELECT count(*) AS total FROM outbox_consumer_parked WHERE consumer_name = $1 AND late";
     fetch_one(db, sql, &[consumer.into()]).await
 }
 
@@ -191,12 +192,12 @@ pub(crate) async fn received_names(
     db: &DatabaseConnection,
     consumer: &str,
 ) -> Result<BTreeSet<(String, String)>, StoreError> {
-    let sql = "SELECT ordering_key FROM consumer_positions WHERE consumer_name = $1 AND ordering_key >= $2
+    let sql = "SELECT ordering_key FROM outbox_consumer_positions WHERE consumer_name = $1 AND ordering_key >= $2
                ORDER BY ordering_key LIMIT 1";
     let mut names = BTreeSet::new();
     let mut from = String::new();
     while let Some(text) = fetch::<String>(db, sql, &[consumer.into(), from.as_str().into()]).await?.pop() {
-        let key = parse_key("consumer_positions", &text)?;
+        let key = parse_key("outbox_consumer_positions", &text)?;
         names.insert((key.producer_id.to_owned(), key.name.to_owned()));
         from = after_name(key);
     }
@@ -211,7 +212,7 @@ pub(crate) async fn positions_between(
     through: &str,
 ) -> Result<Vec<Numbered>, StoreError> {
     let sql = format!(
-        "SELECT ordering_key, last_sequence FROM consumer_positions
+        "SELECT ordering_key, last_sequence FROM outbox_consumer_positions
          WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3 ORDER BY ordering_key LIMIT {PAGE_ROWS}"
     );
     page(db, sql, vec![consumer.into(), from.into(), through.into()]).await
@@ -224,7 +225,7 @@ pub(crate) async fn parked_between(
     from: &str,
     through: &str,
 ) -> Result<Vec<(Numbered, Uuid)>, StoreError> {
-    let sql = "SELECT ordering_key, aggregate_sequence, event_id FROM consumer_parked
+    let sql = "SELECT ordering_key, aggregate_sequence, event_id FROM outbox_consumer_parked
                WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3";
     let rows = fetch::<(String, i64, Uuid)>(db, sql, &[consumer.into(), from.into(), through.into()]).await?;
     Ok(rows.into_iter().map(|(key, sequence, event_id)| ((key, sequence), event_id)).collect())
@@ -237,7 +238,7 @@ pub(crate) async fn count_positions(
     from: &str,
     through: &str,
 ) -> Result<u64, StoreError> {
-    let sql = "SELECT count(*) AS total FROM consumer_positions
+    let sql = "SELECT count(*) AS total FROM outbox_consumer_positions
                WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3 AND last_sequence > 0";
     fetch_one(db, sql, &[consumer.into(), from.into(), through.into()]).await
 }
@@ -249,9 +250,9 @@ pub(crate) async fn count_conflicts(
     from: &str,
     through: &str,
 ) -> Result<u64, StoreError> {
-    // The redundant condition lets SQLite use the index `consumer_parked_heads`.
-    let sql =
-        "SELECT count(*) AS total FROM consumer_parked WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3
+    // The redundant condition lets SQLite use the index `outbox_consumer_parked_heads`.
+    let sql = "SELECT count(*) AS total FROM outbox_consumer_parked
+         WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3
                  AND reason = 'sequence_conflict' AND reason <> 'behind_parked'";
     fetch_one(db, sql, &[consumer.into(), from.into(), through.into()]).await
 }
@@ -262,7 +263,7 @@ pub(crate) async fn spans(
     consumer: &str,
     keys: &[Numbered],
 ) -> Result<Vec<Option<(i64, i64)>>, StoreError> {
-    let join = "consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
+    let join = "outbox_consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
     look_up(db, consumer, keys, "COALESCE(c.first_sequence, 1), c.last_sequence", join).await
 }
 
@@ -272,7 +273,7 @@ pub(crate) async fn latest_events(
     consumer: &str,
     keys: &[Numbered],
 ) -> Result<Vec<Option<i64>>, StoreError> {
-    let join = "consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
+    let join = "outbox_consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
     look_up(db, consumer, keys, "c.latest_event_micros", join).await
 }
 
@@ -283,11 +284,11 @@ pub(crate) async fn parked(
     events: &[Numbered],
 ) -> Result<Vec<Option<bool>>, StoreError> {
     let dialect = Dialect::of(db)?;
-    // Select the index `consumer_parked_order`.
-    let hint = dialect.force_index("consumer_parked_order");
+    // Select the index `outbox_consumer_parked_order`.
+    let hint = dialect.force_index("outbox_consumer_parked_order");
     let collation = dialect.bytewise();
     let join = format!(
-        "consumer_parked q {hint}
+        "outbox_consumer_parked q {hint}
          ON q.consumer_name = $1{collation} AND q.ordering_key = j.k AND q.aggregate_sequence = j.s"
     );
     look_up(db, consumer, events, "q.late", &join).await
@@ -304,7 +305,7 @@ pub(crate) async fn processed(
     let join = dialect.ordered_join();
     let sql = format!(
         "SELECT e.event_id
-         FROM {table} j {join} consumer_processed e ON e.consumer_name = $1 AND e.event_id = j.event_id"
+         FROM {table} j {join} outbox_consumer_processed e ON e.consumer_name = $1 AND e.event_id = j.event_id"
     );
     let statement = dialect.statement(sql, [consumer.into(), dialect.uuids(ids)]);
     Ok(autocommit::fetch_all::<Uuid>(Plan::Custom(db), &statement).await?.into_iter().collect())

@@ -84,7 +84,8 @@ async fn compare_consumers(arguments: &DatabaseTransportArguments) -> Result<()>
 
 async fn count_transactions(options: &RunOptions) -> Result<()> {
     // Every event has its own aggregate ID, so no transaction overwrites the position that another has written.
-    const COUNT: &str = "SELECT CAST(count(DISTINCT CAST(xmin AS text)) AS double precision) FROM consumer_positions";
+    const COUNT: &str =
+        "SELECT CAST(count(DISTINCT CAST(xmin AS text)) AS double precision) FROM outbox_consumer_positions";
     for (others, label) in [(Others::Aggregates, "other aggregates"), (Others::Types, "other types of one aggregate")] {
         let consumers = Consumers { count: 10, others };
         let name = format!("90 events and 10 consumers, 9 of them for {label}");

@@ -106,7 +106,7 @@ impl HealthyLoad<'_> {
     }
 
     async fn save_until_quarantine(&mut self) -> Result<()> {
-        let sql = "SELECT EXISTS (SELECT 1 FROM consumer_parked WHERE reason = 'quarantined')";
+        let sql = "SELECT EXISTS (SELECT 1 FROM outbox_consumer_parked WHERE reason = 'quarantined')";
         let pool = self.database.conn.get_postgres_connection_pool();
         let started = Instant::now();
         while !sqlx::query_scalar::<_, bool>(sql).fetch_one(pool).await? {

@@ -340,7 +340,7 @@ INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALU
 -- spaces. The two databases name that collation differently.
 
 -- A single row, inserted when the rest of the migration has succeeded.
-CREATE TABLE consumer_meta (
+CREATE TABLE outbox_consumer_meta (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   inbox_id varchar(64) NOT NULL,
   is_copy tinyint(1) NOT NULL DEFAULT 0,
@@ -351,7 +351,7 @@ CREATE TABLE consumer_meta (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The IDs of processed events, for deduplication.
-CREATE TABLE consumer_processed (
+CREATE TABLE outbox_consumer_processed (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   processed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
@@ -363,12 +363,12 @@ CREATE TABLE consumer_processed (
   unhandled_type varchar(128),
   PRIMARY KEY (consumer_name, event_id),
   -- InnoDB appends the primary key, so event_id breaks ties.
-  KEY consumer_processed_age (consumer_name, processed_at)
+  KEY outbox_consumer_processed_age (consumer_name, processed_at)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
-CREATE TABLE consumer_positions (
+CREATE TABLE outbox_consumer_positions (
   consumer_name varchar(255) NOT NULL,
   ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
@@ -383,7 +383,7 @@ CREATE TABLE consumer_positions (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Events that were received but cannot be applied yet.
-CREATE TABLE consumer_parked (
+CREATE TABLE outbox_consumer_parked (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   ordering_key varchar(385) NOT NULL,
@@ -411,17 +411,17 @@ CREATE TABLE consumer_parked (
   -- A hash of the release that needs an upgrade for the event. The event is due for every other release.
   declined_by bigint,
   PRIMARY KEY (consumer_name, event_id),
-  KEY consumer_parked_order (consumer_name, ordering_key, aggregate_sequence),
-  KEY consumer_parked_replies (event_type, reply_to),
-  KEY consumer_parked_due (consumer_name, retry_at),
-  KEY consumer_parked_declined (consumer_name, declined_by),
+  KEY outbox_consumer_parked_order (consumer_name, ordering_key, aggregate_sequence),
+  KEY outbox_consumer_parked_replies (event_type, reply_to),
+  KEY outbox_consumer_parked_due (consumer_name, retry_at),
+  KEY outbox_consumer_parked_declined (consumer_name, declined_by),
   -- Finds the events that block an aggregate without scanning those queued behind them.
-  KEY consumer_parked_heads (reason, consumer_name, since)
+  KEY outbox_consumer_parked_heads (reason, consumer_name, since)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- One row per consumer or projection. Deliveries never lock it.
-CREATE TABLE consumer_registry (
+CREATE TABLE outbox_consumer_registry (
   consumer_name varchar(255) PRIMARY KEY NOT NULL,
   -- The latest name of a renamed consumer.
   alias varchar(255),
@@ -445,14 +445,14 @@ CREATE TABLE consumer_registry (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
-CREATE TABLE consumer_generations (
+CREATE TABLE outbox_consumer_generations (
   consumer_name varchar(255) PRIMARY KEY NOT NULL,
   generation bigint NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The projection that writes each declared table.
-CREATE TABLE consumer_tables (
+CREATE TABLE outbox_consumer_tables (
   table_name varchar(255) PRIMARY KEY NOT NULL,
   consumer_name varchar(255) NOT NULL,
   -- On PostgreSQL, shows that the table was dropped and created again.
@@ -461,7 +461,7 @@ CREATE TABLE consumer_tables (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The documents that an index has to send.
-CREATE TABLE consumer_documents (
+CREATE TABLE outbox_consumer_documents (
   consumer_name varchar(255) NOT NULL,
   -- A hash of the document's ID, which is JSON text.
   document_key char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -479,13 +479,13 @@ CREATE TABLE consumer_documents (
   is_erased boolean NOT NULL DEFAULT false,
   repeat_at datetime(6),
   PRIMARY KEY (consumer_name, document_key),
-  KEY consumer_documents_due (consumer_name, is_retry, due_at),
-  KEY consumer_documents_stale (consumer_name, stale_since)
+  KEY outbox_consumer_documents_due (consumer_name, is_retry, due_at),
+  KEY outbox_consumer_documents_stale (consumer_name, stale_since)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- History of repairs to parked events.
-CREATE TABLE consumer_repairs (
+CREATE TABLE outbox_consumer_repairs (
   repair_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -501,13 +501,13 @@ CREATE TABLE consumer_repairs (
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement longtext,
   PRIMARY KEY (repair_id),
-  KEY consumer_repairs_event (consumer_name, event_id),
-  KEY consumer_repairs_aggregate (aggregate_key)
+  KEY outbox_consumer_repairs_event (consumer_name, event_id),
+  KEY outbox_consumer_repairs_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
-CREATE TABLE consumer_instances (
+CREATE TABLE outbox_consumer_instances (
   consumer_name varchar(255) NOT NULL,
   instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   state varchar(16) NOT NULL,
@@ -541,7 +541,7 @@ CREATE TABLE consumer_instances (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The erasures that each consumer has received. A row stays, so that it applies to an original that arrives later.
-CREATE TABLE consumer_erasures (
+CREATE TABLE outbox_consumer_erasures (
   consumer_name varchar(255) NOT NULL,
   -- The event `outbox.erased`.
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -552,13 +552,13 @@ CREATE TABLE consumer_erasures (
   -- When the erasure next clears late writes. NULL once it has finished.
   next_pass_at datetime(6),
   PRIMARY KEY (consumer_name, event_id),
-  KEY consumer_erasures_aggregate (aggregate_key),
-  KEY consumer_erasures_next_pass (consumer_name, next_pass_at)
+  KEY outbox_consumer_erasures_aggregate (aggregate_key),
+  KEY outbox_consumer_erasures_next_pass (consumer_name, next_pass_at)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The events of erased aggregates that a consumer has not fully applied.
-CREATE TABLE consumer_omissions (
+CREATE TABLE outbox_consumer_omissions (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   -- Whether the handlers ran, and only effects or the start of a saga were omitted.
@@ -571,12 +571,12 @@ CREATE TABLE consumer_omissions (
   -- Whether an earlier external call has an unknown outcome.
   in_doubt boolean NOT NULL,
   PRIMARY KEY (consumer_name, event_id, only_effects),
-  KEY consumer_omissions_aggregate (aggregate_key)
+  KEY outbox_consumer_omissions_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The latest failed attempts of each event.
-CREATE TABLE consumer_attempts (
+CREATE TABLE outbox_consumer_attempts (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   -- Once all slots of an event are used, an attempt overwrites the oldest one.
@@ -592,13 +592,13 @@ CREATE TABLE consumer_attempts (
   failed_at datetime(6) NOT NULL,
   expires_at datetime(6) NOT NULL,
   PRIMARY KEY (consumer_name, event_id, slot),
-  KEY consumer_attempts_aggregate (aggregate_key),
-  KEY consumer_attempts_expiry (consumer_name, expires_at)
+  KEY outbox_consumer_attempts_aggregate (aggregate_key),
+  KEY outbox_consumer_attempts_expiry (consumer_name, expires_at)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Journal of external calls, with one row per step of an event.
-CREATE TABLE consumer_effects (
+CREATE TABLE outbox_consumer_effects (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   -- The event's aggregate and number, by which an erasure finds the row.
@@ -618,12 +618,12 @@ CREATE TABLE consumer_effects (
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   ended_at datetime(6),
   PRIMARY KEY (consumer_name, event_id, step),
-  KEY consumer_effects_aggregate (aggregate_key)
+  KEY outbox_consumer_effects_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- One row per saga. A starting consumer locks it to compare and update the definition.
-CREATE TABLE consumer_saga_definitions (
+CREATE TABLE outbox_consumer_saga_definitions (
   saga_name varchar(64) PRIMARY KEY NOT NULL,
   -- JSON text with the consumers, start types, steps, outside event types and shortest retention.
   record longtext NOT NULL
@@ -631,7 +631,7 @@ CREATE TABLE consumer_saga_definitions (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Saga instances.
-CREATE TABLE consumer_sagas (
+CREATE TABLE outbox_consumer_sagas (
   saga_name varchar(64) NOT NULL,
   saga_key varchar(255) NOT NULL,
   phase varchar(16) NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'abandoned')),
@@ -645,14 +645,14 @@ CREATE TABLE consumer_sagas (
   stuck_since datetime(6),
   finished_at datetime(6),
   PRIMARY KEY (saga_name, saga_key),
-  KEY consumer_sagas_due (deadline),
-  KEY consumer_sagas_stuck (stuck_since),
-  KEY consumer_sagas_finished (finished_at)
+  KEY outbox_consumer_sagas_due (deadline),
+  KEY outbox_consumer_sagas_stuck (stuck_since),
+  KEY outbox_consumer_sagas_finished (finished_at)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The keys of sagas that wait for outside events. A row can be locked before the key's instance exists.
-CREATE TABLE consumer_saga_keys (
+CREATE TABLE outbox_consumer_saga_keys (
   saga_name varchar(64) NOT NULL,
   saga_key varchar(255) NOT NULL,
   has_started boolean NOT NULL DEFAULT false,
@@ -661,7 +661,7 @@ CREATE TABLE consumer_saga_keys (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Outside events that arrived before their step.
-CREATE TABLE consumer_saga_buffer (
+CREATE TABLE outbox_consumer_saga_buffer (
   saga_name varchar(64) NOT NULL,
   saga_key varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -679,9 +679,9 @@ CREATE TABLE consumer_saga_buffer (
   last_error longtext,
   envelope longtext NOT NULL,
   PRIMARY KEY (saga_name, saga_key, event_id),
-  KEY consumer_saga_buffer_due (deadline),
-  KEY consumer_saga_buffer_aggregate (aggregate_key)
+  KEY outbox_consumer_saga_buffer_due (deadline),
+  KEY outbox_consumer_saga_buffer_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
-INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 16), 1, 1);
+INSERT INTO outbox_consumer_meta (inbox_id, revision, compatible_revision) VALUES (LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 16), 1, 1);

@@ -606,7 +606,7 @@ INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALU
 -- Revision 1 of the inbox schema for PostgreSQL.
 
 -- A single row, inserted when the rest of the migration has succeeded.
-CREATE TABLE consumer_meta (
+CREATE TABLE outbox_consumer_meta (
   only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
   inbox_id text NOT NULL,
   is_copy boolean NOT NULL DEFAULT false,
@@ -616,10 +616,10 @@ CREATE TABLE consumer_meta (
 );
 
 -- The IDs of processed events, for deduplication.
-CREATE TABLE consumer_processed (
+CREATE TABLE outbox_consumer_processed (
   consumer_name text COLLATE "C" NOT NULL,
   event_id uuid NOT NULL,
-  -- The same for all events of a batch, so that consumer_processed_age stores their key once.
+  -- The same for all events of a batch, so that outbox_consumer_processed_age stores their key once.
   processed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
   -- Whether the event was discarded or replaced by a skip marker.
   skipped boolean NOT NULL DEFAULT false,
@@ -631,13 +631,14 @@ CREATE TABLE consumer_processed (
 );
 -- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
 -- makes this index inapplicable to lookups by event ID.
-CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at) WHERE processed_at IS NOT NULL;
-CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type)
+CREATE INDEX outbox_consumer_processed_age ON outbox_consumer_processed (consumer_name, processed_at)
+  WHERE processed_at IS NOT NULL;
+CREATE INDEX outbox_consumer_processed_unhandled ON outbox_consumer_processed (consumer_name, unhandled_type)
   WHERE unhandled_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 -- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.
-CREATE TABLE consumer_positions (
+CREATE TABLE outbox_consumer_positions (
   consumer_name text COLLATE "C" NOT NULL,
   ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
@@ -651,7 +652,7 @@ CREATE TABLE consumer_positions (
 ) WITH (fillfactor = 70);
 
 -- Events that were received but cannot be applied yet.
-CREATE TABLE consumer_parked (
+CREATE TABLE outbox_consumer_parked (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
   ordering_key text COLLATE "C" NOT NULL,
@@ -681,16 +682,18 @@ CREATE TABLE consumer_parked (
   PRIMARY KEY (consumer_name, event_id)
 );
 -- Lookups by aggregate use the same collation, so they cannot choose the primary key instead, or vice versa.
-CREATE INDEX consumer_parked_order
-  ON consumer_parked (consumer_name COLLATE "C", ordering_key, aggregate_sequence);
-CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
-CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
-CREATE INDEX consumer_parked_declined ON consumer_parked (consumer_name, declined_by) WHERE declined_by IS NOT NULL;
+CREATE INDEX outbox_consumer_parked_order
+  ON outbox_consumer_parked (consumer_name COLLATE "C", ordering_key, aggregate_sequence);
+CREATE INDEX outbox_consumer_parked_replies ON outbox_consumer_parked (event_type, reply_to);
+CREATE INDEX outbox_consumer_parked_due ON outbox_consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+CREATE INDEX outbox_consumer_parked_declined ON outbox_consumer_parked (consumer_name, declined_by)
+  WHERE declined_by IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
-CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
+CREATE INDEX outbox_consumer_parked_heads ON outbox_consumer_parked (consumer_name, reason, since)
+  WHERE reason <> 'behind_parked';
 
 -- One row per consumer or projection. Deliveries never lock it.
-CREATE TABLE consumer_registry (
+CREATE TABLE outbox_consumer_registry (
   consumer_name text PRIMARY KEY NOT NULL,
   -- The latest name of a renamed consumer.
   alias text,
@@ -713,13 +716,13 @@ CREATE TABLE consumer_registry (
 );
 
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
-CREATE TABLE consumer_generations (
+CREATE TABLE outbox_consumer_generations (
   consumer_name text PRIMARY KEY NOT NULL,
   generation bigint NOT NULL
 );
 
 -- The projection that writes each declared table.
-CREATE TABLE consumer_tables (
+CREATE TABLE outbox_consumer_tables (
   table_name text PRIMARY KEY NOT NULL,
   consumer_name text NOT NULL,
   -- On PostgreSQL, shows that the table was dropped and created again.
@@ -727,7 +730,7 @@ CREATE TABLE consumer_tables (
 );
 
 -- The documents that an index has to send.
-CREATE TABLE consumer_documents (
+CREATE TABLE outbox_consumer_documents (
   consumer_name text COLLATE "C" NOT NULL,
   -- A hash of the document's ID, which is JSON text.
   document_key uuid NOT NULL,
@@ -747,11 +750,13 @@ CREATE TABLE consumer_documents (
   PRIMARY KEY (consumer_name, document_key)
 );
 -- The predicate is always true, but it makes this index inapplicable to lookups by key.
-CREATE INDEX consumer_documents_due ON consumer_documents (consumer_name, is_retry, due_at) WHERE due_at IS NOT NULL;
-CREATE INDEX consumer_documents_stale ON consumer_documents (consumer_name, stale_since) WHERE stale_since IS NOT NULL;
+CREATE INDEX outbox_consumer_documents_due ON outbox_consumer_documents (consumer_name, is_retry, due_at)
+  WHERE due_at IS NOT NULL;
+CREATE INDEX outbox_consumer_documents_stale ON outbox_consumer_documents (consumer_name, stale_since)
+  WHERE stale_since IS NOT NULL;
 
 -- History of repairs to parked events.
-CREATE TABLE consumer_repairs (
+CREATE TABLE outbox_consumer_repairs (
   repair_id uuid PRIMARY KEY,
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
@@ -767,11 +772,11 @@ CREATE TABLE consumer_repairs (
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement jsonb
 );
-CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
-CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
+CREATE INDEX outbox_consumer_repairs_aggregate ON outbox_consumer_repairs (aggregate_key);
+CREATE INDEX outbox_consumer_repairs_event ON outbox_consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
-CREATE TABLE consumer_instances (
+CREATE TABLE outbox_consumer_instances (
   consumer_name text NOT NULL,
   instance_id uuid NOT NULL,
   state text NOT NULL,
@@ -804,7 +809,7 @@ CREATE TABLE consumer_instances (
 );
 
 -- The erasures that each consumer has received. A row stays, so that it applies to an original that arrives later.
-CREATE TABLE consumer_erasures (
+CREATE TABLE outbox_consumer_erasures (
   consumer_name text NOT NULL,
   -- The event `outbox.erased`.
   event_id uuid NOT NULL,
@@ -816,12 +821,12 @@ CREATE TABLE consumer_erasures (
   next_pass_at timestamptz,
   PRIMARY KEY (consumer_name, event_id)
 );
-CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
-CREATE INDEX consumer_erasures_next_pass ON consumer_erasures (consumer_name, next_pass_at)
+CREATE INDEX outbox_consumer_erasures_aggregate ON outbox_consumer_erasures (aggregate_key);
+CREATE INDEX outbox_consumer_erasures_next_pass ON outbox_consumer_erasures (consumer_name, next_pass_at)
   WHERE next_pass_at IS NOT NULL;
 
 -- The events of erased aggregates that a consumer has not fully applied.
-CREATE TABLE consumer_omissions (
+CREATE TABLE outbox_consumer_omissions (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
   -- Whether the handlers ran, and only effects or the start of a saga were omitted.
@@ -835,10 +840,10 @@ CREATE TABLE consumer_omissions (
   in_doubt boolean NOT NULL,
   PRIMARY KEY (consumer_name, event_id, only_effects)
 );
-CREATE INDEX consumer_omissions_aggregate ON consumer_omissions (aggregate_key);
+CREATE INDEX outbox_consumer_omissions_aggregate ON outbox_consumer_omissions (aggregate_key);
 
 -- The latest failed attempts of each event.
-CREATE TABLE consumer_attempts (
+CREATE TABLE outbox_consumer_attempts (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
   -- Once all slots of an event are used, an attempt overwrites the oldest one.
@@ -855,12 +860,13 @@ CREATE TABLE consumer_attempts (
   expires_at timestamptz NOT NULL,
   PRIMARY KEY (consumer_name, event_id, slot)
 );
-CREATE INDEX consumer_attempts_aggregate ON consumer_attempts (aggregate_key);
+CREATE INDEX outbox_consumer_attempts_aggregate ON outbox_consumer_attempts (aggregate_key);
 -- The predicate is always true, but it makes this index inapplicable to other lookups.
-CREATE INDEX consumer_attempts_expiry ON consumer_attempts (consumer_name, expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX outbox_consumer_attempts_expiry ON outbox_consumer_attempts (consumer_name, expires_at)
+  WHERE expires_at IS NOT NULL;
 
 -- Journal of external calls, with one row per step of an event.
-CREATE TABLE consumer_effects (
+CREATE TABLE outbox_consumer_effects (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
   -- The event's aggregate and number, by which an erasure finds the row.
@@ -881,17 +887,17 @@ CREATE TABLE consumer_effects (
   ended_at timestamptz,
   PRIMARY KEY (consumer_name, event_id, step)
 );
-CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
+CREATE INDEX outbox_consumer_effects_aggregate ON outbox_consumer_effects (aggregate_key);
 
 -- One row per saga. A starting consumer locks it to compare and update the definition.
-CREATE TABLE consumer_saga_definitions (
+CREATE TABLE outbox_consumer_saga_definitions (
   saga_name text COLLATE "C" PRIMARY KEY NOT NULL,
   -- JSON text with the consumers, start types, steps, outside event types and shortest retention.
   record text NOT NULL
 );
 
 -- Saga instances.
-CREATE TABLE consumer_sagas (
+CREATE TABLE outbox_consumer_sagas (
   saga_name text COLLATE "C" NOT NULL,
   saga_key text COLLATE "C" NOT NULL,
   phase text NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'abandoned')),
@@ -906,12 +912,12 @@ CREATE TABLE consumer_sagas (
   finished_at timestamptz,
   PRIMARY KEY (saga_name, saga_key)
 );
-CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS NOT NULL;
-CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
-CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
+CREATE INDEX outbox_consumer_sagas_due ON outbox_consumer_sagas (deadline) WHERE deadline IS NOT NULL;
+CREATE INDEX outbox_consumer_sagas_stuck ON outbox_consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
+CREATE INDEX outbox_consumer_sagas_finished ON outbox_consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
 
 -- The keys of sagas that wait for outside events. A row can be locked before the key's instance exists.
-CREATE TABLE consumer_saga_keys (
+CREATE TABLE outbox_consumer_saga_keys (
   saga_name text COLLATE "C" NOT NULL,
   saga_key text COLLATE "C" NOT NULL,
   has_started boolean NOT NULL DEFAULT false,
@@ -919,7 +925,7 @@ CREATE TABLE consumer_saga_keys (
 );
 
 -- Outside events that arrived before their step.
-CREATE TABLE consumer_saga_buffer (
+CREATE TABLE outbox_consumer_saga_buffer (
   saga_name text COLLATE "C" NOT NULL,
   saga_key text COLLATE "C" NOT NULL,
   event_id uuid NOT NULL,
@@ -938,56 +944,56 @@ CREATE TABLE consumer_saga_buffer (
   envelope jsonb NOT NULL,
   PRIMARY KEY (saga_name, saga_key, event_id)
 );
-CREATE INDEX consumer_saga_buffer_due ON consumer_saga_buffer (deadline);
-CREATE INDEX consumer_saga_buffer_aggregate ON consumer_saga_buffer (aggregate_key);
+CREATE INDEX outbox_consumer_saga_buffer_due ON outbox_consumer_saga_buffer (deadline);
+CREATE INDEX outbox_consumer_saga_buffer_aggregate ON outbox_consumer_saga_buffer (aggregate_key);
 
 -- ---------------------------------------------------------------------------------------------------------------------
 -- Table padding
 --
 -- See the same section in outbox_postgres.sql.
 
-ALTER TABLE consumer_parked SET (vacuum_truncate = false);
-ALTER TABLE consumer_positions SET (vacuum_truncate = false);
-ALTER TABLE consumer_erasures SET (vacuum_truncate = false);
-ALTER TABLE consumer_attempts SET (vacuum_truncate = false);
-ALTER TABLE consumer_documents SET (vacuum_truncate = false);
-ALTER TABLE consumer_effects SET (vacuum_truncate = false);
-ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
-ALTER TABLE consumer_saga_keys SET (vacuum_truncate = false);
-ALTER TABLE consumer_saga_buffer SET (vacuum_truncate = false);
-ALTER TABLE consumer_processed SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_parked SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_positions SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_erasures SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_attempts SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_documents SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_effects SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_sagas SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_saga_keys SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_saga_buffer SET (vacuum_truncate = false);
+ALTER TABLE outbox_consumer_processed SET (vacuum_truncate = false);
 -- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
 DO $$ BEGIN
-INSERT INTO consumer_parked
+INSERT INTO outbox_consumer_parked
   (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason,
    last_error)
 SELECT '', gen_random_uuid(), '', '', '', n, '{}', 'gap', repeat(' ', 1850) FROM generate_series(1, 100) n;
-INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence)
 SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
-INSERT INTO consumer_erasures (consumer_name, event_id, aggregate_key, aggregate_sequence, envelope, received_at)
+INSERT INTO outbox_consumer_erasures (consumer_name, event_id, aggregate_key, aggregate_sequence, envelope, received_at)
 SELECT '', gen_random_uuid(), '', 0, to_jsonb(repeat(' ', 1850)), clock_timestamp() FROM generate_series(1, 100);
-INSERT INTO consumer_attempts
+INSERT INTO outbox_consumer_attempts
   (consumer_name, event_id, slot, aggregate_key, aggregate_sequence, event_type, attempt_number, error, instance_id,
    failed_at, expires_at)
 SELECT '', gen_random_uuid(), 0, '', 0, '', 0, repeat(' ', 1850), gen_random_uuid(), now(), now()
 FROM generate_series(1, 100);
-INSERT INTO consumer_documents (consumer_name, document_key, document_id, mark, due_at)
+INSERT INTO outbox_consumer_documents (consumer_name, document_key, document_id, mark, due_at)
 SELECT '', gen_random_uuid(), repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100);
-INSERT INTO consumer_effects (consumer_name, event_id, step, state, call_id, busy_until, last_error)
+INSERT INTO outbox_consumer_effects (consumer_name, event_id, step, state, call_id, busy_until, last_error)
 SELECT '', gen_random_uuid(), '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);
-INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
+INSERT INTO outbox_consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
 SELECT '', n, 'running', '', repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100) n;
-INSERT INTO consumer_saga_keys (saga_name, saga_key) SELECT repeat(' ', 1850), n FROM generate_series(1, 100) n;
-INSERT INTO consumer_saga_buffer
+INSERT INTO outbox_consumer_saga_keys (saga_name, saga_key) SELECT repeat(' ', 1850), n FROM generate_series(1, 100) n;
+INSERT INTO outbox_consumer_saga_buffer
   (saga_name, saga_key, event_id, arrival, event_type, consumer_name, aggregate_key, aggregate_sequence, deadline,
    last_error, envelope)
 SELECT '', '', gen_random_uuid(), 0, '', '', '', 0, clock_timestamp(), repeat(' ', 1850), '{}'
 FROM generate_series(1, 100);
-INSERT INTO consumer_processed (consumer_name, event_id)
+INSERT INTO outbox_consumer_processed (consumer_name, event_id)
 SELECT repeat(' ', 1850), gen_random_uuid() FROM generate_series(1, 100);
 RAISE EXCEPTION 'roll back the padding';
 EXCEPTION WHEN raise_exception THEN NULL;
 END $$;
 
-INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (right(replace(gen_random_uuid()::text, '-', ''), 16), 1, 1);
+INSERT INTO outbox_consumer_meta (inbox_id, revision, compatible_revision) VALUES (right(replace(gen_random_uuid()::text, '-', ''), 16), 1, 1);

@@ -308,7 +308,7 @@ INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALU
 -- Timestamps are microseconds since the Unix epoch. UUIDs (lowercase) and JSON are stored as text.
 
 -- A single row, inserted when the rest of the migration has succeeded.
-CREATE TABLE consumer_meta (
+CREATE TABLE outbox_consumer_meta (
   only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   inbox_id TEXT NOT NULL,
   is_copy INTEGER NOT NULL DEFAULT 0,
@@ -318,7 +318,7 @@ CREATE TABLE consumer_meta (
 );
 
 -- The IDs of processed events, for deduplication.
-CREATE TABLE consumer_processed (
+CREATE TABLE outbox_consumer_processed (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
   processed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
@@ -330,12 +330,12 @@ CREATE TABLE consumer_processed (
   unhandled_type TEXT,
   PRIMARY KEY (consumer_name, event_id)
 );
-CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at);
-CREATE INDEX consumer_processed_unhandled ON consumer_processed (consumer_name, unhandled_type)
+CREATE INDEX outbox_consumer_processed_age ON outbox_consumer_processed (consumer_name, processed_at);
+CREATE INDEX outbox_consumer_processed_unhandled ON outbox_consumer_processed (consumer_name, unhandled_type)
   WHERE unhandled_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
-CREATE TABLE consumer_positions (
+CREATE TABLE outbox_consumer_positions (
   consumer_name TEXT NOT NULL,
   ordering_key TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
@@ -349,7 +349,7 @@ CREATE TABLE consumer_positions (
 );
 
 -- Events that were received but cannot be applied yet.
-CREATE TABLE consumer_parked (
+CREATE TABLE outbox_consumer_parked (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
   ordering_key TEXT NOT NULL,
@@ -379,16 +379,18 @@ CREATE TABLE consumer_parked (
   envelope TEXT NOT NULL,
   PRIMARY KEY (consumer_name, event_id)
 );
-CREATE INDEX consumer_parked_order
-  ON consumer_parked (consumer_name, ordering_key, aggregate_sequence);
-CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
-CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
-CREATE INDEX consumer_parked_declined ON consumer_parked (consumer_name, declined_by) WHERE declined_by IS NOT NULL;
+CREATE INDEX outbox_consumer_parked_order
+  ON outbox_consumer_parked (consumer_name, ordering_key, aggregate_sequence);
+CREATE INDEX outbox_consumer_parked_replies ON outbox_consumer_parked (event_type, reply_to);
+CREATE INDEX outbox_consumer_parked_due ON outbox_consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+CREATE INDEX outbox_consumer_parked_declined ON outbox_consumer_parked (consumer_name, declined_by)
+  WHERE declined_by IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
-CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
+CREATE INDEX outbox_consumer_parked_heads ON outbox_consumer_parked (consumer_name, reason, since)
+  WHERE reason <> 'behind_parked';
 
 -- One row per consumer or projection. Deliveries never lock it.
-CREATE TABLE consumer_registry (
+CREATE TABLE outbox_consumer_registry (
   consumer_name TEXT PRIMARY KEY NOT NULL,
   -- The latest name of a renamed consumer.
   alias TEXT,
@@ -411,13 +413,13 @@ CREATE TABLE consumer_registry (
 );
 
 -- One row per projection. A reset or takeover increments the generation, which every delivery checks.
-CREATE TABLE consumer_generations (
+CREATE TABLE outbox_consumer_generations (
   consumer_name TEXT PRIMARY KEY NOT NULL,
   generation INTEGER NOT NULL
 );
 
 -- The projection that writes each declared table.
-CREATE TABLE consumer_tables (
+CREATE TABLE outbox_consumer_tables (
   table_name TEXT PRIMARY KEY NOT NULL,
   consumer_name TEXT NOT NULL,
   -- On PostgreSQL, shows that the table was dropped and created again.
@@ -425,7 +427,7 @@ CREATE TABLE consumer_tables (
 );
 
 -- The documents that an index has to send.
-CREATE TABLE consumer_documents (
+CREATE TABLE outbox_consumer_documents (
   consumer_name TEXT NOT NULL,
   -- A hash of the document's ID, which is JSON text.
   document_key TEXT NOT NULL,
@@ -445,11 +447,13 @@ CREATE TABLE consumer_documents (
   PRIMARY KEY (consumer_name, document_key)
 );
 -- The predicate is always true, but it makes this index inapplicable to lookups by key.
-CREATE INDEX consumer_documents_due ON consumer_documents (consumer_name, is_retry, due_at) WHERE due_at IS NOT NULL;
-CREATE INDEX consumer_documents_stale ON consumer_documents (consumer_name, stale_since) WHERE stale_since IS NOT NULL;
+CREATE INDEX outbox_consumer_documents_due ON outbox_consumer_documents (consumer_name, is_retry, due_at)
+  WHERE due_at IS NOT NULL;
+CREATE INDEX outbox_consumer_documents_stale ON outbox_consumer_documents (consumer_name, stale_since)
+  WHERE stale_since IS NOT NULL;
 
 -- History of repairs to parked events.
-CREATE TABLE consumer_repairs (
+CREATE TABLE outbox_consumer_repairs (
   repair_id TEXT PRIMARY KEY,
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
@@ -465,11 +469,11 @@ CREATE TABLE consumer_repairs (
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement TEXT
 );
-CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
-CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
+CREATE INDEX outbox_consumer_repairs_aggregate ON outbox_consumer_repairs (aggregate_key);
+CREATE INDEX outbox_consumer_repairs_event ON outbox_consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
-CREATE TABLE consumer_instances (
+CREATE TABLE outbox_consumer_instances (
   consumer_name TEXT NOT NULL,
   instance_id TEXT NOT NULL,
   state TEXT NOT NULL,
@@ -502,7 +506,7 @@ CREATE TABLE consumer_instances (
 );
 
 -- The erasures that each consumer has received. A row stays, so that it applies to an original that arrives later.
-CREATE TABLE consumer_erasures (
+CREATE TABLE outbox_consumer_erasures (
   consumer_name TEXT NOT NULL,
   -- The event `outbox.erased`.
   event_id TEXT NOT NULL,
@@ -514,12 +518,12 @@ CREATE TABLE consumer_erasures (
   next_pass_at INTEGER,
   PRIMARY KEY (consumer_name, event_id)
 );
-CREATE INDEX consumer_erasures_aggregate ON consumer_erasures (aggregate_key);
-CREATE INDEX consumer_erasures_next_pass ON consumer_erasures (consumer_name, next_pass_at)
+CREATE INDEX outbox_consumer_erasures_aggregate ON outbox_consumer_erasures (aggregate_key);
+CREATE INDEX outbox_consumer_erasures_next_pass ON outbox_consumer_erasures (consumer_name, next_pass_at)
   WHERE next_pass_at IS NOT NULL;
 
 -- The events of erased aggregates that a consumer has not fully applied.
-CREATE TABLE consumer_omissions (
+CREATE TABLE outbox_consumer_omissions (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
   -- Whether the handlers ran, and only effects or the start of a saga were omitted.
@@ -533,10 +537,10 @@ CREATE TABLE consumer_omissions (
   in_doubt INTEGER NOT NULL,
   PRIMARY KEY (consumer_name, event_id, only_effects)
 );
-CREATE INDEX consumer_omissions_aggregate ON consumer_omissions (aggregate_key);
+CREATE INDEX outbox_consumer_omissions_aggregate ON outbox_consumer_omissions (aggregate_key);
 
 -- The latest failed attempts of each event.
-CREATE TABLE consumer_attempts (
+CREATE TABLE outbox_consumer_attempts (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
   -- Once all slots of an event are used, an attempt overwrites the oldest one.
@@ -554,11 +558,11 @@ CREATE TABLE consumer_attempts (
   PRIMARY KEY (consumer_name, event_id, slot)
 );
 -- The second column makes the planner prefer this index to the next one.
-CREATE INDEX consumer_attempts_aggregate ON consumer_attempts (aggregate_key, consumer_name);
-CREATE INDEX consumer_attempts_expiry ON consumer_attempts (consumer_name, expires_at);
+CREATE INDEX outbox_consumer_attempts_aggregate ON outbox_consumer_attempts (aggregate_key, consumer_name);
+CREATE INDEX outbox_consumer_attempts_expiry ON outbox_consumer_attempts (consumer_name, expires_at);
 
 -- Journal of external calls, with one row per step of an event.
-CREATE TABLE consumer_effects (
+CREATE TABLE outbox_consumer_effects (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
   -- The event's aggregate and number, by which an erasure finds the row.
@@ -579,17 +583,17 @@ CREATE TABLE consumer_effects (
   ended_at INTEGER,
   PRIMARY KEY (consumer_name, event_id, step)
 );
-CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
+CREATE INDEX outbox_consumer_effects_aggregate ON outbox_consumer_effects (aggregate_key);
 
 -- One row per saga. A starting consumer locks it to compare and update the definition.
-CREATE TABLE consumer_saga_definitions (
+CREATE TABLE outbox_consumer_saga_definitions (
   saga_name TEXT PRIMARY KEY NOT NULL,
   -- JSON text with the consumers, start types, steps, outside event types and shortest retention.
   record TEXT NOT NULL
 );
 
 -- Saga instances.
-CREATE TABLE consumer_sagas (
+CREATE TABLE outbox_consumer_sagas (
   saga_name TEXT NOT NULL,
   saga_key TEXT NOT NULL,
   phase TEXT NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'abandoned')),
@@ -604,12 +608,12 @@ CREATE TABLE consumer_sagas (
   finished_at INTEGER,
   PRIMARY KEY (saga_name, saga_key)
 );
-CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS NOT NULL;
-CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
-CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
+CREATE INDEX outbox_consumer_sagas_due ON outbox_consumer_sagas (deadline) WHERE deadline IS NOT NULL;
+CREATE INDEX outbox_consumer_sagas_stuck ON outbox_consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
+CREATE INDEX outbox_consumer_sagas_finished ON outbox_consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
 
 -- The keys of sagas that wait for outside events. A row can be locked before the key's instance exists.
-CREATE TABLE consumer_saga_keys (
+CREATE TABLE outbox_consumer_saga_keys (
   saga_name TEXT NOT NULL,
   saga_key TEXT NOT NULL,
   has_started INTEGER NOT NULL DEFAULT 0,
@@ -617,7 +621,7 @@ CREATE TABLE consumer_saga_keys (
 );
 
 -- Outside events that arrived before their step.
-CREATE TABLE consumer_saga_buffer (
+CREATE TABLE outbox_consumer_saga_buffer (
   saga_name TEXT NOT NULL,
   saga_key TEXT NOT NULL,
   event_id TEXT NOT NULL,
@@ -636,7 +640,7 @@ CREATE TABLE consumer_saga_buffer (
   envelope TEXT NOT NULL,
   PRIMARY KEY (saga_name, saga_key, event_id)
 );
-CREATE INDEX consumer_saga_buffer_due ON consumer_saga_buffer (deadline);
-CREATE INDEX consumer_saga_buffer_aggregate ON consumer_saga_buffer (aggregate_key);
+CREATE INDEX outbox_consumer_saga_buffer_due ON outbox_consumer_saga_buffer (deadline);
+CREATE INDEX outbox_consumer_saga_buffer_aggregate ON outbox_consumer_saga_buffer (aggregate_key);
 
-INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (lower(hex(randomblob(8))), 1, 1);
+INSERT INTO outbox_consumer_meta (inbox_id, revision, compatible_revision) VALUES (lower(hex(randomblob(8))), 1, 1);

@@ -126,7 +126,7 @@ impl TestDb {
                 let [producer, inbox] = rand::random::<[u64; 2]>();
                 let sql = format!(
                     "UPDATE outbox_meta SET producer_id = '{producer:016x}'; \
-                 UPDATE consumer_meta SET inbox_id = '{inbox:016x}'"
+                 UPDATE outbox_consumer_meta SET inbox_id = '{inbox:016x}'"
                 );
                 db.run(&sql).await;
             }

@@ -147,7 +147,7 @@ pub fn register<'a>(db: &'a TestDb, name: &'a str) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let running = consumer(&db.conn, name).start(new_transport(db).source()).await.unwrap();
         let is_live = format!(r#"consumer_name = '{name}' AND record LIKE '%"stage":"live"%'"#);
-        db.until(&format!("SELECT count(*) FROM consumer_registry WHERE {is_live}"), 1).await;
+        db.until(&format!("SELECT count(*) FROM outbox_consumer_registry WHERE {is_live}"), 1).await;
         running.stop().await.unwrap();
     })
 }
@@ -156,7 +156,8 @@ pub fn register<'a>(db: &'a TestDb, name: &'a str) -> BoxFuture<'a, ()> {
 pub async fn register_projection(db: &TestDb, name: &str) {
     let record = r#"{"kind": {"projection": {"order": "feed"}}, "start": "1970-01-01T00:00:00Z",
         "input": {"broker": {}}, "stage": "live"}"#;
-    db.run(&format!("INSERT INTO consumer_registry (consumer_name, record) VALUES ('{name}', '{record}')")).await;
+    db.run(&format!("INSERT INTO outbox_consumer_registry (consumer_name, record) VALUES ('{name}', '{record}')"))
+        .await;
 }
 
 /// Creates a subscription without a consumer.

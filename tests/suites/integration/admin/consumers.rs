@@ -35,7 +35,7 @@ const AUDIT: Audit<'static> = Audit::new("ada", "maintenance");
 const HOUR: Duration = Duration::from_hours(1);
 
 async fn audited(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT kind FROM consumer_repairs WHERE actor = 'ada' ORDER BY repair_id").await
+    db.texts("SELECT kind FROM outbox_consumer_repairs WHERE actor = 'ada' ORDER BY repair_id").await
 }
 
 /// Returns the numbers of lowered positions and discarded events.
@@ -75,11 +75,11 @@ async fn saga_consumer_applies_reused_numbers_after_a_reset(db: TestDb) {
     for event in &events {
         broker.settle(event).await;
     }
-    let started = "SELECT saga_key FROM consumer_sagas ORDER BY saga_key";
+    let started = "SELECT saga_key FROM outbox_consumer_sagas ORDER BY saga_key";
     assert_eq!(db.texts(started).await, ["12", "13"]);
 
     assert_eq!(reset(&db, &producer).await, (1, 2));
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(audited(&db).await, ["reset_positions", "discard", "discard"]);
     // Repeating the reset or a delivery changes nothing.
     assert_eq!(reset(&db, &producer).await, (0, 0));
@@ -88,7 +88,7 @@ async fn saga_consumer_applies_reused_numbers_after_a_reset(db: TestDb) {
     }
     broker.settle(&raise_by(&[26]).await[0]).await;
     assert_eq!(db.texts(started).await, ["12", "13", "22", "23", "24", "25", "26"]);
-    assert_eq!((db.rows("outbox_events").await, db.rows("consumer_parked").await), (7, 0));
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_consumer_parked").await), (7, 0));
     drop(broker);
     within(running).await.unwrap().unwrap();
 }
@@ -147,7 +147,7 @@ async fn waiting_consumer_is_reported_until_it_gets_its_start(db: TestDb) {
     assert_eq!(audited(&db).await, ["start"]);
 
     within(consumer.stop()).await.unwrap();
-    db.run(r#"UPDATE consumer_registry SET record = REPLACE(record, '"live"', '"reading"')"#).await;
+    db.run(r#"UPDATE outbox_consumer_registry SET record = REPLACE(record, '"live"', '"reading"')"#).await;
     assert_eq!(severity_of(&db, "no instance is reading").await, Some(Severity::Problem));
 }
 
@@ -160,10 +160,10 @@ async fn dropping_a_type_releases_its_parked_events(db: TestDb) {
     let running = tokio::spawn(consumer.run(source));
     broker.settle(&events[1]).await;
     assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["2 newer_version 0"]);
-    db.run("UPDATE consumer_parked SET retry_at = NULL").await;
+    db.run("UPDATE outbox_consumer_parked SET retry_at = NULL").await;
     for count in [Some(1), None] {
         assert_eq!(admin::unstable::drop_event_type(&db.conn, "billing", "order.raised", AUDIT).await.unwrap(), count);
-        db.until("SELECT count(*) FROM consumer_parked", 0).await;
+        db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     }
     assert_eq!(audited(&db).await, ["drop_type"]);
     drop(broker);
@@ -188,8 +188,8 @@ async fn removal_ends_reports_and_subscription_and_can_delete_the_inbox(db: Test
         remove(inbox).await.unwrap();
         let health = admin::consumer_health(&db.conn).await.unwrap();
         assert_eq!(health.iter().map(|consumer| consumer.name.as_str()).collect::<Vec<_>>(), ["other"]);
-        assert_eq!((db.rows("outbox_subscriptions").await, db.rows("consumer_parked").await), (0, kept));
-        for table in ["consumer_registry", "consumer_positions", "consumer_processed"] {
+        assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_consumer_parked").await), (0, kept));
+        for table in ["outbox_consumer_registry", "outbox_consumer_positions", "outbox_consumer_processed"] {
             assert_eq!(db.rows(table).await, 1 + kept, "{table}");
         }
     }
@@ -210,5 +210,5 @@ async fn new_name_of_a_renamed_consumer_is_accepted(db: TestDb) {
     assert_eq!((health.name.as_str(), health.alias.as_deref()), ("billing", Some("invoicing")));
     assert!(health.paused_for.is_some());
     admin::unstable::remove_consumer(&db.conn, "invoicing", InboxPolicy::Delete, AUDIT).await.unwrap();
-    assert_eq!(db.rows("consumer_registry").await, 0);
+    assert_eq!(db.rows("outbox_consumer_registry").await, 0);
 }

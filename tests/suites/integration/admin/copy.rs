@@ -179,7 +179,7 @@ async fn database_with_a_running_relay_or_consumer_cannot_be_marked(db: TestDb) 
     relay.stop().await.unwrap();
     let (_sender, source) = tokio::sync::mpsc::channel::<Incoming>(1);
     let consumer = billing(Consumer::builder(db.conn.clone(), "billing")).start(source).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_instances", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_instances", 1).await;
     assert_in_use(&db).await;
     consumer.stop().await.unwrap();
     admin::unstable::set_copy(&db.conn, true, AUDIT).await.unwrap();
@@ -199,7 +199,7 @@ async fn outbox_cannot_be_marked_while_subscribed_or_subscribed_while_marked(db:
 #[tokio::test]
 async fn command_marks_either_schema_and_audits_only_changes() {
     let both = MigrateOptions::default();
-    for (options, table) in [(both.outbox_only(), "outbox_meta"), (both.inbox_only(), "consumer_meta")] {
+    for (options, table) in [(both.outbox_only(), "outbox_meta"), (both.inbox_only(), "outbox_consumer_meta")] {
         let db = TestDb::empty(Kind::Sqlite).await;
         let result = admin::unstable::set_copy(&db.conn, true, AUDIT).await;
         assert!(matches!(result, Err(AdminError::Store(StoreError::NotMigrated))), "{result:?}");

@@ -57,7 +57,7 @@ async fn park(db: &TestDb, consumer: &str, copies: u128, envelope: Value) {
     let row = |n| format!("('{consumer}', '{}', '/a/1', 'a', '1', {n}, '{envelope}', 'gap')", Uuid::from_u128(n));
     let rows = (1..=copies).map(row).collect::<Vec<_>>().join(", ");
     db.run(&format!(
-        "INSERT INTO consumer_parked
+        "INSERT INTO outbox_consumer_parked
            (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
          VALUES {rows}"
     ))
@@ -75,7 +75,7 @@ async fn store_everywhere(db: &TestDb, event: Envelope) {
         ))
         .await;
     }
-    db.run("DELETE FROM consumer_parked").await;
+    db.run("DELETE FROM outbox_consumer_parked").await;
     park(db, "billing", 1, json!(event)).await;
 }
 
@@ -168,7 +168,7 @@ async fn unknown_types_fail_unless_parked_and_corrupt_rows_always_fail(db: TestD
     let expected = ["timer", "log"].map(|place| format!("{place}, order {order}: unknown event type `kiosk.sold`"));
     assert_eq!(messages(count), expected);
 
-    for target in ["outbox_events SET headers", "outbox_timers SET headers", "consumer_parked SET envelope"] {
+    for target in ["outbox_events SET headers", "outbox_timers SET headers", "outbox_consumer_parked SET envelope"] {
         db.run(&format!(r#"UPDATE {target} = '{{"a": 1}}'"#)).await;
     }
     let expected = ["timer", "log", "parked by billing"].map(|place| format!("{place}: the row is corrupt"));

@@ -26,11 +26,11 @@ async fn doctor_notes_the_size_and_the_permanent_tables(db: TestDb) {
     for table in [
         "outbox_sequences",
         "outbox_audit",
-        "consumer_positions",
-        "consumer_repairs",
-        "consumer_erasures",
-        "consumer_omissions",
-        "consumer_saga_keys",
+        "outbox_consumer_positions",
+        "outbox_consumer_repairs",
+        "outbox_consumer_erasures",
+        "outbox_consumer_omissions",
+        "outbox_consumer_saga_keys",
     ] {
         assert!(permanent.found.contains(table), "{permanent:?}");
     }
@@ -55,8 +55,8 @@ async fn disk_notes_name_only_installed_tables(kind: Kind) {
     assert!(findings(&db, "disk").await.is_empty());
     MigrateOptions::default().inbox_only().run(&db.conn).await.unwrap();
     let notes = findings(&db, "disk").await;
-    assert!(notes[1].found.contains("consumer_positions"), "{notes:?}");
-    assert!(notes.iter().all(|note| !note.found.contains("outbox_")), "{notes:?}");
+    assert!(notes[1].found.contains("outbox_consumer_positions"), "{notes:?}");
+    assert!(notes.iter().all(|note| !note.found.replace("outbox_consumer_", "").contains("outbox_")), "{notes:?}");
 }
 
 #[databases(sqlite, postgres, mariadb)]

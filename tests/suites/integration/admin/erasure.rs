@@ -147,11 +147,11 @@ impl Clinic {
     }
 
     async fn steps(&self) -> i64 {
-        self.db.count("SELECT count(*) FROM consumer_effects").await
+        self.db.count("SELECT count(*) FROM outbox_consumer_effects").await
     }
 
     async fn omissions(&self) -> Vec<String> {
-        let sql = "SELECT CASE WHEN only_effects THEN 'omit_effects' ELSE 'omit' END FROM consumer_omissions
+        let sql = "SELECT CASE WHEN only_effects THEN 'omit_effects' ELSE 'omit' END FROM outbox_consumer_omissions
                    ORDER BY aggregate_sequence";
         self.db.texts(sql).await
     }
@@ -189,7 +189,7 @@ impl Clinic {
     }
 
     async fn parked_payloads(&self) -> Vec<Value> {
-        let sql = "SELECT CAST(envelope AS text) FROM consumer_parked ORDER BY aggregate_sequence";
+        let sql = "SELECT CAST(envelope AS text) FROM outbox_consumer_parked ORDER BY aggregate_sequence";
         let envelopes = self.db.texts(sql).await;
         envelopes.iter().map(|text| serde_json::from_str::<Value>(text).unwrap()["payload"].take()).collect()
     }
@@ -452,7 +452,13 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     }
     assert_eq!(
         leaks(&clinic.db).await,
-        ["consumer_attempts", "consumer_effects", "consumer_parked", "consumer_repairs", "contacts"]
+        [
+            "contacts",
+            "outbox_consumer_attempts",
+            "outbox_consumer_effects",
+            "outbox_consumer_parked",
+            "outbox_consumer_repairs",
+        ]
     );
 
     erase(&db.conn, 1).await.unwrap();
@@ -504,16 +510,16 @@ async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
     publish(&db, 1).await;
     assert_eq!(
         leaks(&clinic.db).await,
-        ["consumer_attempts", "consumer_effects", "consumer_parked", "consumer_repairs"]
+        ["outbox_consumer_attempts", "outbox_consumer_effects", "outbox_consumer_parked", "outbox_consumer_repairs"]
     );
     let report = outbox_unfinished(&db, &["erasures", "patient", "1", "--inbox", &clinic.db.url, "--json"]).await;
     assert_eq!(report.json()["erasures"][0]["consumers"][0]["state"], "not_received");
 
     remove(InboxPolicy::Delete).await.unwrap();
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    let kept = "SELECT kind FROM consumer_repairs WHERE actor = 'ada' ORDER BY repair_id";
+    let kept = "SELECT kind FROM outbox_consumer_repairs WHERE actor = 'ada' ORDER BY repair_id";
     assert_eq!(clinic.db.texts(kept).await, ["skip", "replace", "remove", "remove"]);
-    assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_repairs WHERE reason = 'requested'").await, 2);
+    assert_eq!(clinic.db.count("SELECT count(*) FROM outbox_consumer_repairs WHERE reason = 'requested'").await, 2);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -669,7 +675,7 @@ async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
     assert_eq!(*clinic.seen.lock().unwrap(), [""]);
 
     // Without its inbox row, a duplicate is a conflict.
-    clinic.db.run("DELETE FROM consumer_processed").await;
+    clinic.db.run("DELETE FROM outbox_consumer_processed").await;
     clinic.consume(&events[1..], &["1 sequence_conflict 0"]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 
@@ -885,7 +891,7 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
         erase(&db.conn, 1).await.unwrap();
         events.extend(publish(&db, 1).await);
         Box::pin(clinic.run(consumer(), &events, expected)).await;
-        let called_once = "SELECT count(*) FROM consumer_effects WHERE attempt_count = 1";
+        let called_once = "SELECT count(*) FROM outbox_consumer_effects WHERE attempt_count = 1";
         assert_eq!(clinic.db.count(called_once).await, 2);
     }
 }
@@ -916,7 +922,7 @@ async fn attempt_that_an_erasure_overtakes_is_cleared(kind: Kind) {
             within(barrier.wait()).await;
             Box::pin(clinic.run(consumer(), marker, &[])).await;
             // The end of the attempt must schedule an erasure pass even if the last one has passed.
-            clinic.db.run("UPDATE consumer_erasures SET next_pass_at = NULL").await;
+            clinic.db.run("UPDATE outbox_consumer_erasures SET next_pass_at = NULL").await;
             within(barrier.wait()).await;
         };
         tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), overtaking);
@@ -990,7 +996,10 @@ async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: K
             within(barrier.wait()).await;
             // A crash at this point would leave the row as it is.
             within(barrier.wait()).await;
-            assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'").await, 1);
+            assert_eq!(
+                clinic.db.count("SELECT count(*) FROM outbox_consumer_effects WHERE state = 'succeeded'").await,
+                1
+            );
             Box::pin(clinic.assert_cleared()).await;
             within(barrier.wait()).await;
         };
@@ -1010,7 +1019,7 @@ async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_mark
     Box::pin(clinic.run(consumer, &[marker, original], &[])).await;
     assert_eq!(clinic.steps().await, 1);
     Box::pin(clinic.assert_cleared()).await;
-    assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM consumer_erasures").await, 0);
+    assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM outbox_consumer_erasures").await, 0);
 }
 
 /// In ward 1, a step fails. In ward 2, the handler does.
@@ -1039,7 +1048,7 @@ async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_aft
         Box::pin(clinic.run(consumer, &[marker, original], &[quarantined.as_str()])).await;
         assert_eq!(clinic.steps().await, 2);
         Box::pin(clinic.assert_cleared()).await;
-        assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM consumer_erasures").await, 1);
+        assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM outbox_consumer_erasures").await, 1);
     }
 }
 
@@ -1073,7 +1082,7 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
         within(step.wait()).await;
         tokio::select! {
             () = wait_until_blocked(&clinic.db) => {}
-            () = clinic.db.until("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'", 1) => {}
+            () = clinic.db.until("SELECT count(*) FROM outbox_consumer_effects WHERE state = 'succeeded'", 1) => {}
         }
         within(commit.wait()).await;
     };
@@ -1119,7 +1128,7 @@ async fn step_that_is_not_polled_does_not_block_other_steps(kind: Kind) {
         Ok(())
     });
     Box::pin(clinic.run(consumer, &[original], &[])).await;
-    assert_eq!(clinic.db.rows("consumer_processed").await, 1);
+    assert_eq!(clinic.db.rows("outbox_consumer_processed").await, 1);
 }
 
 #[tokio::test]
@@ -1287,7 +1296,7 @@ async fn event_that_a_reset_has_discarded_is_cleared(kind: Kind) {
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence > 1").await;
     db.run("UPDATE outbox_sequences SET last_sequence = 1").await;
     admin::unstable::reset_positions(&clinic.db.conn, "clinic", std::slice::from_ref(&db.conn), AUDIT).await.unwrap();
-    let kinds = clinic.db.texts("SELECT kind FROM consumer_repairs ORDER BY kind").await;
+    let kinds = clinic.db.texts("SELECT kind FROM outbox_consumer_repairs ORDER BY kind").await;
     assert_eq!(kinds, ["discard", "reset_positions"]);
 
     erase(&db.conn, 1).await.unwrap();
@@ -1424,7 +1433,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
         rebuild_on(&clinic.db.conn, projection().on(add_contact), source, |rebuild| rebuild).await.unwrap().omitted;
     let omitted: Vec<_> = omitted.iter().map(|one| (one.event_id, one.only_effects)).collect();
     assert_eq!(omitted, [(events[0].context.event_id, false)]);
-    assert_eq!((clinic.db.rows("contacts").await, clinic.db.rows("consumer_parked").await), (1, 0));
+    assert_eq!((clinic.db.rows("contacts").await, clinic.db.rows("outbox_consumer_parked").await), (1, 0));
 
     let tolerant = projection().on(
         async |event: Admitted, delivery: Delivery, tx: &Tx| {
@@ -1476,7 +1485,7 @@ async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind)
         Ok(())
     });
     Box::pin(clinic.run(consumer, &publish(&db, 3).await, &[])).await;
-    assert_eq!(clinic.db.texts("SELECT step FROM consumer_effects").await, ["bill"]);
+    assert_eq!(clinic.db.texts("SELECT step FROM outbox_consumer_effects").await, ["bill"]);
     assert_eq!(clinic.omissions().await, ["omit_effects"]);
     assert_eq!(*clinic.seen.lock().unwrap(), [""]);
 }
@@ -1493,8 +1502,8 @@ async fn intact_event_blocks_the_marker_and_keeps_its_response_until_it_is_repai
         Err(permanent(found))
     });
     Box::pin(clinic.run(consumer, &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
-    assert_eq!(clinic.db.texts("SELECT error FROM consumer_attempts").await, ["[erased]"]);
-    assert_eq!(clinic.db.texts("SELECT response FROM consumer_effects").await, [json!(SECRET).to_string()]);
+    assert_eq!(clinic.db.texts("SELECT error FROM outbox_consumer_attempts").await, ["[erased]"]);
+    assert_eq!(clinic.db.texts("SELECT response FROM outbox_consumer_effects").await, [json!(SECRET).to_string()]);
     clinic.repair(&events[0], Change::Skip).await;
     clinic.consume(&[], &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
@@ -1510,6 +1519,6 @@ async fn erased_event_starts_no_saga(db: TestDb) {
     shop.broker.settle(&event).await;
     shop.stop().await;
     assert_eq!(db.rows("outbox_events").await, 0);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_omissions WHERE only_effects").await, 1);
-    assert_eq!((db.rows("consumer_omissions").await, db.rows("consumer_repairs").await), (1, 0));
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_omissions WHERE only_effects").await, 1);
+    assert_eq!((db.rows("outbox_consumer_omissions").await, db.rows("outbox_consumer_repairs").await), (1, 0));
 }

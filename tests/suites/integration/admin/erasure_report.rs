@@ -160,7 +160,7 @@ async fn saga_is_erased_unless_it_is_running(db: TestDb) {
     sagas::repair(&db.conn, &instance, Repair::Abandon, Audit::new("ada", "s3cr3t has moved")).await.unwrap();
     let refused = outbox(&db, &erase_command(&["letters", "1", "--tenant", "acme"])).await;
     assert!(refused.stderr.contains("another tenant"), "{refused:?}");
-    assert_eq!(leaks(&db).await, ["consumer_repairs", "consumer_sagas", "outbox_events"]);
+    assert_eq!(leaks(&db).await, ["outbox_consumer_repairs", "outbox_consumer_sagas", "outbox_events"]);
 
     outbox_ok(&db, &erase_command(&["letters", "1"])).await;
     shop.broker.settle(&envelope(&enrolled("s3cr3t"))).await;
@@ -197,7 +197,7 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     advance_clock(&inbox.conn, HOUR).await.unwrap();
     let (broker, source) = Broker::new();
     let running = tokio::spawn(consumer().run(source));
-    inbox.until("SELECT count(next_pass_at) FROM consumer_erasures", 0).await;
+    inbox.until("SELECT count(next_pass_at) FROM outbox_consumer_erasures", 0).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 
@@ -244,7 +244,7 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     assert_eq!(states().await, ["unconfirmed", "erasing"]);
     assert!(!asks_to_repeat().await);
     // The report outlives the inbox's retention.
-    db.run("DELETE FROM consumer_processed").await;
+    db.run("DELETE FROM outbox_consumer_processed").await;
     assert_eq!(states().await, ["unconfirmed", "erasing"]);
 }
 
@@ -299,11 +299,11 @@ async fn report_names_a_removed_consumer_whose_saga_has_buffered_events(db: Test
     outbox_ok(&db, &erase_command(&["donor", "1"])).await;
     let mailer = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));
     run_and_stop(mailer(), &publish(&db, 4).await).await;
-    db.run("UPDATE consumer_erasures SET next_pass_at = NULL").await;
+    db.run("UPDATE outbox_consumer_erasures SET next_pass_at = NULL").await;
     let command = ["erasures", "donor", "1"];
     let text = outbox_unfinished(&db, &command).await.stdout;
     assert!(text.lines().any(|line| line.starts_with("Consumer shop") && line.ends_with("not received")), "{text}");
 
-    db.run("DELETE FROM consumer_saga_buffer").await;
+    db.run("DELETE FROM outbox_consumer_saga_buffer").await;
     outbox_ok(&db, &command).await;
 }

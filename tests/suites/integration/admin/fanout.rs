@@ -73,7 +73,7 @@ pub async fn switch_to_broker(db: &TestDb) {
     let (_broker, source) = Broker::new();
     let billing = within(consumer(&db.conn, "billing").outbox(db.conn.clone()).start(source)).await.unwrap();
     let has_switched = r#"record LIKE '%"input":{"broker"%' AND record LIKE '%"stage":"live"%'"#;
-    db.until(&format!("SELECT count(*) FROM consumer_registry WHERE {has_switched}"), 1).await;
+    db.until(&format!("SELECT count(*) FROM outbox_consumer_registry WHERE {has_switched}"), 1).await;
     billing.stop().await.unwrap();
 }
 

@@ -38,7 +38,7 @@ async fn service_verifies_repeatedly_against_the_log_of_its_transport(db: TestDb
         .consumer("billing", |consumer| consumer.start_from(StartFrom::Beginning).on(ignore));
     let service = within(builder.verify_every(INTERVAL).start()).await.unwrap();
     until_verdict(&db, Verdict::Complete).await;
-    db.run("UPDATE consumer_processed SET unhandled_type = 'order.placed'").await;
+    db.run("UPDATE outbox_consumer_processed SET unhandled_type = 'order.placed'").await;
     until_verdict(&db, Verdict::Lost).await;
     within(service.stop()).await.unwrap();
 }
@@ -46,8 +46,10 @@ async fn service_verifies_repeatedly_against_the_log_of_its_transport(db: TestDb
 #[databases(sqlite)]
 async fn consumer_that_another_replica_has_claimed_is_not_verified(db: TestDb) {
     run_and_stop(billing(&db), &[]).await;
-    db.run("UPDATE consumer_registry SET record = json_set(record, '$.verify_claimed_at', '2999-01-01T00:00:00Z')")
-        .await;
+    db.run(
+        "UPDATE outbox_consumer_registry SET record = json_set(record, '$.verify_claimed_at', '2999-01-01T00:00:00Z')",
+    )
+    .await;
     let (_first, claimed) = Broker::new();
     let (_second, free) = Broker::new();
     let builder = Service::builder(db.conn.clone())

@@ -63,7 +63,7 @@ async fn setup_quarantine(db: &DatabaseConnection) -> Fixture {
 /// Counts the repairs of `kind` that were recorded with [`AUDIT`].
 async fn count_repairs(db: &TestDb, kind: &str) -> i64 {
     db.count(&format!(
-        "SELECT count(*) FROM consumer_repairs WHERE kind = '{kind}' AND actor = 'ada' \
+        "SELECT count(*) FROM outbox_consumer_repairs WHERE kind = '{kind}' AND actor = 'ada' \
          AND reason = 'it was entered twice'"
     ))
     .await
@@ -121,7 +121,7 @@ async fn replace_keeps_event_id_and_records_original(db: TestDb) {
         .apply(&db.conn, blank)
         .await;
     assert_error!(result, Err(AdminError::Invalid), "actor and reason");
-    assert_eq!(db.rows("consumer_repairs").await, 0);
+    assert_eq!(db.rows("outbox_consumer_repairs").await, 0);
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
     EventRepair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
@@ -132,7 +132,7 @@ async fn replace_keeps_event_id_and_records_original(db: TestDb) {
     assert_eq!(db.count("SELECT amount FROM ledger WHERE seq = 1").await, 7);
     assert_eq!(count_repairs(&db, "replace").await, 1);
     let original =
-        db.count("SELECT count(*) FROM consumer_repairs WHERE CAST(original AS text) LIKE '%amount%1%'").await;
+        db.count("SELECT count(*) FROM outbox_consumer_repairs WHERE CAST(original AS text) LIKE '%amount%1%'").await;
     assert_eq!(original, 1);
     // A redelivery of the original is a duplicate.
     let mut duplicate = event("a", 1);
@@ -197,7 +197,7 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
-    db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
+    db.run(&format!("UPDATE outbox_consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
     let result = EventRepair::new(BILLING, first, outbox_test_support::replace(&LedgerAdded { amount: 7 }))
         .apply(&db.conn, AUDIT)
         .await;
@@ -239,7 +239,7 @@ async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
         .apply(&db.conn, AUDIT)
         .await;
     assert_error!(result, Err(AdminError::NotFound), "has not parked it");
-    assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
+    assert_eq!((last_sequence(&db.conn, "a").await, db.rows("outbox_consumer_repairs").await), (Some(7), 0));
     EventRepair::new(Target::Consumer("billing"), nine.context.event_id, Change::AcceptGap)
         .apply(&db.conn, AUDIT)
         .await
@@ -300,7 +300,7 @@ async fn retry_all_stays_within_max_allowed_packet() {
     db.run("SET GLOBAL max_allowed_packet = 1048576").await;
     let limited_conn = db.connect().await;
     db.run(&format!(
-        "INSERT INTO consumer_parked \
+        "INSERT INTO outbox_consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
          SELECT 'billing', uuid(), CONCAT('/ledger/', n), 'ledger', n, 1, '{{}}', 'quarantined' FROM ({}) numbers",
         mysql_series(EVENTS.try_into().unwrap())

@@ -24,8 +24,8 @@ use sea_orm::{ConnectOptions, Database};
 
 use super::verify::billing;
 
-const PARK_ALL_EVENTS: &str = "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, \
-    aggregate_sequence, envelope, reason, ordering_key) \
+const PARK_ALL_EVENTS: &str = "INSERT INTO outbox_consumer_parked (consumer_name, event_id, aggregate_type, \
+    aggregate_id, aggregate_sequence, envelope, reason, ordering_key) \
     SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap', aggregate_id \
     FROM outbox_events";
 
@@ -36,7 +36,8 @@ async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
     run_and_stop(billing(&db), &[]).await;
     for (field, expected) in [("waiting", 1.0), ("missing_log", 0.0), ("needs_rebuild", 1.0)] {
         let why = if field == "needs_rebuild" { r#"["why"]"# } else { r#""why""# };
-        db.run(&format!(r#"UPDATE consumer_registry SET record = '{{"stage": "live", "{field}": {why}}}'"#)).await;
+        db.run(&format!(r#"UPDATE outbox_consumer_registry SET record = '{{"stage": "live", "{field}": {why}}}'"#))
+            .await;
         sample(&Sampler::new(db.conn.clone()), &recorder).await;
         assert_eq!(gauges(&recorder.snapshotter())["outbox_consumer_needs_attention{consumer=billing}"], expected);
     }
@@ -97,7 +98,7 @@ async fn gauges_reflect_table_contents(db: TestDb) {
 
     // Gauges are reset to zero when their rows are deleted.
     db.run("DELETE FROM outbox_pending").await;
-    db.run("DELETE FROM consumer_parked").await;
+    db.run("DELETE FROM outbox_consumer_parked").await;
     sample(&sampler, &recorder).await;
     let values = gauges(&snapshotter);
     assert_eq!(values["outbox_oldest_ready_age_seconds{}"], 0.0);

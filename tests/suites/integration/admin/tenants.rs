@@ -95,7 +95,7 @@ async fn erasure_of_a_saga_clears_only_the_audit_reasons_of_its_tenant(db: TestD
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     for tenant in ["a", "ab"] {
         // Once an instance has expired, another tenant can use its key.
-        db.run("DELETE FROM consumer_sagas").await;
+        db.run("DELETE FROM outbox_consumer_sagas").await;
         let mut event = envelope(&placed(1));
         event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
         shop.broker.settle(&event).await;
@@ -104,7 +104,7 @@ async fn erasure_of_a_saga_clears_only_the_audit_reasons_of_its_tenant(db: TestD
     shop.stop().await;
     for (tenant, reasons) in [(None, ["typo", "typo"]), (Some("a"), [ERASED, "typo"]), (Some("ab"), [ERASED, ERASED])] {
         erase(&db, tenant, "checkout").await;
-        assert_eq!(db.texts("SELECT reason FROM consumer_repairs ORDER BY actor").await, reasons, "{tenant:?}");
+        assert_eq!(db.texts("SELECT reason FROM outbox_consumer_repairs ORDER BY actor").await, reasons, "{tenant:?}");
     }
 }
 

@@ -128,7 +128,7 @@ async fn old_replica_leaves_a_late_event_to_a_new_one(db: TestDb) {
     let old = within(old_release(&db).start(source)).await.unwrap();
     run_and_stop(new_release(&db), &live[..1]).await;
     assert_eq!(run_unhandled(&db).await, 1);
-    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'newer_version'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'newer_version'", 1).await;
     within(old.stop()).await.unwrap();
     assert_report(&verify(&db).await, Verdict::Unknown, &["1 pending"]);
 
@@ -168,7 +168,7 @@ async fn projection_must_rebuild_instead(db: TestDb) {
     assert_eq!((report.verdict(), report.is_projection), (Verdict::Lost, true), "{report:?}");
     let refused = since(&db, DateTime::UNIX_EPOCH).resolve(&report, Action::RunUnhandled, AUDIT).await;
     assert_error!(refused, Err(AdminError::Refused), "missing or unhandled events");
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -182,7 +182,7 @@ async fn rebuild_clears_a_stored_loss(db: TestDb) {
         builder.on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()))
     };
     run_and_stop(projection().into(), &live).await;
-    db.run("UPDATE consumer_processed SET unhandled_type = 'order.placed'").await;
+    db.run("UPDATE outbox_consumer_processed SET unhandled_type = 'order.placed'").await;
     assert_eq!(verify(&db).await.verdict(), Verdict::Lost);
     assert!(admin::consumer_health(&db.conn).await.unwrap()[0].verification.is_some());
 

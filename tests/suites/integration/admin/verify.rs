@@ -52,7 +52,7 @@ async fn expire(db: &TestDb, consumer: ConsumerBuilder) {
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
     let config = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
     let consumer = consumer.inbox_retention(HOUR).cleanup_config(config);
-    run_until_empty(db, consumer, "consumer_processed").await;
+    run_until_empty(db, consumer, "outbox_consumer_processed").await;
 }
 
 fn numbered(events: &[Envelope], sequences: &[i64]) -> Vec<Envelope> {
@@ -84,7 +84,7 @@ async fn lost_last_events_are_reported_and_repaired_once(db: TestDb) {
     assert_eq!((report.verdict(), report.sequences, report.affected(Action::Repair), queued), (Verdict::Lost, 2, 2, 2));
     assert_eq!(ranges(&report), ["missing 3..=4"]);
     assert!(report.ranges[0].ordering_key.ends_with(&format!("/order/{}", ids[1])));
-    assert_eq!(db.count("SELECT count(*) FROM consumer_repairs WHERE actor = 'ada'").await, 1);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_repairs WHERE actor = 'ada'").await, 1);
     // A stale report queues nothing, whether its events are parked or applied.
     for _ in 0..2 {
         assert_eq!(check.resolve(&report, Action::Repair, AUDIT).await.unwrap(), 0);
@@ -112,7 +112,7 @@ async fn repair_does_not_affect_other_consumers(db: TestDb) {
     run_and_stop(booking("billing"), &numbered(&live, &[1])).await;
 
     assert_eq!(repair(&db).await.1, 2);
-    assert_eq!(db.texts("SELECT consumer_name FROM consumer_parked").await, ["billing"; 2]);
+    assert_eq!(db.texts("SELECT consumer_name FROM outbox_consumer_parked").await, ["billing"; 2]);
     run_parked(&db, booking("billing")).await;
     run_and_stop(mail(), &numbered(&live, &[1])).await;
     assert_eq!(calls.load(Ordering::Relaxed), 1);
@@ -129,10 +129,11 @@ async fn parked_and_unpublished_events_are_not_missing(db: TestDb) {
     assert_eq!(ranges(&report), ["missing 2..=2", "missing 4..=4"]);
 
     let now = db.by_kind("0", "now()", "now()");
-    db.run(&format!("UPDATE consumer_registry SET paused_at = {now}")).await;
+    db.run(&format!("UPDATE outbox_consumer_registry SET paused_at = {now}")).await;
     assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["4 pending"]);
 
-    db.run(r#"UPDATE consumer_registry SET record = REPLACE(record, '"live"', '"reading"'), paused_at = NULL"#).await;
+    db.run(r#"UPDATE outbox_consumer_registry SET record = REPLACE(record, '"live"', '"reading"'), paused_at = NULL"#)
+        .await;
     let (report, queued) = repair(&db).await;
     assert_eq!((report.verdict(), queued), (Verdict::Unknown, 0));
     assert!(matches!(report.progress, Some(ConsumerProgress::CatchingUp { .. })), "{report:?}");
@@ -168,7 +169,7 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     let first = save_orders(&db, 1, 1).await[0];
     let mut status = service.status().consumer("billing").unwrap();
     until(&mut status, |status| status.applied == 1 && status.caught_up).await;
-    db.until("SELECT count(*) FROM consumer_instances WHERE state = 'running'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_instances WHERE state = 'running'", 1).await;
     let is_done = Cell::new(false);
     let load = async {
         for _ in 0..20 {
@@ -344,7 +345,7 @@ async fn verification_does_not_wait_for_a_due_event_behind_a_gap(db: TestDb) {
         broker.settle(&event).await;
     }
     // A repair parks each event as due.
-    db.run("UPDATE consumer_parked SET retry_at = since WHERE aggregate_sequence = 3").await;
+    db.run("UPDATE outbox_consumer_parked SET retry_at = since WHERE aggregate_sequence = 3").await;
     let report = within(verification(&db).outbox(db.conn.clone()).wait(HOUR).run()).await.unwrap();
     assert_eq!(report.count(EventState::Pending), 2);
 }
@@ -392,7 +393,7 @@ async fn handler_added_after_its_events_have_expired_is_unknown_until_accepted(d
 async fn events_may_be_in_the_broker_until_the_consumer_has_drained_it(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
     run_and_stop(billing(&db), &numbered(&live, &[1])).await;
-    db.run("UPDATE consumer_instances SET state = 'stopped'").await;
+    db.run("UPDATE outbox_consumer_instances SET state = 'stopped'").await;
     advance_clock(&db.conn, 720 * HOUR).await.unwrap();
     // Nothing can change, so this must return without waiting.
     let check = Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).wait(HOUR);
@@ -402,9 +403,9 @@ async fn events_may_be_in_the_broker_until_the_consumer_has_drained_it(db: TestD
 
     let past = db.by_kind("0", "'2000-01-01'", "'2000-01-01'");
     let future = db.by_kind("9000000000000000", "'2255-01-01'", "'2255-01-01'");
-    db.run(&format!("UPDATE consumer_instances SET state = 'running', heartbeat_at = {future}")).await;
+    db.run(&format!("UPDATE outbox_consumer_instances SET state = 'running', heartbeat_at = {future}")).await;
     for (drained_at, expected) in [("NULL", "2 pending"), (past, "2 pending"), (future, "2 missing")] {
-        db.run(&format!("UPDATE consumer_instances SET drained_at = {drained_at}")).await;
+        db.run(&format!("UPDATE outbox_consumer_instances SET drained_at = {drained_at}")).await;
         assert_eq!(counts(&observe(&db, Duration::ZERO).await), [expected], "{drained_at}");
     }
 }
@@ -445,7 +446,7 @@ async fn expired_events_are_unrecoverable_until_accepted(db: TestDb) {
     assert_eq!(ranges(&report), ["unrecoverable 2..=3", "missing 4..=4"]);
     assert_eq!((queued, accept_loss(&db).await), (1, 2));
     run_parked(&db, billing(&db)).await;
-    assert_eq!(db.rows("consumer_processed").await, 2);
+    assert_eq!(db.rows("outbox_consumer_processed").await, 2);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
@@ -526,9 +527,9 @@ async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
     let columns = "sequence_name, sequence_id, last_sequence, producer_id";
     db.run(&format!("INSERT INTO outbox_sequences ({columns}) VALUES {sequences}")).await;
     let positions = rows(|id| format!("('billing', 'notes/memo/{id}', 1)"));
-    let into = "consumer_positions (consumer_name, ordering_key, last_sequence)";
+    let into = "outbox_consumer_positions (consumer_name, ordering_key, last_sequence)";
     inbox.run(&format!("INSERT INTO {into} VALUES {positions}, ('billing', 'notes/memo/z', 1)")).await;
-    inbox.run("DELETE FROM consumer_positions WHERE ordering_key = 'notes/memo/c2'").await;
+    inbox.run("DELETE FROM outbox_consumer_positions WHERE ordering_key = 'notes/memo/c2'").await;
 
     let one = || verification(&inbox).outbox(db.conn.clone());
     let report = one().outbox(other.conn.clone()).run().await.unwrap();

@@ -66,7 +66,7 @@ async fn handler_and_reset_cannot_emit_schedule_or_erase(db: TestDb) {
     within(instance.stop()).await.unwrap();
     rebuild(&db, projection().reset(try_everything)).await.unwrap();
     assert_eq!(db.count("SELECT total_cents FROM orders").await, 100);
-    for (table, rows) in [("consumer_processed", 1), ("orders", 1), ("outbox_events", 1), ("outbox_timers", 0)] {
+    for (table, rows) in [("outbox_consumer_processed", 1), ("orders", 1), ("outbox_events", 1), ("outbox_timers", 0)] {
         assert_eq!(db.rows(table).await, rows, "{table}");
     }
 }

@@ -111,7 +111,7 @@ async fn handler_that_wraps_plain_seaorm_calls_is_told_to_use_an_effect(db: Test
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 1)).await;
     // A retry runs in a savepoint, after whose rollback the failure must still commit.
-    db.until("SELECT count(*) FROM consumer_parked WHERE attempt_count = 2", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE attempt_count = 2", 1).await;
     let errors = last_errors(&db.conn, "a").await;
     assert!(errors[0].contains("`at_least_once`"), "{errors:?}");
 }
@@ -130,7 +130,7 @@ async fn effect_calls_a_function_that_saves_on_a_pool_of_one(db: TestDb) {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.effects(closure).run(source));
     broker.settle(&event("a", 1)).await;
-    assert_eq!((db.rows("consumer_processed").await, db.rows("outbox_events").await), (1, 2));
+    assert_eq!((db.rows("outbox_consumer_processed").await, db.rows("outbox_events").await), (1, 2));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

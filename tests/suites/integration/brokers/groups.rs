@@ -111,7 +111,8 @@ async fn start_between_events(broker: &impl Broker, db: &TestDb) {
     tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
     let run = tokio::spawn(mail.run(broker.source("lost").await.unwrap()));
-    db.until("SELECT count(*) FROM consumer_registry WHERE json_type(record, '$.input.broker') = 'object'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_registry WHERE json_type(record, '$.input.broker') = 'object'", 1)
+        .await;
     run.abort();
     assert!(run.await.unwrap_err().is_cancelled());
     for id in 0..8 {

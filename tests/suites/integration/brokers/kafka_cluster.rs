@@ -115,7 +115,7 @@ impl Pipeline {
         let misplaced = "SELECT count(*) FROM (SELECT seq, row_number() OVER (PARTITION BY consumer, aggregate \
                          ORDER BY id) AS nth FROM ledger) effects WHERE seq <> nth";
         assert_eq!(self.db.count(misplaced).await, 0);
-        self.db.until("SELECT count(*) FROM consumer_parked", 0).await;
+        self.db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
         self.db.until("SELECT count(*) FROM outbox_pending", 0).await;
     }
 

@@ -98,7 +98,7 @@ async fn assert_survives_kills(broker: &str, port: u16, destination: &str) {
          FROM effects) e WHERE step <> 1",
     );
     let inversions = inversions.await;
-    let parked = count("SELECT count(*) FROM consumer_parked").await;
+    let parked = count("SELECT count(*) FROM outbox_consumer_parked").await;
     report(&format!(
         "{broker}: committed={total} lost={lost} inversions={inversions} double_effects={duplicates} parked={parked}"
     ));

@@ -62,7 +62,7 @@ async fn kafka_group_member_resumes_after_another_leaves() {
     for aggregate in 0..AGGREGATES {
         assert_eq!(effects(&db.conn, &aggregate.to_string()).await, (1..=10).collect::<Vec<_>>(), "{aggregate}");
     }
-    assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked").await, 0);
 }
 
 #[stage(extended)]
@@ -109,6 +109,6 @@ async fn kafka_rebalance_applies_events_once_and_in_order() {
     for aggregate in 0..AGGREGATES {
         assert_eq!(effects(&db.conn, &aggregate.to_string()).await, (1..=last).collect::<Vec<_>>(), "{aggregate}");
     }
-    assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked").await, 0);
     second.leave().await;
 }

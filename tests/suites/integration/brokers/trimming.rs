@@ -51,7 +51,7 @@ async fn events_trimmed_while_consumer_was_stopped_are_repaired() {
     let mut status = consumer.status();
     tokio::spawn(consumer.run(broker.source("billing").await.unwrap()));
     until(&mut status, |status| status.applied == 20).await;
-    db.until("SELECT count(*) FROM consumer_instances WHERE state = 'running'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_instances WHERE state = 'running'", 1).await;
 
     let verify = Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone());
     let (report, queued) = resolve(&verify, Action::Repair).await;

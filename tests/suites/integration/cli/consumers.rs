@@ -60,7 +60,7 @@ async fn quarantined_consumer_event_is_listed_and_replaced(db: TestDb) {
     outbox_ok(&db, &[&replace[..], &AUDIT].concat()).await;
     until(&mut status, |status| status.applied == 1).await;
     assert_eq!(db.count("SELECT amount FROM ledger").await, 7);
-    let audit_sql = "SELECT count(*) FROM consumer_repairs WHERE actor = 'ada' AND reason = 'lost in the move'";
+    let audit_sql = "SELECT count(*) FROM outbox_consumer_repairs WHERE actor = 'ada' AND reason = 'lost in the move'";
     assert_eq!(db.count(audit_sql).await, 1);
 }
 
@@ -106,7 +106,7 @@ async fn gap_is_reported_and_accepted(db: TestDb) {
     let preview = outbox_ok(&db, &[&accept[..], &AUDIT].concat()).await;
     assert!(preview.stdout.contains("9223372036854775803 missing events"), "{preview:?}");
     outbox_ok(&db, &[&["parked", "discard", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
-    assert_eq!((db.rows("consumer_parked").await, last_sequence(&db.conn, "a").await), (0, Some(3)));
+    assert_eq!((db.rows("outbox_consumer_parked").await, last_sequence(&db.conn, "a").await), (0, Some(3)));
 }
 
 /// Returns SQL that parks one event per row of `numbers`, a table expression with the sequence in column `n`.
@@ -117,7 +117,7 @@ fn park_sql(db: &TestDb, reason: &str, numbers: &str) -> String {
         "concat('00000000-0000-7000-8000-', lpad(n, 12, '0'))",
     );
     format!(
-        "INSERT INTO consumer_parked \
+        "INSERT INTO outbox_consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
          SELECT 'billing', {event_id}, '/ledger/a', 'ledger', 'a', n, '{{}}', '{reason}' FROM {numbers}"
     )

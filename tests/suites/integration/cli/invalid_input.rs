@@ -78,7 +78,7 @@ async fn assert_no_sql_injection(db: &TestDb) {
     let name = db.by_kind("?", "$1", "?");
     for text in texts {
         for sql in [
-            format!("INSERT INTO consumer_registry (consumer_name, record) VALUES ({name}, '{{}}')"),
+            format!("INSERT INTO outbox_consumer_registry (consumer_name, record) VALUES ({name}, '{{}}')"),
             format!("INSERT INTO outbox_sequences SELECT {name}, 'a', 1, 'shop', NULL"),
         ] {
             let insert = Statement::from_sql_and_values(db.conn.get_database_backend(), sql, [text.into()]);

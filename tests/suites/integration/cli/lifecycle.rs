@@ -45,9 +45,9 @@ pub async fn store_catch_up(db: &TestDb) {
     until_health(db, |_| true).await;
     projection.stop().await.unwrap();
     let patch = json!({ "stage": "reading", "catch_up": { "read": 250, "total": 1000, "micros_per_event": 120_000 } });
-    db.run("UPDATE consumer_instances SET expires_at = 9000000000000000, is_withdrawn = false").await;
-    let lease = "reader_id = (SELECT instance_id FROM consumer_instances)";
-    db.run(&format!("UPDATE consumer_registry SET record = json_patch(record, '{patch}'), {lease}")).await;
+    db.run("UPDATE outbox_consumer_instances SET expires_at = 9000000000000000, is_withdrawn = false").await;
+    let lease = "reader_id = (SELECT instance_id FROM outbox_consumer_instances)";
+    db.run(&format!("UPDATE outbox_consumer_registry SET record = json_patch(record, '{patch}'), {lease}")).await;
 }
 
 #[databases(sqlite)]
@@ -67,7 +67,7 @@ async fn catch_up_is_shown_with_its_remaining_time(db: TestDb) {
     assert_refused(&db, "start revenue --from now --dry-run", "projection").await;
 
     // The reader has crashed.
-    db.run("UPDATE consumer_instances SET expires_at = 0").await;
+    db.run("UPDATE outbox_consumer_instances SET expires_at = 0").await;
     assert_eq!(list(&db).await[0]["progress"]["remaining_seconds"], Value::Null);
     let doctor = outbox(&db, &["doctor"]).await;
     assert!(doctor.stdout.contains("no instance is reading its logs"), "{doctor:?}");
@@ -126,18 +126,23 @@ async fn stopped_consumer_is_removed_and_its_inbox_is_deleted_on_request(db: Tes
     let service = start_billing(&db).await;
     assert_refused(&db, "remove billing --dry-run", "it is running").await;
     within(service.stop()).await.unwrap();
-    age(&db, "consumer_instances", "heartbeat_at", 1, "1 = 1").await;
+    age(&db, "outbox_consumer_instances", "heartbeat_at", 1, "1 = 1").await;
     db.run(
-        "INSERT INTO consumer_omissions
+        "INSERT INTO outbox_consumer_omissions
            (consumer_name, event_id, only_effects, omission_id, aggregate_key, aggregate_sequence, event_type, in_doubt)
-         SELECT consumer_name, event_id, TRUE, event_id, 'order', 1, 'order.placed', FALSE FROM consumer_processed",
+         SELECT consumer_name, event_id, TRUE, event_id, 'order', 1, 'order.placed', FALSE
+         FROM outbox_consumer_processed",
     )
     .await;
     for (flags, expected) in [("--delete-inbox --dry-run", (2, 3)), ("--yes", (1, 3)), ("--delete-inbox --yes", (1, 0))]
     {
         assert_eq!(control(&db, &format!("remove billing {flags}")).await.json()["action"], "remove");
-        assert_eq!((db.rows("outbox_subscriptions").await, db.rows("consumer_processed").await), expected, "{flags}");
-        assert_eq!(db.rows("consumer_omissions").await, expected.1, "{flags}");
+        assert_eq!(
+            (db.rows("outbox_subscriptions").await, db.rows("outbox_consumer_processed").await),
+            expected,
+            "{flags}"
+        );
+        assert_eq!(db.rows("outbox_consumer_omissions").await, expected.1, "{flags}");
     }
     assert_eq!(list(&db).await, json!([]));
 }
@@ -145,12 +150,12 @@ async fn stopped_consumer_is_removed_and_its_inbox_is_deleted_on_request(db: Tes
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn positions_are_reset_to_the_given_outbox(db: TestDb) {
     within(start_billing(&db).await.stop()).await.unwrap();
-    db.run("UPDATE consumer_positions SET last_sequence = 2").await;
+    db.run("UPDATE outbox_consumer_positions SET last_sequence = 2").await;
     let other = TestDb::new(db.kind).await;
     let unrelated = control(&db, &format!("reset-positions billing --outbox {} --yes", other.url)).await;
     assert_eq!(unrelated.json()["positions"], 0);
     assert_eq!(control(&db, "reset-positions billing --yes").await.json()["positions"], 3);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence = 1").await, 3);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_positions WHERE last_sequence = 1").await, 3);
     let entry = admin::unstable::audit_log(&db.conn, None, 1).await.unwrap().remove(0);
     assert_eq!([entry.actor, entry.reason], ["ada", "ticket"]);
 }

@@ -48,7 +48,7 @@ async fn consume(db: &TestDb, name: &'static str, events: &[Envelope]) {
     for event in events {
         broker.settle(event).await;
     }
-    db.until(&format!("SELECT count(*) FROM consumer_registry WHERE consumer_name = '{name}'"), 1).await;
+    db.until(&format!("SELECT count(*) FROM outbox_consumer_registry WHERE consumer_name = '{name}'"), 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 }

@@ -168,9 +168,9 @@ async fn migrate_is_incremental_and_idempotent(migrated: TestDb) {
     assert!(doctor.stdout.contains("outbox migrate") && doctor.code == ExitCode::from(3), "{doctor:?}");
     // An application table with the name of an inbox table makes the whole migration fail.
     let conflicting = TestDb::empty(db.kind).await;
-    conflicting.run("CREATE TABLE consumer_processed (theirs integer)").await;
+    conflicting.run("CREATE TABLE outbox_consumer_processed (theirs integer)").await;
     assert_eq!(outbox(&conflicting, &["migrate"]).await.code, ExitCode::FAILURE);
-    assert!(outbox(&conflicting, &["migrate", "--dry-run"]).await.stderr.contains("`consumer_processed`"));
+    assert!(outbox(&conflicting, &["migrate", "--dry-run"]).await.stderr.contains("`outbox_consumer_processed`"));
     assert_eq!(outbox(&conflicting, &["migrate", "--part", "outbox", "--dry-run"]).await.code, ExitCode::SUCCESS);
     let dry_run = outbox_ok(&db, &["migrate", "--part", "outbox", "--lanes", "16", "--dry-run", "--json"]).await.json();
     assert_eq!(dry_run["migrations"], serde_json::json!(["outbox"]));

@@ -121,8 +121,8 @@ async fn missing_event_of_a_projection_is_resolved_by_a_rebuild(db: TestDb) {
     let projection = start(&db, totals(&db.conn)).await;
     until_live(&db).await;
     projection.stop().await.unwrap();
-    db.run("DELETE FROM consumer_processed").await;
-    db.run("UPDATE consumer_positions SET last_sequence = 0").await;
+    db.run("DELETE FROM outbox_consumer_processed").await;
+    db.run("UPDATE outbox_consumer_positions SET last_sequence = 0").await;
     let lost = verify(&db, "--assume-drained").await;
     assert!(lost.stdout.contains("Rebuild the projection") && !lost.stdout.contains("--repair"), "{lost:?}");
     let refused = verify(&db, "--assume-drained --repair --reason ticket --dry-run").await;
@@ -143,7 +143,7 @@ async fn lag_of_a_projection_is_shown_and_causes_a_warning(db: TestDb) {
     assert!(!is_listed_as_live().await);
     assert_eq!(finding(&db, "may lack the events").await, None);
 
-    age(&db, "consumer_registry", "applied_until", 1, "1 = 1").await;
+    age(&db, "outbox_consumer_registry", "applied_until", 1, "1 = 1").await;
     assert_eq!(finding(&db, "may lack the events").await.unwrap().severity, Severity::Warning);
     let list = outbox_ok(&db, &["consumers", "list", "--json"]).await.json();
     assert_eq!(list[0]["progress"]["state"], "live");

@@ -100,11 +100,11 @@ async fn restored_table_needs_no_rebuild(db: TestDb) {
     seed(&db, 2).await;
     catch_up(&db, totals(&db.conn)).await;
     // Like a restore, this creates the table again and loads the claim from its text form.
-    let dumped = db.texts("SELECT CAST(table_id AS text) FROM consumer_tables").await.concat();
+    let dumped = db.texts("SELECT CAST(table_id AS text) FROM outbox_consumer_tables").await.concat();
     db.run("CREATE TABLE restored AS SELECT * FROM totals").await;
     db.run("DROP TABLE totals").await;
     db.run("ALTER TABLE restored RENAME TO totals").await;
-    db.run(&format!("UPDATE consumer_tables SET table_id = '{dumped}'")).await;
+    db.run(&format!("UPDATE outbox_consumer_tables SET table_id = '{dumped}'")).await;
 
     let _instance = start(&db, totals(&db.conn)).await;
     order(&db, 1..=1).await;

@@ -205,7 +205,7 @@ async fn bulk_repair_without_a_consumer_points_to_its_dead_letters(db: TestDb) {
 async fn revealed_errors_include_their_cause(db: TestDb) {
     park(&db, "billing", &[event("a", 1)]).await;
     let error = format!("{}HTTP 503", "context: ".repeat(20));
-    db.run(&format!("UPDATE consumer_parked SET last_error = '{error}'")).await;
+    db.run(&format!("UPDATE outbox_consumer_parked SET last_error = '{error}'")).await;
     for subcommand in ["list", "groups"] {
         let text = outbox_ok(&db, &["parked", subcommand, "--consumer=billing", "--reveal"]).await.stdout;
         assert!(text.contains(&error), "{text}");

@@ -59,13 +59,13 @@ async fn each_result_has_an_exit_code_a_finding_and_a_gauge(inbox: TestDb) {
 
     assert_eq!(run("--assume-drained --repair").await.code, ExitCode::from(4));
     assert_eq!(run("--assume-drained --repair --dry-run").await.json()["affected"], 2);
-    assert_eq!(inbox.count("SELECT count(*) FROM consumer_parked").await, 0);
+    assert_eq!(inbox.count("SELECT count(*) FROM outbox_consumer_parked").await, 0);
     let repaired = run("--assume-drained --repair --yes").await;
     assert_eq!((repaired.code, &repaired.json()["resolved"]), (ExitCode::from(5), &json!(2)));
 
     let (_broker, source) = Broker::new();
     let consumer = within(billing(&inbox).start(source)).await.unwrap();
-    inbox.until("SELECT count(*) FROM consumer_parked", 0).await;
+    inbox.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(run("").await.code, ExitCode::SUCCESS);
     Box::pin(assert_shown(&inbox, Some("complete"), Severity::Good, "0")).await;
     consumer.stop().await.unwrap();
@@ -77,7 +77,7 @@ async fn unhandled_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
     run_and_stop(billing(&db), &live).await;
     let mark = |index: usize| {
         let id = live[index].context.event_id;
-        format!("UPDATE consumer_processed SET unhandled_type = 'order.raised' WHERE event_id = '{id}'")
+        format!("UPDATE outbox_consumer_processed SET unhandled_type = 'order.raised' WHERE event_id = '{id}'")
     };
     db.run(&mark(1)).await;
     let later = verify(&db, "--dismiss --since 2999-01-01T00:00:00Z --yes").await;
@@ -91,7 +91,7 @@ async fn unhandled_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
     assert_eq!(verify(&db, "--run-unhandled --since 2000-01-01T00:00:00Z --yes").await.json()["resolved"], 1);
     let (_broker, source) = Broker::new();
     let consumer = within(Consumer::builder(db.conn.clone(), "billing").on(book).start(source)).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [3]);
     consumer.stop().await.unwrap();
 }
@@ -101,8 +101,10 @@ async fn unhandled_events_are_selected_by_id(db: TestDb) {
     let (ids, live) = shop(&db, 1, 4).await;
     run_and_stop(billing(&db), &live).await;
     let [applied, dismissed, run, kept] = [0, 1, 2, 3].map(|index| live[index].context.event_id);
-    db.run(&format!("UPDATE consumer_processed SET unhandled_type = 'order.raised' WHERE event_id <> '{applied}'"))
-        .await;
+    db.run(&format!(
+        "UPDATE outbox_consumer_processed SET unhandled_type = 'order.raised' WHERE event_id <> '{applied}'"
+    ))
+    .await;
     let refused = verify(&db, &format!("--run-unhandled --event {kept} --event {applied} --yes")).await;
     assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains(&applied.to_string()), "{refused:?}");
 
@@ -110,7 +112,7 @@ async fn unhandled_events_are_selected_by_id(db: TestDb) {
     assert_eq!(verify(&db, &format!("--run-unhandled --event {run} --yes")).await.json()["resolved"], 1);
     run_parked(&db, Consumer::builder(db.conn.clone(), "billing").on(book)).await;
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [3]);
-    let unhandled = db.texts("SELECT event_id FROM consumer_processed WHERE unhandled_type IS NOT NULL").await;
+    let unhandled = db.texts("SELECT event_id FROM outbox_consumer_processed WHERE unhandled_type IS NOT NULL").await;
     assert_eq!(unhandled, [kept.to_string()]);
 }
 
@@ -124,7 +126,7 @@ async fn unavailable_outbox_gives_an_unknown_result_and_prevents_changes(db: Tes
     assert_eq!(output.code, ExitCode::from(5), "{output:?}");
     assert_eq!(output.json()["unavailable_outboxes"][0]["database"], admin::unstable::database_name(&empty.conn));
     assert_eq!(verify(&db, &format!("{flags} --repair --yes")).await.code, ExitCode::FAILURE);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked").await, 0);
 }
 
 #[databases(extended(postgres))]

@@ -111,7 +111,7 @@ async fn batch_parks_unhandled_events_for_an_added_raw_handler(db: TestDb) {
     }
     broker.deliver(&event_of(SKIPPED_EVENT, 1, "b", 1)).await;
     let old = within(billing(&db).concurrency(1).batch_size(50).start(source)).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_parked WHERE aggregate_id = 'a'", 2).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE aggregate_id = 'a'", 2).await;
     until(&mut old.status(), |status| status.unhandled == 1).await;
     assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);
     assert_eq!(effects(&db.conn, "a").await, [1]);
@@ -134,8 +134,10 @@ async fn second_handler_or_effects_closure_for_a_type_is_refused(db: TestDb) {
 }
 
 async fn unhandled_types(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT unhandled_type FROM consumer_processed WHERE unhandled_type IS NOT NULL ORDER BY unhandled_type")
-        .await
+    db.texts(
+        "SELECT unhandled_type FROM outbox_consumer_processed WHERE unhandled_type IS NOT NULL ORDER BY unhandled_type",
+    )
+    .await
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -160,7 +162,7 @@ async fn unhandled_event_is_recorded_and_outlives_retention_once_its_type_has_a_
     let cleanup = CleanupConfig::default().interval(Duration::from_millis(20));
     let builder = billing(&db).inbox_retention(INTERVAL).cleanup_config(cleanup);
     let (new, _broker) = start(builder.on(refund)).await;
-    db.until("SELECT count(*) FROM consumer_processed", 2).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 2).await;
     new.stop().await.unwrap();
     assert_eq!(unhandled_types(&db).await, ["ledger.returned"; 2]);
 }
@@ -176,7 +178,7 @@ async fn skipped_failure_is_unhandled_but_a_skipped_conflict_is_not(db: TestDb) 
         broker.settle(&failing).await;
         broker.settle(&event(aggregate, 2)).await;
         skip(failing.context.event_id).await.unwrap();
-        db.until("SELECT count(*) FROM consumer_parked", 0).await;
+        db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
         if aggregate == "ordered" {
             let conflict = event(aggregate, 2);
             broker.settle(&conflict).await;

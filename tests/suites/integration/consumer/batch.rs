@@ -248,7 +248,7 @@ async fn competing_batches_apply_each_event_once_in_order(db: TestDb) {
         assert_eq!(effects(&db.conn, aggregate).await, (1..=8).collect::<Vec<_>>());
     }
     assert_eq!(db.count("SELECT count FROM total WHERE id = 'all'").await, 40);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked").await, 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -455,12 +455,12 @@ async fn batch_skips_aggregates_that_are_parked_during_its_statement() {
     // Pauses the batch at its first aggregate, before it has locked any position.
     db.run(
         "CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-           WHILE NEW.ordering_key LIKE '%/a' AND (SELECT count(*) FROM consumer_parked) < 2 LOOP
+           WHILE NEW.ordering_key LIKE '%/a' AND (SELECT count(*) FROM outbox_consumer_parked) < 2 LOOP
              PERFORM pg_sleep(0.01);
            END LOOP;
            RETURN NEW;
          END $$;
-         CREATE TRIGGER pause BEFORE INSERT ON consumer_positions FOR EACH ROW EXECUTE FUNCTION pause()",
+         CREATE TRIGGER pause BEFORE INSERT ON outbox_consumer_positions FOR EACH ROW EXECUTE FUNCTION pause()",
     )
     .await;
     let events = [event("a", 1), event("known", 2), event("new", 1)];
@@ -479,7 +479,7 @@ async fn batch_skips_aggregates_that_are_parked_during_its_statement() {
     assert_eq!(effects(&db.conn, "a").await, [1]);
     assert_eq!(effects(&db.conn, "known").await, [1]);
     assert_eq!(effects(&db.conn, "new").await, [0; 0]);
-    assert_eq!(db.rows("consumer_parked").await, 2);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 2);
 }
 
 /// With statistics of an empty table, a scan of all positions looks about as cheap as a lookup.
@@ -488,10 +488,10 @@ async fn batch_skips_aggregates_that_are_parked_during_its_statement() {
 async fn batch_does_not_scan_positions_after_vacuum_of_empty_table() {
     let db = with_patient_batches(TestDb::new(Kind::Postgres).await).await;
     make_ledger(&db.conn).await;
-    db.run("ALTER TABLE consumer_positions SET (autovacuum_enabled = false)").await;
-    db.run("VACUUM ANALYZE consumer_positions").await;
+    db.run("ALTER TABLE outbox_consumer_positions SET (autovacuum_enabled = false)").await;
+    db.run("VACUUM ANALYZE outbox_consumer_positions").await;
     db.run(
-        "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+        "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence)
          SELECT 'billing', '/ledger/' || n, 1 FROM generate_series(1, 10000) n",
     )
     .await;
@@ -501,7 +501,7 @@ async fn batch_does_not_scan_positions_after_vacuum_of_empty_table() {
     let consumer = Consumer::builder(pool.clone(), "billing").concurrency(1).batch_size(20).on(add::<1>);
     within(consumer.run(source)).await.unwrap();
     pool.execute_unprepared("SELECT pg_stat_force_next_flush()").await.unwrap();
-    let statistics = "FROM pg_stat_user_tables WHERE relname = 'consumer_positions'";
+    let statistics = "FROM pg_stat_user_tables WHERE relname = 'outbox_consumer_positions'";
     db.until(&format!("SELECT count(*) {statistics} AND n_tup_upd >= 20"), 1).await;
     let read = db.count(&format!("SELECT seq_tup_read + idx_tup_fetch {statistics}")).await;
     assert!(read < 10_000, "{read} positions were read for 20 events");
@@ -585,7 +585,7 @@ async fn batch_handler_runs_after_the_effects_of_its_events(db: TestDb) {
     let consumer = Consumer::builder(db.conn.clone(), "billing").effects(call).on_batch(
         async |events: Vec<(Added, Delivery)>, tx: &Tx| {
             for (event, _) in events {
-                let sql = format!("SELECT 1 FROM consumer_effects WHERE response = '{}'", event.amount);
+                let sql = format!("SELECT 1 FROM outbox_consumer_effects WHERE response = '{}'", event.amount);
                 assert!(tx.query_one_raw(Statement::from_string(tx.get_database_backend(), sql)).await?.is_some());
             }
             Ok(())
@@ -646,17 +646,17 @@ async fn row_of_an_unhandled_event_is_written_once(db: TestDb) {
     } else {
         format!("{body} END")
     };
-    db.run(&format!("CREATE TRIGGER observe AFTER UPDATE ON consumer_processed FOR EACH ROW {action}")).await;
+    db.run(&format!("CREATE TRIGGER observe AFTER UPDATE ON outbox_consumer_processed FOR EACH ROW {action}")).await;
     let batch = [event("a", 1), event_of("ledger.noted", 1, "a", 2), event_of("ledger.read", 1, "a", 3), event("a", 4)];
     consume_without_writes(db.conn.clone(), &batch).await;
     consume_without_writes(db.conn.clone(), &[event_of("ledger.shut", 1, "a", 5)]).await;
     for event_type in ["ledger.noted", "ledger.read", "ledger.shut"] {
-        let sql = format!("SELECT count(*) FROM consumer_processed WHERE unhandled_type = '{event_type}'");
+        let sql = format!("SELECT count(*) FROM outbox_consumer_processed WHERE unhandled_type = '{event_type}'");
         assert_eq!(db.count(&sql).await, 1, "{event_type}");
     }
-    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE unhandled_type IS NULL").await, 2);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_processed WHERE unhandled_type IS NULL").await, 2);
     assert_eq!(db.rows("updates").await, 0);
-    db.run("UPDATE consumer_processed SET unhandled_type = 'other'").await;
+    db.run("UPDATE outbox_consumer_processed SET unhandled_type = 'other'").await;
     assert_eq!(db.rows("updates").await, 5);
 }
 
@@ -678,7 +678,7 @@ async fn wal_per_event(event_type: &str) -> i64 {
     db.count(&format!(
         "SELECT sum(record_length - fpi_length) / 400
          FROM pg_get_wal_records_info('{start}', pg_current_wal_flush_lsn())
-         WHERE xid IN (SELECT xmin FROM consumer_processed)"
+         WHERE xid IN (SELECT xmin FROM outbox_consumer_processed)"
     ))
     .await
 }

@@ -27,7 +27,7 @@ async fn create_tables(db: &TestDb) {
             "CREATE TABLE parked_by (transaction_id bigint);
              CREATE FUNCTION observe() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                INSERT INTO parked_by VALUES (txid_current()); RETURN NULL; END $$;
-             CREATE TRIGGER observe AFTER INSERT ON consumer_parked FOR EACH ROW EXECUTE FUNCTION observe()",
+             CREATE TRIGGER observe AFTER INSERT ON outbox_consumer_parked FOR EACH ROW EXECUTE FUNCTION observe()",
         )
         .await;
     }
@@ -86,7 +86,7 @@ async fn burst_behind_a_failed_event_is_parked_in_bulk(db: TestDb) {
     for _ in 0..200 {
         broker.acknowledged().await;
     }
-    assert_eq!(db.count("SELECT count(*) FROM consumer_parked WHERE reason = 'behind_parked'").await, 199);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'behind_parked'").await, 199);
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
     let status = until(&mut consumer.status(), |status| status.applied == 200).await;
     assert_eq!((status.parked, status.failures), (200, 1));

@@ -98,7 +98,7 @@ async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() 
         };
         let error = rebuild_on_broker(&db.conn, billing().reset(reset)).await.unwrap_err();
         assert_error!(error, RebuildError::Refused, "failed to reset");
-        assert_eq!(db.rows("consumer_processed").await, 12, "{sql}");
+        assert_eq!(db.rows("outbox_consumer_processed").await, 12, "{sql}");
 
         rebuild_on_broker(&db.conn, billing()).await.unwrap();
         assert_eq!(db.rows("ledger").await, 12, "{sql}");

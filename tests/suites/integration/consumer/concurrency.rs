@@ -64,7 +64,7 @@ async fn concurrently_parked_event_counts_as_duplicate() {
     one.context.aggregate_id = "a".into();
     broker.deliver(&one).await;
     let blocked_inserts = "SELECT count(*) FROM information_schema.processlist \
-                 WHERE db = DATABASE() AND command <> 'Sleep' AND info LIKE 'INSERT INTO `%`.consumer_parked%'";
+                 WHERE db = DATABASE() AND command <> 'Sleep' AND info LIKE 'INSERT INTO `%`.outbox_consumer_parked%'";
     db.until(blocked_inserts, 1).await;
     other.commit().await.unwrap();
     assert_eq!(broker.acknowledged().await, one.context.event_id);
@@ -116,7 +116,7 @@ async fn successor_parked_during_lock_wait_is_applied(db: TestDb) {
     broker.settle(&event("a", 1)).await;
 
     let other = db.connect_with(1).await.begin().await.expect("a transaction");
-    other.execute_unprepared("UPDATE consumer_positions SET last_sequence = 1").await.expect("locked");
+    other.execute_unprepared("UPDATE outbox_consumer_positions SET last_sequence = 1").await.expect("locked");
     broker.deliver(&event("a", 2)).await;
     wait_until_blocked(&db).await;
     park(&other, &event("a", 3)).await;
@@ -135,14 +135,15 @@ async fn first_event_parked_during_lock_wait_blocks_successor(db: TestDb) {
     broker.settle(&event("a", 1)).await;
 
     let other = db.connect_with(1).await.begin().await.expect("a transaction");
-    let first = "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence) \
+    let first = "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence) \
         VALUES ('billing', '/ledger/b', 1)";
     other.execute_unprepared(first).await.expect("written");
     broker.deliver(&event("b", 2)).await;
     wait_until_blocked(&db).await;
     park(&db.conn, &event("b", 1)).await;
     other.rollback().await.expect("rolled back");
-    db.until("SELECT count(*) FROM consumer_parked WHERE aggregate_id = 'b' AND aggregate_sequence = 2", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE aggregate_id = 'b' AND aggregate_sequence = 2", 1)
+        .await;
     assert!(effects(&db.conn, "b").await.is_empty());
 }
 
@@ -151,7 +152,7 @@ async fn park(db: &impl ConnectionTrait, event: &Envelope) {
     let context = &event.context;
     let envelope = serde_json::to_string(event).expect("JSON");
     let row = format!(
-        "INSERT INTO consumer_parked \
+        "INSERT INTO outbox_consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
          VALUES ('billing', '{}', '{}', 'ledger', '{}', {}, '{envelope}', 'gap')",
         context.event_id,

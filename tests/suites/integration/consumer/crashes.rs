@@ -22,8 +22,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-const QUARANTINED: &str = "SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'";
-const ISOLATED: &str = "SELECT count(isolated_event) FROM consumer_instances";
+const QUARANTINED: &str = "SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'";
+const ISOLATED: &str = "SELECT count(isolated_event) FROM outbox_consumer_instances";
 
 /// Runs two consumers. `billing` cannot handle tally 7, in the way that `MODE` selects.
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn event_that_succeeds_after_two_isolated_crashes_is_applied(db: TestDb) {
     let _fixed = consumer(&db.conn, "billing").start(new_transport(&db).source()).await.unwrap();
     until_applied(&db, "billing", 1).await;
     db.until(&isolated, 0).await;
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
@@ -143,7 +143,7 @@ async fn saturated_instance_gives_up_its_assignment_until_a_job_ends(db: TestDb)
     for id in 1..=60 {
         let _ = open(&db, id, 1).await;
     }
-    db.until("SELECT count(*) FROM consumer_effects", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_effects", 1).await;
     let _healthy = consumer(&db.conn, "billing").start(new_transport(&db).source()).await.unwrap();
     until_applied(&db, "billing", 60).await;
     until_instances(&db, 1).await;

@@ -163,7 +163,7 @@ async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
         broker.settle(delivery).await;
     }
     until(&mut status, |status| status.applied == 3).await;
-    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
     let audit = Audit::new("ada", "lost");
     EventRepair::new(Target::Consumer("billing"), late.context.event_id, Change::AcceptGap)
         .apply(&db.conn, audit)

@@ -25,7 +25,7 @@ async fn commits_are_synchronous_although_the_session_is_not(db: TestDb) {
          DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET synchronous_commit = off', current_database()); END $$",
     )
     .await;
-    let tables = ["consumer_effects", "consumer_parked", "consumer_processed"];
+    let tables = ["outbox_consumer_effects", "outbox_consumer_parked", "outbox_consumer_processed"];
     for table in tables {
         db.run(&format!(
             "CREATE CONSTRAINT TRIGGER observe AFTER INSERT OR UPDATE ON {table}

@@ -59,11 +59,11 @@ async fn oversized_response_is_not_stored_and_call_is_not_repeated(db: TestDb) {
 async fn response_rejected_by_database_does_not_repeat_call(db: TestDb) {
     db.run(match db.kind {
         Kind::Sqlite => {
-            "CREATE TRIGGER no_ink BEFORE UPDATE ON consumer_effects WHEN NEW.response LIKE '%ink%' \
+            "CREATE TRIGGER no_ink BEFORE UPDATE ON outbox_consumer_effects WHEN NEW.response LIKE '%ink%' \
              BEGIN SELECT RAISE(ABORT, 'no ink'); END"
         }
         Kind::Postgres | Kind::MariaDb => {
-            "ALTER TABLE consumer_effects ADD CONSTRAINT no_ink CHECK (response NOT LIKE '%ink%')"
+            "ALTER TABLE outbox_consumer_effects ADD CONSTRAINT no_ink CHECK (response NOT LIKE '%ink%')"
         }
     })
     .await;
@@ -99,7 +99,7 @@ async fn cancelled_journal_write_is_retried_without_repeating_call() {
         "CREATE SEQUENCE refusals; \
          CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
            PERFORM nextval('refusals'); RAISE EXCEPTION 'it takes too long' USING ERRCODE = '57014'; END $$; \
-         CREATE TRIGGER refuse BEFORE UPDATE ON consumer_effects FOR EACH ROW EXECUTE FUNCTION refuse()",
+         CREATE TRIGGER refuse BEFORE UPDATE ON outbox_consumer_effects FOR EACH ROW EXECUTE FUNCTION refuse()",
     )
     .await;
     let calls = Arc::new(Mutex::new(0));
@@ -122,7 +122,7 @@ async fn cancelled_journal_write_is_retried_without_repeating_call() {
     tokio::spawn(consumer.run(source));
     broker.deliver(&event("a", 1)).await;
     db.until("SELECT LEAST(last_value, 3) FROM refusals", 3).await;
-    db.run("DROP TRIGGER refuse ON consumer_effects").await;
+    db.run("DROP TRIGGER refuse ON outbox_consumer_effects").await;
     broker.acknowledged().await;
     let status = until(&mut status, |status| status.applied == 1).await;
     assert_eq!((*calls.lock().unwrap(), status.failures), (1, 0));
@@ -150,8 +150,8 @@ async fn event_that_the_inbox_has_lost_uses_its_stored_response(db: TestDb) {
         let mut event = event("a", 1);
         event.context.event_id = Uuid::from_u128(1);
         broker.settle(&event).await;
-        db.run("DELETE FROM consumer_processed").await;
-        db.run("DELETE FROM consumer_positions").await;
+        db.run("DELETE FROM outbox_consumer_processed").await;
+        db.run("DELETE FROM outbox_consumer_positions").await;
     }
     assert_eq!(*responses.lock().unwrap(), [EffectOutcome::Completed(1); 2]);
     assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
@@ -200,9 +200,9 @@ async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
     drop(broker);
     within(run).await.unwrap().unwrap();
     let id = |nth: usize| events[nth].context.event_id;
-    age(&db, "consumer_processed", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
+    age(&db, "outbox_consumer_processed", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
     db.run(&format!(
-        "INSERT INTO consumer_parked \
+        "INSERT INTO outbox_consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
           envelope, reason) \
          VALUES ('billing', '{}', '/ledger/b', 'ledger', 'b', 1, '{{}}', 'quarantined')",
@@ -215,14 +215,14 @@ async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
     let (_broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.cleaned == 1).await;
-    let remaining = db.texts("SELECT CAST(event_id AS text) FROM consumer_effects ORDER BY event_id").await;
+    let remaining = db.texts("SELECT CAST(event_id AS text) FROM outbox_consumer_effects ORDER BY event_id").await;
     assert_eq!(remaining, [id(1).to_string(), id(2).to_string()]);
 }
 
 #[tokio::test]
 async fn startup_requires_journal_table_even_without_effects() {
     let db = TestDb::new(Kind::Sqlite).await;
-    db.run("DROP TABLE consumer_effects").await;
+    db.run("DROP TABLE outbox_consumer_effects").await;
     let (_broker, source) = Broker::new();
     let result = within(Consumer::builder(db.conn.clone(), "mail").on(add::<1>).run(source)).await;
     assert!(matches!(result, Err(ConsumerError::Tables(_))));

@@ -112,7 +112,10 @@ async fn conflict_reuses_the_value_and_repeats_no_failed_call(db: TestDb) {
         });
     start(consumer).settle(&event("a", 1)).await;
     probe.assert(1, &[FIRST_TICKET; 2]);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_effects WHERE step = 'notify' AND attempt_count = 1").await, 1);
+    assert_eq!(
+        db.count("SELECT count(*) FROM outbox_consumer_effects WHERE step = 'notify' AND attempt_count = 1").await,
+        1
+    );
 }
 
 #[databases(sqlite)]

@@ -95,7 +95,7 @@ pub fn billing(
 }
 
 pub async fn states(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT state FROM consumer_effects ORDER BY event_id, step").await
+    db.texts("SELECT state FROM outbox_consumer_effects ORDER BY event_id, step").await
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -121,7 +121,7 @@ async fn interruption_at_any_point_charges_once(db: TestDb) {
         assert!(broker.no_more_acks());
         assert_eq!(states(&db).await.pop().as_deref(), Some(state), "{point:?}");
         // The successor would otherwise wait for the heartbeat of the aborted instance to expire.
-        db.run("UPDATE consumer_instances SET expires_at = started_at").await;
+        db.run("UPDATE outbox_consumer_instances SET expires_at = started_at").await;
 
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
@@ -147,7 +147,7 @@ async fn lost_response_is_retried_with_same_key(db: TestDb) {
     broker.settle(&one).await;
     db.until("SELECT count(*) FROM ledger", 1).await;
     assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (2, 0)));
-    assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM consumer_effects").await, 2);
+    assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM outbox_consumer_effects").await, 2);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -159,7 +159,7 @@ async fn rejected_call_quarantines_event_without_charging(db: TestDb) {
     (0..3).for_each(|_| gateway.inject(Fault::Declines));
     broker.settle(&event("a", 1)).await;
     broker.settle(&event("a", 2)).await;
-    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'", 1).await;
     broker.settle(&event("b", 1)).await;
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 3", "2 behind_parked 0"]);
     assert!(last_errors(&db.conn, "a").await[0].contains("`charge` was rejected"));
@@ -228,7 +228,7 @@ async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
     first.abort();
     assert!(within(first).await.expect_err("aborted").is_cancelled());
     // Expire the first instance's claim on the step.
-    db.run("UPDATE consumer_effects SET busy_until = started_at").await;
+    db.run("UPDATE outbox_consumer_effects SET busy_until = started_at").await;
     assert_eq!(broker.acknowledged().await, one.context.event_id);
     assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (1, 1)));
     assert_eq!(effects(&db.conn, "a").await, [1]);
@@ -268,7 +268,7 @@ async fn idempotent_step_waits_for_the_call_of_another_instance(db: TestDb) {
         tokio::spawn(billing(connection, gateway.client(), Breakpoint::new(Point::Never), source));
         broker
     });
-    db.until("SELECT count(*) FROM consumer_instances", 2).await;
+    db.until("SELECT count(*) FROM outbox_consumer_instances", 2).await;
     gateway.inject(Fault::Hangs);
     brokers[0].deliver(&one).await;
     gateway.wait_for_requests(1).await;

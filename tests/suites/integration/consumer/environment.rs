@@ -82,7 +82,7 @@ async fn assert_no_error_is_swallowed(kind: Kind, rows: u32) {
         tokio::spawn(consumer.run(source));
         assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
         assert_eq!(db.count("SELECT CAST(sum(count) AS bigint) FROM total").await, 100, "{rows} rows");
-        assert_eq!((db.rows("ledger").await, db.rows("consumer_processed").await), (100, 200));
+        assert_eq!((db.rows("ledger").await, db.rows("outbox_consumer_processed").await), (100, 200));
     }
 }
 
@@ -301,9 +301,9 @@ async fn saga_does_not_follow_a_handler_into_another_schema() {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     broker.settle(&envelope(&placed(1))).await;
-    assert_eq!(tenant.stored("consumer_sagas").await, [0; 4]);
+    assert_eq!(tenant.stored("outbox_consumer_sagas").await, [0; 4]);
     assert!(sagas::find(&db.conn, "checkout", "1").await.unwrap().is_some());
-    assert_eq!((sent(&db, 1).await.len(), db.rows("consumer_parked").await), (1, 0));
+    assert_eq!((sent(&db, 1).await.len(), db.rows("outbox_consumer_parked").await), (1, 0));
 }
 
 /// Without `LOCAL`, the setting would outlive the transaction.
@@ -324,7 +324,7 @@ async fn next_event_does_not_use_the_schema_that_a_handler_left_selected() {
     for sequence in 1..=3 {
         broker.settle(&event("a", sequence)).await;
     }
-    assert_eq!((last_sequence(&db.conn, "a").await, tenant.rows("consumer_parked").await), (Some(3), 0));
+    assert_eq!((last_sequence(&db.conn, "a").await, tenant.rows("outbox_consumer_parked").await), (Some(3), 0));
 }
 
 /// No two single events can deadlock, but two batches can. The write after the call must be rolled back too.

@@ -147,7 +147,7 @@ async fn first_owed_event_is_applied_although_a_later_one_overtakes_it(db: TestD
     let builder = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).outbox(db.conn.clone());
     let (mut broker, source) = Broker::new();
     let consumer = within(builder.on(book).start(source)).await.unwrap();
-    db.until(r#"SELECT count(*) FROM consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;
+    db.until(r#"SELECT count(*) FROM outbox_consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;
     raise(&db.conn, ids[0], 1).await;
     raise(&db.conn, ids[0], 1).await;
     for event in publish(&db).await.iter().rev() {

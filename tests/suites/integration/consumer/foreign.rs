@@ -113,7 +113,7 @@ async fn foreign_events_are_independent_while_others_stay_ordered(db: TestDb) {
     assert_eq!((status.duplicates, status.conflicts, status.out_of_order), (2, 0, 0));
     assert_eq!(effects(&db.conn, "f").await.len(), 3);
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_positions").await, 2);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_positions").await, 2);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -144,7 +144,7 @@ async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
     assert_eq!(parked(&db.conn, "f").await, ["1 quarantined 1"; 2]);
     assert!(last_errors(&db.conn, "f").await[0].contains("accept_foreign_events"));
     // A position would prevent rebuilds.
-    assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence > 0").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_positions WHERE last_sequence > 0").await, 0);
 
     assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default(), RETRY).await.unwrap(), 2);
     let (mut broker, mut status) = start(&db, |consumer| consumer);
@@ -167,7 +167,7 @@ async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
     let (mut broker, source) = Broker::new();
     tokio::spawn(billing().accept_foreign_events(true).run(source));
     broker.settle(&foreign("1")).await;
-    db.run("DELETE FROM consumer_processed").await;
+    db.run("DELETE FROM outbox_consumer_processed").await;
     let result = rebuild_running(&db, "billing").await;
     let Err(RebuildError::IncompleteHistory(problem)) = &result else { panic!("{result:?}") };
     assert!(problem.contains("outbox:foreign"), "{problem}");

@@ -85,7 +85,7 @@ async fn exhausted_retries_quarantine_event_until_repaired(db: TestDb) {
 
     repaired.store(1, Ordering::SeqCst);
     let now = db.by_kind("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
-    let retry_now = format!("UPDATE consumer_parked SET retry_at = {now} WHERE reason = 'quarantined'");
+    let retry_now = format!("UPDATE outbox_consumer_parked SET retry_at = {now} WHERE reason = 'quarantined'");
     db.conn.execute_unprepared(&retry_now).await.expect("repair");
     until(&mut status, |status| status.applied == 3).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);

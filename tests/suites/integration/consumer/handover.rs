@@ -89,7 +89,7 @@ async fn joining_replica_repeats_no_at_least_once_call(db: TestDb) {
 /// On SQLite, the blocked handler would hold the only write lock.
 #[databases(extended(postgres, mariadb))]
 async fn joining_replica_leaves_the_lease_to_a_rebuild(db: TestDb) {
-    const READER: &str = "SELECT CAST(reader_id AS text) FROM consumer_registry";
+    const READER: &str = "SELECT CAST(reader_id AS text) FROM outbox_consumer_registry";
     create_tables(&db).await;
     open_tallies(&db, 3, 1).await;
     let totals = |pool| Projection::builder(pool, "totals").table("applied").lease(HOUR);

@@ -26,10 +26,10 @@ async fn consumer_is_live_until_stopped_and_ready_while_queries_succeed() {
     let (_broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().ready).await;
-    db.run("ALTER TABLE consumer_parked RENAME TO hidden_table").await;
+    db.run("ALTER TABLE outbox_consumer_parked RENAME TO hidden_table").await;
     until(&mut status, |status| has_reason(&status.health(), "the database is unreachable, read-only or full")).await;
     assert!(status.borrow().health().live);
-    db.run("ALTER TABLE hidden_table RENAME TO consumer_parked").await;
+    db.run("ALTER TABLE hidden_table RENAME TO outbox_consumer_parked").await;
     until(&mut status, |status| status.health().ready).await;
     run.abort();
     until(&mut status, |status| !status.health().live).await;
@@ -47,7 +47,7 @@ async fn health_reports_unresponsive_database() {
     let (_broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().ready).await;
-    tap.withhold_replies(Some("consumer_parked"));
+    tap.withhold_replies(Some("outbox_consumer_parked"));
     until(&mut status, |status| has_reason(&status.health(), "the database is unreachable, read-only or full")).await;
     run.abort();
 }

@@ -43,14 +43,14 @@ async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
 
     within(new.stop()).await.unwrap();
     until_health(&db, |health| health.state == ConsumerState::Stopped).await;
-    age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
+    age(&db, "outbox_consumer_instances", "heartbeat_at", 2, "1 = 1").await;
     assert!(findings(&db, Severity::Problem).await.concat().contains("`billing` has been stopped"));
     assert_eq!(outbox(&db, &["doctor"]).await.code, ExitCode::from(3));
     assert!(outbox_ok(&db, &["status"]).await.stdout.contains("stopped for 2h"));
 
     let remove = |flag| ["consumers", "remove", "billing", "--actor", "ada", "--reason", "obsolete", flag];
     outbox_ok(&db, &remove("--dry-run")).await;
-    assert_eq!(db.rows("consumer_instances").await, 2);
+    assert_eq!(db.rows("outbox_consumer_instances").await, 2);
     outbox_ok(&db, &remove("--yes")).await;
     assert!(findings(&db, Severity::Problem).await.is_empty());
     assert!(outbox(&db, &remove("--yes")).await.stderr.contains("unknown consumer `billing`"));
@@ -92,10 +92,14 @@ async fn heartbeat_shows_a_drained_broker_only_if_its_partitions_are_acknowledge
         until(&mut consumer.status(), |status| status.lag.is_some()).await;
         within(consumer.stop()).await.unwrap();
         let filter = format!("consumer_name = '{name}' AND drained_at {condition}");
-        assert_eq!(db.count(&format!("SELECT count(*) FROM consumer_instances WHERE {filter}")).await, 1, "{name}");
+        assert_eq!(
+            db.count(&format!("SELECT count(*) FROM outbox_consumer_instances WHERE {filter}")).await,
+            1,
+            "{name}"
+        );
     }
-    let recent = "SELECT count(*) FROM consumer_instances
-                  WHERE drained_at > (SELECT min(started_at) FROM consumer_instances)";
+    let recent = "SELECT count(*) FROM outbox_consumer_instances
+                  WHERE drained_at > (SELECT min(started_at) FROM outbox_consumer_instances)";
     assert_eq!(db.count(recent).await, 1);
 }
 
@@ -107,12 +111,12 @@ async fn killed_consumer_is_reported_and_replaced() {
     let mut status = killed.status();
     drop(killed);
     until(&mut status, |status| status.state() == ConsumerState::Stopped).await;
-    db.run("UPDATE consumer_instances SET heartbeat_at = heartbeat_at - 31000000").await;
+    db.run("UPDATE outbox_consumer_instances SET heartbeat_at = heartbeat_at - 31000000").await;
     assert_eq!(findings(&db, Severity::Problem).await.len(), 1);
 
-    age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
+    age(&db, "outbox_consumer_instances", "heartbeat_at", 2, "1 = 1").await;
     let _running = start(&db).await;
-    assert_eq!(db.rows("consumer_instances").await, 1);
+    assert_eq!(db.rows("outbox_consumer_instances").await, 1);
     assert!(findings(&db, Severity::Problem).await.is_empty());
 }
 
@@ -139,8 +143,11 @@ async fn consumer_that_fails_after_every_restart_is_reported() {
     let db = TestDb::new(Kind::Sqlite).await;
     let run = || Box::pin(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(Forbidden));
     within(run()).await.unwrap_err();
-    db.run("UPDATE consumer_instances SET started_at = started_at - 60000000, heartbeat_at = heartbeat_at - 60000000")
-        .await;
+    db.run(
+        "UPDATE outbox_consumer_instances \
+         SET started_at = started_at - 60000000, heartbeat_at = heartbeat_at - 60000000",
+    )
+    .await;
     within(run()).await.unwrap_err();
     assert!(findings(&db, Severity::Problem).await.concat().contains("`billing` has been stopped"));
 

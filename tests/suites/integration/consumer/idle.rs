@@ -52,7 +52,7 @@ async fn start_projections(db: &TestDb, pool: &DatabaseConnection, count: usize)
         service = service.projection(&name, |view| view.table(&name).on(async |_: Opened, _: Delivery, _: &Tx| Ok(())));
     }
     let service = service.start().await.unwrap();
-    eventually(db, &format!("SELECT count(applied_until) = {count} FROM consumer_registry")).await;
+    eventually(db, &format!("SELECT count(applied_until) = {count} FROM outbox_consumer_registry")).await;
     sleep(Duration::from_secs(3)).await;
     service
 }
@@ -69,19 +69,22 @@ async fn locked_rows_do_not_delay_other_readers(db: TestDb) {
     let lock = db.begin().await;
     for index in 0..4 {
         let filter = format!("WHERE consumer_name = 'view_{index}'");
-        let id = db.texts(&format!("SELECT concat(instance_id, '') FROM consumer_instances {filter}")).await.remove(0);
-        lock.execute_unprepared(&format!("SELECT 1 FROM consumer_registry {filter} FOR UPDATE")).await.unwrap();
-        let sql = format!("SELECT 1 FROM consumer_instances {filter} AND instance_id = '{id}' FOR UPDATE");
+        let id = db
+            .texts(&format!("SELECT concat(instance_id, '') FROM outbox_consumer_instances {filter}"))
+            .await
+            .remove(0);
+        lock.execute_unprepared(&format!("SELECT 1 FROM outbox_consumer_registry {filter} FOR UPDATE")).await.unwrap();
+        let sql = format!("SELECT 1 FROM outbox_consumer_instances {filter} AND instance_id = '{id}' FOR UPDATE");
         lock.execute_unprepared(&sql).await.unwrap();
     }
     for _ in 0..3 {
-        wait_for_writes(&db, "consumer_instances", "heartbeat_at", 2).await;
-        wait_for_writes(&db, "consumer_registry", "applied_until", 2).await;
+        wait_for_writes(&db, "outbox_consumer_instances", "heartbeat_at", 2).await;
+        wait_for_writes(&db, "outbox_consumer_registry", "applied_until", 2).await;
     }
     lock.rollback().await.unwrap();
-    wait_for_writes(&db, "consumer_instances", "heartbeat_at", 6).await;
-    db.run("DELETE FROM consumer_instances WHERE consumer_name = 'view_0'").await;
-    eventually(&db, "SELECT count(*) = 6 FROM consumer_instances").await;
+    wait_for_writes(&db, "outbox_consumer_instances", "heartbeat_at", 6).await;
+    db.run("DELETE FROM outbox_consumer_instances WHERE consumer_name = 'view_0'").await;
+    eventually(&db, "SELECT count(*) = 6 FROM outbox_consumer_instances").await;
 }
 
 #[databases(extended(postgres, mariadb))]
@@ -114,7 +117,7 @@ async fn rollout_during_a_busy_pool_does_not_repeat_a_call(db: TestDb) {
     new.deliver(&sale).await;
     sleep(Duration::from_secs(15)).await;
     drop(held);
-    eventually(&db, "SELECT count(*) = 1 FROM consumer_processed").await;
+    eventually(&db, "SELECT count(*) = 1 FROM outbox_consumer_processed").await;
     assert!(mails.is_empty());
 }
 
@@ -129,7 +132,7 @@ async fn reader_with_an_exhausted_pool_stays_alive_but_gives_up_its_work(db: Tes
 
     // Other instances wait for the calls of an instance until its heartbeat expires.
     let now = if db.kind == Kind::Postgres { "now()" } else { "UTC_TIMESTAMP(6)" };
-    let alive = format!("FROM consumer_instances WHERE expires_at > {now}");
+    let alive = format!("FROM outbox_consumer_instances WHERE expires_at > {now}");
     assert_eq!(db.count(&format!("SELECT count(*) {alive} AND is_withdrawn")).await, 1);
     eventually(&db, &format!("SELECT count(*) = 1 {alive}")).await;
     drop(held);
@@ -139,13 +142,13 @@ async fn reader_with_an_exhausted_pool_stays_alive_but_gives_up_its_work(db: Tes
 #[databases(extended(postgres))]
 async fn shared_reads_keep_the_states_of_readers_apart(db: TestDb) {
     let service = start_projections(&db, &db.connect_with(10).await, 4).await;
-    db.run("UPDATE consumer_registry SET record = '7' WHERE consumer_name = 'view_0'").await;
-    db.run("UPDATE consumer_registry SET paused_at = now() WHERE consumer_name = 'view_1'").await;
+    db.run("UPDATE outbox_consumer_registry SET record = '7' WHERE consumer_name = 'view_0'").await;
+    db.run("UPDATE outbox_consumer_registry SET paused_at = now() WHERE consumer_name = 'view_1'").await;
     db.run("DROP TABLE view_2").await;
     db.run("CREATE TABLE view_2 (id bigint PRIMARY KEY)").await;
     until(&mut service.status().consumer("view_1").unwrap(), |status| status.state() == ConsumerState::Paused).await;
-    eventually(&db, "SELECT count(*) = 1 FROM consumer_tables WHERE table_id = to_regclass('view_2')").await;
-    let healthy = "(SELECT * FROM consumer_registry WHERE consumer_name = 'view_3') r";
+    eventually(&db, "SELECT count(*) = 1 FROM outbox_consumer_tables WHERE table_id = to_regclass('view_2')").await;
+    let healthy = "(SELECT * FROM outbox_consumer_registry WHERE consumer_name = 'view_3') r";
     wait_for_writes(&db, healthy, "applied_until", 1).await;
 }
 
@@ -156,9 +159,10 @@ async fn idle_projections_share_their_statements(db: TestDb) {
     let _service = start_projections(&db, &tap.pool(&db, 12).await, 10).await;
     tap.take();
     for _ in 0..10 {
-        wait_for_writes(&db, "consumer_registry", "applied_until", 10).await;
+        wait_for_writes(&db, "outbox_consumer_registry", "applied_until", 10).await;
     }
-    let tables = ["consumer_registry", "consumer_instances", "consumer_parked", "consumer_tables"];
+    let tables =
+        ["outbox_consumer_registry", "outbox_consumer_instances", "outbox_consumer_parked", "outbox_consumer_tables"];
     let mut statements = tap.take();
     statements.retain(|sql| tables.iter().any(|table| sql.contains(table)));
     assert!((10..100).contains(&statements.len()), "{statements:#?}");
@@ -176,7 +180,7 @@ async fn idle_projections_share_their_commits(db: TestDb) {
     });
     drop(connection);
     for _ in 0..10 {
-        wait_for_writes(&db, "consumer_registry", "applied_until", 10).await;
+        wait_for_writes(&db, "outbox_consumer_registry", "applied_until", 10).await;
     }
     let count = commits.try_iter().count();
     assert!((9..40).contains(&count), "{count}");
@@ -196,7 +200,7 @@ async fn heartbeats_share_one_connection_that_closes_with_the_service(db: TestDb
 
 #[databases(extended(postgres))]
 async fn lease_survives_an_unresponsive_heartbeat_connection(db: TestDb) {
-    const HEARTBEAT: &str = "INTO consumer_instances";
+    const HEARTBEAT: &str = "INTO outbox_consumer_instances";
 
     let tap = Wiretap::start(db.address().to_owned()).await;
     let _service = start_projections(&db, &tap.pool(&db, 6).await, 1).await;
@@ -206,7 +210,7 @@ async fn lease_survives_an_unresponsive_heartbeat_connection(db: TestDb) {
     tap.block(None);
     sleep(Duration::from_secs(11)).await;
     assert_eq!(
-        db.count("SELECT count(*) FROM consumer_instances WHERE expires_at > now() AND NOT is_withdrawn").await,
+        db.count("SELECT count(*) FROM outbox_consumer_instances WHERE expires_at > now() AND NOT is_withdrawn").await,
         1
     );
 }
@@ -217,7 +221,7 @@ async fn locked_table_does_not_fill_the_pool_of_a_standby(db: TestDb) {
     let pool = db.connect_with(4).await;
     let _standby = start_projections(&db, &pool, 1).await;
     let lock = db.begin().await;
-    lock.execute_unprepared("LOCK TABLE consumer_parked").await.unwrap();
+    lock.execute_unprepared("LOCK TABLE outbox_consumer_parked").await.unwrap();
     sleep(Duration::from_secs(10)).await;
     tokio::time::timeout(Duration::from_secs(5), pool.ping()).await.unwrap().unwrap();
     lock.rollback().await.unwrap();
@@ -225,7 +229,7 @@ async fn locked_table_does_not_fill_the_pool_of_a_standby(db: TestDb) {
 
 #[databases(extended(postgres))]
 async fn event_that_is_parked_after_the_shared_read_holds_back_the_progress(db: TestDb) {
-    const PROGRESS: &str = "SELECT applied_until::text FROM consumer_registry";
+    const PROGRESS: &str = "SELECT applied_until::text FROM outbox_consumer_registry";
 
     let tap = Wiretap::start(db.address().to_owned()).await;
     let _service = start_projections(&db, &tap.pool(&db, 6).await, 1).await;
@@ -234,7 +238,7 @@ async fn event_that_is_parked_after_the_shared_read_holds_back_the_progress(db: 
     tap.wait_for_withheld(1).await;
     let before = db.texts(PROGRESS).await;
     db.run(
-        "INSERT INTO consumer_parked
+        "INSERT INTO outbox_consumer_parked
            (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
          VALUES ('view_0', gen_random_uuid(), '/tally/a', 'tally', 'a', 2, '{}', 'gap')",
     )
@@ -242,6 +246,6 @@ async fn event_that_is_parked_after_the_shared_read_holds_back_the_progress(db: 
     tap.withhold_replies(None);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(db.texts(PROGRESS).await, before);
-    db.run("DELETE FROM consumer_parked").await;
-    wait_for_writes(&db, "consumer_registry", "applied_until", 1).await;
+    db.run("DELETE FROM outbox_consumer_parked").await;
+    wait_for_writes(&db, "outbox_consumer_registry", "applied_until", 1).await;
 }

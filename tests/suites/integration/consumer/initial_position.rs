@@ -35,7 +35,7 @@ async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 1)).await;
     until(&mut status, |status| status.quarantined == 1).await;
-    db.run("DELETE FROM consumer_positions").await;
+    db.run("DELETE FROM outbox_consumer_positions").await;
     for envelope in [event("b", 1), event("a", 2), event("c", 1), event("b", 2)] {
         broker.deliver(&envelope).await;
     }

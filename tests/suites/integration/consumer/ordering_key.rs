@@ -47,7 +47,7 @@ fn renamed(mut event: Envelope) -> Envelope {
 
 /// Deletes the consumer's state, like a restore of a backup from before its first event.
 async fn restore_empty_backup(db: &TestDb) {
-    for table in ["ledger", "consumer_processed", "consumer_positions"] {
+    for table in ["ledger", "outbox_consumer_processed", "outbox_consumer_positions"] {
         db.run(&format!("DELETE FROM {table}")).await;
     }
 }
@@ -110,7 +110,7 @@ async fn skipping_a_corrupt_envelope_keeps_its_key(db: TestDb) {
     let mut first = from_producer("shop", renamed(event("a", 1)));
     first.payload["amount"] = "invalid".into();
     broker.settle(&first).await;
-    db.run("UPDATE consumer_parked SET envelope = '{}'").await;
+    db.run("UPDATE outbox_consumer_parked SET envelope = '{}'").await;
     broker.settle(&from_producer("shop", event("a", 2))).await;
     EventRepair::new(BILLING, first.context.event_id, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 1).await;

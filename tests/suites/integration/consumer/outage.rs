@@ -24,7 +24,7 @@ const TERMINATE_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_st
 
 #[databases(sqlite, postgres, mariadb)]
 async fn missing_table_error_mentions_migrate(db: TestDb) {
-    db.conn.execute_unprepared("DROP TABLE consumer_parked").await.expect("dropped");
+    db.conn.execute_unprepared("DROP TABLE outbox_consumer_parked").await.expect("dropped");
     let (_broker, source) = Broker::new();
     let result = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
     assert!(matches!(&result, Err(error @ ConsumerError::Tables(_)) if error.to_string().contains("::migrate")));
@@ -55,13 +55,13 @@ async fn temporary_statement_errors_do_not_count_as_attempts(db: TestDb) {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().live && status.obstacle() != Some(Obstacle::Starting)).await;
-    db.conn.execute_unprepared("ALTER TABLE consumer_positions RENAME TO hidden_table").await.expect("renamed");
+    db.conn.execute_unprepared("ALTER TABLE outbox_consumer_positions RENAME TO hidden_table").await.expect("renamed");
     let one = event("a", 1);
     broker.deliver(&one).await;
     broker.deliver(&event("b", 1)).await;
     until(&mut status, |status| status.write_errors > 0).await;
     assert!(broker.no_more_acks());
-    db.conn.execute_unprepared("ALTER TABLE hidden_table RENAME TO consumer_positions").await.expect("renamed");
+    db.conn.execute_unprepared("ALTER TABLE hidden_table RENAME TO outbox_consumer_positions").await.expect("renamed");
     until(&mut status, |status| status.applied == 2).await;
     broker.acknowledged().await;
     broker.acknowledged().await;
@@ -177,7 +177,7 @@ async fn outage_does_not_consume_effect_timeout() {
         AS $$ BEGIN RAISE EXCEPTION 'outage' USING ERRCODE = '57P03'; END $$",
     )
     .await;
-    db.run("CREATE TRIGGER outage BEFORE INSERT ON consumer_effects EXECUTE FUNCTION outage()").await;
+    db.run("CREATE TRIGGER outage BEFORE INSERT ON outbox_consumer_effects EXECUTE FUNCTION outage()").await;
     let called = tokio::sync::watch::Sender::new(0);
     let calls = called.clone();
     let consumer = Consumer::builder(db.connect().await, "billing")
@@ -196,7 +196,7 @@ async fn outage_does_not_consume_effect_timeout() {
     broker.deliver(&event("a", 1)).await;
     // Make the outage last longer than the effect timeout.
     tokio::time::sleep(Duration::from_secs(6)).await;
-    db.run("DROP TRIGGER outage ON consumer_effects").await;
+    db.run("DROP TRIGGER outage ON outbox_consumer_effects").await;
     broker.acknowledged().await;
     until(&mut status, |status| status.applied == 1).await;
     assert_eq!(*called.borrow(), 1);

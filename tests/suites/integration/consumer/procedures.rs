@@ -57,7 +57,7 @@ async fn refused_call_fails_its_event_with_the_remedy(db: TestDb) {
     broker.settle(&event("a", 1)).await;
     let errors = last_errors(&db.conn, "a").await;
     assert!(errors[0].contains("call_risking_partial_commit"), "{errors:?}");
-    assert_eq!((db.rows("notes").await, db.rows("consumer_processed").await), (0, 0));
+    assert_eq!((db.rows("notes").await, db.rows("outbox_consumer_processed").await), (0, 0));
 }
 
 #[databases(postgres, mariadb)]
@@ -110,7 +110,7 @@ async fn event_whose_procedure_commits_is_not_repeated(db: TestDb) {
     for event in events.iter().chain(&events) {
         broker.settle(event).await;
     }
-    db.until("SELECT count(*) FROM consumer_processed", 3).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 3).await;
     assert_eq!((effects(&db.conn, "a").await, db.rows("notes").await), (vec![1, 3], 3));
 }
 
@@ -124,6 +124,6 @@ async fn procedure_cannot_commit_the_other_events_of_a_batch(db: TestDb) {
     for sequence in 1..=20 {
         broker.deliver(&event("a", sequence)).await;
     }
-    db.until("SELECT count(*) FROM consumer_processed", 20).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 20).await;
     assert_eq!(db.rows("notes").await, 20);
 }

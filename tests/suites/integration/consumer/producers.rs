@@ -41,7 +41,7 @@ async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db:
     let target = Target::Consumer("billing");
     let audit = Audit::new("ada", "sent by staging");
     EventRepair::new(target, late.context.event_id, Change::Skip).apply(&db.conn, audit).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_parked", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
     assert_eq!(db.rows("ledger").await, 2);
@@ -49,6 +49,6 @@ async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db:
     EventRepair::new(target, first.context.event_id, Change::Retry).apply(&db.conn, audit).await.unwrap();
     let (_broker, source) = Broker::new();
     tokio::spawn(billing().accept_producers(["shop", "staging"]).run(source));
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(effects(&db.conn, "b").await, [1]);
 }

@@ -62,7 +62,7 @@ async fn consumer_is_not_ready_while_database_is_full(db: TestDb) {
             // Make every event allocate new pages. SQLite raises the limit of 1 to the current page count.
             db.run("CREATE TABLE ballast (data blob)").await;
             db.run(
-                "CREATE TRIGGER grow AFTER INSERT ON consumer_processed \
+                "CREATE TRIGGER grow AFTER INSERT ON outbox_consumer_processed \
                  BEGIN INSERT INTO ballast VALUES (zeroblob(1000000)); END",
             )
             .await;
@@ -75,12 +75,12 @@ async fn consumer_is_not_ready_while_database_is_full(db: TestDb) {
             )
             .await;
             (
-                "CREATE TRIGGER disk_full BEFORE INSERT ON consumer_processed EXECUTE FUNCTION disk_full()",
-                "DROP TRIGGER disk_full ON consumer_processed",
+                "CREATE TRIGGER disk_full BEFORE INSERT ON outbox_consumer_processed EXECUTE FUNCTION disk_full()",
+                "DROP TRIGGER disk_full ON outbox_consumer_processed",
             )
         }
         Kind::MariaDb => (
-            "CREATE TRIGGER disk_full BEFORE INSERT ON consumer_processed FOR EACH ROW \
+            "CREATE TRIGGER disk_full BEFORE INSERT ON outbox_consumer_processed FOR EACH ROW \
              SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = 'table is full'",
             "DROP TRIGGER disk_full",
         ),

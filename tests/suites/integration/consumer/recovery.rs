@@ -58,7 +58,7 @@ async fn default_retries_outlast_an_outage(db: TestDb) {
     tally.raise(1);
     tally.save(&db.conn).await.unwrap();
     app.settle().await.unwrap();
-    assert_eq!(db.rows("consumer_processed").await, 2);
+    assert_eq!(db.rows("outbox_consumer_processed").await, 2);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -110,7 +110,7 @@ async fn ordered_consumer_with_listed_delays_retries_at_startup(db: TestDb) {
     assert_problem(app.advance(Duration::from_mins(1)).await, "mail", ProblemKind::Failing, "down");
     let fixed = deploy(&db, [mail(&db).retries(listed()).on(succeed::<Opened>)]).await.unwrap();
     fixed.settle().await.unwrap();
-    assert_eq!(db.rows("consumer_processed").await, 1);
+    assert_eq!(db.rows("outbox_consumer_processed").await, 1);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -138,7 +138,7 @@ async fn fix_applies_failing_events_at_once_although_the_old_release_is_running(
         let (_broker, source) = Broker::new();
         let new = release().on(add::<1>).start(source).await.unwrap();
         until(&mut new.status(), |status| status.applied > 0).await;
-        db.until("SELECT count(*) FROM consumer_parked", 0).await;
+        db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
         assert_eq!(effects(&db.conn, name).await.len(), 3);
         assert_eq!(old.status().borrow().failures, failures);
     }
@@ -161,7 +161,7 @@ async fn failed_attempt_of_a_starting_instance_keeps_the_count_and_the_retry_tim
         consumer.stop().await.unwrap();
         assert_eq!(parked(&db.conn, "a").await, ["1 failing 1"]);
     }
-    assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM consumer_effects").await, 4);
+    assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM outbox_consumer_effects").await, 4);
 
     advance_clock(&db.conn, HOUR / 2 + Duration::from_secs(1)).await.unwrap();
     let (_broker, source) = Broker::new();

@@ -415,7 +415,7 @@ async fn read_on_a_pool_of_one_is_diagnosed_early_and_not_reported_as_an_outage(
     });
     let _service = service.start().await.unwrap();
     Tally::open(1, 0).save(&db.conn).await.unwrap();
-    outbox_test_support::wait::eventually(&db, "SELECT count(*) = 1 FROM consumer_processed").await;
+    outbox_test_support::wait::eventually(&db, "SELECT count(*) = 1 FROM outbox_consumer_processed").await;
     let output = std::fs::read_to_string(log.path()).unwrap();
     let lines: Vec<_> = output.lines().collect();
     assert!(lines[0].contains("handler is holding") && lines[0].contains("`outside_transaction`"), "{output}");

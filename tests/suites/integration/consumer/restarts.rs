@@ -17,7 +17,7 @@ use sea_orm::{Database, DatabaseConnection};
 use super::mailer::{Call, HOUR, mailer, open_tallies, start_on_feed};
 
 const SHORT_LEASE: Duration = Duration::from_secs(2);
-const CALLS: &str = "SELECT count(*) FROM consumer_effects";
+const CALLS: &str = "SELECT count(*) FROM outbox_consumer_effects";
 
 fn totals(db: &DatabaseConnection) -> ProjectionBuilder {
     Projection::builder(db.clone(), "totals").table("applied").lease(HOUR).on(record)
@@ -63,7 +63,7 @@ async fn assert_kills_isolate_nothing(db: &TestDb, kills: i64) {
         let mut child = start_child(db, "idempotent", sequence);
         db.until(CALLS, 4 * sequence).await;
         child.kill().await;
-        db.run(&format!("UPDATE consumer_instances SET {backdate}")).await;
+        db.run(&format!("UPDATE outbox_consumer_instances SET {backdate}")).await;
     }
 
     let gate = gate_at(kills);
@@ -72,7 +72,7 @@ async fn assert_kills_isolate_nothing(db: &TestDb, kills: i64) {
     let _audit = start_on_feed(db, consumer(&db.conn, "audit").handler_timeout(HOUR)).await;
     until_applied(db, "audit", 20).await;
     gate.wait_for_arrivals(4).await;
-    assert_eq!(db.count("SELECT count(isolated_event) FROM consumer_instances").await, 0);
+    assert_eq!(db.count("SELECT count(isolated_event) FROM outbox_consumer_instances").await, 0);
     gate.open();
     until_applied(db, "mailer", 20).await;
 }

@@ -61,7 +61,7 @@ async fn max_attempts_is_shared_between_instances(db: TestDb) {
         db.until("SELECT count(*) FROM ledger", 2).await;
     }
     gate.open();
-    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'", 1).await;
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 2"]);
     assert_eq!(attempts.load(Ordering::SeqCst), 2);
 }
@@ -116,9 +116,9 @@ async fn payload_replaced_during_effects_reruns_them(db: TestDb) {
     gate.wait_for_arrivals(1).await;
     // Replace the payload as a repair would.
     db.run(db.by_kind(
-        "UPDATE consumer_parked SET envelope = json_set(envelope, '$.payload.amount', 7)",
-        "UPDATE consumer_parked SET envelope = jsonb_set(envelope, '{payload,amount}', '7')",
-        "UPDATE consumer_parked SET envelope = JSON_SET(envelope, '$.payload.amount', 7)",
+        "UPDATE outbox_consumer_parked SET envelope = json_set(envelope, '$.payload.amount', 7)",
+        "UPDATE outbox_consumer_parked SET envelope = jsonb_set(envelope, '{payload,amount}', '7')",
+        "UPDATE outbox_consumer_parked SET envelope = JSON_SET(envelope, '$.payload.amount', 7)",
     ))
     .await;
     gate.open();

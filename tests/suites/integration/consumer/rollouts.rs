@@ -45,7 +45,7 @@ async fn assert_new_release_applies(db: &TestDb, old: ConsumerBuilder, new: Cons
     old_broker.settle(declined).await;
     old_broker.settle(&event("a", 2)).await;
     until(&mut old.status(), |status| status.parked_for_upgrade > 0).await;
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 

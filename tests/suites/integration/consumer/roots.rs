@@ -123,7 +123,7 @@ impl Mistake {
         broker.acknowledged().await;
         broker.settle(&event("single", 1)).await;
         broker.settle(&event("parked", 1)).await;
-        db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 3).await;
+        db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'", 3).await;
         for aggregate in ["batch", "single", "parked"] {
             self.assert_reported(&last_errors(&db.conn, aggregate).await[0]);
         }

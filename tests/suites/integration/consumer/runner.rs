@@ -303,11 +303,12 @@ async fn parked_backlog_does_not_starve_other_aggregates() {
     drop(broker);
     within(run).await.expect("task panicked").expect("consumer failed");
     db.run(&format!(
-        "INSERT INTO consumer_parked \
+        "INSERT INTO outbox_consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
          SELECT consumer_name, id, ordering_key, aggregate_type, aggregate_id, seq,
                 envelope || jsonb_build_object('event_id', id, 'aggregate_sequence', seq), reason
-         FROM consumer_parked, (SELECT seq, gen_random_uuid() AS id FROM generate_series(3, {PARKED}) AS seq) AS more
+         FROM outbox_consumer_parked, (SELECT seq, gen_random_uuid() AS id
+         FROM generate_series(3, {PARKED}) AS seq) AS more
          WHERE aggregate_sequence = 2"
     ))
     .await;
@@ -336,7 +337,7 @@ async fn graceful_stop_waits_for_in_flight_query() {
     make_ledger(&db.conn).await;
     let lock = async || {
         let lock = db.begin().await;
-        lock.execute_unprepared("LOCK TABLE consumer_parked IN ACCESS EXCLUSIVE MODE").await.unwrap();
+        lock.execute_unprepared("LOCK TABLE outbox_consumer_parked IN ACCESS EXCLUSIVE MODE").await.unwrap();
         lock
     };
     let waiting =

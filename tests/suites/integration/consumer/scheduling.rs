@@ -84,15 +84,15 @@ async fn failing_backlog_is_retried_at_a_bounded_rate_and_recovers(db: TestDb) {
 async fn park_unavailable(db: &TestDb, aggregates: u32) {
     let envelope = serde_json::to_string(&event("down", 1)).unwrap();
     db.run_and_flush(&format!(
-        "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+        "INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence)
          SELECT 'billing', '/ledger/down' || n, 0 FROM generate_series(1, {aggregates}) n;
-         INSERT INTO consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
+         INSERT INTO outbox_consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
            aggregate_sequence, envelope, reason, retry_at)
          SELECT 'billing', id, '/ledger/' || label, 'ledger', label, 1,
            '{envelope}'::jsonb || jsonb_build_object('event_id', id, 'aggregate_id', label),
            'unavailable', clock_timestamp()
          FROM (SELECT md5(n::text)::uuid AS id, 'down' || n AS label FROM generate_series(1, {aggregates}) n) ids;
-         ANALYZE consumer_positions, consumer_parked"
+         ANALYZE outbox_consumer_positions, outbox_consumer_parked"
     ))
     .await;
 }
@@ -221,7 +221,7 @@ async fn blocked_thread_is_reported_while_other_aggregates_continue() {
         let report = format!("event {} is blocking its thread", stuck.context.event_id);
         until_health(&db, |health| health.last_error.as_ref().is_some_and(|(_, error)| error.contains(&report))).await;
         // `doctor` ignores instances that have just started.
-        age(&db, "consumer_instances", "started_at", 1, "1 = 1").await;
+        age(&db, "outbox_consumer_instances", "started_at", 1, "1 = 1").await;
         let warnings = findings(&db, Severity::Warning).await.concat();
         assert!(warnings.contains(&stuck.context.event_id.to_string()), "{warnings}");
         drop(release);

@@ -41,7 +41,7 @@ async fn undeclared_split_is_quarantined_before_any_call(db: TestDb) {
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
     let errors = last_errors(&db.conn, "a").await;
     assert!(errors[0].contains("stored event"), "{errors:?}");
-    assert_eq!(db.count("SELECT count(*) FROM consumer_effects").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_effects").await, 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -65,5 +65,5 @@ async fn every_part_gets_the_response_of_the_stored_event(db: TestDb) {
     stored.payload = serde_json::json!({ "total": 100 });
     broker.settle(&stored).await;
     assert_eq!(db.count("SELECT count(*) FROM ledger WHERE amount = 107").await, 2);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_effects WHERE attempt_count = 1").await, 1);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_effects WHERE attempt_count = 1").await, 1);
 }

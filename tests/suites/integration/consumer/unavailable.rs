@@ -81,10 +81,11 @@ async fn event_that_is_always_unavailable_blocks_only_its_aggregate(db: TestDb) 
     let _consumer = within(builder.start(source)).await.unwrap();
     broker.settle(&event("a", 1)).await;
     broker.settle(&event("a", 2)).await;
-    let has_error = "SELECT count(*) FROM consumer_parked WHERE reason = 'unavailable' AND last_error IS NOT NULL";
+    let has_error =
+        "SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'unavailable' AND last_error IS NOT NULL";
     for _ in 0..3 {
         // The retry stores its error again.
-        db.run("UPDATE consumer_parked SET last_error = NULL").await;
+        db.run("UPDATE outbox_consumer_parked SET last_error = NULL").await;
         advance_clock(&db.conn, 2 * HOUR).await.unwrap();
         db.until(has_error, 1).await;
     }
@@ -141,7 +142,7 @@ async fn new_event_overtakes_due_retries() {
     for aggregate in 0..30 {
         broker.deliver(&event(&aggregate.to_string(), 1)).await;
     }
-    db.until("SELECT count(*) FROM consumer_parked", 30).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 30).await;
     let before = failures.load(Ordering::SeqCst);
     broker.deliver(&event("healthy", 1)).await;
     until(&mut consumer.status(), |status| status.applied == 1).await;

@@ -44,8 +44,8 @@ async fn corrupt_parked_row_is_quarantined_until_repaired(db: TestDb) {
     broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
     drop(broker);
     within(run).await.expect("task panicked").expect("consumer failed");
-    db.run("CREATE TABLE kept AS SELECT envelope FROM consumer_parked").await;
-    db.run("UPDATE consumer_parked SET envelope = '{\"event_id\": 7}'").await;
+    db.run("CREATE TABLE kept AS SELECT envelope FROM outbox_consumer_parked").await;
+    db.run("UPDATE outbox_consumer_parked SET envelope = '{\"event_id\": 7}'").await;
 
     let new = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
     let mut status = new.status();
@@ -55,12 +55,12 @@ async fn corrupt_parked_row_is_quarantined_until_repaired(db: TestDb) {
     broker.settle(&event("a", 2)).await;
     broker.settle(&event("b", 1)).await;
     assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 0", "2 behind_parked 0"]);
-    assert!(last_errors(&db.conn, "a").await[0].contains("consumer_parked"));
+    assert!(last_errors(&db.conn, "a").await[0].contains("outbox_consumer_parked"));
     assert_eq!(effects(&db.conn, "b").await, [1]);
 
     let now = db.by_kind("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
     let repair = format!(
-        "UPDATE consumer_parked SET envelope = (SELECT envelope FROM kept), retry_at = {now} \
+        "UPDATE outbox_consumer_parked SET envelope = (SELECT envelope FROM kept), retry_at = {now} \
          WHERE reason = 'quarantined'"
     );
     db.run(&repair).await;
@@ -76,13 +76,14 @@ async fn unstorable_events_stay_unacknowledged_without_blocking_others(db: TestD
     match db.kind {
         Kind::Sqlite => {
             db.run(
-                "CREATE TRIGGER odd BEFORE INSERT ON consumer_positions WHEN NEW.ordering_key LIKE '%odd%' \
+                "CREATE TRIGGER odd BEFORE INSERT ON outbox_consumer_positions WHEN NEW.ordering_key LIKE '%odd%' \
                  BEGIN SELECT RAISE(ABORT, 'odd'); END",
             )
             .await;
         }
         Kind::Postgres | Kind::MariaDb => {
-            db.run("ALTER TABLE consumer_positions ADD CONSTRAINT odd CHECK (ordering_key NOT LIKE '%odd%')").await;
+            db.run("ALTER TABLE outbox_consumer_positions ADD CONSTRAINT odd CHECK (ordering_key NOT LIKE '%odd%')")
+                .await;
         }
     }
     let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(4).on(add::<1>);
@@ -107,7 +108,7 @@ async fn unstorable_events_stay_unacknowledged_without_blocking_others(db: TestD
     assert_eq!(effects(&db.conn, "a").await, (1..=10).collect::<Vec<_>>());
 
     db.run({
-        let constraint = "ALTER TABLE consumer_positions DROP CONSTRAINT odd";
+        let constraint = "ALTER TABLE outbox_consumer_positions DROP CONSTRAINT odd";
         db.by_kind("DROP TRIGGER odd", constraint, constraint)
     })
     .await;

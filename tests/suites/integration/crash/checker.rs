@@ -117,7 +117,7 @@ pub async fn backlog(stack: &Stack) -> i64 {
     let unread = stack.producer.count(unread).await;
     let mut total = pending + held + unread;
     for inbox in stack.inboxes() {
-        total += i64::try_from(catching_up(inbox).await.len()).unwrap() + inbox.rows("consumer_parked").await;
+        total += i64::try_from(catching_up(inbox).await.len()).unwrap() + inbox.rows("outbox_consumer_parked").await;
     }
     total
 }

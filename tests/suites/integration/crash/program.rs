@@ -317,7 +317,7 @@ async fn record_booking(_: Booked, delivery: Delivery, tx: &Tx) -> Result<(), Ha
 /// Adds a row to `batches` if this transaction has written inbox rows for several events that it has yet to apply.
 async fn record_batch(tx: &Tx) -> Result<(), HandlerError> {
     let record = "INSERT INTO batches (size) SELECT size FROM \
-        (SELECT (SELECT count(*) FROM consumer_processed) - (SELECT count(*) FROM effects) AS size) batch WHERE size > 1";
+        (SELECT (SELECT count(*) FROM outbox_consumer_processed) - (SELECT count(*) FROM effects) AS size) batch WHERE size > 1";
     tx.execute_unprepared(record).await?;
     Ok(())
 }

@@ -85,7 +85,7 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
     };
     let mut children = [0, 1, 2, 3].map(start);
 
-    let settled = "SELECT count(*) FROM consumer_sagas WHERE deadline IS NULL";
+    let settled = "SELECT count(*) FROM outbox_consumer_sagas WHERE deadline IS NULL";
     let mut kills = 0;
     let mut victims = Vec::new();
     let mut last_kill = Instant::now();
@@ -112,7 +112,8 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
     drop(children);
 
     let keys = async |db: &TestDb, sql: &str| BTreeSet::from_iter(db.texts(sql).await);
-    let sagas = async |condition| keys(&shop, &format!("SELECT saga_key FROM consumer_sagas WHERE {condition}")).await;
+    let sagas =
+        async |condition| keys(&shop, &format!("SELECT saga_key FROM outbox_consumer_sagas WHERE {condition}")).await;
     let completed = sagas("phase = 'completed'").await;
     let stuck = sagas("stuck_reason IS NOT NULL").await;
     let compensated = sagas("phase = 'compensated'").await.len();

@@ -65,11 +65,13 @@ async fn errors_survive_a_successful_retry_until_they_are_erased(db: TestDb) {
     let mut marker = event_of("outbox.erased", 1, "a", 2);
     marker.payload = json!({});
     broker.settle(&marker).await;
-    db.until("SELECT count(*) FROM consumer_attempts WHERE error = '[erased]'", 5).await;
-    for (table, rows) in [("consumer_effects", 0), ("consumer_repairs", 0), ("consumer_erasures", 1)] {
+    db.until("SELECT count(*) FROM outbox_consumer_attempts WHERE error = '[erased]'", 5).await;
+    for (table, rows) in
+        [("outbox_consumer_effects", 0), ("outbox_consumer_repairs", 0), ("outbox_consumer_erasures", 1)]
+    {
         assert_eq!(db.rows(table).await, rows, "{table}");
     }
-    db.run("DELETE FROM consumer_instances").await;
+    db.run("DELETE FROM outbox_consumer_instances").await;
     let erased = admin::unstable::attempts(&db.conn, "billing", event.context.event_id).await.unwrap();
     assert_eq!(erased[0].label, attempts[0].label);
 }
@@ -78,8 +80,8 @@ async fn errors_survive_a_successful_retry_until_they_are_erased(db: TestDb) {
 async fn history_is_redacted_and_labels_are_escaped(db: TestDb) {
     let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
-    db.until("SELECT count(*) FROM consumer_instances", 1).await;
-    for table in ["consumer_instances", "consumer_attempts"] {
+    db.until("SELECT count(*) FROM outbox_consumer_instances", 1).await;
+    for table in ["outbox_consumer_instances", "outbox_consumer_attempts"] {
         db.run(&format!("UPDATE {table} SET instance_label = '<web> 1.4\u{1b}'")).await;
     }
     let site = Site::start(&db.conn).await;
@@ -106,7 +108,7 @@ async fn attempts_expire_after_seven_days(db: TestDb) {
     }
     // An instance looks for expired attempts once a minute.
     let deletion = async {
-        while db.rows("consumer_attempts").await == 2 {
+        while db.rows("outbox_consumer_attempts").await == 2 {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
@@ -126,13 +128,13 @@ async fn attempts_are_deleted_with_their_inbox_row(db: TestDb) {
     broker.settle(&charge("a", 1, 5)).await;
     until(&mut consumer.status(), |status| status.applied == 1).await;
     consumer.stop().await.unwrap();
-    assert_eq!(db.rows("consumer_attempts").await, 1);
+    assert_eq!(db.rows("outbox_consumer_attempts").await, 1);
 
     advance_clock(&db.conn, Duration::from_hours(3)).await.unwrap();
     let (_broker, source) = Broker::new();
     let consumer = flaky(&db, 0).inbox_retention(Duration::from_hours(2)).start(source).await.unwrap();
     until(&mut consumer.status(), |status| status.cleaned == 1).await;
-    assert_eq!(db.rows("consumer_attempts").await, 0);
+    assert_eq!(db.rows("outbox_consumer_attempts").await, 0);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -146,7 +148,7 @@ async fn last_five_attempts_survive_manual_retries(db: TestDb) {
     let mut all = times().await;
     for _ in 0..6 {
         outbox_ok(&db, &["parked", "retry", &id, "--consumer=billing", "--actor=ada"]).await;
-        db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
+        db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'", 1).await;
         let kept = times().await;
         all.push(*kept.last().unwrap());
         assert_eq!(kept, all[all.len().saturating_sub(5)..]);

@@ -8,10 +8,10 @@ const DECLINED: [&str; 4] = ["billing", "skip", "ada", "declined"];
 
 /// Appends `count` entries to the audit log.
 async fn record(db: &TestDb, count: u32, [consumer, kind, actor, reason]: [&str; 4]) {
-    let existing = db.rows("consumer_repairs").await;
+    let existing = db.rows("outbox_consumer_repairs").await;
     let id = format!("printf('00000000-0000-7000-8000-%012x', {existing} + i)");
     let sql = format!(
-        "INSERT INTO consumer_repairs (repair_id, event_id, consumer_name, kind, actor, reason, original)
+        "INSERT INTO outbox_consumer_repairs (repair_id, event_id, consumer_name, kind, actor, reason, original)
          WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})
          SELECT {id}, {id}, '{consumer}', '{kind}', '{actor}', '{reason}', 'null' FROM n"
     );

@@ -88,7 +88,7 @@ def add_dead_instance(consumer, has_lost_messages):
     """Stores the last heartbeat of an instance that was killed a minute ago."""
     at = int((time.time() - 60) * 1_000_000)
     db.execute(
-        "INSERT INTO consumer_instances (consumer_name, instance_id, state, started_at, heartbeat_at, progress_at, loss_at)"
+        "INSERT INTO outbox_consumer_instances (consumer_name, instance_id, state, started_at, heartbeat_at, progress_at, loss_at)"
         " VALUES (:name, '00000000-0000-7000-8000-000000000001', 'running', :at, :at, :at, :loss)",
         {"name": consumer, "at": at, "loss": at if has_lost_messages else None},
     )
@@ -156,11 +156,11 @@ def replay_trimmed_message(url, last_refund):
     row = {**last_refund, "reason": "gap", "retry_at": None}
     with db:
         db.execute(
-            "DELETE FROM consumer_processed WHERE consumer_name = 'refunds' AND event_id IN"
+            "DELETE FROM outbox_consumer_processed WHERE consumer_name = 'refunds' AND event_id IN"
             " (SELECT event_id FROM outbox_events WHERE event_type = 'refund.requested' AND aggregate_sequence > 1)"
         )
-        db.execute("UPDATE consumer_positions SET last_sequence = 1 WHERE consumer_name = 'refunds' AND ordering_key = :ordering_key", row)
-        db.execute(f"INSERT INTO consumer_parked ({', '.join(row)}) VALUES (:{', :'.join(row)})", row)
+        db.execute("UPDATE outbox_consumer_positions SET last_sequence = 1 WHERE consumer_name = 'refunds' AND ordering_key = :ordering_key", row)
+        db.execute(f"INSERT INTO outbox_consumer_parked ({', '.join(row)}) VALUES (:{', :'.join(row)})", row)
         add_dead_instance("refunds", has_lost_messages=True)
     wait_for(overview, "consumer refunds has missed messages", "Parked by consumers\n1")
     assert not shows("Healthy")
@@ -196,7 +196,9 @@ def remove_killed_consumer(url):
     """A consumer was killed, and 2,000 events have been published since."""
     overview = f"{url}/overview?paused=true"
     with db:
-        db.execute("INSERT INTO consumer_registry (consumer_name, record) VALUES ('archive', ?)", ['{"stage": "live"}'])
+        db.execute(
+            "INSERT INTO outbox_consumer_registry (consumer_name, record) VALUES ('archive', ?)", ['{"stage": "live"}']
+        )
         db.execute(
             "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) "
             "SELECT 'archive', 1, max(next_position) - 2000 FROM outbox_feed"
@@ -225,8 +227,8 @@ def add_dead_letters(template, count, **columns):
             key = str(uuid.uuid4())
             row = {**template, "consumer_name": "ledger", "event_id": key, "ordering_key": key, **columns}
             row["envelope"] = template["envelope"].replace(template["event_id"], key)
-            db.execute("INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence) VALUES ('ledger', ?, 0)", [key])
-            db.execute(f"INSERT INTO consumer_parked ({', '.join(row)}) VALUES (:{', :'.join(row)})", row)
+            db.execute("INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence) VALUES ('ledger', ?, 0)", [key])
+            db.execute(f"INSERT INTO outbox_consumer_parked ({', '.join(row)}) VALUES (:{', :'.join(row)})", row)
 
 
 def repair_groups(url, first_refund):
@@ -241,10 +243,12 @@ def repair_groups(url, first_refund):
         assert shows(text), select("main").text
         capture(name)
         with db:
-            db.execute("DELETE FROM consumer_parked WHERE consumer_name = 'ledger'")
+            db.execute("DELETE FROM outbox_consumer_parked WHERE consumer_name = 'ledger'")
 
     with db:
-        db.execute("INSERT INTO consumer_registry (consumer_name, record) VALUES ('ledger', ?)", ['{"stage": "live"}'])
+        db.execute(
+            "INSERT INTO outbox_consumer_registry (consumer_name, record) VALUES ('ledger', ?)", ['{"stage": "live"}']
+        )
     add_dead_letters(first_refund, 3)
     browser.get(page)
     press_enter(select("tbody a"))
@@ -269,8 +273,8 @@ def repair_groups(url, first_refund):
 
 
 def run(url):
-    first_refund = dict(db.execute("SELECT * FROM consumer_parked WHERE reason = 'quarantined'").fetchone())
-    last_refund = dict(db.execute("SELECT * FROM consumer_parked WHERE aggregate_sequence = 3").fetchone())
+    first_refund = dict(db.execute("SELECT * FROM outbox_consumer_parked WHERE reason = 'quarantined'").fetchone())
+    last_refund = dict(db.execute("SELECT * FROM outbox_consumer_parked WHERE aggregate_sequence = 3").fetchone())
     repair_quarantined_event(url)
     wait_for(f"{url}/event?id={first_refund['event_id']}", "Failed attempts of refunds", LABEL)
     capture("event-attempts")

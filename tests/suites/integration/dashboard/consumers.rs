@@ -33,7 +33,7 @@ async fn stopped_consumer_is_shown_and_removed() {
     submit(&site, "operator", "remove").await.assert(409, "it is running");
 
     billing.stop().await;
-    age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
+    age(&db, "outbox_consumer_instances", "heartbeat_at", 2, "1 = 1").await;
     let overview = site.get("reader", "overview").await;
     overview.assert(200, "has been stopped");
     assert!(!overview.body.contains("Healthy."), "{overview:?}");
@@ -100,7 +100,7 @@ async fn unhandled_event_and_last_verification_are_shown() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (_, live) = shop(&db, 1, 1).await;
     run_and_stop(verify::billing(&db), &live).await;
-    db.run("UPDATE consumer_processed SET unhandled_type = 'order.placed'").await;
+    db.run("UPDATE outbox_consumer_processed SET unhandled_type = 'order.placed'").await;
     let site = Site::start(&db.conn).await;
     site.get("reader", &format!("event?id={}", live[0].context.event_id)).await.assert(200, ">unhandled<");
     site.get("reader", PAGE).await.assert(200, "Not verified");
@@ -128,7 +128,7 @@ async fn overview_starts_with_the_consumers_and_counts_their_retries(db: TestDb)
     let mut billing = Billing::start(&db);
     billing.poison("1").await;
     billing.stop().await;
-    db.run("UPDATE consumer_parked SET reason = 'failing' WHERE reason = 'quarantined'").await;
+    db.run("UPDATE outbox_consumer_parked SET reason = 'failing' WHERE reason = 'quarantined'").await;
     let overview = Site::start(&db.conn).await.get("reader", "overview").await;
     overview.assert(200, "Retrying</span><strong>1<");
     let sections = [">Consumers</h2>", "Retrying</span>", "is retrying 1 event", ">Throughput</h2>"];

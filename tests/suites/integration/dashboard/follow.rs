@@ -144,7 +144,7 @@ async fn gap_of_a_subscriber_is_replayed_through_the_database() {
     billing.stop().await;
     let input = "json_object('feed', json_object('producer_id', (SELECT producer_id FROM outbox_meta),
         'subscription', (SELECT subscription_id FROM outbox_subscriptions)))";
-    db.run(&format!("UPDATE consumer_registry SET record = json_set(record, '$.input', {input})")).await;
+    db.run(&format!("UPDATE outbox_consumer_registry SET record = json_set(record, '$.input', {input})")).await;
     Page::fetch(site.form("operator", "replay", &fields)).await.assert(200, "Events sent: 1.");
     assert_eq!(outbox_runtime::admin::unstable::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }

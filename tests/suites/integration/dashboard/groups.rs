@@ -99,7 +99,8 @@ async fn bulk_skip_refuses_uncounted_events_and_reports_failures(db: TestDb) {
     let groups = outbox_ok(&db, &["parked", "groups", "--consumer", "billing", "--json"]).await.json();
     assert_eq!((&groups[0]["events"], &groups[1]["events"]), (&json!(3), &json!(2)), "{groups}");
     // This event now follows a gap, so it cannot be skipped.
-    db.run("UPDATE consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'").await;
+    db.run("UPDATE outbox_consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'")
+        .await;
     let skip = ["parked", "skip", "--all", "--consumer", "billing", "--actor", "ada", "--reason", "x", "--yes"];
     let misspelt = outbox(&db, &[&skip[..], &["--event-type", "card.chraged"]].concat()).await;
     assert!(misspelt.stderr.contains("no events of type `card.chraged`"), "{misspelt:?}");
@@ -115,7 +116,8 @@ async fn failures_of_a_bulk_skip_stay_on_the_parked_page() {
     let db = TestDb::new(Kind::Sqlite).await;
     fail(&db, 1..4, 503).await;
     // This event now follows a gap, so it cannot be skipped.
-    db.run("UPDATE consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'").await;
+    db.run("UPDATE outbox_consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'")
+        .await;
     let site = Site::start(&db.conn).await;
     let page = site.get("operator", "parked").await;
     let (path, mut fields) = group_form(&page, "Skip all 3");
@@ -136,7 +138,7 @@ async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
     billing.stop().await;
     let id = large.context.event_id;
     let long = "e".repeat(100_000);
-    db.run(&format!("UPDATE consumer_parked SET last_error = '{long}'")).await;
+    db.run(&format!("UPDATE outbox_consumer_parked SET last_error = '{long}'")).await;
 
     let (pool, statements) = db.connect_recording().await;
     for target in [Target::Outbox, BILLING] {
@@ -168,7 +170,7 @@ async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
 async fn event_with_the_nil_id_is_listed() {
     let db = TestDb::new(Kind::Sqlite).await;
     fail(&db, 1..2, 503).await;
-    db.run(&format!("UPDATE consumer_parked SET event_id = '{}'", uuid::Uuid::nil())).await;
+    db.run(&format!("UPDATE outbox_consumer_parked SET event_id = '{}'", uuid::Uuid::nil())).await;
     assert_eq!(parked_events(&db).await.len(), 1);
 }
 

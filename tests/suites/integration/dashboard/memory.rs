@@ -38,14 +38,14 @@ async fn park_large_messages(db: &TestDb) -> String {
     );
     let key = db.by_kind("ordering_key || n", "ordering_key || n", "concat(ordering_key, n)");
     db.run(&format!(
-        "INSERT INTO consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
+        "INSERT INTO outbox_consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
            aggregate_sequence, envelope, reason, attempt_count, last_error, event_type, error_group)
          SELECT consumer_name, {id}, {key}, aggregate_type, aggregate_id, 1, envelope, reason, 1, last_error,
            event_type, CASE WHEN n < 10 THEN 'cli' WHEN n < 20 THEN 'web' ELSE error_group END
-         FROM (SELECT * FROM consumer_parked LIMIT 1) original CROSS JOIN ({numbers}) numbers"
+         FROM (SELECT * FROM outbox_consumer_parked LIMIT 1) original CROSS JOIN ({numbers}) numbers"
     ))
     .await;
-    assert_eq!(db.count("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'").await, 1_000);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'").await, 1_000);
     large.context.event_id.to_string()
 }
 
@@ -83,7 +83,7 @@ async fn check_dashboard(db: &TestDb, id: &str) {
     let (path, mut fields) = group_form(&page, "Skip all 10");
     fields.extend([("reason", "too large"), ("confirm", "true")]);
     Page::fetch(site.form("", &path, &fields)).await;
-    db.until("SELECT count(*) FROM consumer_repairs WHERE kind = 'skip'", 10).await;
+    db.until("SELECT count(*) FROM outbox_consumer_repairs WHERE kind = 'skip'", 10).await;
     check("a skip");
 }
 

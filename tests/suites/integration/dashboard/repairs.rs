@@ -162,7 +162,7 @@ async fn stuck_saga_is_shown_and_resolved(db: TestDb) {
     let listed = admin::sagas::list(&pool, &admin::sagas::SagaFilter::default(), 10).await.unwrap();
     assert!(listed[0].stuck_reason.is_some(), "{listed:?}");
     let sql: String = statements.try_iter().map(|statement| statement.sql).collect();
-    assert!(sql.contains("consumer_sagas") && !sql.contains("record"), "{sql}");
+    assert!(sql.contains("outbox_consumer_sagas") && !sql.contains("record"), "{sql}");
     let page = site.get("operator", path).await;
     assert!(page.body.contains("Stuck: ") && !page.body.contains("secret"), "{page:?}");
     let fields =
@@ -174,7 +174,7 @@ async fn stuck_saga_is_shown_and_resolved(db: TestDb) {
     wait_for(&db.conn, 1, "compensating reserve").await;
     assert_eq!(audit_log(&db).await, ["operator saga_resolve refunded"]);
 
-    db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
+    db.run("UPDATE outbox_consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
     site.get("reader", "sagas").await.assert(200, &path.replace('&', "&amp;"));
     let page = site.get("operator", path).await;
     let fields =
@@ -192,7 +192,7 @@ async fn repair_finishes_after_the_browser_disconnects() {
     let id = billing.poison("a").await;
     let (tap, pool) = Wiretap::on(&db).await;
     let request = Site::start(&pool).await.repair("operator", "billing", &id, &SKIP).await;
-    tap.withhold_replies(Some("INSERT INTO consumer_repairs"));
+    tap.withhold_replies(Some("INSERT INTO outbox_consumer_repairs"));
     tokio::select! {
         page = Page::fetch(request) => panic!("{page:?}"),
         () = tap.wait_for_withheld(1) => {}
@@ -263,9 +263,9 @@ async fn repair_is_refused_on_incompatible_tables() {
     let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
     let skip = site.repair("operator", "billing", &id, &SKIP).await;
-    db.run("UPDATE consumer_meta SET revision = 3, compatible_revision = 2").await;
+    db.run("UPDATE outbox_consumer_meta SET revision = 3, compatible_revision = 2").await;
     Page::fetch(skip).await.assert(503, "");
-    assert_eq!(db.rows("consumer_repairs").await, 0);
+    assert_eq!(db.rows("outbox_consumer_repairs").await, 0);
 }
 
 #[tokio::test]

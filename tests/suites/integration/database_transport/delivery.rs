@@ -118,7 +118,7 @@ async fn events_that_are_published_twice_are_applied_once(db: TestDb) {
     let billing = consumer(&db.conn, "billing").start(new_transport(&db).source()).await.unwrap();
     until_read(&db).await;
     billing.stop().await.unwrap();
-    assert_eq!((db.rows("applied").await, db.rows("consumer_parked").await), (4, 0));
+    assert_eq!((db.rows("applied").await, db.rows("outbox_consumer_parked").await), (4, 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -140,7 +140,7 @@ async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(
     );
     // This instance does not renew its heartbeat during the test.
     let slow = slow.start(new_transport(&db).lease(Duration::from_hours(1)).source()).await.unwrap();
-    inbox.until(r#"SELECT count(*) FROM consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;
+    inbox.until(r#"SELECT count(*) FROM outbox_consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;
     until_instances(&db, 1).await;
     append(&db.conn, &envelope("1", 1)).await.unwrap();
     within(entered.notified()).await;

@@ -51,7 +51,7 @@ async fn start(db: &TestDb, limit: watch::Receiver<i64>) -> Service {
         Service::builder(db.conn.clone()).transport(new_transport(db)).consumer("billing", |c| c.on(handler.clone()));
     let service = service.projection("visits", |p| p.unmanaged_tables().lease(Duration::from_secs(3)).on(handler));
     let service = service.start().await.unwrap();
-    db.until(r#"SELECT count(*) FROM consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 2).await;
+    db.until(r#"SELECT count(*) FROM outbox_consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 2).await;
     service
 }
 
@@ -98,7 +98,7 @@ async fn promoted_standby_continues_from_a_consistent_earlier_state(kind: Kind) 
 
     until_read(&new).await;
     service.stop().await.unwrap();
-    assert_eq!(new.rows("consumer_parked").await, 0);
+    assert_eq!(new.rows("outbox_consumer_parked").await, 0);
     let logged = new.texts("SELECT event_id::text FROM outbox_events ORDER BY 1").await;
     for name in ["billing", "visits"] {
         let applied = format!("SELECT event_id::text FROM applied WHERE consumer = '{name}' ORDER BY 1");

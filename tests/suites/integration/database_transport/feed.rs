@@ -391,7 +391,7 @@ async fn feed_works_through_a_pooler_in_transaction_mode(db: TestDb) {
     }
     until_read(&db).await;
     service.stop().await.unwrap();
-    assert_eq!((db.rows("applied").await, db.rows("consumer_parked").await), (30, 0));
+    assert_eq!((db.rows("applied").await, db.rows("outbox_consumer_parked").await), (30, 0));
     assert_eq!(pooled.texts("SELECT current_setting('synchronous_commit')").await, ["on"]);
 }
 
@@ -458,7 +458,7 @@ async fn replay_takes_effect_only_in_its_recipient(db: TestDb) {
         .unwrap();
     until_applied(&db, "mail", 2).await;
     until_read(&db).await;
-    assert_eq!((db.rows("applied").await, db.rows("consumer_parked").await), (2, 0));
+    assert_eq!((db.rows("applied").await, db.rows("outbox_consumer_parked").await), (2, 0));
     billing.stop().await.unwrap();
     mail.stop().await.unwrap();
 }

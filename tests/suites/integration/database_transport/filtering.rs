@@ -61,7 +61,11 @@ async fn start_and_seed<K: 'static>(db: &TestDb, consumer: ConsumerBuilder<K>, u
 
 /// Returns the numbers of processed events, positions and parked events.
 async fn inbox(db: &TestDb) -> [i64; 3] {
-    [db.rows("consumer_processed").await, db.rows("consumer_positions").await, db.rows("consumer_parked").await]
+    [
+        db.rows("outbox_consumer_processed").await,
+        db.rows("outbox_consumer_positions").await,
+        db.rows("outbox_consumer_parked").await,
+    ]
 }
 
 async fn assert_verifies(db: &TestDb, verdict: Verdict, events: &[(EventState, u64)]) {
@@ -103,11 +107,11 @@ async fn rollout_and_rollback_miss_no_event_of_an_added_aggregate(db: TestDb) {
     order(&db, 1..=USERS).await;
     until_read(&db).await;
     old.stop().await.unwrap();
-    assert_eq!(db.count("SELECT count(*) FROM consumer_parked WHERE reason = 'gap'").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'gap'").await, 0);
 
     advance_clock(&db.conn, HOUR).await.unwrap();
     let new = start(&db, new_release(&db)).await;
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     new.stop().await.unwrap();
     assert_eq!(model(&db).await, (USERS, 3 * USERS));
     assert_verifies(&db, Verdict::Lost, &[(EventState::Unhandled, USERS.unsigned_abs())]).await;
@@ -134,7 +138,7 @@ async fn filtered_and_lost_events_of_an_added_aggregate_are_reported_and_run(db:
     assert_eq!(resolve(&check, Action::RunUnhandled).await.1, 3);
     assert_eq!(resolve(&check, Action::Repair).await.1, 1);
     let running = start(&db, new_release(&db)).await;
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     running.stop().await.unwrap();
     assert_eq!(model(&db).await, (2, 5));
     assert_verifies(&db, Verdict::Complete, &[]).await;
@@ -196,7 +200,8 @@ async fn only_unhandled_events_share_transactions_by_default(db: TestDb) {
     running.stop().await.unwrap();
     assert_eq!(inbox(&db).await, [110, 105, 0]);
 
-    let all = "SELECT count(DISTINCT p.xmin::text) FROM consumer_processed p JOIN outbox_events e USING (event_id)";
+    let all =
+        "SELECT count(DISTINCT p.xmin::text) FROM outbox_consumer_processed p JOIN outbox_events e USING (event_id)";
     let unhandled = db.count(&format!("{all} WHERE e.event_type = 'user.visited'")).await;
     assert!(unhandled <= 25, "{unhandled} transactions");
     assert_eq!(db.count(all).await, unhandled + 10);
@@ -296,7 +301,7 @@ async fn release_without_the_handler_parks_filtered_erasures(db: TestDb) {
     order(&db, 1..=1).await;
     let running = start(&db, new_release(&db).on(forget)).await;
     until_read(&db).await;
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     running.stop().await.unwrap();
     assert_eq!(forgotten(&db).await, ["2", "4"]);
     assert_eq!(model(&db).await, (3, 1));
@@ -336,7 +341,7 @@ async fn second_catch_up_applies_only_the_erasures_from_before_an_aggregate_was_
     advance_clock(&db.conn, Duration::from_secs(1)).await.unwrap();
     catch_up(&db, new_release(&db).on(forget)).await;
     assert_eq!(forgotten(&db).await, ["2", "4"]);
-    assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((3, 0), 0));
+    assert_eq!((model(&db).await, db.rows("outbox_consumer_parked").await), ((3, 0), 0));
 }
 
 /// Switches a consumer that handles erasures and filters out `buy` to a broker.
@@ -355,7 +360,7 @@ async fn overtaken_erasures_of_an_added_aggregate_are_applied_once(db: TestDb) {
     let events = publish(&db).await;
     run_and_stop(new_release(&db).on(forget), &[3, 2, 0, 2, 4].map(|index| events[index].clone())).await;
     assert_eq!(forgotten(&db).await, ["2", "4"]);
-    assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((4, 2), 0));
+    assert_eq!((model(&db).await, db.rows("outbox_consumer_parked").await), ((4, 2), 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -372,7 +377,7 @@ async fn originals_that_arrive_after_a_filtered_erasure_are_dropped(db: TestDb) 
     }
     order(&db, 4..=4).await;
     run_and_stop(new_release(&db).on(forget), &publish(&db).await).await;
-    assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((4, 1), 0));
+    assert_eq!((model(&db).await, db.rows("outbox_consumer_parked").await), ((4, 1), 0));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -58,7 +58,7 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
     assert_eq!(wait("orders", third, LONG).await.unwrap(), Consumption::Unhandled);
     assert_eq!(wait("absent", third, SHORT).await.unwrap(), Consumption::TimedOut);
     assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Parked(Some(Reason::Quarantined)));
-    db.until("SELECT count(*) FROM consumer_parked", 2).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 2).await;
     assert_eq!(wait("strict", third, SHORT).await.unwrap(), Consumption::Parked(None));
 
     EventRepair::new(Target::Consumer("strict"), second, Change::Skip).apply(&db.conn, RETRY).await.unwrap();

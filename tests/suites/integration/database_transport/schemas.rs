@@ -30,7 +30,9 @@ async fn create_tenant(db: &TestDb) -> (TestDb, String, String) {
 }
 
 async fn assert_library_tables_are_empty(tenant: &TestDb) {
-    for table in ["outbox_events", "outbox_sequences", "outbox_feed", "consumer_processed", "consumer_positions"] {
+    for table in
+        ["outbox_events", "outbox_sequences", "outbox_feed", "outbox_consumer_processed", "outbox_consumer_positions"]
+    {
         assert_eq!(tenant.rows(table).await, 0, "{table}");
     }
 }
@@ -55,7 +57,7 @@ async fn assert_only_application_rows_follow_the_handler(db: &TestDb, tenant: &s
     db.until(&format!("SELECT count(*) FROM {tenant}.applied"), 40).await;
     assert_eq!(db.count("SELECT count(*) FROM applied").await, 0, "`{tenant}` is still selected on the pool");
     until_read(db).await;
-    assert_eq!((db.stored("tallies").await, db.rows("consumer_processed").await), ([20, 40, 0, 40], 40));
+    assert_eq!((db.stored("tallies").await, db.rows("outbox_consumer_processed").await), ([20, 40, 0, 40], 40));
     assert_eq!(db.count(&format!("SELECT count(*) FROM {tenant}.tallies")).await, 20);
     service.stop().await.unwrap();
 }
@@ -70,7 +72,7 @@ async fn handler_cannot_select_another_database(db: TestDb) {
     });
     let service = service.start().await.unwrap();
     let _ = open(&db, 1, 1).await;
-    db.until("SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%cannot run `USE`%'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE last_error LIKE '%cannot run `USE`%'", 1).await;
     assert_library_tables_are_empty(&tenant).await;
     service.stop().await.unwrap();
 }
@@ -101,11 +103,11 @@ async fn application_selects_a_schema_on_the_pool(db: TestDb) {
         Service::builder(shared.conn.clone()).transport(new_transport(&shared)).consumer("billing", |c| c.on(record));
     let service = service.start().await.unwrap();
     let _ = open(&db, 1, 1).await;
-    db.until("SELECT count(*) FROM consumer_processed", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 1).await;
 
     shared.run(&select).await;
     let _ = open(&db, 2, 20).await;
-    db.until("SELECT count(*) FROM consumer_processed", 21).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 21).await;
     until_read(&db).await;
     assert_library_tables_are_empty(&tenant).await;
 

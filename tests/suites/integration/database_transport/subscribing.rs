@@ -36,7 +36,7 @@ async fn new_consumer_starts_at_the_beginning_or_now(db: TestDb) {
     until_applied(&db, "all", 4).await;
     until_applied(&db, "new", 1).await;
     assert_eq!((all_calls.sequences(), new_calls.sequences()), (vec![1, 2, 3, 4], vec![4]));
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
     all.stop().await.unwrap();
     new.stop().await.unwrap();
 }
@@ -98,7 +98,7 @@ async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: T
         until_instances(&db, 3).await;
         raise(&db, &mut tally).await;
         until_read(&db).await;
-        assert_eq!(db.rows("consumer_parked").await, 0);
+        assert_eq!(db.rows("outbox_consumer_parked").await, 0);
         for (name, history) in [("new", 0), ("ordered", 2), ("unordered", 2)] {
             until_applied(&db, name, history + live).await;
         }
@@ -107,7 +107,7 @@ async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: T
         }
         assert_eq!(instances(&db).await, 0);
         db.run("DELETE FROM outbox_subscriptions").await;
-        db.run("DELETE FROM consumer_processed WHERE consumer_name <> 'new'").await;
+        db.run("DELETE FROM outbox_consumer_processed WHERE consumer_name <> 'new'").await;
         age(&db, "outbox_events", "occurred_at", 2, "1 = 1").await;
     }
 }

@@ -93,7 +93,7 @@ async fn wait_covers_all_replicas_despite_traffic_and_the_backlog_of_a_relay(db:
         () = wait(&db, "billing") => {}
         () = Box::pin(traffic) => unreachable!(),
     }
-    assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence = 4").await, 10);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_positions WHERE last_sequence = 4").await, 10);
 }
 
 /// The open transaction would hold SQLite's only write lock.
@@ -216,7 +216,7 @@ async fn overdue_recurring_events_delay_only_their_readers(db: TestDb) {
     let error = time_out(&db, "chores").await;
     assert!(matches!(error, WaitError::TimerDue { .. }), "{error:?}");
     run_job(&db, chores(), "chores").await;
-    assert_eq!(db.rows("consumer_processed").await, 3);
+    assert_eq!(db.rows("outbox_consumer_processed").await, 3);
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -73,7 +73,7 @@ async fn assert_charged_once(kind: Kind) {
         assert_eq!(gateway.request_counts().0, orders);
     }
     assert_eq!(gateway.total(), 2, "expected one charge per event");
-    assert_eq!(db.rows("consumer_processed").await, 2);
+    assert_eq!(db.rows("outbox_consumer_processed").await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

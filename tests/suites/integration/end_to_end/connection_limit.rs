@@ -104,8 +104,8 @@ async fn expect_mails(db: &TestDb, expected: i64) {
 }
 
 async fn expect_heartbeat(db: &TestDb) {
-    let latest = db.texts("SELECT concat(max(expires_at), '') FROM consumer_instances").await.remove(0);
-    let renewed = format!("SELECT count(*) FROM consumer_instances WHERE expires_at > '{latest}'");
+    let latest = db.texts("SELECT concat(max(expires_at), '') FROM outbox_consumer_instances").await.remove(0);
+    let renewed = format!("SELECT count(*) FROM outbox_consumer_instances WHERE expires_at > '{latest}'");
     until(db, Duration::from_secs(4), &renewed, |count| count == 1).await;
 }
 

@@ -336,7 +336,9 @@ async fn wait_until_applied(db: &TestDb, consumers: &mut [RunningConsumer; 2]) {
             assert_eq!((status.quarantined, status.conflicts, status.write_errors), (0, 0, 0), "{status:?}");
         }
         // An effect that this query misses changes the status afterwards, so no wakeup is lost.
-        if db.rows("effects").await >= 2 * db.rows("outbox_events").await && db.rows("consumer_parked").await == 0 {
+        if db.rows("effects").await >= 2 * db.rows("outbox_events").await
+            && db.rows("outbox_consumer_parked").await == 0
+        {
             return;
         }
         tokio::select! {

@@ -377,9 +377,10 @@ impl Pipeline {
                 let inbox = subscriber.inboxes.get(&Key::Order(order));
                 if inbox.is_some_and(|inbox| inbox.position >= sequence || inbox.parked.contains_key(&sequence)) {
                     let own = format!("consumer_name = '{}'", name(*role));
-                    sources.push(format!("consumer_parked WHERE {own} AND {earlier} AND CAST(envelope AS text)"));
+                    sources
+                        .push(format!("outbox_consumer_parked WHERE {own} AND {earlier} AND CAST(envelope AS text)"));
                     sources.push(format!(
-                        "consumer_repairs WHERE {own} AND aggregate_key LIKE '%/{id}' \
+                        "outbox_consumer_repairs WHERE {own} AND aggregate_key LIKE '%/{id}' \
                          AND aggregate_sequence < {sequence} AND CAST(original AS text)"
                     ));
                 }
@@ -683,7 +684,8 @@ impl Pipeline {
     /// Reads the outstanding work first, so that the other fields include the results of any that has finished.
     async fn snapshot(&self) -> Snapshot {
         let parked = "SELECT consumer_name || ' ' || aggregate_id || ' ' || CAST(aggregate_sequence AS text) || \
-                      CASE WHEN reason = 'quarantined' THEN ' quarantined' ELSE ' parked' END FROM consumer_parked";
+                      CASE WHEN reason = 'quarantined' THEN ' quarantined' ELSE ' parked' END \
+                      FROM outbox_consumer_parked";
         let rows = "SELECT consumer || ' ' || aggregate_id || ' ' || CAST(sequence AS text) || ' ' || \
                     CAST(cents AS text) FROM read_models ORDER BY nth";
         let log = self.db.log().await;

@@ -79,7 +79,7 @@ async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
     assert!(check.health().live && !check.health().ready);
     gate.let_through(1);
     within(task).await.unwrap().unwrap();
-    assert_eq!((db.rows("consumer_processed").await, db.rows("outbox_pending").await), (2, 0));
+    assert_eq!((db.rows("outbox_consumer_processed").await, db.rows("outbox_pending").await), (2, 0));
     assert!(!check.health().live);
 }
 
@@ -169,7 +169,7 @@ async fn refused_subscription_ends_the_service_before_it_publishes() {
 #[tokio::test]
 async fn consumer_startup_error_stops_the_relay() {
     let db = TestDb::with_one_lane(Kind::Sqlite).await;
-    db.run("DROP TABLE IF EXISTS consumer_meta").await;
+    db.run("DROP TABLE IF EXISTS outbox_consumer_meta").await;
     let transport = LocalTransport::new(["billing"]).unwrap();
     let builder = ServiceBuilder::default()
         .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), transport.source("billing").unwrap())
@@ -327,7 +327,7 @@ async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM outbox_relays WHERE relay_id = 'configured'").await, 1);
     within(service.stop()).await.unwrap();
     assert!(!status.relay().unwrap().borrow().running);
-    assert_eq!((db.rows("consumer_processed").await, db.rows("outbox_pending").await), (2, 0));
+    assert_eq!((db.rows("outbox_consumer_processed").await, db.rows("outbox_pending").await), (2, 0));
 }
 
 #[tokio::test]

@@ -385,7 +385,7 @@ async fn saga_belongs_to_the_tenant_of_its_start_event(db: TestDb) {
     shop.stop().await;
     assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["acme/1"]);
     // The repeated start is ignored, but that of the other tenant is kept.
-    assert_eq!(db.rows("consumer_parked").await, 1);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 1);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -570,7 +570,7 @@ async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
         let result = projected.rebuild(&[&a], identity).await;
         assert!(matches!(result, Err(RebuildError::IncompleteHistory(_))), "{result:?}");
         for Inbox(db) in [&inbox, &projected] {
-            assert_eq!((db.rows("seen").await, db.rows("consumer_parked").await), (applied, parked));
+            assert_eq!((db.rows("seen").await, db.rows("outbox_consumer_parked").await), (applied, parked));
         }
     }
 

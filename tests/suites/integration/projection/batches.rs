@@ -32,8 +32,10 @@ async fn backlog(db: &TestDb) {
 
 /// A transaction records all of its events before it handles them, so the size of the inbox identifies it.
 async fn note(Joined { user }: Joined, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    tx.execute_unprepared(&format!("INSERT INTO seen (id, batch) SELECT {user}, count(*) FROM consumer_processed"))
-        .await?;
+    tx.execute_unprepared(&format!(
+        "INSERT INTO seen (id, batch) SELECT {user}, count(*) FROM outbox_consumer_processed"
+    ))
+    .await?;
     Ok(())
 }
 
@@ -85,7 +87,7 @@ async fn backlog_that_a_rebuild_has_applied_is_dropped_in_batches(db: TestDb) {
     let (pool, statements) = db.connect_recording().await;
     let rebuilt = start(&db, seen(&pool).on(note).version(2)).await;
     until(&mut rebuilt.status(), |status| status.duplicates >= 600).await;
-    let lookups = statements.try_iter().filter(|statement| statement.sql.contains("consumer_positions")).count();
+    let lookups = statements.try_iter().filter(|statement| statement.sql.contains("outbox_consumer_positions")).count();
     assert!((1..600).contains(&lookups), "{lookups}");
 
     join(&db, 641..=641).await;

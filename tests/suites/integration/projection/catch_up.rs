@@ -147,7 +147,7 @@ async fn abort_and_resume(db: &TestDb) -> ConsumerProgress {
         "{progress}: {status:?}"
     );
     drop(first);
-    age(db, "consumer_instances", "expires_at", 1, "1 = 1").await;
+    age(db, "outbox_consumer_instances", "expires_at", 1, "1 = 1").await;
 
     let status = catch_up(db, totals(&db.conn)).await;
     assert!(status.applied + status.duplicates <= 1_201 - read, "{progress}: {status:?}");

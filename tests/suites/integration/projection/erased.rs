@@ -35,7 +35,7 @@ async fn rebuild_halts_at_an_erased_event_that_violates_a_constraint(db: TestDb)
     for id in ["1", "2", "3"] {
         erase(&db, id).await;
     }
-    db.until("SELECT count(*) FROM consumer_erasures", 3).await;
+    db.until("SELECT count(*) FROM outbox_consumer_erasures", 3).await;
     instance.stop().await.unwrap();
 
     let second = event_of(&db, 2).await;
@@ -47,7 +47,7 @@ async fn rebuild_halts_at_an_erased_event_that_violates_a_constraint(db: TestDb)
     assert!(findings.iter().any(|finding| finding.found.contains("3 erasures behind it")), "{findings:?}");
 
     catch_up(&db, addresses(&db, true)).await;
-    assert_eq!((db.rows("addresses").await, db.rows("consumer_omissions").await), (3, 0));
+    assert_eq!((db.rows("addresses").await, db.rows("outbox_consumer_omissions").await), (3, 0));
 }
 
 async fn forget(_: Erased, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {

@@ -39,7 +39,7 @@ async fn no_event_overtakes_a_failure_in_a_batch_or_after_a_takeover(db: TestDb)
         until_halted(&db, 2, Reason::Failing).await;
         within(instance.stop()).await.unwrap();
         assert_eq!(applied(&db).await, "1");
-        assert_eq!(db.rows("consumer_parked").await, 1);
+        assert_eq!(db.rows("outbox_consumer_parked").await, 1);
     }
     assert_eq!(catch_up(&db, journal(&db)).await.halted_at, None);
     assert_eq!(applied(&db).await, "1 2 3 4 5");
@@ -128,7 +128,7 @@ async fn halt_is_reported_and_affects_neither_readiness_nor_other_readers(db: Te
         Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO).run().await.unwrap();
     assert_eq!(report.verdict(), Verdict::Unknown);
     assert!(matches!(report.progress, Some(ConsumerProgress::Halted { event_id, .. }) if event_id == event));
-    assert_eq!(db.rows("consumer_parked WHERE attempt_count = 1").await, 1, "a permanent error was retried");
+    assert_eq!(db.rows("outbox_consumer_parked WHERE attempt_count = 1").await, 1, "a permanent error was retried");
     assert_eq!(applied(&db).await, "1");
 
     repair_event(&db, event, Change::Skip).await;

@@ -189,7 +189,7 @@ async fn service_deletes_nothing_until_all_its_readers_have_subscribed(db: TestD
         .cleanup_config(fast_cleanup())
         .add_consumer(late, source);
     let meanwhile = Box::pin(async {
-        db.until("SELECT count(*) FROM consumer_instances WHERE consumer_name = 'late'", 1).await;
+        db.until("SELECT count(*) FROM outbox_consumer_instances WHERE consumer_name = 'late'", 1).await;
         // Each wait spans many cleanup intervals.
         until_current(&db).await;
         until_current(&db).await;

@@ -270,7 +270,7 @@ async fn failing_ids(db: &TestDb) -> Vec<String> {
 }
 
 async fn until_failing(db: &TestDb, count: i64) {
-    db.until("SELECT count(*) FROM consumer_documents WHERE attempt_count > 0", count).await;
+    db.until("SELECT count(*) FROM outbox_consumer_documents WHERE attempt_count > 0", count).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -279,7 +279,7 @@ async fn fill_only_reads_the_existing_rows(db: TestDb) {
     let search = Search::new(Mode::Up);
     let _instance = search.fill(&db).await;
     assert_eq!(search.call_sizes(), [256, 256, 256, 232]);
-    assert_eq!((db.rows("outbox_events").await, db.rows("consumer_documents").await), (0, 0));
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_consumer_documents").await), (0, 0));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -292,7 +292,7 @@ async fn new_index_reads_no_history(db: TestDb) {
     published_long_ago(&db).await;
     let search = Search::new(Mode::Up);
     let _instance = search.fill(&db).await;
-    assert_eq!((search.call_sizes(), db.rows("consumer_processed").await), (vec![100], 0));
+    assert_eq!((search.call_sizes(), db.rows("outbox_consumer_processed").await), (vec![100], 0));
     rename(&db, 7..=7, "Ada").await;
     search.assert_equals_table(&db).await;
 }
@@ -426,7 +426,7 @@ async fn erasure_is_sent_again_after_five_minutes(db: TestDb) {
     search.store(late);
     assert_eq!(search.names(), ["person 1", "person 2"]);
     app.advance(Duration::from_mins(1)).await.unwrap();
-    assert_eq!((search.names(), db.rows("consumer_documents").await), (vec!["person 2".to_owned()], 0));
+    assert_eq!((search.names(), db.rows("outbox_consumer_documents").await), (vec!["person 2".to_owned()], 0));
 }
 
 /// Hands the lease to a second instance while the first is in a call, as after a freeze.
@@ -439,7 +439,7 @@ async fn call_of_a_former_holder_is_overwritten_without_versions(db: TestDb) {
     join(&db, 1..=2).await;
     frozen.until_calls(call).await;
     let _second = start(&db, search.builder(&db.conn)).await;
-    db.run("UPDATE consumer_registry SET reader_id = NULL").await;
+    db.run("UPDATE outbox_consumer_registry SET reader_id = NULL").await;
     rename(&db, 2..=2, "Ada").await;
     erase(&db, 1).await;
     search.assert_equals_table(&db).await;
@@ -485,7 +485,9 @@ async fn no_connection_is_held_during_a_call(db: TestDb) {
     let search = Search::new(Mode::Gated(0));
     let instance = start(&db, search.builder(&pool).handler_timeout(Duration::from_hours(1))).await;
     search.until_calls(1).await;
-    within(pool.execute_unprepared("UPDATE consumer_registry SET index_version = index_version + 1")).await.unwrap();
+    within(pool.execute_unprepared("UPDATE outbox_consumer_registry SET index_version = index_version + 1"))
+        .await
+        .unwrap();
     assert!(!instance.status().borrow().caught_up);
 }
 
@@ -508,7 +510,7 @@ async fn outage_is_reported_and_its_backlog_is_sent_once(db: TestDb) {
     search.assert_equals_table(&db).await;
     let sizes = search.call_sizes().split_off(failed_calls);
     assert!(sizes.len() < 50 && sizes.iter().sum::<usize>() <= 401, "{sizes:?}");
-    assert_eq!((instance.status().borrow().parked, db.rows("consumer_documents").await), (0, 0));
+    assert_eq!((instance.status().borrow().parked, db.rows("outbox_consumer_documents").await), (0, 0));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -521,7 +523,7 @@ async fn erasure_is_unfinished_during_an_outage_of_a_month(db: TestDb) {
     search.set_mode(Mode::Unavailable);
     erase(&db, 1).await;
     assert_problem(app.advance(30 * DAY).await, "journal", ProblemKind::Failing, "overloaded");
-    let unfinished = "SELECT count(*) FROM consumer_erasures WHERE next_pass_at IS NOT NULL";
+    let unfinished = "SELECT count(*) FROM outbox_consumer_erasures WHERE next_pass_at IS NOT NULL";
     app.expect_problem("journal").advance(FIVE_MINUTES).await.unwrap();
     assert_eq!(db.count(unfinished).await, 1);
     search.set_mode(Mode::Up);
@@ -540,7 +542,7 @@ async fn kills_during_calls_quarantine_nothing(db: TestDb) {
     }
     search.set_mode(Mode::Up);
     let _instance = search.fill(&db).await;
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
 }
 
 /// Returns the severity with which `doctor` reports the failures of the index.
@@ -581,7 +583,7 @@ async fn doctor_reports_an_outage_before_any_document_has_failed_alone(db: TestD
     let instance = start(&db, search.builder(&db.conn)).await;
     search.until_calls(1).await;
     instance.stop().await.unwrap();
-    assert_eq!((reported_failure(&db).await, db.rows("consumer_documents").await), (Some(Severity::Warning), 0));
+    assert_eq!((reported_failure(&db).await, db.rows("outbox_consumer_documents").await), (Some(Severity::Warning), 0));
     advance_clock(&db.conn, Duration::from_mins(2)).await.unwrap();
     assert_eq!(reported_failure(&db).await, Some(Severity::Problem));
     search.set_mode(Mode::Up);
@@ -662,10 +664,10 @@ async fn erasure_deletes_a_rejected_document_until_it_is_accepted(db: TestDb) {
     search.store(late);
     app.expect_problem("journal").advance(Duration::from_secs(1)).await.unwrap();
     assert_eq!(search.names(), ["erased"; 7]);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_erasures WHERE next_pass_at IS NOT NULL").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_erasures WHERE next_pass_at IS NOT NULL").await, 0);
     rename(&db, 2..=2, "erased").await;
     app.settle().await.unwrap();
-    assert_eq!((search.names().len(), db.rows("consumer_documents").await), (8, 0));
+    assert_eq!((search.names().len(), db.rows("outbox_consumer_documents").await), (8, 0));
 }
 
 #[databases(sqlite)]
@@ -754,7 +756,7 @@ async fn requested_fill_sends_changes_that_had_no_event(db: TestDb) {
     assert_error!(error, RebuildError::Refused, "is an index");
     outbox_ok(&db, &["consumers", "fill", "journal", "--actor=ada", "--reason=import", "--yes"]).await;
     search.assert_equals_table(&db).await;
-    assert_eq!(db.texts("SELECT kind FROM consumer_repairs").await, ["fill"]);
+    assert_eq!(db.texts("SELECT kind FROM outbox_consumer_repairs").await, ["fill"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -790,8 +792,8 @@ async fn rollback_and_second_release_each_fill_the_index(db: TestDb) {
     db.run("UPDATE people SET name = 'Ada' WHERE id = 1").await;
     visit(&db, 1..=1).await;
     until_current(&db).await;
-    assert_eq!(db.rows("consumer_parked").await, 0);
-    assert_eq!(db.count("SELECT count(unhandled_type) FROM consumer_processed").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
+    assert_eq!(db.count("SELECT count(unhandled_type) FROM outbox_consumer_processed").await, 0);
     within(old.stop()).await.unwrap();
 
     release("ADA").await;
@@ -849,7 +851,7 @@ async fn version_increases_if_the_counter_or_the_clock_goes_back(db: TestDb) {
     let search = Search::new(Mode::Up);
     let _instance = search.fill(&db).await;
     for counter in [1, FUTURE] {
-        db.run(&format!("UPDATE consumer_registry SET index_version = {counter}")).await;
+        db.run(&format!("UPDATE outbox_consumer_registry SET index_version = {counter}")).await;
         rename(&db, 1..=1, &counter.to_string()).await;
         search.assert_equals_table(&db).await;
     }
@@ -910,5 +912,5 @@ async fn index_stores_no_positions_for_other_aggregates(db: TestDb) {
     join(&db, 1..=2).await;
     until_read(&db).await;
     instance.stop().await.unwrap();
-    assert_eq!((db.rows("consumer_positions").await, db.rows("consumer_processed").await), (2, 2));
+    assert_eq!((db.rows("outbox_consumer_positions").await, db.rows("outbox_consumer_processed").await), (2, 2));
 }

@@ -49,7 +49,7 @@ async fn progress_advances_while_idle_and_is_compared_with_the_tolerance(db: Tes
     within(instance.stop()).await.unwrap();
 
     assert!(is_within(&db, HOUR).await);
-    age(&db, "consumer_registry", "applied_until", 2, "1 = 1").await;
+    age(&db, "outbox_consumer_registry", "applied_until", 2, "1 = 1").await;
     assert!(!is_within(&db, HOUR).await);
     assert!(is_within(&db, 3 * HOUR).await);
     until_progress(&db, |now| matches!(now, ConsumerProgress::Live { lag: Some(lag), .. } if *lag >= 2 * HOUR)).await;

@@ -28,7 +28,7 @@ use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 
 /// Returns the model, and the numbers of processed events and of positions.
 async fn contents(db: &TestDb) -> ((i64, i64), i64, i64) {
-    (model(db).await, db.rows("consumer_processed").await, db.rows("consumer_positions").await)
+    (model(db).await, db.rows("outbox_consumer_processed").await, db.rows("outbox_consumer_positions").await)
 }
 
 /// Returns the error of a rebuild, which must change nothing but the stored request.
@@ -41,7 +41,7 @@ async fn refusal(db: &TestDb, name: &str) -> RebuildError {
         record
     };
     let state = async || {
-        let records = db.texts("SELECT record FROM consumer_registry ORDER BY consumer_name").await;
+        let records = db.texts("SELECT record FROM outbox_consumer_registry ORDER BY consumer_name").await;
         (contents(db).await, records.into_iter().map(without_request).collect::<Vec<_>>())
     };
     let before = state().await;
@@ -151,7 +151,7 @@ async fn event_that_times_out_halts_a_rebuild_and_the_next_one_applies_it(db: Te
     assert!(matches!(error, RebuildError::Halted { .. }), "{error:?}");
     assert!(last_errors(&db.conn, "1").await.concat().contains("`handler_timeout`"));
     rebuild(&db, totals(&db.conn)).await.unwrap();
-    assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((1, 1), 0));
+    assert_eq!((model(&db).await, db.rows("outbox_consumer_parked").await), ((1, 1), 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]

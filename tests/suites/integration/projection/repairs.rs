@@ -70,7 +70,7 @@ async fn skip_and_replace(db: &TestDb) -> (Uuid, Uuid) {
     let replaced = until_halted(db, 2, Reason::Quarantined).await;
     // The first replacement fails too, so only the latest one may be repeated.
     repair_event(db, replaced, replace(&Housed { street: "Ash".into() })).await;
-    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'", 1).await;
     repair_event(db, replaced, replace(&Housed { street: "Maple".into() })).await;
     until_current(db).await;
     within(instance.stop()).await.unwrap();
@@ -155,7 +155,7 @@ async fn halted_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
     assert_eq!(parked().await.payload["street"], "Birch");
     erase(&db, "3").await;
     erase(&db, "2").await;
-    db.until("SELECT count(*) FROM consumer_erasures", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_erasures", 1).await;
     assert_ne!(parked().await.payload["street"], "Birch");
     assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Parked));
     assert_eq!(erasure_of(&db, "3").await.state, Some(ErasureState::NotReceived));
@@ -176,10 +176,10 @@ async fn erasure_follows_the_skip_of_the_event_that_it_erases(db: TestDb) {
     let _instance = start(&db, strict).await;
     let event = until_halted(&db, 2, Reason::Quarantined).await;
     erase(&db, "2").await;
-    db.until("SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%`is_erased`%'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE last_error LIKE '%`is_erased`%'", 1).await;
     assert_eq!(applied(&db).await, "Ash");
     repair_event(&db, event, Change::Skip).await;
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     until_current(&db).await;
     assert_eq!(applied(&db).await, "Ash Cedar");
     let progress = erasure_of(&db, "2").await;

@@ -47,12 +47,12 @@ async fn service_refuses_a_retention_unless_its_projection_gives_up_rebuilds(db:
 async fn inbox_retention_of_a_service_keeps_the_log(db: TestDb) {
     seed(&db, 1).await;
     catch_up(&db, totals(&db.conn)).await;
-    age(&db, "consumer_processed", "processed_at", 8 * 24, "1 = 1").await;
+    age(&db, "outbox_consumer_processed", "processed_at", 8 * 24, "1 = 1").await;
     let service = Service::builder(db.conn.clone())
         .projection("totals", |_| totals(&db.conn).cleanup_config(fast_cleanup()))
         .inbox_retention(HOUR);
     let _service = within(service.start()).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_processed", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 0).await;
     assert_eq!(db.rows("outbox_events").await, 2);
 }
 

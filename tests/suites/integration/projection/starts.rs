@@ -33,8 +33,8 @@ fn worker(db: &TestDb, name: &str) -> ConsumerBuilder {
 
 async fn assert_billed(db: &TestDb, orders: i64) {
     until_read(db).await;
-    assert_eq!((db.count(BILLS).await, db.rows("consumer_effects").await), (orders, orders));
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!((db.count(BILLS).await, db.rows("outbox_consumer_effects").await), (orders, orders));
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
 }
 
 /// Publishes two orders, and makes all events two hours older.
@@ -157,15 +157,16 @@ async fn returning_consumer_keeps_its_start_while_it_waits(db: TestDb) {
 #[databases(sqlite)]
 async fn older_release_stands_by_at_an_unknown_kind_and_keeps_unknown_fields(db: TestDb) {
     catch_up(&db, worker(&db, "billing")).await;
-    db.run("UPDATE consumer_registry SET record = json_set(record, '$.kind', 'novel', '$.added', 1)").await;
+    db.run("UPDATE outbox_consumer_registry SET record = json_set(record, '$.kind', 'novel', '$.added', 1)").await;
     order(&db, 1..=2).await;
     let instance = start(&db, worker(&db, "billing")).await;
     assert!(until(&mut instance.status(), |status| status.state() == ConsumerState::Waiting).await.health().ready);
     assert_waits_for(&db, "novel").await;
     assert_eq!(db.count(BILLS).await, 0);
 
-    db.run("UPDATE consumer_registry SET record = json_set(record, '$.kind', 'consumer', '$.waiting', 'novel')").await;
+    db.run("UPDATE outbox_consumer_registry SET record = json_set(record, '$.kind', 'consumer', '$.waiting', 'novel')")
+        .await;
     caught_up(&instance).await;
     assert_billed(&db, 2).await;
-    assert_eq!(db.count("SELECT json_extract(record, '$.added') FROM consumer_registry").await, 1);
+    assert_eq!(db.count("SELECT json_extract(record, '$.added') FROM outbox_consumer_registry").await, 1);
 }

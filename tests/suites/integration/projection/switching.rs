@@ -62,7 +62,7 @@ async fn deliver(broker: &mut Broker, events: Vec<Envelope>) {
 async fn assert_applied_once(inbox: &TestDb, users: i64) {
     assert_eq!(model(inbox).await, (users, 0));
     assert_eq!(inbox.count("SELECT count(DISTINCT id) FROM totals").await, users);
-    assert_eq!(inbox.rows("consumer_parked").await, 0);
+    assert_eq!(inbox.rows("outbox_consumer_parked").await, 0);
 }
 
 async fn return_to_feed<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) {
@@ -96,8 +96,8 @@ async fn consumer_switches_with_a_backlog_and_returns_to_its_subscription(db: Te
     // The inbox expires before the return.
     join(&db, 6..=6).await;
     publish(&db).await;
-    db.run("DELETE FROM consumer_processed").await;
-    db.run("UPDATE consumer_registry SET expired_before = (SELECT max(occurred_at) FROM outbox_events)").await;
+    db.run("DELETE FROM outbox_consumer_processed").await;
+    db.run("UPDATE outbox_consumer_registry SET expired_before = (SELECT max(occurred_at) FROM outbox_events)").await;
     return_to_feed(&db, billing(&db)).await;
     assert_applied_once(&db, 6).await;
 }
@@ -206,8 +206,8 @@ async fn broker_does_not_run_an_added_handler_on_filtered_events(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn projection_keeps_its_progress_and_can_be_rebuilt(db: TestDb) {
-    const IS_CURRENT: &str =
-        "SELECT count(*) FROM consumer_registry WHERE applied_until > (SELECT max(recorded_at) FROM outbox_events)";
+    const IS_CURRENT: &str = "SELECT count(*) FROM outbox_consumer_registry \
+                              WHERE applied_until > (SELECT max(recorded_at) FROM outbox_events)";
     let release = || totals(&db.conn).order_by_aggregate();
     let old = start_on_feed(&db, &db, release()).await;
     publish(&db).await;
@@ -251,7 +251,7 @@ async fn local_readers_do_not_wait_for_a_source_that_cannot_connect(db: TestDb) 
 async fn projection_that_returns_to_the_order_of_the_feed_reports_no_loss(db: TestDb) {
     start_on_feed(&db, &db, totals(&db.conn).order_by_aggregate()).await.stop().await.unwrap();
     let returned = start(&db, totals(&db.conn)).await;
-    db.until("SELECT count(*) FROM consumer_registry WHERE record LIKE '%lost_order%'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_registry WHERE record LIKE '%lost_order%'", 1).await;
     returned.stop().await.unwrap();
     for command in [&["verify", "--consumer=totals"][..], &["doctor"]] {
         let text = outbox(&db, command).await.stdout;

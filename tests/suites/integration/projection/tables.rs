@@ -25,7 +25,7 @@ fn undeclared(db: &TestDb, name: &str) -> ProjectionBuilder {
 }
 
 async fn owners(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT consumer_name FROM consumer_tables ORDER BY 1").await
+    db.texts("SELECT consumer_name FROM outbox_consumer_tables ORDER BY 1").await
 }
 
 async fn create_child(db: &TestDb, name: &str, parent: &str, on_delete: &str) {
@@ -40,7 +40,7 @@ async fn projection_must_declare_tables_that_exist(db: TestDb) {
         let result = within(Box::pin(builder.start(new_transport(&db).source()))).await;
         assert!(matches!(&result, Err(ConsumerError::InvalidConfig(problem)) if problem.contains(hint)), "{result:?}");
     }
-    assert_eq!(db.rows("consumer_tables").await, 0);
+    assert_eq!(db.rows("outbox_consumer_tables").await, 0);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -198,7 +198,7 @@ async fn late_rename_replaces_the_waiting_entry(db: TestDb) {
     catch_up(&db, totals(&db.conn).stored_as("first")).await;
     assert!(is_caught_up(&db).await);
     Box::pin(remove_consumer(&db.conn, "totals", InboxPolicy::Keep, AUDIT)).await.unwrap();
-    assert_eq!(db.texts("SELECT consumer_name FROM consumer_registry").await, ["first"]);
+    assert_eq!(db.texts("SELECT consumer_name FROM outbox_consumer_registry").await, ["first"]);
     assert!(is_caught_up(&db).await);
     assert_eq!(model(&db).await, (2, 2));
 }

@@ -43,7 +43,7 @@ async fn add_unrelated(db: &TestDb, first_id: i64, events: i64) {
 
 /// Returns how many events the last catch-up of the journal has passed.
 async fn passed(db: &TestDb) -> u64 {
-    let records = db.texts("SELECT record FROM consumer_registry WHERE consumer_name = 'journal'").await;
+    let records = db.texts("SELECT record FROM outbox_consumer_registry WHERE consumer_name = 'journal'").await;
     records[0].parse::<serde_json::Value>().unwrap()["catch_up"]["read"].as_u64().unwrap()
 }
 
@@ -77,7 +77,7 @@ async fn first_catch_up_keeps_unhandled_predecessors_and_events_from_before_the_
 
     catch_up(&db, journal(&db)).await;
     assert_eq!((applied(&db).await.as_str(), passed(&db).await), ("3 1", 3));
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -173,7 +173,7 @@ async fn search_for_an_added_type_finishes_under_a_statement_timeout(db: TestDb)
     limited.conn = db.connect_with(4).await;
 
     let running = start(&limited, journal(&limited).aggregates(["tally"])).await;
-    let searched = r#"SELECT count(*) FROM consumer_registry
+    let searched = r#"SELECT count(*) FROM outbox_consumer_registry
                       WHERE record LIKE '%buy.ordered%' AND record LIKE '%"added_types":[]%'"#;
     db.until(searched, 1).await;
     running.stop().await.unwrap();
@@ -184,7 +184,7 @@ async fn added_handler_waits_for_a_lock_that_outlasts_the_statement_timeout(db: 
     make_ledger(&db.conn).await;
     catch_up(&db, without_handlers(&db).on(record::<Joined>)).await;
     let delivery = db.begin().await;
-    delivery.execute_unprepared("LOCK TABLE consumer_generations IN SHARE MODE").await.unwrap();
+    delivery.execute_unprepared("LOCK TABLE outbox_consumer_generations IN SHARE MODE").await.unwrap();
     db.run("DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET statement_timeout = 300', current_database()); END $$")
         .await;
     let mut limited = db.share();
@@ -242,8 +242,11 @@ impl Operation {
             Self::AddedType => {
                 let running = start(db, journal(db)).await;
                 caught_up(&running).await;
-                db.until(r#"SELECT count(*) FROM consumer_registry WHERE record NOT LIKE '%"added_types":[]%'"#, 0)
-                    .await;
+                db.until(
+                    r#"SELECT count(*) FROM outbox_consumer_registry WHERE record NOT LIKE '%"added_types":[]%'"#,
+                    0,
+                )
+                .await;
                 running.stop().await.unwrap();
             }
             Self::RestartAndIdle => {

@@ -51,7 +51,7 @@ pub(super) async fn until_model(db: &TestDb, expected: (i64, i64)) {
 pub(super) async fn until_standby(db: &TestDb, instance: &Consumer, version: u32) {
     let status = until(&mut instance.status(), |status| status.state() == ConsumerState::Standby).await;
     assert!(status.health().ready && !status.caught_up, "{status:?}");
-    db.until(&format!("SELECT count(*) FROM consumer_instances WHERE version = {version}"), 1).await;
+    db.until(&format!("SELECT count(*) FROM outbox_consumer_instances WHERE version = {version}"), 1).await;
 }
 
 pub(super) async fn until_reported(db: &TestDb, phrase: &str) -> ConsumerProgress {

@@ -184,7 +184,7 @@ async fn text_with_more_than_an_address_is_quarantined_at_once(db: TestDb) {
     }
     app.expect_problem("mail").settle().await.unwrap();
     assert_eq!(server.received("To"), [""; 0]);
-    assert_eq!(db.texts("SELECT reason FROM consumer_parked").await, ["quarantined"; 4]);
+    assert_eq!(db.texts("SELECT reason FROM outbox_consumer_parked").await, ["quarantined"; 4]);
 }
 
 #[databases(postgres)]
@@ -195,9 +195,11 @@ async fn errors_do_not_quote_the_reply(db: TestDb) {
         register(&db, address).await;
     }
     app.expect_problem("mail").settle().await.unwrap();
-    for column in
-        ["last_error FROM consumer_parked", "last_error FROM consumer_effects", "error FROM consumer_attempts"]
-    {
+    for column in [
+        "last_error FROM outbox_consumer_parked",
+        "last_error FROM outbox_consumer_effects",
+        "error FROM outbox_consumer_attempts",
+    ] {
         let errors = db.texts(&format!("SELECT {column} ORDER BY aggregate_sequence")).await;
         let [refused, garbled] = &errors[..] else { panic!("{errors:?}") };
         assert!(!errors.concat().contains("example.com"), "{errors:?}");
@@ -212,9 +214,9 @@ async fn inbox_rows_expire(db: TestDb) {
     register(&db, "ada@example.com").await;
     app.settle().await.unwrap();
     drop(app);
-    assert_eq!(db.rows("consumer_processed").await, 1);
-    age(&db, "consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
+    assert_eq!(db.rows("outbox_consumer_processed").await, 1);
+    age(&db, "outbox_consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
     let smtp = server.smtp.clone();
     let _service = Box::pin(service(&db).consumer("mail", move |consumer| mail(consumer, smtp)).start()).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_processed", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 0).await;
 }

@@ -123,7 +123,7 @@ impl Scenario {
 
     async fn assert_both_totals(&mut self, cents: i64) {
         self.deliver().await;
-        self.consumer.until("SELECT count(*) FROM consumer_parked", 0).await;
+        self.consumer.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
         assert_eq!(Order::read(&self.producer.conn, 7).await.unwrap().total_cents, cents);
         assert_eq!(total::Entity::find().all(&self.consumer.conn).await.unwrap(), [total::Model { id: 7, cents }]);
         let output = self.verify(&[]).await;
@@ -158,7 +158,7 @@ async fn lost_creation_and_second_gap_are_closed(db: TestDb) {
     scenario.acknowledge().await;
 
     // The second gap can be acknowledged once the events before it are applied.
-    scenario.consumer.until("SELECT count(*) FROM consumer_parked WHERE aggregate_sequence < 4", 0).await;
+    scenario.consumer.until("SELECT count(*) FROM outbox_consumer_parked WHERE aggregate_sequence < 4", 0).await;
     scenario.acknowledge().await;
     scenario.assert_both_totals(127).await;
 
@@ -170,7 +170,7 @@ async fn lost_creation_and_second_gap_are_closed(db: TestDb) {
 async fn idle_order_is_corrected_even_if_its_loss_was_accepted_first(db: TestDb) {
     let mut scenario = Box::pin(Scenario::start(db, &[2, 3, 4, 5, 6])).await;
     scenario.expire_log().await;
-    assert_eq!(scenario.consumer.rows("consumer_parked").await, 0);
+    assert_eq!(scenario.consumer.rows("outbox_consumer_parked").await, 0);
     let advice = scenario.verify(&[]).await.stdout;
     assert!(advice.contains("5 unrecoverable") && advice.contains("First emit snapshot events"), "{advice}");
 
@@ -186,7 +186,7 @@ async fn gap_of_an_unhandled_aggregate_needs_no_snapshot(db: TestDb) {
     save_orders(&scenario.producer, 1, 3).await;
     scenario.deliver().await;
     scenario.expire_log().await;
-    assert_eq!(scenario.consumer.rows("consumer_parked").await, 5);
+    assert_eq!(scenario.consumer.rows("outbox_consumer_parked").await, 5);
 
     Box::pin(emit_snapshots(&scenario.producer.conn)).await.unwrap();
     scenario.deliver().await;

@@ -320,7 +320,7 @@ async fn dead_and_deleted_endpoints_leave_nothing_to_repair(db: TestDb) {
     let calls = dead.invoices().len();
     app.advance(DAY).await.unwrap();
     assert_eq!([dead.invoices().len(), deleted.invoices().len()], [calls, 1]);
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
@@ -340,7 +340,7 @@ async fn backlogs_of_six_hanging_endpoints_delay_a_healthy_one_by_one_timeout(db
     };
     Box::pin(transact(&db.conn, append)).await.unwrap();
     within(healthy.requests.wait_for(|all| !all.is_empty())).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_parked WHERE reason IN ('failing', 'unavailable')", 480).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason IN ('failing', 'unavailable')", 480).await;
     assert_eq!(dead.iter().map(|receiver| receiver.invoices().len()).collect::<Vec<_>>(), [1; 6]);
 }
 
@@ -361,7 +361,7 @@ async fn old_request_is_not_given_up_during_a_pause(db: TestDb) {
     let builder = TestService::builder().service(service(&db, Client::builder())).start_at(now() + 2 * DAY);
     let app = Box::pin(builder.start()).await.unwrap();
     app.expect_problem("webhook-sender").settle().await.unwrap();
-    assert_eq!((receiver.invoices().len(), db.rows("consumer_parked").await), (1, 2));
+    assert_eq!((receiver.invoices().len(), db.rows("outbox_consumer_parked").await), (1, 2));
     receiver.status.send_replace(Some(StatusCode::OK));
     app.advance(2 * PAUSE).await.unwrap();
     assert_eq!(receiver.invoices(), ["1", "2", "3"]);
@@ -390,7 +390,7 @@ async fn private_addresses_get_no_request(db: TestDb) {
     pay(&db, [1]).await;
     app.expect_problem("webhook-sender").settle().await.unwrap();
     assert_eq!(internal.invoices(), [""; 0]);
-    let errors = db.texts("SELECT last_error FROM consumer_parked").await;
+    let errors = db.texts("SELECT last_error FROM outbox_consumer_parked").await;
     let count = |part: &str| errors.iter().filter(|error| error.contains(part)).count();
     assert_eq!([count("no public address"), count("no host name")], [1, hosts.len() - 1], "{errors:?}");
 }
@@ -431,9 +431,9 @@ async fn inbox_rows_of_the_sender_expire(db: TestDb) {
     pay(&db, [1]).await;
     app.settle().await.unwrap();
     drop(app);
-    assert_eq!(db.rows("consumer_effects").await, 1);
-    age(&db, "consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
+    assert_eq!(db.rows("outbox_consumer_effects").await, 1);
+    age(&db, "outbox_consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
     let _service = Box::pin(service(&db, Client::builder()).start()).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_processed WHERE consumer_name = 'webhook-sender'", 0).await;
-    db.until("SELECT count(*) FROM consumer_effects", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name = 'webhook-sender'", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_effects", 0).await;
 }

@@ -161,7 +161,7 @@ async fn second_job_needs_no_start_after_events_of_the_first_have_expired(db: Te
 #[databases(postgres)]
 async fn first_occurrence_waits_until_the_consumers_have_registered(db: TestDb) {
     let lock = db.begin().await;
-    lock.execute_unprepared("LOCK TABLE consumer_registry IN SHARE MODE").await.unwrap();
+    lock.execute_unprepared("LOCK TABLE outbox_consumer_registry IN SHARE MODE").await.unwrap();
     let frequent = release(&db, |after| Some(after + Duration::from_millis(20)));
     let starting = tokio::spawn(frequent.consumer("sweeper", |consumer| consumer.on(ignore::<ChoreDue>)).start());
     db.until("SELECT count(*) FROM outbox_timers", 1).await;
@@ -170,7 +170,7 @@ async fn first_occurrence_waits_until_the_consumers_have_registered(db: TestDb) 
 
     lock.rollback().await.unwrap();
     let _service = starting.await.unwrap().unwrap();
-    db.until("SELECT least(count(*), 1) FROM consumer_processed", 1).await;
+    db.until("SELECT least(count(*), 1) FROM outbox_consumer_processed", 1).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

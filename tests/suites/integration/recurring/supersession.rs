@@ -31,8 +31,8 @@ use tokio::sync::Semaphore;
 
 use super::{AUDIT, Errand, MopDue, at, run};
 
-const PROCESSED: &str = "SELECT count(*) FROM consumer_processed";
-const SUPERSEDED: &str = "SELECT count(*) FROM consumer_processed WHERE superseded";
+const PROCESSED: &str = "SELECT count(*) FROM outbox_consumer_processed";
+const SUPERSEDED: &str = "SELECT count(*) FROM outbox_consumer_processed WHERE superseded";
 
 /// The hours of the events that a handler has accepted.
 #[derive(Clone, Default)]
@@ -105,7 +105,7 @@ async fn assert_runs_once(db: &TestDb, error: fn() -> HandlerError, configure: f
     // The corrected release starts after the next occurrence is due.
     drop(run(vec![sweep(db, |consumer| runs.attach(configure(consumer)))], 49, 50).await);
     assert_eq!(runs.hours(), [49, 50]);
-    assert_eq!((db.count(SUPERSEDED).await, db.rows("consumer_parked").await), (48, 0));
+    assert_eq!((db.count(SUPERSEDED).await, db.rows("outbox_consumer_parked").await), (48, 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -409,7 +409,7 @@ async fn attempt_that_fails_after_the_next_occurrence_is_superseded(db: TestDb) 
     export.released.add_permits(1);
     db.until(PROCESSED, 2).await;
     assert_eq!(export.calls(), [(1, "dump"), (2, "dump"), (2, "upload")]);
-    assert_eq!((db.count(SUPERSEDED).await, db.rows("consumer_parked").await), (1, 0));
+    assert_eq!((db.count(SUPERSEDED).await, db.rows("outbox_consumer_parked").await), (1, 0));
 }
 
 /// Waits until an instance has looked for the running calls of an occurrence twice, and so has not superseded it.
@@ -428,7 +428,7 @@ async fn another_instance_waits_for_a_running_call(db: TestDb) {
     let (pool, statements) = db.connect_recording().await;
     let _new = export.start(&db, pool).await;
     within(until_checked_twice(statements)).await;
-    assert_eq!((export.calls(), db.rows("consumer_processed").await), (vec![], 0));
+    assert_eq!((export.calls(), db.rows("outbox_consumer_processed").await), (vec![], 0));
     export.released.add_permits(1);
     db.until(PROCESSED, 2).await;
     within(stopping).await.unwrap().unwrap();
@@ -444,7 +444,7 @@ async fn superseded_attempt_makes_no_further_call(db: TestDb) {
     export.released.add_permits(1);
     within(stopping).await.unwrap().unwrap();
     assert_eq!(export.calls(), [(1, "dump"), (2, "dump"), (2, "upload")]);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_effects WHERE state = 'started'").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_effects WHERE state = 'started'").await, 0);
 }
 
 #[databases(postgres, mariadb)]

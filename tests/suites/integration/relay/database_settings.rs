@@ -223,7 +223,7 @@ async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
         let result = rebuild_on_broker(&db.conn, projection.reset(async |_: &Tx| Ok(()))).await;
         assert_refused(result.map(drop).map_err(Into::into));
 
-        for table in ["consumer_parked", "consumer_meta"] {
+        for table in ["outbox_consumer_parked", "outbox_consumer_meta"] {
             db.run(&format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")).await;
             assert_refused(consumer().run(Broker::new().1).await.map_err(Into::into));
         }
@@ -262,10 +262,10 @@ async fn consumer_that_cannot_record_events_does_not_start() {
     with_ordinary_role(async |db, pool| {
         let current = sea_orm::Statement::from_string(pool.get_database_backend(), "SELECT CAST(current_user AS text)");
         let role: String = pool.query_one_raw(current).await.unwrap().unwrap().try_get_by_index(0).unwrap();
-        db.run(&format!("REVOKE INSERT ON consumer_processed FROM {role}")).await;
+        db.run(&format!("REVOKE INSERT ON outbox_consumer_processed FROM {role}")).await;
         let consumer = Consumer::builder(pool, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
         let error = consumer.run(Broker::new().1).await.unwrap_err();
-        assert!(format!("{:#}", anyhow::Error::from(error)).contains("consumer_processed"));
+        assert!(format!("{:#}", anyhow::Error::from(error)).contains("outbox_consumer_processed"));
     })
     .await;
 }

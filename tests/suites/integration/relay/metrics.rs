@@ -78,7 +78,7 @@ async fn cleanup_deletions_and_failures_are_counted() {
     let running = tokio::spawn(consumer.run(transport.source("billing").unwrap()));
     relay.status().wait_for(|status| status.published == 3).await.unwrap();
     relay.stop().await.unwrap();
-    age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;
+    age(&db, "outbox_consumer_processed", "processed_at", 2, "1 = 1").await;
     status.wait_for(|status| status.cleaned == 3).await.unwrap();
     running.abort();
 

@@ -42,6 +42,9 @@ async fn scanned(db: &TestDb) -> i64 {
     .await
 }
 
+/// Matches the library's tables, apart from those of the inbox.
+const OUTBOX_TABLES: &str = "outbox_([^c]|c[^o])%";
+
 /// A backend flushes its statistics on exit, so tests wait for this count to reach zero.
 const RELAY_CONNECTIONS: &str =
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox relay'";
@@ -49,7 +52,7 @@ const RELAY_CONNECTIONS: &str =
 /// Reading, checking and completing an event takes a few index lookups of three or four pages each.
 async fn assert_buffers_per_event(db: &TestDb, before: i64) {
     db.until(RELAY_CONNECTIONS, 0).await;
-    let per_event = (db.buffers("outbox_%").await - before) / EVENTS;
+    let per_event = (db.buffers(OUTBOX_TABLES).await - before) / EVENTS;
     report(&format!("{per_event} buffers per event"));
     assert!((1..=40).contains(&per_event), "{per_event} buffers per event");
 }
@@ -100,7 +103,7 @@ async fn single_events_use_indexes_after_the_log_has_grown() {
 async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
     let db = TestDb::new(Kind::Postgres).await;
     let (relay, pool) = relay_with_outdated_plans(&db, connections).await;
-    let before = db.buffers("outbox_%").await;
+    let before = db.buffers(OUTBOX_TABLES).await;
     fill_queue(&db).await;
     relay.status().wait_for(|status| status.published == 30 + EVENTS.unsigned_abs()).await.unwrap();
     relay.stop().await.unwrap();
@@ -135,7 +138,7 @@ async fn drains_by_index(analyze_empty_queue: bool) {
         fill_queue(&db).await;
         db.run_and_flush(ANALYZE).await;
     }
-    let buffers = db.buffers("outbox_%").await;
+    let buffers = db.buffers(OUTBOX_TABLES).await;
     let before = scanned(&db).await;
     let pool = db.connect().await;
     let recorder = Recorder::new();
@@ -194,7 +197,7 @@ async fn burst_with_many_holds_uses_indexes_after_quiet_period() {
     ))
     .await;
     fill_log(&db).await;
-    let buffers = db.buffers("outbox_%").await;
+    let buffers = db.buffers(OUTBOX_TABLES).await;
     fill_queue(&db).await;
     let total = 2_000 + EVENTS.unsigned_abs();
     relay.status().wait_for(|status| status.published == total).await.unwrap();

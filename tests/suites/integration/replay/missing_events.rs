@@ -44,7 +44,7 @@ async fn replay_applies_only_missing_events(db: TestDb) {
     assert_eq!(replay(&db, &mut broker, Selection::all().recipient("shipping")).await, 20);
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2]);
     assert_eq!(replay(&db, &mut broker, Selection::all().recipient("billing")).await, 20);
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     for id in &ids {
         assert_eq!(effects(&db.conn, &id.to_string()).await, [1, 2, 3, 4, 5]);
     }
@@ -82,6 +82,6 @@ async fn partial_replay_of_new_aggregate_waits_for_earlier_events(db: TestDb) {
     replay(&db, &mut broker, Selection::of("order").sequences(3, 4)).await;
     assert_eq!(parked(&db.conn, &order).await, ["3 gap 0", "4 behind_parked 0"]);
     replay(&db, &mut broker, Selection::all()).await;
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(effects(&db.conn, &order).await, [1, 2, 3, 4]);
 }

@@ -31,10 +31,11 @@ async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
         within(running).await.unwrap().unwrap();
     }
     let id = |nth: usize| events[nth].context.event_id;
-    age(&db, "consumer_processed", "processed_at", 3, &format!("event_id NOT IN ('{}', '{}')", id(6), id(7))).await;
+    age(&db, "outbox_consumer_processed", "processed_at", 3, &format!("event_id NOT IN ('{}', '{}')", id(6), id(7)))
+        .await;
     // An event that is both processed and parked keeps its inbox row, which deduplicates the retry.
     db.run(&format!(
-        "INSERT INTO consumer_parked \
+        "INSERT INTO outbox_consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
           envelope, reason) \
          VALUES ('billing', '{}', '/ledger/a', 'ledger', 'a', 3, '{{}}', 'quarantined')",
@@ -71,23 +72,24 @@ async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
         within(run).await.unwrap().unwrap();
     }
     assert_eq!(cleaned(&one.borrow()) + cleaned(&two.borrow()), 5);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE consumer_name = 'loyalty'").await, 8);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name = 'loyalty'").await, 8);
     let mut remaining =
-        db.texts("SELECT CAST(event_id AS text) FROM consumer_processed WHERE consumer_name = 'billing'").await;
+        db.texts("SELECT CAST(event_id AS text) FROM outbox_consumer_processed WHERE consumer_name = 'billing'").await;
     remaining.sort_unstable();
     let mut expected = [id(2), id(6), id(7)].map(|id| id.to_string());
     expected.sort_unstable();
     assert_eq!(remaining, expected);
     assert_eq!(last_sequence(&db.conn, "a").await, Some(8));
-    assert_eq!(db.count("SELECT count(*) FROM consumer_registry WHERE owner IS NOT NULL").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_registry WHERE owner IS NOT NULL").await, 0);
 }
 
 /// The rows of one statement have the same time, like those of a batch.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
     let rows: Vec<_> = (1..=8).rev().map(|nth| format!("('billing', '{}')", Uuid::from_u128(nth))).collect();
-    db.run(&format!("INSERT INTO consumer_processed (consumer_name, event_id) VALUES {}", rows.join(", "))).await;
-    age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;
+    db.run(&format!("INSERT INTO outbox_consumer_processed (consumer_name, event_id) VALUES {}", rows.join(", ")))
+        .await;
+    age(&db, "outbox_consumer_processed", "processed_at", 2, "1 = 1").await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .inbox_retention(HOUR)
         .cleanup_config(small_batch_cleanup().interval(HOUR))
@@ -96,7 +98,7 @@ async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
     let (_broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.cleaned == 8).await;
-    assert_eq!(db.rows("consumer_processed").await, 0);
+    assert_eq!(db.rows("outbox_consumer_processed").await, 0);
 }
 
 /// Checks the documented behaviour for a duplicate that arrives after the retention.
@@ -115,7 +117,7 @@ async fn duplicate_after_inbox_retention_is_dropped(db: TestDb) {
     let three = event("a", 3);
     broker.settle(&one).await;
     broker.settle(&two).await;
-    age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;
+    age(&db, "outbox_consumer_processed", "processed_at", 2, "1 = 1").await;
     until(&mut status, |status| status.cleaned == 2).await;
     broker.settle(&one).await;
     let snapshot = until(&mut status, |status| status.duplicates == 1).await;

@@ -22,10 +22,10 @@ use outbox_test_support::{
 
 /// Waits until a whole pass of `billing` has begun and ended, and returns the number of its inbox rows.
 async fn rows_after_a_pass(db: &TestDb) -> i64 {
-    let row = "FROM consumer_registry WHERE consumer_name = 'billing'";
+    let row = "FROM outbox_consumer_registry WHERE consumer_name = 'billing'";
     let fence = db.count(&format!("SELECT fence {row}")).await;
     db.until(&format!("SELECT count(*) {row} AND fence >= {fence} + 3"), 1).await;
-    db.count("SELECT count(*) FROM consumer_processed WHERE consumer_name = 'billing'").await
+    db.count("SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name = 'billing'").await
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -46,9 +46,9 @@ async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db:
     run_and_stop(consumer("mixed").on(add::<1>), &[live[0].clone(), event("b", 1)]).await;
     for (event, days) in live.iter().zip([31, 8, 6]) {
         let filter = format!("event_id = '{}'", event.context.event_id);
-        age(&db, "consumer_processed", "processed_at", days * 24, &filter).await;
+        age(&db, "outbox_consumer_processed", "processed_at", days * 24, &filter).await;
     }
-    age(&db, "consumer_processed", "processed_at", 31 * 24, "consumer_name IN ('remote', 'mixed')").await;
+    age(&db, "outbox_consumer_processed", "processed_at", 31 * 24, "consumer_name IN ('remote', 'mixed')").await;
 
     let month = within(service(30 * 24 * HOUR).start()).await.unwrap();
     let mut builder = service(HOUR);
@@ -66,7 +66,7 @@ async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db:
     assert_eq!(rows_after_a_pass(&db).await, 1);
     hour.stop().await.unwrap();
     drop(brokers);
-    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE consumer_name <> 'billing'").await, 12);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name <> 'billing'").await, 12);
 }
 
 async fn assert_only_reuse_conflicts(db: &TestDb, batch_size: usize) {
@@ -79,7 +79,7 @@ async fn assert_only_reuse_conflicts(db: &TestDb, batch_size: usize) {
         broker.deliver(event).await;
     }
     let running = within(billing().concurrency(1).batch_size(batch_size).start(source)).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_processed", 3).await;
+    db.until("SELECT count(*) FROM outbox_consumer_processed", 3).await;
     running.stop().await.unwrap();
 
     // The producer reuses number 3 before the lagging consumer has applied the original.
@@ -94,7 +94,7 @@ async fn assert_only_reuse_conflicts(db: &TestDb, batch_size: usize) {
     expire_inbox(db, HOUR).await;
 
     run_and_stop(billing(), &old).await;
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
     run_and_stop(billing(), &reused).await;
     assert_eq!(parked(&db.conn, &order).await, ["3 sequence_conflict 0"]);
     let reset = admin::unstable::reset_positions(&db.conn, "billing", slice::from_ref(&db.conn), AUDIT);

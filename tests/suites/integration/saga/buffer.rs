@@ -28,7 +28,7 @@ use outbox_test_support::{
 use serde_json::{Value, json};
 
 const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
-const BUFFERED: &str = "SELECT count(*) FROM consumer_saga_buffer";
+const BUFFERED: &str = "SELECT count(*) FROM outbox_consumer_saga_buffer";
 
 fn payment(order: i32, receipt: &str) -> Envelope {
     envelope(&paid(order, receipt))
@@ -102,7 +102,7 @@ async fn buffered_payment_is_refunded_once_no_instance_can_use_it(db: TestDb) {
     advance_clock(&db.conn, 25 * HOUR).await.unwrap();
     db.until(BUFFERED, 1).await;
     // The event of the running instance gets a new deadline.
-    let renewed = format!("{BUFFERED} WHERE deadline > (SELECT max(started_at) FROM consumer_sagas)");
+    let renewed = format!("{BUFFERED} WHERE deadline > (SELECT max(started_at) FROM outbox_consumer_sagas)");
     db.until(&renewed, 1).await;
     shop.send(StockReserved { order: 4 }).await;
     assert_eq!(sent(&db, 4).await, [ReserveStock::TYPE, Ship::TYPE]);
@@ -131,7 +131,7 @@ async fn race(db: &TestDb) {
                 second.broker.settle(&payments[0]),
                 third.broker.settle(&payments[1])
             );
-            db.until("SELECT count(*) FROM consumer_parked", 0).await;
+            db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
             let unused = if used_receipt(db, order).await.unwrap() == "a" { "b" } else { "a" };
             assert_eq!(refunds(db, order).await, [format!("{unused} not_needed")]);
         }
@@ -166,8 +166,10 @@ async fn payment_that_races_with_a_deadline_is_either_used_or_refunded(db: TestD
         first.broker.settle(&event(order, order % 2 == 0)).await;
     }
     advance_clock(&db.conn, 25 * HOUR).await.unwrap();
-    within(async { while db.count("SELECT count(*) FROM consumer_sagas WHERE phase = 'compensated'").await == 0 {} })
-        .await;
+    within(async {
+        while db.count("SELECT count(*) FROM outbox_consumer_sagas WHERE phase = 'compensated'").await == 0 {}
+    })
+    .await;
     for order in (0..60).rev() {
         second.broker.settle(&event(order, order % 2 != 0)).await;
     }
@@ -211,7 +213,7 @@ async fn buffered_payment_is_erased_with_its_aggregate_and_still_used(db: TestDb
     for event in [erased, payment(2, "b"), marker] {
         shop.broker.settle(&event).await;
     }
-    let stored = db.texts("SELECT CAST(envelope AS text) FROM consumer_saga_buffer ORDER BY saga_key").await;
+    let stored = db.texts("SELECT CAST(envelope AS text) FROM outbox_consumer_saga_buffer ORDER BY saga_key").await;
     assert!(!stored[0].contains("Lovelace") && stored[1].contains("Lovelace"), "{stored:?}");
     shop.send(placed(1)).await;
     assert_eq!(used_receipt(&db, 1).await.unwrap(), "a");
@@ -275,8 +277,8 @@ async fn old_start_event_does_not_restart_a_deleted_instance_that_began_with_a_w
         let mut event = envelope(&placed(1));
         event.context.occurred_at -= 48 * HOUR;
         shop.broker.settle(&event).await;
-        assert_eq!(db.rows("consumer_parked").await, parked);
-        db.run("DELETE FROM consumer_sagas WHERE saga_key = '1'").await;
+        assert_eq!(db.rows("outbox_consumer_parked").await, parked);
+        db.run("DELETE FROM outbox_consumer_sagas WHERE saga_key = '1'").await;
     }
 }
 
@@ -389,7 +391,7 @@ async fn key_cannot_be_erased_while_it_has_buffered_events(db: TestDb) {
 async fn saga_without_a_wait_uses_neither_keys_nor_the_buffer() {
     let db = TestDb::new(Kind::Sqlite).await;
     let mut shop = Orchestrator::start(&db.conn, saga::saga()).await;
-    db.run("DROP TABLE consumer_saga_keys; DROP TABLE consumer_saga_buffer").await;
+    db.run("DROP TABLE outbox_consumer_saga_keys; DROP TABLE outbox_consumer_saga_buffer").await;
     shop.fail_refund(1).await;
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE, Refund::TYPE]);
 }

@@ -88,7 +88,7 @@ async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
     );
 
     // Let a reply come first. The request must not resolve the next step.
-    db.run("UPDATE consumer_sagas SET deadline = NULL").await;
+    db.run("UPDATE outbox_consumer_sagas SET deadline = NULL").await;
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.send(Refunded { order: 1 }).await;
     let progress = find(&db.conn, 1).await.progress;
@@ -102,7 +102,7 @@ async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
     shop.send(placed(1)).await;
     shop.send(placed(2)).await;
     shop.stop().await;
-    db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
+    db.run("UPDATE outbox_consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
     assert_eq!(outbox_ok(&db, &words("saga list --json")).await.json().as_array().unwrap().len(), 2);
     assert!(outbox_ok(&db, &words("saga show checkout 1")).await.stdout.contains("cannot be decoded"));
     let retry = sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Retry, AUDIT).await;
@@ -111,11 +111,11 @@ async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
     outbox_ok(&db, &words("saga abandon checkout 1 --actor ada --reason corrupt --yes")).await;
     wait_for(&db.conn, 1, "abandoned reserve").await;
     assert_eq!(find(&db.conn, 1).await.deadline, None);
-    assert_eq!(db.texts("SELECT kind FROM consumer_repairs WHERE actor = 'ada'").await, ["saga_abandon"]);
+    assert_eq!(db.texts("SELECT kind FROM outbox_consumer_repairs WHERE actor = 'ada'").await, ["saga_abandon"]);
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.send(placed(1)).await;
     shop.send(StockReserved { order: 1 }).await;
-    assert_eq!((db.rows("consumer_parked").await, sent(&db, 1).await.len()), (0, 1));
+    assert_eq!((db.rows("outbox_consumer_parked").await, sent(&db, 1).await.len()), (0, 1));
 }
 
 /// Uses a single-threaded runtime so that the thread-local recorder captures every metric.
@@ -131,7 +131,7 @@ async fn stuck_and_overdue_sagas_and_unhandled_events_are_reported() {
     }
     shop.send(charged(1)).await;
     shop.send(charged(9)).await;
-    assert_eq!((shop.status.borrow().unhandled, db.rows("consumer_parked").await), (3, 0));
+    assert_eq!((shop.status.borrow().unhandled, db.rows("outbox_consumer_parked").await), (3, 0));
     shop.stop().await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
     Sampler::new(db.conn.clone()).sample().await.unwrap();

@@ -75,7 +75,7 @@ async fn parked_reply_holds_the_timeout_until_it_is_resolved(db: TestDb) {
     for reply in &replies {
         shop.broker.settle(reply).await;
     }
-    assert_eq!(db.rows("consumer_parked").await, 5);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 5);
     advance_clock(&db.conn, HOUR).await.unwrap();
     wait_for(&db.conn, 5, "compensating charge").await;
     for (order, reply) in (1..=4).zip(&replies) {
@@ -95,7 +95,7 @@ async fn parked_reply_holds_the_timeout_until_it_is_resolved(db: TestDb) {
     EventRepair::new(Target::Consumer("shop"), malformed, Change::Skip).apply(&db.conn, audit).await.unwrap();
     sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Abort, audit).await.unwrap();
     wait_for(&db.conn, 1, "compensating charge").await;
-    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'", 0).await;
     advance_clock(&db.conn, HOUR / 30).await.unwrap();
     wait_for(&db.conn, 3, "compensating charge").await;
 }
@@ -113,9 +113,9 @@ async fn start_event_that_was_delayed_beyond_the_retention_starts_one_instance(d
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE]);
     shop.send(OutOfStock { order: 1 }).await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_sagas WHERE saga_key = '1'", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_sagas WHERE saga_key = '1'", 0).await;
     shop.broker.settle(&delayed()).await;
-    assert_eq!((db.rows("consumer_parked").await, sent(&db, 1).await.len()), (1, 2));
+    assert_eq!((db.rows("outbox_consumer_parked").await, sent(&db, 1).await.len()), (1, 2));
 
     // A recent event is not a duplicate, so it can reuse the key.
     let mut recent = delayed();
@@ -129,14 +129,14 @@ async fn operator_can_start_a_used_key_with_a_delayed_event(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR).build().unwrap()).await;
     shop.send(placed(1)).await;
     shop.send(OutOfStock { order: 1 }).await;
-    db.run("DELETE FROM consumer_sagas WHERE saga_key = '1'").await;
+    db.run("DELETE FROM outbox_consumer_sagas WHERE saga_key = '1'").await;
     let mut held = envelope(&placed(1));
     held.context.occurred_at = Utc::now() - 48 * HOUR;
     shop.broker.settle(&held).await;
-    assert_eq!(db.rows("consumer_parked").await, 1);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 1);
     let audit = Audit::new("ada", "it was held");
     let event_id = held.context.event_id;
     EventRepair::new(Target::Consumer("shop"), event_id, Change::Retry).apply(&db.conn, audit).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(sent(&db, 1).await[2..], [ReserveStock::TYPE]);
 }

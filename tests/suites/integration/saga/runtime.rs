@@ -35,18 +35,18 @@ use outbox_test_support::{
     wait::within,
 };
 
-const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas";
+const INSTANCES: &str = "SELECT count(*) FROM outbox_consumer_sagas";
 
 #[databases(sqlite, postgres, mariadb)]
 async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
     let mut first = Orchestrator::start(&db.conn, saga()).await;
     let mut second = Orchestrator::start(&db.connect().await, saga()).await;
-    assert_eq!((db.count(INSTANCES).await, db.rows("consumer_saga_definitions").await), (0, 1));
+    assert_eq!((db.count(INSTANCES).await, db.rows("outbox_consumer_saga_definitions").await), (0, 1));
     for order in 1..=40 {
         tokio::join!(first.send(placed(order)), second.send(placed(order)));
     }
     assert_eq!(db.count(INSTANCES).await, 40);
-    assert_eq!(db.stored("consumer_processed").await, [80, 40, 40, 40]);
+    assert_eq!(db.stored("outbox_consumer_processed").await, [80, 40, 40, 40]);
     let statuses = [*first.status.borrow(), *second.status.borrow()];
     assert_eq!(statuses.map(|status| status.parked), [0, 0]);
     assert_eq!(statuses[0].unhandled + statuses[1].unhandled, 40);
@@ -61,10 +61,12 @@ async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
         first.send(placed(order)).await;
     }
     first.send(StockReserved { order: ORDERS }).await;
-    db.run("UPDATE consumer_sagas SET deadline = started_at WHERE step = 'reserve'").await;
+    db.run("UPDATE outbox_consumer_sagas SET deadline = started_at WHERE step = 'reserve'").await;
     // Start replying as soon as the timers of either consumer start to work through the deadlines.
-    within(async { while db.count("SELECT count(*) FROM consumer_sagas WHERE phase = 'compensating'").await == 0 {} })
-        .await;
+    within(async {
+        while db.count("SELECT count(*) FROM outbox_consumer_sagas WHERE phase = 'compensating'").await == 0 {}
+    })
+    .await;
     for order in (1..ORDERS).rev() {
         second.send(StockReserved { order }).await;
     }
@@ -93,10 +95,10 @@ async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
     shop.send(placed(3)).await;
     until(&mut shop.status, |status| status.quarantined == 2).await;
     assert_eq!(find(&db.conn, 1).await, before);
-    db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key = '2'").await;
+    db.run("UPDATE outbox_consumer_sagas SET deadline = started_at WHERE saga_key = '2'").await;
     wait_for(&db.conn, 2, "running reserve stuck").await;
     db.run("ALTER TABLE unavailable RENAME TO outbox_pending").await;
-    assert_eq!((db.count(INSTANCES).await, db.stored("consumer_processed").await), (2, [2; 4]));
+    assert_eq!((db.count(INSTANCES).await, db.stored("outbox_consumer_processed").await), (2, [2; 4]));
 
     repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default(), RETRY).await.unwrap();
     advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
@@ -210,7 +212,7 @@ async fn old_release_waits_for_a_newer_state_or_an_unknown_step(db: TestDb) {
     old.send(StockReserved { order: 3 }).await;
     let parked = repair::list(&db.conn, Target::Consumer("shop"), None, 10).await.unwrap();
     assert_eq!(parked.iter().map(|event| &event.reason).collect::<Vec<_>>(), [&Reason::NewerVersion; 2]);
-    db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key IN ('1', '2', '3')").await;
+    db.run("UPDATE outbox_consumer_sagas SET deadline = started_at WHERE saga_key IN ('1', '2', '3')").await;
     // The timeout must not overtake the parked reply.
     wait_for(&db.conn, 1, "running reserve stuck").await;
     assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("is parked"));
@@ -254,12 +256,12 @@ async fn panic_or_corrupt_record_at_a_deadline_affects_only_that_instance(db: Te
     for order in 1..=3 {
         shop.send(placed(order)).await;
     }
-    db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '2'").await;
+    db.run("UPDATE outbox_consumer_sagas SET record = '{' WHERE saga_key = '2'").await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     wait_for(&db.conn, 3, "compensating reserve").await;
     wait_for(&db.conn, 1, "running reserve stuck").await;
     assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("unlucky"));
-    db.until("SELECT count(*) FROM consumer_sagas WHERE stuck_reason LIKE '%cannot be decoded%'", 1).await;
+    db.until("SELECT count(*) FROM outbox_consumer_sagas WHERE stuck_reason LIKE '%cannot be decoded%'", 1).await;
     let listed = outbox_ok(&db, &["saga", "list", "--json"]).await.stdout;
     assert!(listed.contains("cannot be decoded") && !listed.contains("unlucky"), "{listed}");
     // One corrupt row must not hide the others from an operator.
@@ -284,8 +286,8 @@ async fn retention_deletes_only_finished_instances_and_rejects_their_start_event
         advance_clock(&db.conn, 13 * HOUR).await.unwrap();
     }
     db.until(INSTANCES, 2).await;
-    assert_eq!(db.texts("SELECT saga_key FROM consumer_sagas ORDER BY saga_key").await, ["1", "3"]);
-    assert_eq!(db.texts("SELECT saga_name FROM consumer_saga_definitions").await, ["checkout"]);
+    assert_eq!(db.texts("SELECT saga_key FROM outbox_consumer_sagas ORDER BY saga_key").await, ["1", "3"]);
+    assert_eq!(db.texts("SELECT saga_name FROM outbox_consumer_saga_definitions").await, ["checkout"]);
 
     let mut late = envelope(&placed(2));
     late.context.occurred_at = Utc::now() - 26 * HOUR;
@@ -342,7 +344,8 @@ async fn another_consumer_can_run_a_saga_but_not_reuse_its_name(db: TestDb) {
 #[tokio::test]
 async fn failing_retention_does_not_stop_timeouts() {
     let db = TestDb::new(Kind::Sqlite).await;
-    db.run("CREATE TRIGGER denied BEFORE DELETE ON consumer_sagas BEGIN SELECT RAISE(ABORT, 'denied'); END").await;
+    db.run("CREATE TRIGGER denied BEFORE DELETE ON outbox_consumer_sagas BEGIN SELECT RAISE(ABORT, 'denied'); END")
+        .await;
     let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR / 2).build().unwrap()).await;
     shop.send(placed(1)).await;
     shop.send(placed(2)).await;

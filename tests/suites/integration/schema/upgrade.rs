@@ -42,12 +42,13 @@ async fn newer_events_are_parked_until_consumer_is_upgraded(db: TestDb) {
 
     let old = ConsumerProcess::start(BEFORE, &db);
     until(&db, TIMEOUT, "SELECT count(*) FROM deliveries", |found| found == 4).await;
-    until(&db, TIMEOUT, "SELECT count(*) FROM consumer_parked", |found| found == 2).await;
+    until(&db, TIMEOUT, "SELECT count(*) FROM outbox_consumer_parked", |found| found == 2).await;
     drop(old);
-    let parked = "SELECT aggregate_id || ' ' || reason || ' ' || CAST(attempt_count AS text) FROM consumer_parked \
+    let parked = "SELECT aggregate_id || ' ' || reason || ' ' || CAST(attempt_count AS text) \
+                  FROM outbox_consumer_parked \
         ORDER BY aggregate_sequence";
     assert_eq!(db.texts(parked).await, ["2 newer_version 0", "2 behind_parked 0"]);
-    let inbox = "SELECT count(*) FROM consumer_processed JOIN consumer_parked USING (event_id)";
+    let inbox = "SELECT count(*) FROM outbox_consumer_processed JOIN outbox_consumer_parked USING (event_id)";
     assert_eq!(db.count(inbox).await, 0, "parked events must not be recorded as processed");
 
     let _new = ConsumerProcess::start(AFTER, &db);
@@ -56,5 +57,5 @@ async fn newer_events_are_parked_until_consumer_is_upgraded(db: TestDb) {
         db.texts("SELECT id || ' ' || says FROM deliveries ORDER BY id, number").await,
         ["1 1500 g", "1 2500 g", "2 1500 g, express", "2 2500 g", "3 1500 g", "3 2500 g"]
     );
-    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
 }

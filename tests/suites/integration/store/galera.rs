@@ -22,6 +22,6 @@ async fn every_node_migrates_at_once() {
         let runs = pools.iter().zip([8, 16, 32]).map(|(pool, lanes)| MigrateOptions::default().lanes(lanes).run(pool));
         try_join_all(runs).await.unwrap();
         assert_eq!(db.rows("outbox_lanes").await, db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await);
-        assert_eq!(db.rows("consumer_meta").await, 1);
+        assert_eq!(db.rows("outbox_consumer_meta").await, 1);
     }
 }

@@ -104,13 +104,13 @@ async fn timestamps_are_utc_regardless_of_session_time_zone() {
 async fn interrupted_migration_can_be_rerun() {
     let db = TestDb::new(Kind::MariaDb).await;
     db.run("DELETE FROM outbox_meta").await;
-    db.run("DELETE FROM consumer_meta").await;
+    db.run("DELETE FROM outbox_consumer_meta").await;
     db.run("DROP VIEW outbox_status").await;
-    db.run("DROP TABLE consumer_parked").await;
+    db.run("DROP TABLE outbox_consumer_parked").await;
     db.run("DELETE FROM outbox_lanes WHERE lane > 40").await;
     outbox_runtime::migrate(&db.conn).await.unwrap();
     assert_eq!(
-        (db.rows("outbox_lanes").await, db.rows("consumer_parked").await, db.rows("outbox_status").await),
+        (db.rows("outbox_lanes").await, db.rows("outbox_consumer_parked").await, db.rows("outbox_status").await),
         (64, 0, 0)
     );
     db.run("UPDATE outbox_lanes SET fence = 7 WHERE lane = 3").await;

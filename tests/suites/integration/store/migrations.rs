@@ -157,7 +157,7 @@ async fn up_to_date_schema_is_only_read(db: TestDb) {
     assert!(sql.iter().all(|sql| sql.starts_with("SELECT")), "{sql:?}");
     let tables: Vec<_> =
         sql.iter().filter_map(|sql| sql.trim_end_matches(" /* outbox */").rsplit(' ').next()).collect();
-    assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_aggregates", "outbox_local_types"]);
+    assert_eq!(tables, ["outbox_meta", "outbox_consumer_meta", "outbox_aggregates", "outbox_local_types"]);
 }
 
 async fn assert_conflict(db: &TestDb, expected: &str) {
@@ -175,7 +175,7 @@ async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
     db.run("CREATE VIEW outbox_status AS SELECT 1 AS state").await;
     assert_conflict(&db, "outbox_status").await;
     db.run("DROP VIEW outbox_status").await;
-    for table in ["consumer_processed", "consumer_meta", "consumer_effects"] {
+    for table in ["outbox_consumer_processed", "outbox_consumer_meta", "outbox_consumer_effects"] {
         db.run(&format!("CREATE TABLE {table} (revision integer)")).await;
         db.run(&format!("INSERT INTO {table} VALUES (1)")).await;
         assert_conflict(&db, table).await;
@@ -183,7 +183,7 @@ async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
         db.run(&format!("ALTER TABLE {table} RENAME TO old_{table}")).await;
     }
     db.migrate().await;
-    assert_eq!((db.rows("old_consumer_processed").await, db.rows("consumer_processed").await), (1, 0));
+    assert_eq!((db.rows("old_outbox_consumer_processed").await, db.rows("outbox_consumer_processed").await), (1, 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -251,7 +251,7 @@ async fn schema_stores_no_transaction_ids_or_snapshots() {
     let types = db
         .texts(
             "SELECT DISTINCT CAST(udt_name AS text) FROM information_schema.columns WHERE table_schema = 'public' \
-             AND (table_name LIKE 'outbox%' OR table_name LIKE 'consumer%') AND column_name <> 'sweep_xid' \
+             AND table_name LIKE 'outbox%' AND column_name <> 'sweep_xid' \
              ORDER BY 1",
         )
         .await;
@@ -313,7 +313,7 @@ async fn dropped_tables_are_recreated_despite_leftover_view(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
     db.run("DELETE FROM outbox_lanes").await;
-    for meta in ["consumer_meta", "outbox_meta"] {
+    for meta in ["outbox_consumer_meta", "outbox_meta"] {
         db.run(&format!("DELETE FROM {meta}")).await;
         if !matches!(db.kind, Kind::MariaDb) {
             let error = migrate(&db.conn).await.unwrap_err();
@@ -347,4 +347,29 @@ async fn unrelated_type_is_reported_until_it_is_renamed() {
     assert_conflict(&db, "outbox_status").await;
     db.run("ALTER TYPE outbox_status RENAME TO old_status").await;
     db.migrate().await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn every_table_view_and_function_has_the_prefix(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    migrate(&db.conn).await.unwrap();
+    // Where indexes and sequences share a namespace with tables, they need the prefix too.
+    let sql = match kind {
+        Kind::Sqlite => "SELECT name FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'",
+        Kind::Postgres => {
+            "SELECT CAST(relname AS text) FROM pg_class WHERE relnamespace = 'public'::regnamespace
+             UNION ALL SELECT CAST(proname AS text) FROM pg_proc WHERE pronamespace = 'public'::regnamespace"
+        }
+        Kind::MariaDb => {
+            "SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()
+             UNION ALL
+             SELECT CAST(routine_name AS CHAR) FROM information_schema.routines WHERE routine_schema = DATABASE()"
+        }
+    };
+    let (prefixed, others): (Vec<_>, Vec<_>) =
+        db.texts(sql).await.into_iter().partition(|name| name.starts_with("outbox_"));
+    assert!(others.is_empty(), "{others:?}");
+    for name in ["outbox_events", "outbox_status", "outbox_consumer_parked"] {
+        assert!(prefixed.contains(&name.to_owned()), "{prefixed:?}");
+    }
 }

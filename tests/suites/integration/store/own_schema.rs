@@ -127,7 +127,7 @@ async fn inbox_that_is_added_later_does_not_default_to_public(kind: Kind) {
     named().outbox_only().run(&db.conn).await.unwrap();
     assert_error!(migrate(&db.conn).await, Err(MigrateError::Refused), "cannot create tables");
     assert_eq!(named().run(&db.conn).await.unwrap(), [Schema::Inbox]);
-    assert_eq!(schemas_of(&db, "consumer_meta").await, ["outbox"]);
+    assert_eq!(schemas_of(&db, "outbox_consumer_meta").await, ["outbox"]);
 }
 
 #[databases(postgres)]

@@ -51,14 +51,14 @@ async fn reused_database_keeps_only_untouched_tables() {
     let mut db = TestDb::new(Kind::MariaDb).await;
     assert_ne!(TestDb::new(Kind::MariaDb).await.url, db.url);
     let fresh = describe(&db).await;
-    let ids =
-        "SELECT CAST(producer_id AS text) FROM outbox_meta UNION ALL SELECT CAST(inbox_id AS text) FROM consumer_meta";
+    let ids = "SELECT CAST(producer_id AS text) FROM outbox_meta UNION ALL SELECT CAST(inbox_id AS text) \
+               FROM outbox_consumer_meta";
     let old_ids = db.texts(ids).await;
     let untouched = table_id(&db, "outbox_timers").await;
     db.run(
         "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int, FOREIGN KEY (id) REFERENCES a (id));
          CREATE VIEW c AS SELECT id FROM a;
-         INSERT INTO consumer_tables (table_name, consumer_name) VALUES ('a', 'billing');
+         INSERT INTO outbox_consumer_tables (table_name, consumer_name) VALUES ('a', 'billing');
          DELETE FROM outbox_lanes WHERE lane > 0",
     )
     .await;

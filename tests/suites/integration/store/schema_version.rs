@@ -26,7 +26,7 @@ use super::migrations::library_tables;
 const OTHER_VERSIONS: [i32; 2] = [0, 2];
 
 async fn set_version(db: &TestDb, schema: &str, version: i32) {
-    let table = if schema == "outbox" { "outbox_meta" } else { "consumer_meta" };
+    let table = if schema == "outbox" { "outbox_meta" } else { "outbox_consumer_meta" };
     db.run(&format!("UPDATE {table} SET revision = {version}, compatible_revision = {version}")).await;
 }
 
@@ -64,7 +64,7 @@ async fn consumer_rejects_other_inbox_versions(db: TestDb) {
         let ConsumerError::Tables(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
         assert_mismatch(&cause.to_string(), "inbox", version);
         assert!(!error.to_string().contains("::migrate"), "{error}");
-        assert_eq!(db.rows("consumer_registry").await, 0);
+        assert_eq!(db.rows("outbox_consumer_registry").await, 0);
     }
 }
 
@@ -83,7 +83,7 @@ async fn higher_version_rejects_other_inbox_versions_before_resetting(db: TestDb
         let error = within(projection.version(2).run(Broker::new().1)).await.unwrap_err();
         let ConsumerError::Tables(cause) = &error else { panic!("{error:?}") };
         assert_mismatch(&cause.to_string(), "inbox", version);
-        assert_eq!((db.rows("ledger").await, db.rows("consumer_generations").await), (1, 0));
+        assert_eq!((db.rows("ledger").await, db.rows("outbox_consumer_generations").await), (1, 0));
     }
 }
 
@@ -160,7 +160,7 @@ async fn doctor_reports_other_versions_as_a_problem(db: TestDb) {
 async fn interrupted_migration_fails_the_check_on_mariadb() {
     let db = TestDb::empty(Kind::MariaDb).await;
     let both = MigrateOptions::default();
-    for (options, meta_table) in [(both.outbox_only(), "outbox_meta"), (both.inbox_only(), "consumer_meta")] {
+    for (options, meta_table) in [(both.outbox_only(), "outbox_meta"), (both.inbox_only(), "outbox_consumer_meta")] {
         let mut statements = 1;
         loop {
             let _fault = arm(FaultPoint::DuringMigration, Fault::Error, statements);
@@ -199,13 +199,13 @@ async fn trial_migration(db: &TestDb) -> Vec<String> {
         let function = "CREATE OR REPLACE FUNCTION outbox_skip_queue() RETURNS trigger LANGUAGE plpgsql";
         statements.push(format!("{function} AS $$ BEGIN /* trial */ RETURN NULL; END $$"));
     }
-    statements.extend(["outbox_meta", "consumer_meta"].map(|table| format!("UPDATE {table} SET revision = 2")));
+    statements.extend(["outbox_meta", "outbox_consumer_meta"].map(|table| format!("UPDATE {table} SET revision = 2")));
     statements
 }
 
 /// Asserts that nothing has reverted the trial migration.
 async fn assert_trial_remains(db: &TestDb, compatible: i32) {
-    for table in ["outbox_meta", "consumer_meta"] {
+    for table in ["outbox_meta", "outbox_consumer_meta"] {
         let filter = format!("revision = 2 AND compatible_revision = {compatible} AND trial IS NULL");
         assert_eq!(db.count(&format!("SELECT count(*) FROM {table} WHERE {filter}")).await, 1);
     }

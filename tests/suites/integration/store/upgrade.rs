@@ -102,8 +102,8 @@ async fn write_inbox(db: &TestDb) {
              \"event_type\": \"order.raised\", \"schema_version\": 1, \"payload\": {{\"by_cents\": {sequence}}}}}"
         );
         db.run(&format!(
-            "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, \
-               envelope, reason, attempt_count, retry_at, ordering_key) \
+            "INSERT INTO outbox_consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, \
+               aggregate_sequence, envelope, reason, attempt_count, retry_at, ordering_key) \
              VALUES ('billing', '{id}', 'order', 'parked', {sequence}, '{envelope}', '{reason}', 1, {retry}, \
                '/order/parked')"
         ))
@@ -111,8 +111,9 @@ async fn write_inbox(db: &TestDb) {
     }
     let record = r#"{"created_at": "2025-10-09T08:53:20Z", "start": "1970-01-01T00:00:00Z", "input": {"broker": {}},
         "stage": "live", "event_types": {"order.raised": "2025-10-09T08:53:20Z"}}"#;
-    db.run(&format!("INSERT INTO consumer_registry (consumer_name, record) VALUES ('billing', '{record}')")).await;
-    db.run("INSERT INTO consumer_positions VALUES ('billing', '/order/parked', 0, NULL, 0, NULL)").await;
+    db.run(&format!("INSERT INTO outbox_consumer_registry (consumer_name, record) VALUES ('billing', '{record}')"))
+        .await;
+    db.run("INSERT INTO outbox_consumer_positions VALUES ('billing', '/order/parked', 0, NULL, 0, NULL)").await;
 }
 
 async fn drain_outbox(db: &TestDb) {
@@ -153,7 +154,7 @@ async fn drain_inbox(db: &TestDb) {
     let source = transport.source("billing").unwrap();
     let running = tokio::spawn(consumer.run(source));
     assert_eq!((received.recv().await, received.recv().await), (Some(1), Some(2)));
-    until(db, Duration::from_secs(20), "SELECT count(*) FROM consumer_parked", |parked| parked == 0).await;
+    until(db, Duration::from_secs(20), "SELECT count(*) FROM outbox_consumer_parked", |parked| parked == 0).await;
     running.abort();
 }
 

@@ -81,7 +81,7 @@ async fn assert_continues(db: &TestDb, start: impl AsyncFn() -> Result<TestServi
     drop(app);
     assert!(now() > due_at);
     assert!(next.settle().await.unwrap().is_empty());
-    assert_eq!(db.rows("consumer_instances").await, 1);
+    assert_eq!(db.rows("outbox_consumer_instances").await, 1);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -103,7 +103,7 @@ async fn deployment_of_an_earlier_process_is_not_a_crash(kind: Kind) {
     let _first = deploy(&db, [accounts(&db)]).await.unwrap();
     open(&db, 1).await;
     // The first half of an instance's ID identifies its process.
-    db.run("UPDATE consumer_instances SET instance_id = '00000000-0000-0000-0000-000000000001'").await;
+    db.run("UPDATE outbox_consumer_instances SET instance_id = '00000000-0000-0000-0000-000000000001'").await;
     settle(&db, [accounts(&db)]).await.unwrap();
     assert_eq!(db.rows("accounts").await, 1);
 }

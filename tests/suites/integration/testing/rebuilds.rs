@@ -101,7 +101,7 @@ async fn halted_rebuild_fails_the_check_although_the_rows_are_equal(kind: Kind) 
         check_after(&[], async { started = Some((prepare(&db, projection).await, now())) }).await.unwrap_err();
     assert!(failure.starts_with("failed to rebuild projection") && failure.contains("too old"), "{failure}");
     let (_app, start) = started.unwrap();
-    assert_eq!((db.rows("consumer_parked").await, now()), (1, start));
+    assert_eq!((db.rows("outbox_consumer_parked").await, now()), (1, start));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -149,7 +149,7 @@ async fn log_of_another_producer_is_needed_only_for_a_handled_type(kind: Kind) {
     let credit = async |app: &TestService, cents| {
         app.receive("account", 7, Credited { cents }).await.unwrap();
         app.settle().await.unwrap();
-        assert_eq!((db.rows("consumer_positions").await, db.rows("consumer_parked").await), (2, 0));
+        assert_eq!((db.rows("outbox_consumer_positions").await, db.rows("outbox_consumer_parked").await), (2, 0));
     };
     let mut started = None;
     let scenario = async {
@@ -248,7 +248,8 @@ async fn erasure_at_the_start_of_a_test_is_confirmed(kind: Kind) {
     let inboxes = [db.conn.clone()];
     let found = erasure::report(&db.conn, "patron", "1", None, &inboxes).await.unwrap().unwrap();
     assert_ne!(found.consumers[0].state.as_ref().unwrap(), &erasure::ErasureState::Unconfirmed);
-    let at_start = "SELECT count(*) FROM consumer_processed p JOIN consumer_erasures e ON processed_at = received_at";
+    let at_start = "SELECT count(*) FROM outbox_consumer_processed p JOIN outbox_consumer_erasures e \
+                    ON processed_at = received_at";
     assert_eq!(db.count(at_start).await, 2);
 }
 

@@ -16,9 +16,10 @@ fn credited(id: i64) -> Account {
 async fn reset_restarts_sequences_and_keeps_application_tables(db: TestDb) {
     db.create_table(account::Entity).await;
     credited(1).save(&db.conn).await.unwrap();
-    db.run("INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence) VALUES ('a', 'b', 1)").await;
+    db.run("INSERT INTO outbox_consumer_positions (consumer_name, ordering_key, last_sequence) VALUES ('a', 'b', 1)")
+        .await;
     reset(&db.conn).await.unwrap();
-    for table in ["outbox_events", "outbox_pending", "outbox_sequences", "consumer_positions"] {
+    for table in ["outbox_events", "outbox_pending", "outbox_sequences", "outbox_consumer_positions"] {
         assert_eq!(db.rows(table).await, 0, "{table}");
     }
     assert_eq!(db.rows("accounts").await, 1);
@@ -32,7 +33,7 @@ async fn reset_restarts_sequences_and_keeps_application_tables(db: TestDb) {
 async fn errors_after_a_truncate_name_the_reset_that_repairs_it(db: TestDb) {
     db.create_table(account::Entity).await;
     // All other tables are still empty.
-    for table in ["outbox_meta", "outbox_lanes", "outbox_aggregates", "consumer_meta"] {
+    for table in ["outbox_meta", "outbox_lanes", "outbox_aggregates", "outbox_consumer_meta"] {
         db.run(&format!("DELETE FROM {table}")).await;
     }
     let error = credited(1).save(&db.conn).await.unwrap_err().to_string();

@@ -72,7 +72,7 @@ pub(crate) struct Release<'a> {
     pub(crate) keeps_log: bool,
 }
 
-/// The content of `consumer_registry.record`.
+/// The content of `outbox_consumer_registry.record`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -175,7 +175,7 @@ impl Record {
         self.projection.set_version(version);
     }
 
-    /// Ends the work of earlier turns. A projection's row in `consumer_generations` must get the same number.
+    /// Ends the work of earlier turns. A projection's row in `outbox_consumer_generations` must get the same number.
     pub(crate) fn next_generation(&mut self) {
         self.generation += 1;
     }

@@ -155,7 +155,7 @@ pub async fn effects(db: &DatabaseConnection, aggregate: &str) -> Vec<i64> {
 pub async fn parked(db: &DatabaseConnection, aggregate: &str) -> Vec<String> {
     let sql = format!(
         "SELECT CAST(aggregate_sequence AS text) || ' ' || reason || ' ' || CAST(attempt_count AS text) \
-         FROM consumer_parked WHERE aggregate_id = '{aggregate}' ORDER BY aggregate_sequence, event_id"
+         FROM outbox_consumer_parked WHERE aggregate_id = '{aggregate}' ORDER BY aggregate_sequence, event_id"
     );
     column(db, &sql).await
 }
@@ -164,7 +164,7 @@ pub async fn last_errors(db: &DatabaseConnection, aggregate: &str) -> Vec<String
     column(
         db,
         &format!(
-            "SELECT COALESCE(last_error, '') FROM consumer_parked \
+            "SELECT COALESCE(last_error, '') FROM outbox_consumer_parked \
         WHERE aggregate_id = '{aggregate}' ORDER BY aggregate_sequence"
         ),
     )
@@ -173,12 +173,12 @@ pub async fn last_errors(db: &DatabaseConnection, aggregate: &str) -> Vec<String
 
 /// Returns the aggregate's last applied sequence, or `None` if it has no position.
 pub async fn last_sequence(db: &DatabaseConnection, aggregate: &str) -> Option<i64> {
-    let sql = format!("SELECT last_sequence FROM consumer_positions WHERE ordering_key LIKE '%/{aggregate}'");
+    let sql = format!("SELECT last_sequence FROM outbox_consumer_positions WHERE ordering_key LIKE '%/{aggregate}'");
     column(db, &sql).await.pop()
 }
 
 pub async fn inbox_rows(db: &DatabaseConnection) -> usize {
-    column::<String>(db, "SELECT CAST(event_id AS text) FROM consumer_processed").await.len()
+    column::<String>(db, "SELECT CAST(event_id AS text) FROM outbox_consumer_processed").await.len()
 }
 
 /// Configures, observes and stops a consumer in ways that the public API does not offer.
@@ -252,7 +252,7 @@ pub async fn run_until_empty(db: &TestDb, consumer: ConsumerBuilder, table: &str
 }
 
 pub async fn run_parked(db: &TestDb, consumer: ConsumerBuilder) {
-    run_until_empty(db, consumer, "consumer_parked").await;
+    run_until_empty(db, consumer, "outbox_consumer_parked").await;
 }
 
 pub const AUDIT: Audit<'static> = Audit::new("ada", "maintenance");
@@ -298,6 +298,6 @@ pub async fn register(db: &TestDb, name: &str, source: impl Source + 'static) {
 
 /// Returns the consumers and projections that have yet to subscribe or to read their logs.
 pub async fn catching_up(db: &TestDb) -> Vec<String> {
-    let sql = r#"SELECT consumer_name FROM consumer_registry WHERE CAST(record AS text) NOT LIKE '%"live"%'"#;
+    let sql = r#"SELECT consumer_name FROM outbox_consumer_registry WHERE CAST(record AS text) NOT LIKE '%"live"%'"#;
     db.texts(sql).await
 }

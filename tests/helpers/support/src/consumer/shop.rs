@@ -147,14 +147,14 @@ impl Gate {
 /// Lets the consumer `billing` delete all of its inbox rows, with a retention of less than two hours.
 pub fn expire_inbox(db: &TestDb, retention: Duration) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        age(db, "consumer_processed", "processed_at", 2, "1 = 1").await;
+        age(db, "outbox_consumer_processed", "processed_at", 2, "1 = 1").await;
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .inbox_retention(retention)
             .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
             .on(book);
         let (broker, source) = Broker::new();
         let running = tokio::spawn(consumer.run(source));
-        db.until("SELECT count(*) FROM consumer_processed", 0).await;
+        db.until("SELECT count(*) FROM outbox_consumer_processed", 0).await;
         drop(broker);
         within(running).await.unwrap().unwrap();
     })

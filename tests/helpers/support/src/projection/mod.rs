@@ -221,7 +221,8 @@ pub async fn assert_waits_for(db: &TestDb, expected: &str) {
 
 /// Deletes the events that were published long ago, even if a projection keeps the log, and returns their number.
 pub async fn expire(db: &TestDb) -> u64 {
-    let allow = r#"UPDATE consumer_registry SET record = REPLACE(record, '"keeps_log":true', '"keeps_log":false')"#;
+    let allow =
+        r#"UPDATE outbox_consumer_registry SET record = REPLACE(record, '"keeps_log":true', '"keeps_log":false')"#;
     within(Box::pin(async {
         loop {
             db.run(allow).await;

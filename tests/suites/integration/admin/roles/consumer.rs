@@ -51,9 +51,10 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     }
     until(&mut status, |status| status.applied == 12 && status.quarantined == 1).await;
     assert_eq!(parked(&fixture.db.conn, "a").await, ["13 quarantined 3", "14 behind_parked 0"]);
-    let retry = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason, \
-                 aggregate_key, aggregate_sequence) SELECT event_id, consumer_name, event_id, 'retry', envelope, \
-                 'ada', 'again', ordering_key, aggregate_sequence FROM consumer_parked";
+    let retry = "INSERT INTO outbox_consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, \
+                 reason, aggregate_key, aggregate_sequence) \
+                 SELECT event_id, consumer_name, event_id, 'retry', envelope, 'ada', 'again', ordering_key, \
+                 aggregate_sequence FROM outbox_consumer_parked";
     fixture.db.run(retry).await;
     broker.settle(&event_of("outbox.erased", 1, "a", 15)).await;
     broker.settle(&event_of("ledger.unhandled", 1, "u", 1)).await;
@@ -71,7 +72,7 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let mut erased = event("e", 13);
     erased.context.headers.insert(outbox_runtime::event::ERASED_HEADER.into(), "true".into());
     broker.settle(&erased).await;
-    let unhandled = "SELECT count(unhandled_type) FROM consumer_processed WHERE consumer_name = 'search'";
+    let unhandled = "SELECT count(unhandled_type) FROM outbox_consumer_processed WHERE consumer_name = 'search'";
     fixture.db.until(unhandled, 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
@@ -99,7 +100,7 @@ async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Clie
     broker.settle(&event("b", 1)).await;
     broker.settle(&event("b", 2)).await;
     until(&mut status, |status| status.quarantined == 1).await;
-    age(&fixture.db, "consumer_processed", "processed_at", 2, "consumer_name = 'mail'").await;
+    age(&fixture.db, "outbox_consumer_processed", "processed_at", 2, "consumer_name = 'mail'").await;
     until(&mut status, |status| status.cleaned == 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
@@ -121,8 +122,8 @@ async fn run_projection(fixture: &RoleFixture, Client { db, .. }: &Client) {
     within(Rebuild::new("totals").accept_partial_history(true).run(&fixture.db.conn, AUDIT)).await.unwrap();
     if fixture.db.kind == Kind::Postgres {
         // The table now appears to have been recreated.
-        fixture.db.run("UPDATE consumer_tables SET table_id = 'orders'::regclass").await;
-        fixture.db.until("SELECT count(*) FROM consumer_tables WHERE table_id = 'ledger'::regclass", 1).await;
+        fixture.db.run("UPDATE outbox_consumer_tables SET table_id = 'orders'::regclass").await;
+        fixture.db.until("SELECT count(*) FROM outbox_consumer_tables WHERE table_id = 'ledger'::regclass", 1).await;
     }
     projection.stop().await.unwrap();
 }
@@ -135,7 +136,7 @@ async fn run_index(fixture: &RoleFixture, Client { db, .. }: &Client) {
     raised.event_type = "order.raised".into();
     raised.payload = serde_json::json!({ "by_cents": 1 });
     broker.settle(&raised).await;
-    fixture.db.until("SELECT count(*) FROM consumer_documents", 0).await;
+    fixture.db.until("SELECT count(*) FROM outbox_consumer_documents", 0).await;
     index.stop().await.unwrap();
 }
 
@@ -148,7 +149,7 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
     shop.send(OutOfStock { order: 2 }).await;
     advance_clock(&fixture.db.conn, 2 * HOUR).await.unwrap();
     saga::wait_for(&combined.db, 1, "compensating reserve").await;
-    fixture.db.until("SELECT count(*) FROM consumer_sagas WHERE saga_key = '2'", 0).await;
+    fixture.db.until("SELECT count(*) FROM outbox_consumer_sagas WHERE saga_key = '2'", 0).await;
     // An old start event with a used key looks for an operator's retry.
     let mut late = saga::envelope(&saga::placed(2));
     late.context.occurred_at = chrono::Utc::now() - 3 * HOUR;
@@ -164,17 +165,20 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
     shop.send(OutOfStock { order: 3 }).await;
     shop.stop().await;
     assert_eq!(saga::sent(&fixture.db, 3).await, ["stock.reserve", "prepaid.refund_due"]);
-    client.merge_statements(&combined, "consumer_saga");
-    client.merge_statements(&combined, "consumer_repairs");
-    client.merge_statements(&combined, "consumer_omissions");
+    client.merge_statements(&combined, "outbox_consumer_saga");
+    client.merge_statements(&combined, "outbox_consumer_repairs");
+    client.merge_statements(&combined, "outbox_consumer_omissions");
 }
 
 #[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn consumer_privileges_are_sufficient_and_minimal() {
-    let optional =
-        ["DELETE FROM consumer_processed", "DELETE FROM consumer_positions", "DELETE FROM consumer_omissions"];
+    let optional = [
+        "DELETE FROM outbox_consumer_processed",
+        "DELETE FROM outbox_consumer_positions",
+        "DELETE FROM outbox_consumer_omissions",
+    ];
     assert_sufficient("outbox_consumer", consume, &optional).await;
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         consume(fixture, client).await;
@@ -191,10 +195,10 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
         "UPDATE outbox_sequences SET last_sequence = 0",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "SELECT response FROM outbox_idempotency_keys",
-        "DELETE FROM consumer_registry",
-        "DELETE FROM consumer_repairs",
-        "DELETE FROM consumer_erasures",
-        "DROP TABLE consumer_processed",
+        "DELETE FROM outbox_consumer_registry",
+        "DELETE FROM outbox_consumer_repairs",
+        "DELETE FROM outbox_consumer_erasures",
+        "DROP TABLE outbox_consumer_processed",
     ];
     assert_minimal("outbox_consumer", full_workload, &denied).await;
 }

@@ -51,7 +51,7 @@ async fn database_transport_privileges_are_sufficient() {
 
         let billing = Consumer::builder(consumer, "billing").start_from(StartFrom::Beginning).on(handle);
         let billing = billing.start(feed.source()).await.unwrap();
-        db.until("SELECT count(*) FROM consumer_processed", 1).await;
+        db.until("SELECT count(*) FROM outbox_consumer_processed", 1).await;
         let event_id = Order::place(1).save(&db.conn).await.unwrap().events[0].event_id;
         let consumption = admin::wait_for_consumer(&operator, "billing", event_id, TIMEOUT).await.unwrap();
         assert_eq!(consumption, Consumption::Applied);
@@ -97,7 +97,7 @@ async fn privileges_are_sufficient_to_add_and_retire_either_side() {
         Order::place(1).save(&db.conn).await.unwrap();
         let billing = Consumer::builder(consumer.clone(), "billing").start_from(StartFrom::Beginning).on(handle);
         let billing = within(billing.start(DatabaseTransport::new(consumer).source())).await.unwrap();
-        db.until("SELECT count(*) FROM consumer_processed", 3).await;
+        db.until("SELECT count(*) FROM outbox_consumer_processed", 3).await;
         db.until("SELECT count(*) FROM outbox_pending WHERE in_feed", 1).await;
         billing.stop().await.unwrap();
         assert!(admin::unstable::status(&operator).await.unwrap().has_relay_beside_feed);
@@ -130,7 +130,7 @@ async fn log_privileges_are_sufficient_to_catch_up_and_rebuild() {
         let operator = fixture.login_as(&["outbox_operator"]).await.db;
         within(Rebuild::new("totals").run(&operator, AUDIT)).await.unwrap();
         projection.stop().await.unwrap();
-        assert_eq!(fixture.db.rows("consumer_processed").await, 1);
+        assert_eq!(fixture.db.rows("outbox_consumer_processed").await, 1);
     })
     .await;
 }

@@ -38,8 +38,17 @@ pub struct Client {
 impl Client {
     /// Moves the statements recorded by `other` that contain `text` into this client.
     pub fn merge_statements(&self, other: &Self, text: &str) {
+        self.merge_matching(other, |sql| sql.contains(text));
+    }
+
+    /// Moves the statements recorded by `other` that name a table of the outbox, as opposed to the inbox.
+    pub fn merge_outbox_statements(&self, other: &Self) {
+        self.merge_matching(other, |sql| sql.replace("outbox_consumer_", "").contains("outbox_"));
+    }
+
+    fn merge_matching(&self, other: &Self, matches: impl Fn(&str) -> bool) {
         let statements = other.executed.lock().unwrap().clone();
-        self.executed.lock().unwrap().extend(statements.into_iter().filter(|(sql, _)| sql.contains(text)));
+        self.executed.lock().unwrap().extend(statements.into_iter().filter(|(sql, _)| matches(sql)));
     }
 
     /// Returns the distinct statements executed so far.

@@ -18,7 +18,7 @@ pub async fn unneeded_grants(fixture: &RoleFixture, role: &str, client: &Client)
     let mut executed = Vec::new();
     for statement in client.executed() {
         // Ignore statements that need the privileges of another role.
-        let uses_library_table = ["outbox_", "consumer_"].iter().any(|name| statement.sql.contains(name));
+        let uses_library_table = statement.sql.contains("outbox_");
         if uses_library_table && !is_denied(client, &statement).await {
             executed.push(statement);
         }

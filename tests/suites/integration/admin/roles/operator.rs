@@ -163,7 +163,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     admin::unstable::reset_positions(db, "billing", std::slice::from_ref(db), AUDIT).await.unwrap();
     assert!(admin::unstable::pause_consumer(db, "billing", AUDIT).await.unwrap());
     // The last heartbeat is not guaranteed.
-    age(&fixture.db, "consumer_instances", "heartbeat_at", 1, "1 = 1").await;
+    age(&fixture.db, "outbox_consumer_instances", "heartbeat_at", 1, "1 = 1").await;
     admin::unstable::remove_consumer(db, "billing", admin::unstable::InboxPolicy::Keep, AUDIT).await.unwrap();
 }
 
@@ -244,7 +244,7 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         repair_outbox(fixture, &operator.db).await;
         repair_inbox(fixture, &operator.db).await;
     };
-    let denied = ["DELETE FROM outbox_events", "DELETE FROM outbox_repairs", "DELETE FROM consumer_processed"];
+    let denied = ["DELETE FROM outbox_events", "DELETE FROM outbox_repairs", "DELETE FROM outbox_consumer_processed"];
     assert_sufficient("outbox_operator", repairs, &denied).await;
     let full_workload = async |fixture: &RoleFixture, operator: &Client| {
         repairs(fixture, operator).await;
@@ -252,7 +252,10 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         admin::unstable::remove_consumer(&operator.db, "billing", admin::unstable::InboxPolicy::Delete, AUDIT)
             .await
             .unwrap();
-        assert_eq!(fixture.db.count("SELECT count(*) FROM consumer_attempts WHERE consumer_name = 'billing'").await, 0);
+        assert_eq!(
+            fixture.db.count("SELECT count(*) FROM outbox_consumer_attempts WHERE consumer_name = 'billing'").await,
+            0
+        );
         run_cleanup(fixture, &operator.db).await;
         repair_saga(fixture, &operator.db).await;
         change_timer(fixture, &operator.db).await;
@@ -266,8 +269,8 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         "UPDATE outbox_timers SET payload = '{}'",
         "UPDATE outbox_sequences SET last_sequence = 0",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
-        "DELETE FROM consumer_repairs",
-        "UPDATE consumer_repairs SET actor = 'x'",
+        "DELETE FROM outbox_consumer_repairs",
+        "UPDATE outbox_consumer_repairs SET actor = 'x'",
         "DROP TABLE outbox_events",
     ];
     assert_minimal("outbox_operator", full_workload, &denied).await;

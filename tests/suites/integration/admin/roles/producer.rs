@@ -118,8 +118,8 @@ async fn writer_privileges_are_sufficient_and_minimal() {
         "INSERT INTO outbox_repairs (event_id, kind, actor, reason) \
          VALUES ('00000000-0000-7000-8000-000000000000', 'skip', 'x', 'x')",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
-        "SELECT envelope FROM consumer_parked",
-        "DELETE FROM consumer_processed",
+        "SELECT envelope FROM outbox_consumer_parked",
+        "DELETE FROM outbox_consumer_processed",
         "DELETE FROM outbox_idempotency_keys",
         "DROP TABLE outbox_events",
     ];
@@ -168,7 +168,7 @@ async fn erasing_needs_its_own_privileges() {
         assert!(erase(&fixture.login_as(&["outbox_writer"]).await.db, 1).await.is_err());
         let combined = fixture.login_as(&["outbox_writer", "outbox_eraser"]).await;
         erase(&combined.db, 1).await.unwrap();
-        client.merge_statements(&combined, "outbox_");
+        client.merge_outbox_statements(&combined);
     };
     let denied =
         ["DELETE FROM outbox_events", "UPDATE outbox_events SET aggregate_sequence = 1", "DELETE FROM outbox_audit"];

@@ -143,9 +143,9 @@ async fn relay_privileges_are_sufficient_and_minimal() {
         "UPDATE outbox_pending SET lane = 0",
         "DELETE FROM outbox_sequences",
         "SELECT response FROM outbox_idempotency_keys",
-        "SELECT envelope FROM consumer_parked",
-        "DELETE FROM consumer_processed",
-        "SELECT last_sequence FROM consumer_positions",
+        "SELECT envelope FROM outbox_consumer_parked",
+        "DELETE FROM outbox_consumer_processed",
+        "SELECT last_sequence FROM outbox_consumer_positions",
         "DROP TABLE outbox_events",
     ];
     assert_minimal("outbox_relay", full_workload, &denied).await;

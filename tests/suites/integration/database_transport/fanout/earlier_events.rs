@@ -81,7 +81,7 @@ impl Teams {
 
     /// Stops the consumer once no event is parked, and returns the applied events.
     async fn finish(&self, consumer: Consumer) -> String {
-        until_empty(&self.finance, "consumer_parked").await;
+        until_empty(&self.finance, "outbox_consumer_parked").await;
         within(consumer.stop()).await.unwrap();
         self.applied().await
     }
