@@ -165,13 +165,11 @@ pub(crate) async fn failing_jobs(db: &DatabaseConnection) -> Result<Vec<FailingJ
     let samples = parked_sample(dialect, "consumer_name, ordering_key, aggregate_id, supersedable, reason, since");
     let age = millis_since(dialect, "p.failing_since");
     let sql = format!(
-        "SELECT * FROM (
-           SELECT q.consumer_name AS consumer, q.aggregate_id AS name,
-             (SELECT {age} FROM outbox_consumer_positions p WHERE p.consumer_name = q.consumer_name
-                AND p.ordering_key = q.ordering_key AND p.failing_since < q.first_parked) AS failing_for
-           FROM (SELECT consumer_name, ordering_key, aggregate_id, min(since) AS first_parked FROM ({samples}) sampled
-                 WHERE supersedable GROUP BY consumer_name, ordering_key, aggregate_id) q) jobs
-         WHERE failing_for IS NOT NULL ORDER BY consumer, name"
+        "SELECT job.consumer_name AS consumer, job.aggregate_id AS name, {age} AS failing_for
+         FROM (SELECT consumer_name, ordering_key, aggregate_id, min(since) AS first_parked FROM ({samples}) sampled
+               WHERE supersedable GROUP BY consumer_name, ordering_key, aggregate_id) job
+         JOIN outbox_consumer_positions p ON p.consumer_name = job.consumer_name AND p.ordering_key = job.ordering_key
+         WHERE p.failing_since < job.first_parked ORDER BY consumer, name"
     );
     fetch(db, &sql, &[PARKED_SAMPLE.into()]).await
 }
