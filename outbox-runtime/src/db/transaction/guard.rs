@@ -165,7 +165,7 @@ impl TransactionGuard {
             if self.schemas.is_some() && sets_path(&sql.to_ascii_lowercase()) {
                 restores_search_path.store(true, Ordering::Release);
             }
-            if changes_session(sql, values) {
+            if changes_session(sql, values, self.schemas.is_some()) {
                 discard.store(true, Ordering::Release);
                 WARNING.call_once(|| {
                     tracing::warn!(

@@ -14,15 +14,15 @@ use super::sharing::changes_transaction;
 /// The words after `SET` that limit it to the transaction.
 const LOCAL: [&str; 3] = ["LOCAL", "CONSTRAINTS", "TRANSACTION"];
 
-/// The words after `SET` that select a schema, which the transaction's guard restores.
+/// The words after `SET` that select a schema, which the transaction's guard can restore in a handler.
 const PATH: [&str; 2] = ["search_path", "SCHEMA"];
 
 /// The words that precede a statement in a `DO` block.
 const BLOCK: [&str; 4] = ["BEGIN", "THEN", "ELSE", "LOOP"];
 
-/// Returns whether `sql` appears to change a setting of its session, other than the search path. `values` are its
-/// parameters.
-pub(super) fn changes_session(sql: &str, values: &[Value]) -> bool {
+/// Returns whether `sql` appears to change a setting of its session. `values` are its parameters. The search path
+/// does not count if the caller `restores_path`.
+pub(super) fn changes_session(sql: &str, values: &[Value], restores_path: bool) -> bool {
     if !changes_transaction(sql) {
         return false;
     }
@@ -33,10 +33,14 @@ pub(super) fn changes_session(sql: &str, values: &[Value]) -> bool {
         let is_first = previous == ";" || (is_in_block && is_any(previous, &BLOCK));
         is_in_block |= is_first && is_any(token, &["DO"]);
         let is_lasting = match rest.as_slice() {
-            arguments @ ["(", ..] if is_any(token, &["set_config"]) => is_lasting_call(arguments, values),
+            arguments @ ["(", name, ..] if is_any(token, &["set_config"]) => {
+                let is_restored = restores_path && is_any(name, &["'search_path'"]);
+                !is_restored && is_lasting_call(arguments, values)
+            }
             [scope, name, ..] | [scope @ name] if is_first && is_any(token, &["SET", "RESET"]) => {
                 let name = if is_any(scope, &["SESSION"]) { name } else { scope };
-                !is_any(scope, &LOCAL) && !is_any(name, &PATH)
+                let is_restored = restores_path && is_any(name, &PATH);
+                !is_restored && !is_any(scope, &LOCAL)
             }
             _ => false,
         };
@@ -59,7 +63,6 @@ fn is_lasting_call(tokens: &[&str], values: &[Value]) -> bool {
             (")", 1, _) => break,
             (")", ..) => depth -= 1,
             (",", 1, _) => commas += 1,
-            (_, 1, 0) if is_any(token, &["'search_path'"]) => return false,
             (_, 1, 2) if is_true(token) => return false,
             _ => {}
         }
@@ -101,7 +104,15 @@ mod tests {
     use super::*;
 
     fn is_lasting(sql: &str) -> bool {
-        changes_session(sql, &[true.into(), false.into()])
+        changes_session(sql, &[true.into(), false.into()], true)
+    }
+
+    #[test]
+    fn search_path_counts_unless_it_is_restored() {
+        for sql in ["SET search_path = a", "SET SCHEMA 'a'", "SELECT set_config('search_path', 'a', false)"] {
+            assert!(changes_session(sql, &[], false) && !changes_session(sql, &[], true), "{sql}");
+        }
+        assert!(!changes_session("SET LOCAL search_path = a", &[], false));
     }
 
     #[test]

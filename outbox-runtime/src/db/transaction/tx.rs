@@ -67,7 +67,8 @@ use crate::db::{
 ///
 /// On PostgreSQL, a plain `SET` would reach the next user of the pool. After `SET`, `RESET` or a `set_config` that is
 /// not limited to the transaction, the connection is therefore closed, and the process logs one warning. Use
-/// `SET LOCAL` to avoid that cost. This does not apply to `search_path`, or to statements inside a database function.
+/// `SET LOCAL` to avoid that cost. A handler's `search_path` is restored instead. Statements inside a database function
+/// are not detected.
 ///
 /// MySQL and MariaDB have no such limit. Their variables stay in the session, so set them in every transaction that
 /// reads them.

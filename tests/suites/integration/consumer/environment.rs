@@ -222,7 +222,8 @@ async fn replaced_connections(db: &TestDb, statement: Statement) -> usize {
     let pool = db.connect_with(1).await;
     let session = async || {
         let sql = "SELECT pg_backend_pid(),
-                     concat(current_setting('app.tenant', true), current_user, current_setting('TimeZone'))";
+                     concat(current_setting('app.tenant', true), current_user, current_setting('TimeZone'),
+                       current_setting('search_path'))";
         let row = pool.query_one_raw(Statement::from_string(DbBackend::Postgres, sql)).await.unwrap().unwrap();
         (row.try_get_by_index::<i32>(0).unwrap(), row.try_get_by_index::<String>(1).unwrap())
     };
@@ -258,7 +259,7 @@ async fn session_setting_does_not_reach_the_next_user_of_the_pool() {
         let values = ["app.tenant".into(), "a".into(), is_local.into()];
         Statement::from_sql_and_values(DbBackend::Postgres, "SELECT set_config($1, $2, $3)", values)
     };
-    let local = ["SET LOCAL app.tenant = 'a'", "SET CONSTRAINTS ALL DEFERRED", "SET search_path = public"];
+    let local = ["SET LOCAL app.tenant = 'a'", "SET CONSTRAINTS ALL DEFERRED", "SET LOCAL search_path = public"];
     for statement in local.map(plain).into_iter().chain([bound(true)]) {
         assert_eq!(replaced_connections(&db, statement.clone()).await, 0, "{statement}");
     }
@@ -267,6 +268,8 @@ async fn session_setting_does_not_reach_the_next_user_of_the_pool() {
     for statement in lasting.map(plain).into_iter().chain([bound(false)]) {
         assert_eq!(replaced_connections(&db, statement.clone()).await, 2, "{statement}");
     }
+    // Only a consumer knows the path to restore.
+    assert_eq!(replaced_connections(&db, plain("SET search_path = public")).await, 1);
     assert_eq!(warnings(), 1);
 }
 
