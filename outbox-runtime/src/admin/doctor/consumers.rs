@@ -157,10 +157,10 @@ pub(super) fn check_parked(parked: &ParkedCount) -> Option<Finding> {
 
 pub(super) fn check_job(FailingJob { consumer, name, failing_for }: &FailingJob) -> Option<Finding> {
     let found = format!("job `{name}` of consumer `{consumer}` has been failing for {}", format_age(*failing_for));
+    let quoted = shell_word(consumer);
     let remedy = format!(
-        "find the error with `outbox parked list --consumer {} --reveal` and fix its cause; the job then runs \
-         automatically",
-        shell_word(consumer)
+        "find the error with `outbox parked list --consumer {quoted} --reveal` and fix its cause; the job then runs \
+         automatically"
     );
     (*failing_for >= FAILING_THRESHOLD).then(|| finding("consumers", Severity::Problem, found, &remedy))
 }
