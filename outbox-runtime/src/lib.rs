@@ -75,8 +75,12 @@ mod service;
 mod settings;
 #[cfg(all(test, feature = "_database"))]
 mod simulation;
+#[cfg_attr(not(feature = "_database"), allow(dead_code, reason = "used by the disabled modules"))]
+mod sort;
 #[cfg(feature = "_database")]
 mod store;
+#[cfg(feature = "_database")]
+mod task;
 #[cfg(feature = "_database")]
 mod telemetry;
 #[cfg(all(feature = "_database", feature = "testing"))]

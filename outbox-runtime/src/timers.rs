@@ -36,14 +36,14 @@ pub(crate) fn spawn(
     next_due: impl Fn() -> BoxFuture<'static, Result<Option<Duration>, StoreError>> + Send + 'static,
 ) -> impl Future<Output = ()> {
     let token = shutdown.clone();
-    let task = tokio::spawn(async move {
+    let task = crate::task::spawn(async move {
         let mut signals = signal::subscribe();
         let mut is_failing = false;
         while !token.is_cancelled() {
             let repairs = signals.borrow().repairs;
             let mut result = run_query(next_due()).await;
             if matches!(result, Ok(Some(Duration::ZERO))) {
-                result = Box::pin(fire_due(&db, &token)).await.and(result);
+                result = fire_due(&db, &token).await.and(result);
             }
             let failure = result.as_ref().err().filter(|_| !is_blocked_by_handler(&db));
             if let Some(error) = failure

@@ -40,11 +40,11 @@ async fn main() -> Result<()> {
         [] => {
             let directory = tempfile::tempdir()?;
             let url = format!("sqlite://{}?mode=rwc", directory.path().join("replay.db").display());
-            Box::pin(harness::run(&url)).await
+            harness::run(&url).await
         }
-        [url] if !url.starts_with('-') => Box::pin(harness::run(url)).await,
-        [command, url] if command == "serve-faulty" => Box::pin(replica::serve(url, Release::Faulty)).await,
-        [command, url] if command == "serve-fixed" => Box::pin(replica::serve(url, Release::Fixed)).await,
+        [url] if !url.starts_with('-') => harness::run(url).await,
+        [command, url] if command == "serve-faulty" => replica::serve(url, Release::Faulty).await,
+        [command, url] if command == "serve-fixed" => replica::serve(url, Release::Fixed).await,
         _ => bail!("usage: replay [DATABASE_URL]"),
     }
 }

@@ -36,11 +36,11 @@ const LEASE: Duration = Duration::from_secs(2);
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
     match env::args().skip(1).collect::<Vec<_>>().as_slice() {
-        [] => Box::pin(harness::run()).await,
+        [] => harness::run().await,
         // The harness runs this command as a child process.
         [command, directory] if command == "serve" => {
             harness::process::exit_with_parent();
-            Box::pin(serve(Path::new(directory))).await
+            serve(Path::new(directory)).await
         }
         _ => bail!("usage: search"),
     }
@@ -54,8 +54,8 @@ async fn serve(directory: &Path) -> Result<()> {
         .transport(DatabaseTransport::new(db).lease(LEASE))
         // Small pages make the fill last through several kills.
         .index_with(index::NAME, search, |index| index.batch_size(50).lease(LEASE));
-    let service = Box::pin(service.start()).await?;
-    Ok(Box::pin(service.run_until(pending::<()>())).await?)
+    let service = service.start().await?;
+    Ok(service.run_until(pending::<()>()).await?)
 }
 
 /// Opens or creates an SQLite file. In WAL mode, one process can read while another writes.

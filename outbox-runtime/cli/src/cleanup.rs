@@ -34,7 +34,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
     let CleanupArgs { older_than, yes, .. } = *args;
     let cleanup = Cleanup::older_than(older_than);
     let total = cleanup.count(db).await?;
-    let limits = Box::pin(describe_limits(db, &cleanup, older_than)).await?;
+    let limits = describe_limits(db, &cleanup, older_than).await?;
     let output = |summary: String, json| {
         let lines: Vec<&str> = [&summary].into_iter().chain(&limits).map(String::as_str).collect();
         Output::new(lines.join("\n"), with_fields(json, [("limits", json!(limits))]))
@@ -74,7 +74,7 @@ async fn describe_limits(
         let age = format_duration(age);
         lines.push(format!("A service or relay has a retention of {age}, so newer events are kept."));
     }
-    for subscription in Box::pin(admin::unstable::subscriptions(db)).await? {
+    for subscription in admin::unstable::subscriptions(db).await? {
         let name = escape(&subscription.consumer);
         if let Some(time) = subscription.protects_log_for {
             lines.push(format!(

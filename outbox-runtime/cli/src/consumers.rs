@@ -144,8 +144,8 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     let (action, ConsumerArgs { name, args }) = match command {
         List if consumers.is_empty() => return Ok(Output::new("No consumers.", json!([]))),
         List => return Ok(list(&consumers)),
-        Attempts { name, event_id, reveal } => return Box::pin(attempts(db, name, *event_id, *reveal)).await,
-        Documents { name, limit, reveal } => return Box::pin(documents(db, name, *limit, *reveal)).await,
+        Attempts { name, event_id, reveal } => return attempts(db, name, *event_id, *reveal).await,
+        Documents { name, limit, reveal } => return documents(db, name, *limit, *reveal).await,
         Pause(consumer) => ("pause", consumer),
         Resume(consumer) => ("resume", consumer),
         Start { consumer, .. } => ("start", consumer),
@@ -194,7 +194,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
                 .accept_partial_history(*accept_partial_history)
                 .forget_repairs(*forget_repairs);
             if !no_wait {
-                return Box::pin(rebuild(db, &name, &request, audit, json)).await;
+                return rebuild(db, &name, &request, audit, json).await;
             }
             request.request(db, audit).await?;
             (true, "has a rebuild requested. Follow it with `outbox consumers list`")
@@ -212,7 +212,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
             (true, "is removed")
         }
         ConsumersCommand::ResetPositions { outboxes, .. } => {
-            let logs = Box::pin(open_logs(db, outboxes)).await?;
+            let logs = open_logs(db, outboxes).await?;
             let ResetPositions { positions, discarded, .. } =
                 admin::unstable::reset_positions(db, &name, &logs, audit).await?;
             let events = plural(discarded, "parked event", "parked events");

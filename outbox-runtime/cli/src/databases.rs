@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use outbox_runtime::admin;
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 use serde_json::json;
@@ -48,11 +49,13 @@ pub(super) fn options(url: &str, connections: u32) -> ConnectOptions {
     options
 }
 
-pub(super) async fn connect(options: ConnectOptions) -> Result<DatabaseConnection, CliError> {
-    let url = options.get_url().to_owned();
-    Database::connect(options).await.map_err(|error| {
-        let cause = error_chain(&error).replace(&url, "<redacted URL>");
-        format!("failed to connect to the database: {cause}").into()
+pub(super) fn connect(options: ConnectOptions) -> BoxFuture<'static, Result<DatabaseConnection, CliError>> {
+    Box::pin(async move {
+        let url = options.get_url().to_owned();
+        Database::connect(options).await.map_err(|error| {
+            let cause = error_chain(&error).replace(&url, "<redacted URL>");
+            format!("failed to connect to the database: {cause}").into()
+        })
     })
 }
 

@@ -188,7 +188,7 @@ async fn erase_all<'a>(
     for target in targets {
         let name = target.aggregate_type.as_str();
         let id = target.aggregate_id.as_str();
-        let erasing = Box::pin(erasure::erase(db, name, id, args.repair.audit(), options));
+        let erasing = erasure::erase(db, name, id, args.repair.audit(), options);
         let result = match target.tenant.clone() {
             Some(tenant) => with_tenant(tenant, erasing).await,
             None => erasing.await,
@@ -242,12 +242,12 @@ pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Resu
     let target = Target { aggregate_type: name.clone(), aggregate_id: id.clone(), tenant: args.tenant.clone() };
     let mut inboxes = Vec::new();
     for url in databases::split_urls(&args.inboxes) {
-        inboxes.push(Box::pin(databases::connect(databases::options(url, DEFAULT_CONNECTIONS))).await?);
+        inboxes.push(databases::connect(databases::options(url, DEFAULT_CONNECTIONS)).await?);
     }
     if inboxes.is_empty() && admin::unstable::installed_schemas(db).await?.contains(&Schema::Inbox) {
         inboxes.push(db.clone());
     }
-    let reports = Box::pin(erasure::history(db, name, id, args.tenant.as_deref(), &inboxes)).await?;
+    let reports = erasure::history(db, name, id, args.tenant.as_deref(), &inboxes).await?;
     let Some(newest) = reports.last() else {
         return Err(format!("{target} has not been erased in this outbox; check the ID and the tenant").into());
     };

@@ -146,7 +146,7 @@ pub(super) async fn run(
                     let _ = writeln!(err, "warning: no events found; check the ID and the tenant");
                 }
             }
-            if Box::pin(omits_events_without_tenant(db, &filter)).await? {
+            if omits_events_without_tenant(db, &filter).await? {
                 let _ = writeln!(err, "warning: this ID also has events without a tenant; list them with --no-tenant");
             }
             Ok(list(&found, page.limit))
@@ -155,7 +155,7 @@ pub(super) async fn run(
             Some((mut event, stored)) => {
                 event.error =
                     event.error.as_deref().map(|error| visible_error(&event.event_type, error, display)).transpose()?;
-                let superseded_in = Box::pin(superseding_consumers(db, &event, &stored)).await?;
+                let superseded_in = superseding_consumers(db, &event, &stored).await?;
                 show(&event, &stored, &superseded_in, display)
             }
             None => Err(format!(
@@ -163,7 +163,7 @@ pub(super) async fn run(
             )
             .into()),
         },
-        EventsCommand::Check { ignore } => Box::pin(check(db, ignore)).await,
+        EventsCommand::Check { ignore } => check(db, ignore).await,
     }
 }
 
@@ -192,7 +192,7 @@ async fn check(db: &DatabaseConnection, ignore: &[String]) -> Result<Output, Cli
         bar.set_length(total);
         bar.set_position(done);
     };
-    let result = Box::pin(check_events(db, progress)).await;
+    let result = check_events(db, progress).await;
     bar.finish_and_clear();
     let mut report = result?;
     report.counts.retain(|(name, version), _| !ignore.contains(name) && !ignore.contains(&format!("{name}@{version}")));

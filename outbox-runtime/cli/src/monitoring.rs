@@ -91,7 +91,7 @@ async fn scrape(State((prometheus, samplers)): State<(PrometheusHandle, Vec<Samp
     let limit = if samplers.len() > 1 { SAMPLE_TIMEOUT } else { Duration::MAX };
     let mut running = Vec::new();
     for sampler in &samplers {
-        running.push(timeout(limit, Box::pin(sampler.sample())));
+        running.push(timeout(limit, sampler.sample()));
     }
     let mut errors = Vec::new();
     for result in join_all(running).await {

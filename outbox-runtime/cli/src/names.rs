@@ -26,7 +26,7 @@ pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Resul
 
 /// Resolves an alias. Returns other names unchanged, and all names if the database has no readable inbox.
 pub(super) async fn first_name(db: &DatabaseConnection, name: &str) -> String {
-    let consumers = Box::pin(admin::consumer_health(db)).await.unwrap_or_default();
+    let consumers = admin::consumer_health(db).await.unwrap_or_default();
     let renamed = consumers.into_iter().find(|consumer| consumer.alias.as_deref() == Some(name));
     renamed.map_or_else(|| name.to_owned(), |consumer| consumer.name)
 }
@@ -38,7 +38,7 @@ pub(super) async fn check_recipient(db: &DatabaseConnection, to: &str, name: &st
             admin::unstable::subscriptions(db).await?.into_iter().map(|found| found.consumer).collect();
         let name = if known.contains(name) { name.to_owned() } else { first_name(db, name).await };
         check("subscription", &name, &known)?;
-        let consumers = Box::pin(admin::consumer_health(db)).await.unwrap_or_default();
+        let consumers = admin::consumer_health(db).await.unwrap_or_default();
         let has_switched = consumers.iter().any(|consumer| consumer.name == name && consumer.uses_broker);
         let warning = || format!("consumer `{}` has switched to a broker; pass that broker to --to", escape(&name));
         return Ok(has_switched.then(warning));

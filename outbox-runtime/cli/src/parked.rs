@@ -253,9 +253,9 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ParkedCommand) -> Res
 }
 
 async fn check_names(db: &DatabaseConnection, target: Target<'_>, filter: &RepairFilter<'_>) -> Result<(), CliError> {
-    Box::pin(names::check_aggregate_type(db, target, filter.aggregate_type)).await?;
-    Box::pin(names::check_known_tenant(db, target, filter.tenant)).await?;
-    Box::pin(names::check_event_type(db, target, filter.event_type)).await
+    names::check_aggregate_type(db, target, filter.aggregate_type).await?;
+    names::check_known_tenant(db, target, filter.tenant).await?;
+    names::check_event_type(db, target, filter.event_type).await
 }
 
 async fn nothing_found(
@@ -296,7 +296,7 @@ async fn with_hint(
 ) -> Result<String, CliError> {
     let mut lines = vec![text];
     if matched == 0 && target == Target::Outbox {
-        lines.extend(Box::pin(parked_elsewhere(db, target, "list")).await?);
+        lines.extend(parked_elsewhere(db, target, "list").await?);
     }
     Ok(lines.join("\n"))
 }
@@ -437,7 +437,7 @@ async fn show(
     );
     let mut history = Value::Null;
     if let Target::Consumer(name) = target {
-        let mut attempts = Box::pin(admin::unstable::attempts(db, name, event_id)).await?;
+        let mut attempts = admin::unstable::attempts(db, name, event_id).await?;
         for attempt in &mut attempts {
             attempt.error = locked_schema::visible_error(&attempt.event_type, &attempt.error, display)?;
         }

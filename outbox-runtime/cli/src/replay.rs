@@ -102,7 +102,7 @@ pub(super) struct ReplayArgs {
 async fn has_event_type(db: &DatabaseConnection, name: &str) -> Result<bool, CliError> {
     let mut filter = EventFilter::default();
     filter.event_type = Some(name);
-    Ok(!Box::pin(events::list(db, &filter, 1)).await?.is_empty())
+    Ok(!events::list(db, &filter, 1).await?.is_empty())
 }
 
 pub(super) async fn run(
@@ -118,7 +118,7 @@ pub(super) async fn run(
         names::check_tenant(db, args.aggregate_type.as_deref().as_slice()).await?;
     }
     if let Some(name) = &args.consumer
-        && let Some(warning) = Box::pin(names::check_recipient(db, &args.broker.to, name)).await?
+        && let Some(warning) = names::check_recipient(db, &args.broker.to, name).await?
     {
         let _ = writeln!(err, "warning: {warning}");
     }

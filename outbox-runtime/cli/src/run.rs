@@ -185,7 +185,7 @@ async fn execute(
                     ));
                 }
                 [url] => *url,
-                several => return Box::pin(execute_on_several(several, cli, command, out)).await,
+                several => return execute_on_several(several, cli, command, out).await,
             };
             let db = databases::connect(databases::options(url, pool_size(command))).await?;
             let result = execute_on(&db, cli, command, out, err).await;
@@ -228,7 +228,7 @@ async fn execute_on_several(
     let (concurrency, limit) = match command {
         DatabaseCommand::Relay(args) => {
             let shards = databases::open(urls, args.max_connections, None).await?;
-            let result = Box::pin(relay::run(&shards, args, &cli.publishers, cli.log_format)).await;
+            let result = relay::run(&shards, args, &cli.publishers, cli.log_format).await;
             let mut closing = Vec::new();
             for shard in &shards {
                 closing.push(databases::close(&shard.db));
@@ -300,13 +300,11 @@ async fn execute_on(
             migrate::run(db, *part, schema.as_deref(), *lanes, mode.dry_run).await?
         }
         DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
-        DatabaseCommand::MarkCopy { undo, repair } => Box::pin(copy::run(db, !*undo, repair)).await?,
-        DatabaseCommand::PublishType { event_type, repair } => {
-            Box::pin(local_types::publish(db, event_type, repair)).await?
-        }
-        DatabaseCommand::ResetOwner(args) => Box::pin(owner::reset(db, args)).await?,
+        DatabaseCommand::MarkCopy { undo, repair } => copy::run(db, !*undo, repair).await?,
+        DatabaseCommand::PublishType { event_type, repair } => local_types::publish(db, event_type, repair).await?,
+        DatabaseCommand::ResetOwner(args) => owner::reset(db, args).await?,
         DatabaseCommand::Relay(args) => {
-            Box::pin(relay::run(&only(db), args, &cli.publishers, cli.log_format)).await?;
+            relay::run(&only(db), args, &cli.publishers, cli.log_format).await?;
             return Ok(None);
         }
         DatabaseCommand::Debezium(command) => debezium::run(db, command).await?,
@@ -316,17 +314,17 @@ async fn execute_on(
             return Ok(None);
         }
         DatabaseCommand::Events(command) => events::run(db, command, err).await?,
-        DatabaseCommand::Timers(command) => Box::pin(timers::run(db, command, cli.log_format)).await?,
-        DatabaseCommand::Consumers(command) => Box::pin(consumers::run(db, command)).await?,
-        DatabaseCommand::Parked(command) => Box::pin(parked::run(db, command)).await?,
+        DatabaseCommand::Timers(command) => timers::run(db, command, cli.log_format).await?,
+        DatabaseCommand::Consumers(command) => consumers::run(db, command).await?,
+        DatabaseCommand::Parked(command) => parked::run(db, command).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
-        DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
-        DatabaseCommand::Retire(command) => Box::pin(retire::run(db, command)).await?,
+        DatabaseCommand::Subscriptions(command) => subscriptions::run(db, command).await?,
+        DatabaseCommand::Retire(command) => retire::run(db, command).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
-        DatabaseCommand::Verify(args) => Box::pin(verify::run(db, args)).await?,
+        DatabaseCommand::Verify(args) => verify::run(db, args).await?,
         DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
-        DatabaseCommand::Erase(args) => Box::pin(erase::run(db, args)).await?,
-        DatabaseCommand::Erasures(args) => Box::pin(erase::report(db, args)).await?,
+        DatabaseCommand::Erase(args) => erase::run(db, args).await?,
+        DatabaseCommand::Erasures(args) => erase::report(db, args).await?,
         #[cfg(feature = "dashboard")]
         DatabaseCommand::Dashboard(args) => {
             super::dashboard::run(&only(db), args, cli.log_format, cli.json, out).await?;

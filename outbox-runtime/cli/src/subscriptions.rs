@@ -58,7 +58,7 @@ async fn remove(
         None => return Err(AdminError::not_subscribed(consumer).into()),
     };
     // The inbox may be in another database, so it is unknown whether the consumer has switched.
-    let has_broker = Box::pin(admin::unstable::status(db)).await?.has_relay_beside_feed;
+    let has_broker = admin::unstable::status(db).await?.has_relay_beside_feed;
     let describe = |verb: &str, count| {
         let events = plural(count, "event", "events");
         if has_broker {

@@ -114,7 +114,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Ou
     let causes = causes.join("; ");
     // An aggregate may have moved to an unavailable outbox, so the others alone could show a false loss.
     let mut output = match (action(args), unavailable.is_empty()) {
-        (Some(action), true) => Box::pin(resolve(db, &outboxes, args, action)).await?,
+        (Some(action), true) => resolve(db, &outboxes, args, action).await?,
         (Some(_), false) => return Err(format!("cannot change consumer `{consumer}`: {causes}").into()),
         (None, true) => describe(consumer, &verify(configure(db, &outboxes, args)).await?),
         (None, false) => {
@@ -181,7 +181,7 @@ async fn resolve(
     let mut resolved = 0;
     if affected > 0 {
         confirm(&format!("Really {plan}?"), args.yes)?;
-        resolved = Box::pin(selection().resolve(&report, action, audit)).await?;
+        resolved = selection().resolve(&report, action, audit).await?;
     }
     let done = match &waiver {
         Some(waiver) => format!("Kept {waiver}"),
@@ -219,7 +219,7 @@ fn configure(db: &DatabaseConnection, outboxes: &[DatabaseConnection], args: &Ve
 }
 
 async fn verify(verify: Verify) -> Result<Report, CliError> {
-    Ok(Box::pin(verify.run()).await?)
+    Ok(verify.run().await?)
 }
 
 fn explain(state: EventState, report: &Report) -> &'static str {

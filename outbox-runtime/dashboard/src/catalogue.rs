@@ -18,7 +18,7 @@ use super::{
 
 pub(super) async fn show(Extension(context): Extension<Context>) -> Response {
     // The types come from the program, so the page remains useful during an outage.
-    let handlers = tokio::time::timeout(TIMEOUT / 4, Box::pin(handlers(&context))).await.ok().and_then(Result::ok);
+    let handlers = tokio::time::timeout(TIMEOUT / 4, handlers(&context)).await.ok().and_then(Result::ok);
     let types = catalogue::event_types();
     let body = html! {
         @if types.is_empty() {

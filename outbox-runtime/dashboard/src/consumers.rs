@@ -42,7 +42,7 @@ pub(super) async fn list(context: &Context) -> Result<Vec<ConsumerHealth>, PageE
     if !context.has(Schema::Inbox).await? {
         return Ok(Vec::new());
     }
-    Ok(Box::pin(admin::consumer_health(&context.db)).await?)
+    Ok(admin::consumer_health(&context.db).await?)
 }
 
 /// Returns the event at which a projection is halted.

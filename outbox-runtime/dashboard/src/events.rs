@@ -199,8 +199,8 @@ pub(super) async fn show(
             parked_heads.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id, stuck.reason)));
         }
     }
-    let found = if context.has(Schema::Outbox).await? { Box::pin(events::find(db, id)).await? } else { None };
-    let trail = Box::pin(Trail::find(&context, id, visibility)).await?;
+    let found = if context.has(Schema::Outbox).await? { events::find(db, id).await? } else { None };
+    let trail = Trail::find(&context, id, visibility).await?;
     let Some((event, stored)) = found else {
         if let Some((consumer, _)) = parked_by.first() {
             return Ok(Redirect::to(&parked_event_url(consumer, id)).into_response());

@@ -53,7 +53,7 @@ impl<'a> Gap<'a> {
         // Another service may use the same aggregate names and IDs. A sequence that was moved here keeps its producer.
         if context.has(Schema::Outbox).await?
             && (admin::unstable::producer_id(db).await? == key.producer_id
-                || Box::pin(admin::unstable::events::find(db, envelope.context.event_id)).await?.is_some())
+                || admin::unstable::events::find(db, envelope.context.event_id).await?.is_some())
         {
             gap.available = Some(gap.selection().count(db).await?);
             // A consumer that has switched to a broker may still have its subscription.
@@ -132,9 +132,9 @@ pub(super) async fn replay(
     let db = &context.db;
     let target = Target::Consumer(&consumer);
     context.require(target).await?;
-    let event = Box::pin(repair::find(db, target, id)).await?.ok_or_else(|| AdminError::changed(id))?;
-    let envelope = Box::pin(repair::envelope(db, target, id)).await?;
-    let gap = Box::pin(Gap::find(&context, &consumer, &event, envelope.as_ref())).await?;
+    let event = repair::find(db, target, id).await?.ok_or_else(|| AdminError::changed(id))?;
+    let envelope = repair::envelope(db, target, id).await?;
+    let gap = Gap::find(&context, &consumer, &event, envelope.as_ref()).await?;
     let gap = gap.filter(|gap| gap.available.is_some_and(|available| available > 0));
     let gap = gap.ok_or_else(|| PageError::Conflict("No missing event is in this database's log.".into()))?;
     let publisher =
@@ -143,7 +143,7 @@ pub(super) async fn replay(
     let user = context.access.user();
     let replay_id = replay.id().to_string();
     tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "replaying missing events");
-    let (sent, problem) = match Box::pin(replay.run_until(sleep(MAX_DURATION))).await {
+    let (sent, problem) = match replay.run_until(sleep(MAX_DURATION)).await {
         Ok(outcome) if outcome.was_stopped => (Some(outcome.sent), "The time ran out. Check the broker and try again."),
         Ok(outcome) if !outcome.held.is_empty() => (Some(outcome.sent), "The others have not been published yet."),
         Ok(outcome) => (Some(outcome.sent), ""),

@@ -281,7 +281,7 @@ pub(super) async fn repair(
     let audit =
         context.audit(&form.reason, form.confirm || form.action == Action::Retry).map_err(PageError::Invalid)?;
     if form.action == Action::Retry {
-        let report = Box::pin(apply(&context, &search, &form, audit)).await?;
+        let report = apply(&context, &search, &form, audit).await?;
         return Ok(respond(&context, report));
     }
     // A skip can outlast its request, and with it the limit on concurrent requests.
@@ -291,7 +291,7 @@ pub(super) async fn repair(
     let actor = audit.actor.to_owned();
     let reason = audit.reason.to_owned();
     let task = tokio::spawn(async move {
-        let result = Box::pin(apply(&context, &search, &form, Audit::new(&actor, &reason))).await;
+        let result = apply(&context, &search, &form, Audit::new(&actor, &reason)).await;
         // The browser may no longer be waiting for the result.
         match &result {
             Ok(report) => (*last_skip).clone_from(&report.failures),

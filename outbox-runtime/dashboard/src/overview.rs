@@ -92,7 +92,7 @@ pub(super) async fn show(
     let snapshot = if let Some((_, snapshot)) = cached.as_ref().filter(|(taken_at, _)| taken_at.elapsed() < CACHE_TTL) {
         Arc::clone(snapshot)
     } else {
-        let snapshot = Arc::new(Box::pin(Snapshot::take(&context)).await?);
+        let snapshot = Arc::new(Snapshot::take(&context).await?);
         Arc::clone(&cached.insert((Instant::now(), snapshot)).1)
     };
     drop(cached);

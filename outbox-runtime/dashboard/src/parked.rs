@@ -151,7 +151,7 @@ pub(super) struct RepairForm {
 }
 
 pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): Form<RepairForm>) -> PageResult {
-    Box::pin(apply(&context, &form)).await
+    apply(&context, &form).await
 }
 
 async fn apply(context: &Context, form: &RepairForm) -> PageResult {
@@ -232,12 +232,11 @@ async fn render(
         let blocked = repair::blocked_by(&context.db, consumer, id, MAX_BLOCKED).await?;
         (blocked, trail::attempts(context, consumer, id, visibility).await?)
     };
-    let health = if consumer.is_empty() { Vec::new() } else { Box::pin(consumers::list(context)).await? };
+    let health = if consumer.is_empty() { Vec::new() } else { consumers::list(context).await? };
     let halts_projection = health.iter().any(|found| found.name == consumer && consumers::halted_at(found) == Some(id));
     let envelope = repair::envelope(&context.db, target(consumer), id).await?;
     let envelope = envelope.as_ref();
-    let gap =
-        if context.access.may_repair() { Box::pin(Gap::find(context, consumer, event, envelope)).await? } else { None };
+    let gap = if context.access.may_repair() { Gap::find(context, consumer, event, envelope).await? } else { None };
     let body = html! {
         @if let Some((_, problem)) = rejected { p.notice.problem role="alert" { (message(problem)) } }
         dl {

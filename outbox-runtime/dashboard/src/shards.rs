@@ -72,7 +72,7 @@ pub(super) async fn list(State(shards): State<Arc<Shards>>) -> Response {
 async fn check(shards: Arc<Shards>, database: Arc<Database>) -> Markup {
     let _permit = shards.permits.acquire().await;
     let db = database.connection();
-    match timeout(CHECK_TIMEOUT, Box::pin(summarize(&db))).await {
+    match timeout(CHECK_TIMEOUT, summarize(&db)).await {
         Ok(Ok(cells)) => cells,
         Ok(Err(error)) => {
             // The causes can quote stored data, so only the log has them.

@@ -52,7 +52,7 @@ pub(super) async fn attempts(
     id: Uuid,
     visibility: Visibility,
 ) -> Result<Markup, PageError> {
-    let attempts = Box::pin(admin::unstable::attempts(&context.db, consumer, id)).await?;
+    let attempts = admin::unstable::attempts(&context.db, consumer, id).await?;
     let rows = html! {
         @for attempt in &attempts {
             tr {
@@ -150,7 +150,7 @@ impl Trail {
 /// Renders `events` with their states in the outbox and in this database's consumers.
 pub(super) async fn event_table(context: &Context, events: &[LoggedEvent]) -> Result<Markup, PageError> {
     let states = if !events.is_empty() && context.has(Schema::Inbox).await? {
-        Box::pin(admin::unstable::consumptions(&context.db, events)).await?
+        admin::unstable::consumptions(&context.db, events).await?
     } else {
         BTreeMap::new()
     };

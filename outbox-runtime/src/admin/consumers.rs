@@ -46,7 +46,7 @@ pub enum InboxPolicy {
 /// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 #[doc(alias = "suspend")]
 pub async fn pause_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
-    Box::pin(set_paused(db, name, true, audit)).await
+    set_paused(db, name, true, audit).await
 }
 
 /// Ends a [pause](pause_consumer) and records this in the audit log. Returns `false` and changes nothing if the
@@ -55,7 +55,7 @@ pub async fn pause_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_
 /// # Errors
 /// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn resume_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
-    Box::pin(set_paused(db, name, false, audit)).await
+    set_paused(db, name, false, audit).await
 }
 
 async fn set_paused(
@@ -92,7 +92,7 @@ pub async fn start_consumer(
         return Err(AdminError::not_for_projection(name));
     }
     let change = |record: &mut Record, now| record.set_start(start.resolve(now));
-    let is_set = Box::pin(update(db, &entry.name, ["start", &format!("{start:?}")], audit, &change)).await?;
+    let is_set = update(db, &entry.name, ["start", &format!("{start:?}")], audit, &change).await?;
     if is_set {
         Ok(())
     } else {
@@ -116,10 +116,10 @@ pub async fn drop_event_type(
 ) -> Result<Option<u64>, AdminError> {
     audit.validate_for(db)?;
     let name = find(db, name).await?.name;
-    let parked = Box::pin(repair::count_parked(db, &name, event_type)).await?;
+    let parked = repair::count_parked(db, &name, event_type).await?;
     let change = |record: &mut Record, _| record.drop_event_type(event_type);
-    let is_dropped = Box::pin(update(db, &name, ["drop_type", event_type], audit, &change)).await?;
-    Box::pin(repair::retry_unhandled(db, &name)).await?;
+    let is_dropped = update(db, &name, ["drop_type", event_type], audit, &change).await?;
+    repair::retry_unhandled(db, &name).await?;
     Ok(is_dropped.then_some(parked))
 }
 
@@ -140,7 +140,7 @@ pub async fn fill_index(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -
         record.begin_fill();
         true
     };
-    Box::pin(update(db, &name, ["fill", "all documents"], audit, &change)).await?;
+    update(db, &name, ["fill", "all documents"], audit, &change).await?;
     Ok(())
 }
 
@@ -156,7 +156,7 @@ pub async fn failing_documents(
     limit: u32,
 ) -> Result<Vec<FailingDocument>, AdminError> {
     let documents = Documents::of(db, &find_index(db, name).await?)?;
-    Ok(Box::pin(documents.failing(db, limit)).await?)
+    Ok(documents.failing(db, limit).await?)
 }
 
 /// Returns the stored name of an index.
@@ -191,21 +191,21 @@ pub async fn remove_consumer(
     // The subscription may belong to a consumer of the same name in another database.
     if installed_schemas(db).await?.contains(&Schema::Outbox)
         && let Some(subscription) = subscriptions::find(db, &name).await?
-        && (subscription.inbox_id.is_empty() || subscription.inbox_id == Box::pin(read_inbox_id(db)).await?)
+        && (subscription.inbox_id.is_empty() || subscription.inbox_id == read_inbox_id(db).await?)
     {
-        Box::pin(unsubscribe(db, &name, audit)).await?;
+        unsubscribe(db, &name, audit).await?;
     }
     // Such a projection has no inbox to keep, and its record would hide one that is renamed to its name.
     let has_only_waited = record.stage() == Stage::New && record.projection.table_conflict().is_some();
     let deletes_inbox = inbox == InboxPolicy::Delete || has_only_waited || record.is_index();
     let statements = repair::removal(Dialect::of(db)?, &name, deletes_inbox);
-    Box::pin(execute(db, &name, "remove", audit, statements)).await?;
+    execute(db, &name, "remove", audit, statements).await?;
     Ok(())
 }
 
 /// Returns the consumer with this name or alias.
 pub(super) async fn find(db: &DatabaseConnection, name: &str) -> Result<Entry, AdminError> {
-    let found = Box::pin(registry::find(db, name)).await?;
+    let found = registry::find(db, name).await?;
     found.ok_or_else(|| AdminError::unknown_consumer(name))
 }
 

@@ -16,12 +16,12 @@ use crate::{db::StoreError, store::copy};
 #[doc(alias("staging", "OUTBOX_COPY"))]
 pub async fn set_copy(db: &DatabaseConnection, is_copy: bool, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
-    let schemas = Box::pin(installed_schemas(db)).await?;
+    let schemas = installed_schemas(db).await?;
     if schemas.is_empty() {
         return Err(StoreError::NotMigrated.into());
     }
     for schema in &schemas {
-        if Box::pin(copy::is_in_use(db, *schema)).await? {
+        if copy::is_in_use(db, *schema).await? {
             return Err(AdminError::InUse(
                 "cannot mark the database: a relay or consumer is running; stop it, or wait 30 seconds after a \
                  restore"
@@ -29,5 +29,5 @@ pub async fn set_copy(db: &DatabaseConnection, is_copy: bool, audit: Audit<'_>) 
             ));
         }
     }
-    Ok(Box::pin(copy::set(db, &schemas, is_copy, [audit.actor, audit.reason])).await?)
+    Ok(copy::set(db, &schemas, is_copy, [audit.actor, audit.reason]).await?)
 }

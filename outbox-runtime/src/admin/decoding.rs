@@ -153,17 +153,16 @@ pub async fn check_events(
         let mut done = 0;
         loop {
             progress(done, total.max(done));
-            let rows =
-                Box::pin(history::read(db, Route::Relay, range, &Filter::default(), PAGE_ROWS, PAGE_BYTES)).await?;
+            let rows = history::read(db, Route::Relay, range, &Filter::default(), PAGE_ROWS, PAGE_BYTES).await?;
             let Some(last) = rows.last() else { break };
             range.after = last.cursor;
             for row in &rows {
                 report.add(Place::Log, row.event_id, row.event.as_ref().ok());
                 done += 1;
             }
-            Box::pin(check_local_events(db, &rows, &mut report)).await?;
+            check_local_events(db, &rows, &mut report).await?;
         }
-        Box::pin(check_originals(db, &mut report)).await?;
+        check_originals(db, &mut report).await?;
     }
     if schemas.contains(&Schema::Inbox) {
         payload_scan::parked(db, |name, id, event| report.add(Place::ParkedBy(name), id, event.as_ref())).await?;

@@ -2,6 +2,7 @@
 //!
 //! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
 
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -105,14 +106,14 @@ pub async fn erase(
     options: EraseOptions,
 ) -> Result<Erasure, AdminError> {
     audit.validate_for(db)?;
-    let (aggregate, sequence_name, saga) = Box::pin(resolve(db, aggregate_type)).await?;
+    let (aggregate, sequence_name, saga) = resolve(db, aggregate_type).await?;
     if id.chars().count() > MAX_AGGREGATE_ID || id.contains('\0') {
         let problem = "key is too long or contains U+0000".into();
         return Err(AdminError::Erase(Box::new(SaveError::Key { aggregate, problem })));
     }
     let audit = [audit.actor.to_owned(), audit.reason.to_owned()];
     let is_partial = options.partial;
-    let tx = Box::pin(Tx::open(db, read_committed(db))).await.map_err(StoreError::from)?;
+    let tx = Tx::open(db, read_committed(db)).await.map_err(StoreError::from)?;
     let work = Box::pin(async {
         // Deliveries also lock the instance before its sequence.
         if let Some(store) = &saga {
@@ -164,7 +165,7 @@ pub async fn report(
     tenant: Option<&str>,
     inboxes: &[DatabaseConnection],
 ) -> Result<Option<ErasureReport>, StoreError> {
-    Ok(Box::pin(history(db, aggregate_type, id, tenant, inboxes)).await?.pop())
+    Ok(history(db, aggregate_type, id, tenant, inboxes).await?.pop())
 }
 
 /// Returns the erasures of one aggregate, oldest first, with their progress in each consumer of `inboxes`.
@@ -181,7 +182,7 @@ pub async fn history(
 ) -> Result<Vec<ErasureReport>, StoreError> {
     let mut entries = erasure::list(db, Some([aggregate_type, id])).await?;
     entries.retain(|entry| entry.tenant.as_deref() == tenant);
-    let subscriptions = Box::pin(stats::subscriptions::list(db)).await?;
+    let subscriptions = stats::subscriptions::list(db).await?;
     let mut unexamined: Vec<String> = subscriptions.into_iter().map(|subscription| subscription.consumer).collect();
     for inbox in inboxes {
         let examined = stats::names::consumers(inbox).await?;
@@ -192,51 +193,57 @@ pub async fn history(
         let mut unpublished = Vec::new();
         let mut consumers = Vec::new();
         for &marker in &entry.erasure.markers {
-            if Box::pin(is_pending(db, Route::Relay, marker)).await? {
+            if is_pending(db, Route::Relay, marker).await? {
                 unpublished.push(marker);
             }
         }
         for inbox in inboxes {
-            consumers.extend(Box::pin(examine(inbox, &entry.erasure)).await?);
+            consumers.extend(examine(inbox, &entry.erasure).await?);
         }
         reports.push(ErasureReport { entry, unpublished, consumers, unexamined: unexamined.clone() });
     }
     Ok(reports)
 }
 
-async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<ConsumerErasure>, StoreError> {
-    let mut consumers = Vec::new();
-    if erasure.markers.is_empty() {
-        return Ok(consumers);
-    }
-    for entry in registry::list(inbox).await? {
-        let mut states = Vec::new();
-        let mut omissions = Vec::new();
-        let handled_since = entry.record.coverage.handles_since(Erased::TYPE);
-        // An index has had its handler from the start.
-        let added_at = handled_since.filter(|_| !entry.record.is_index());
-        for &marker in &erasure.markers {
-            let (state, omitted) = progress(inbox, &entry.name, marker, added_at).await?;
-            states.push(state);
-            omissions.extend(omitted);
+fn examine<'a>(
+    inbox: &'a DatabaseConnection,
+    erasure: &'a Erasure,
+) -> BoxFuture<'a, Result<Vec<ConsumerErasure>, StoreError>> {
+    Box::pin(async move {
+        let mut consumers = Vec::new();
+        if erasure.markers.is_empty() {
+            return Ok(consumers);
         }
-        let state = states.into_iter().min();
-        // A projection that was rebuilt without its handler has recorded the marker, but will never reach it again.
-        let is_awaited = matches!(state, Some(ErasureState::NotReceived | ErasureState::Parked));
-        let state = state.filter(|_| !is_awaited || entry.record.coverage.reads_erasures(&erasure.sequence_name));
-        let has_handler = handled_since.is_some();
-        let consumer = entry.alias.unwrap_or(entry.name);
-        consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });
-    }
-    // A saga's buffer outlives its consumer, because a payment must be used or refunded. No erasure reaches it then.
-    consumers.extend(saga_buffer::removed_consumers(inbox).await?.into_iter().map(|consumer| ConsumerErasure {
-        database: database_name(inbox),
-        consumer,
-        state: Some(ErasureState::NotReceived),
-        has_handler: false,
-        omissions: Vec::new(),
-    }));
-    Ok(consumers)
+        for entry in registry::list(inbox).await? {
+            let mut states = Vec::new();
+            let mut omissions = Vec::new();
+            let handled_since = entry.record.coverage.handles_since(Erased::TYPE);
+            // An index has had its handler from the start.
+            let added_at = handled_since.filter(|_| !entry.record.is_index());
+            for &marker in &erasure.markers {
+                let (state, omitted) = progress(inbox, &entry.name, marker, added_at).await?;
+                states.push(state);
+                omissions.extend(omitted);
+            }
+            let state = states.into_iter().min();
+            // A projection that was rebuilt without its handler has recorded the marker, but will never reach it again.
+            let is_awaited = matches!(state, Some(ErasureState::NotReceived | ErasureState::Parked));
+            let state = state.filter(|_| !is_awaited || entry.record.coverage.reads_erasures(&erasure.sequence_name));
+            let has_handler = handled_since.is_some();
+            let consumer = entry.alias.unwrap_or(entry.name);
+            consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });
+        }
+        // A saga's buffer outlives its consumer, because a payment must be used or refunded. No erasure reaches
+        // it then.
+        consumers.extend(saga_buffer::removed_consumers(inbox).await?.into_iter().map(|consumer| ConsumerErasure {
+            database: database_name(inbox),
+            consumer,
+            state: Some(ErasureState::NotReceived),
+            has_handler: false,
+            omissions: Vec::new(),
+        }));
+        Ok(consumers)
+    })
 }
 
 /// Returns the aggregate's name and sequence name, and its instances if it is a saga.

@@ -15,7 +15,7 @@ use crate::store::outbox::local_types;
 /// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn publish_event_type(db: &DatabaseConnection, event_type: &str, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
-    let was_local = Box::pin(local_types::remove(db, event_type, audit.actor, audit.reason)).await?;
+    let was_local = local_types::remove(db, event_type, audit.actor, audit.reason).await?;
     if was_local {
         Ok(())
     } else {

@@ -155,8 +155,7 @@ impl<'a> MigrateOptions<'a> {
             let changed = self.perform(db, Action::Create { lanes: self.lanes }).await?;
             if self.schemas.contains(&Schema::Outbox) {
                 if let Some(name) = self.outbox_name
-                    && let Some(problem) =
-                        StoreError::unless_denied(Box::pin(owner::compare_name(db, name)).await)?.flatten()
+                    && let Some(problem) = StoreError::unless_denied(owner::compare_name(db, name).await)?.flatten()
                 {
                     return Err(MigrateError::Refused(format!(
                         "cannot use this outbox: {problem}; give each service its own database or schema, or use \
@@ -164,8 +163,8 @@ impl<'a> MigrateOptions<'a> {
                          `outbox reset-owner --reason TEXT`"
                     )));
                 }
-                Box::pin(declare_aggregates(db)).await?;
-                Box::pin(local_types::declare_if_permitted(db)).await?;
+                declare_aggregates(db).await?;
+                local_types::declare_if_permitted(db).await?;
             }
             Ok(changed)
         })
@@ -233,7 +232,7 @@ impl<'a> MigrateOptions<'a> {
         let mut pending = Vec::new();
         for &schema in self.schemas {
             // Boxed to keep the caller's future small.
-            match Box::pin(schema.check(db)).await {
+            match schema.check(db).await {
                 Ok(()) => {}
                 Err(StoreError::Db(error)) if is_outage(&error) || is_permission_denied(&error) => {
                     return Err(StoreError::Db(error).into());
@@ -245,7 +244,7 @@ impl<'a> MigrateOptions<'a> {
         }
         // This must follow the checks above, which also accept tables that another process has just created elsewhere.
         if let Some(namespace) = self.namespace {
-            Box::pin(apply::check_namespace(db, self.schemas, namespace)).await?;
+            apply::check_namespace(db, self.schemas, namespace).await?;
         }
         if pending.is_empty() { Ok(pending) } else { apply::run(db, pending, self.namespace, action).await }
     }

@@ -15,5 +15,5 @@ use crate::store::outbox::owner::delete_owner;
 /// Returns [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn reset_owner(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
-    Ok(Box::pin(delete_owner(db, audit.actor, audit.reason)).await?)
+    Ok(delete_owner(db, audit.actor, audit.reason).await?)
 }

@@ -67,7 +67,7 @@ impl Target {
                 verify = verify.outbox(log.clone());
             }
         }
-        let report = Box::pin(verify.run()).await?;
+        let report = verify.run().await?;
         Ok(Some(report.verdict()))
     }
 }
@@ -79,7 +79,7 @@ pub(crate) async fn run(targets: Vec<Target>, interval: Duration, shutdown: Canc
             tokio::time::sleep(interval.min(MAX_POLL_INTERVAL)).await;
             for target in &targets {
                 let consumer = target.consumer.as_str();
-                match quiet(Box::pin(target.verify_if_due(interval))).await {
+                match quiet(target.verify_if_due(interval)).await {
                     Ok(Some(Verdict::Lost)) => tracing::error!(consumer, "verification found lost events"),
                     Ok(_) => {}
                     Err(error) => tracing::error!(consumer, error = chain(&error), "verification failed"),

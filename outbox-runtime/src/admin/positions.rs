@@ -68,7 +68,7 @@ pub async fn reset_positions(
     for (producer_id, name) in store::received_names(db, consumer).await? {
         if name != UNREADABLE_EVENT {
             let prefix = format!("{producer_id}/{name}/");
-            Box::pin(Sequences { db, consumer, logs, producer_id, name, prefix }.reset(audit, &mut report)).await?;
+            Sequences { db, consumer, logs, producer_id, name, prefix }.reset(audit, &mut report).await?;
         }
     }
     Ok(report)

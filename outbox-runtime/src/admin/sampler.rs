@@ -102,7 +102,7 @@ impl Sampler {
         // A producer's role can insert into the outbox without being allowed to read it, so each side can be denied.
         for side in Schema::ALL {
             let has_table = |name: &str| side.tables().contains(&name) && tables.iter().any(|table| table.name == name);
-            if let Some(status) = StoreError::unless_denied(Box::pin(status::read(&self.db, has_table)).await)? {
+            if let Some(status) = StoreError::unless_denied(status::read(&self.db, has_table).await)? {
                 values.extend(status_gauges(&status));
             }
         }

@@ -37,9 +37,9 @@ pub async fn subscriptions(db: &DatabaseConnection) -> Result<Vec<SubscriptionIn
 pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'_>) -> Result<u64, AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
-    let found = Box::pin(list(db)).await?.into_iter().find(|found| found.consumer == consumer);
+    let found = list(db).await?.into_iter().find(|found| found.consumer == consumer);
     let backlog = found.ok_or_else(|| AdminError::not_subscribed(consumer))?.backlog;
-    let is_removed = Box::pin(store::remove(db, consumer, audit.actor, audit.reason)).await?;
+    let is_removed = store::remove(db, consumer, audit.actor, audit.reason).await?;
     if is_removed { Ok(backlog) } else { Err(AdminError::subscription_in_use(consumer)) }
 }
 
@@ -59,7 +59,7 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
     autocommit::check_enabled(db).await?;
     if store::feed_state(db).await?.has_fanout {
         let producer_id = producer::id(db).await?;
-        let inputs = Box::pin(consumers::inputs(db)).await?;
+        let inputs = consumers::inputs(db).await?;
         if let Some(name) = inputs.iter().find(|one| one.needs_relay_of(&producer_id)).map(|one| &one.consumer) {
             let quoted = shell_word(name);
             return Err(AdminError::not_retired(&format!(
@@ -68,7 +68,7 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
             )));
         }
     }
-    Box::pin(fanout::retire_relay(db, discard_backlog, audit.actor, audit.reason))
+    fanout::retire_relay(db, discard_backlog, audit.actor, audit.reason)
         .await?
         .map_err(|reason| AdminError::not_retired(&reason))
 }
@@ -84,7 +84,5 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
 pub async fn retire_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
     audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
-    Box::pin(fanout::retire_feed(db, audit.actor, audit.reason))
-        .await?
-        .map_err(|reason| AdminError::not_retired(&reason))
+    fanout::retire_feed(db, audit.actor, audit.reason).await?.map_err(|reason| AdminError::not_retired(&reason))
 }

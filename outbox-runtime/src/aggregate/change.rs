@@ -175,7 +175,7 @@ impl Change {
         }
         match self.comparison {
             Comparison::Nothing => {}
-            Comparison::WrittenColumns => Box::pin(self.check_written_columns(tx)).await?,
+            Comparison::WrittenColumns => self.check_written_columns(tx).await?,
             Comparison::Everything => drop(self.lock(tx).await?),
         }
         let row = self.with_next_version()?;

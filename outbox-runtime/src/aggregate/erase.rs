@@ -115,7 +115,7 @@ fn erase_on(
             .into());
         }
         if starts_sequence {
-            Box::pin(erasure.ensure_sequence()).await.map_err(failed)?;
+            erasure.ensure_sequence().await.map_err(failed)?;
         }
         let mut result = Erasure { sequence_name: marker.sequence_name.to_owned(), ..Erasure::default() };
         let names = names_of(aggregate, marker.sequence_name);

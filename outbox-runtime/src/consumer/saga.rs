@@ -102,7 +102,7 @@ impl SagaRunner {
         self.store.create_registration(db).await?;
         let tx = Tx::open(db, read_committed(db)).await?;
         let mut registration = self.store.registration(&tx, true).await?;
-        if self.saga.has_waits() && Box::pin(self.can_take_over(db, &tx, &registration)).await? {
+        if self.saga.has_waits() && self.can_take_over(db, &tx, &registration).await? {
             registration.outside_consumer = None;
             self.buffer.transfer(&tx, &self.consumer).await?;
         }
@@ -194,7 +194,7 @@ impl SagaRunner {
                 None => return Ok(Handling::UnknownType),
                 Some(Trigger::Start(start)) => self.start(tx, start, event).await,
                 Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
-                Some(Trigger::Outside(reply)) => Box::pin(self.receive_outside(tx, reply, event)).await,
+                Some(Trigger::Outside(reply)) => self.receive_outside(tx, reply, event).await,
             };
             match result {
                 Ok(None) => Ok(Handling::Accepted),

@@ -137,7 +137,7 @@ impl Publisher for DatabaseTransport {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         // If a wrapper has hidden the transport from a relay, a rejection would quarantine the event.
         let is_replay = event.context.headers.contains_key(REPLAY_HEADER);
-        Box::pin(self.replay(event)).await.map_err(|error| match error {
+        self.replay(event).await.map_err(|error| match error {
             DatabaseTransportError::Store(_) => PublishError::unavailable(error),
             _ if is_replay => PublishError::rejected(error),
             _ => PublishError::unavailable(error),

@@ -75,11 +75,11 @@ impl ReaderHandle {
             let (sender, mut added) = unbounded_channel();
             let db = db.clone();
             let wakeup = Arc::clone(&self.wakeup);
-            tokio::spawn(async move {
+            crate::task::spawn(async move {
                 while let Some(first) = added.recv().await {
                     // Its own connections keep their plans, and do not wait for the application's load.
                     let pool = RelayPool::new(&db);
-                    Box::pin(Reader::new(pool.db.clone()).run(first, &mut added, &wakeup)).await;
+                    Reader::new(pool.db.clone()).run(first, &mut added, &wakeup).await;
                 }
             });
             sender
@@ -200,7 +200,7 @@ impl Reader {
         // Sources at similar positions share a page, and each gets one per turn.
         let mut after = 0;
         while let Some(start) = self.demand(after) {
-            after = Box::pin(self.read(start)).await? + 1;
+            after = self.read(start).await? + 1;
         }
         if self.store_at <= Instant::now() {
             step(Box::pin(self.synchronize())).await?;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt as _;
 use sea_orm::DatabaseConnection;
 use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -61,7 +60,7 @@ impl Source for DatabaseSource {
         let subscribing = self.subscribing.get_or_insert_with(|| {
             let db = self.db.clone();
             let consumer = consumer.clone();
-            AbortOnDropHandle::new(tokio::spawn(with_deadlines(async move { subscribe(&db, &consumer).boxed().await })))
+            AbortOnDropHandle::new(crate::task::spawn(with_deadlines(async move { subscribe(&db, &consumer).await })))
         });
         let result = subscribing.await;
         self.subscribing = None;
@@ -88,7 +87,7 @@ impl Source for DatabaseSource {
         let subscription = self.subscription.as_ref()?.id;
         Some(Box::pin(async move {
             // The query must not keep its connection if the caller stops polling.
-            let query = tokio::spawn(async move { quiet(subscriptions::lag(&db, subscription)).boxed().await });
+            let query = crate::task::spawn(async move { quiet(subscriptions::lag(&db, subscription)).await });
             let result = AbortOnDropHandle::new(query).await.map_err(SourceError::unavailable)?;
             result.map(|events| Lag::new(events, false)).map_err(SourceError::unavailable)
         }))

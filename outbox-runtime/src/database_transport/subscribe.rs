@@ -31,9 +31,9 @@ pub(crate) async fn subscribe(
     }
     let is_new = subscriptions::find(db, name).await?.is_none();
     // Read first, because events are published once a subscription exists.
-    let is_first = is_new && !Box::pin(history::has_published(db)).await?;
+    let is_first = is_new && !history::has_published(db).await?;
     if is_new {
-        Box::pin(create(db, consumer)).await?;
+        create(db, consumer).await?;
     }
     if !inbox_id.is_empty() {
         subscriptions::claim(db, name, inbox_id).await?;
@@ -54,7 +54,6 @@ async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), 
 
     // A source that is read without a consumer never catches up.
     let protects_log = !consumer.inbox_id.is_empty();
-    with_timeout(SCAN_TIMEOUT, without_deadlines(Box::pin(subscriptions::create(db, &consumer.name, protects_log))))
-        .await?;
+    with_timeout(SCAN_TIMEOUT, without_deadlines(subscriptions::create(db, &consumer.name, protects_log))).await?;
     Ok(reach(FaultPoint::AfterSubscription).await.map_err(StoreError::from)?)
 }

@@ -5,7 +5,7 @@
 
 use std::pin::pin;
 
-use futures_util::TryStreamExt as _;
+use futures_util::{TryStreamExt as _, future::BoxFuture};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, QueryResult, SqlErr, Statement, StreamTrait};
 
 use super::{
@@ -50,21 +50,26 @@ impl<'a> From<&'a DatabaseConnection> for Plan<'a> {
 /// Must exceed the size of a relay's pool, because all of its connections may have been closed.
 const MAX_ATTEMPTS: usize = 6;
 
+/// Builds the statement of one attempt.
+type Build<'a> = &'a (dyn Fn() -> Statement + Sync);
+
 /// Returns all rows. Calls `statement` for each attempt, which avoids cloning large parameter lists.
 pub(crate) async fn query_all(
     db: impl Into<Plan<'_>> + Send,
-    statement: impl Fn() -> Statement + Send,
+    statement: impl Fn() -> Statement + Send + Sync,
 ) -> Result<Vec<QueryResult>, StoreError> {
-    run_with_retry(db.into(), statement, &QueryAll).await
+    collect_rows(db.into(), &statement).await
 }
 
 /// Decodes rows as they arrive, so that decoding overlaps with the query.
 pub(crate) async fn query_map<T: Send>(
     db: impl Into<Plan<'_>> + Send,
-    statement: impl Fn() -> Statement + Send,
+    statement: impl Fn() -> Statement + Send + Sync,
     decode: impl Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync,
 ) -> Result<Vec<T>, StoreError> {
-    run_with_retry(db.into(), statement, &QueryMap(decode)).await
+    let mut decoder = Decoder { decode: &decode, rows: Vec::new() };
+    run_with_retry(db.into(), &statement, Operation::Stream(&mut decoder)).await?;
+    Ok(decoder.rows)
 }
 
 /// Returns the first row, if any.
@@ -72,14 +77,14 @@ pub(crate) async fn query_one(
     db: impl Into<Plan<'_>> + Send,
     statement: &Statement,
 ) -> Result<Option<QueryResult>, StoreError> {
-    Ok(query_all(db, || statement.clone()).await?.into_iter().next())
+    Ok(query(db.into(), statement).await?.into_iter().next())
 }
 
 pub(crate) async fn fetch_all<T: FromRow>(
     db: impl Into<Plan<'_>> + Send,
     statement: &Statement,
 ) -> Result<Vec<T>, StoreError> {
-    Ok(query_all(db, || statement.clone()).await?.decode()?)
+    Ok(query(db.into(), statement).await?.decode()?)
 }
 
 pub(crate) async fn fetch_optional<T: FromRow>(
@@ -99,7 +104,9 @@ pub(crate) async fn fetch_one<T: FromRow>(
 
 /// Returns the number of affected rows. Does not retry after a lost connection.
 pub(crate) async fn execute(db: &DatabaseConnection, statement: &Statement) -> Result<u64, StoreError> {
-    run_with_retry(db.into(), || statement.clone(), &Execute).await
+    let mut affected = 0;
+    run_with_retry(db.into(), &|| statement.clone(), Operation::Execute(&mut affected)).await?;
+    Ok(affected)
 }
 
 /// Runs an `INSERT` that [counts only a new row](super::Dialect::count_new), and returns whether there was one.
@@ -119,7 +126,7 @@ pub(crate) async fn check_enabled(db: &DatabaseConnection) -> Result<(), StoreEr
         return Ok(());
     }
     let show = Statement::from_string(DbBackend::MySql, "SHOW VARIABLES LIKE 'autocommit'");
-    let Some(row) = Box::pin(query_one(db, &show)).await? else { return Ok(()) };
+    let Some(row) = query_one(db, &show).await? else { return Ok(()) };
     if row.try_get_by_index::<String>(1)? == "OFF" {
         let problem = "autocommit is off, so single statements are never committed".into();
         return Err(StoreError::Setting { problem, remedy: "SET GLOBAL autocommit = ON, then reconnect" });
@@ -132,7 +139,7 @@ pub(crate) async fn check_flush(db: &DatabaseConnection) -> Result<(), StoreErro
     // MariaDB also flushes every commit with 3.
     let sql = "SELECT 1 FROM DUAL WHERE @@innodb_flush_log_at_trx_commit NOT IN (1, 3)";
     if db.get_database_backend() == DbBackend::MySql
-        && Box::pin(query_one(db, &Statement::from_string(DbBackend::MySql, sql))).await?.is_some()
+        && query_one(db, &Statement::from_string(DbBackend::MySql, sql)).await?.is_some()
     {
         let problem = "the server does not flush every commit, so consumers could miss events after a crash".into();
         return Err(StoreError::Setting { problem, remedy: "set `innodb_flush_log_at_trx_commit` to 1" });
@@ -140,72 +147,76 @@ pub(crate) async fn check_flush(db: &DatabaseConnection) -> Result<(), StoreErro
     Ok(())
 }
 
-/// Runs a statement on either a pool or a transaction and collects its result.
-trait Operation: Sync {
-    type Output: Send;
-    /// Whether to retry after a lost connection. The first attempt may have committed, in which case a retry would
-    /// report the wrong number of affected rows.
-    const RETRY_ON_DISCONNECT: bool = true;
+async fn query(plan: Plan<'_>, statement: &Statement) -> Result<Vec<QueryResult>, StoreError> {
+    collect_rows(plan, &|| statement.clone()).await
+}
+
+async fn collect_rows(plan: Plan<'_>, statement: Build<'_>) -> Result<Vec<QueryResult>, StoreError> {
+    let mut rows = Vec::new();
+    run_with_retry(plan, statement, Operation::Query(&mut rows)).await?;
+    Ok(rows)
+}
+
+/// Receives the rows of a query as they arrive.
+trait RowSink: Send {
+    /// Discards the rows of an earlier attempt.
+    fn clear(&mut self);
+    fn push(&mut self, row: &QueryResult) -> Result<(), StoreError>;
+}
+
+struct Decoder<'a, T> {
+    decode: &'a (dyn Fn(&QueryResult) -> Result<T, StoreError> + Sync),
+    rows: Vec<T>,
+}
+
+impl<T: Send> RowSink for Decoder<'_, T> {
+    fn clear(&mut self) {
+        self.rows.clear();
+    }
+
+    fn push(&mut self, row: &QueryResult) -> Result<(), StoreError> {
+        self.rows.push((self.decode)(row)?);
+        Ok(())
+    }
+}
+
+/// How to run a statement, and where to store its result.
+enum Operation<'a> {
+    /// Stores the number of affected rows.
+    Execute(&'a mut u64),
+    Query(&'a mut Vec<QueryResult>),
+    Stream(&'a mut dyn RowSink),
+}
+
+impl Operation<'_> {
+    /// Returns whether to retry after a lost connection. The first attempt may have committed, in which case a retry
+    /// would report the wrong number of affected rows.
+    fn retries_on_disconnect(&self) -> bool {
+        !matches!(self, Self::Execute(_))
+    }
 
     /// `streaming` is the same connection as `db`. It is `None` if a stream of rows could not be dropped safely.
-    fn run<C: StreamTrait>(
-        &self,
+    async fn run<C: StreamTrait>(
+        &mut self,
         db: ConnectionRef<'_>,
         streaming: Option<&C>,
         statement: Statement,
-    ) -> impl Future<Output = Result<Self::Output, StoreError>> + Send;
-}
-
-struct QueryAll;
-struct Execute;
-struct QueryMap<F>(F);
-
-impl Operation for QueryAll {
-    type Output = Vec<QueryResult>;
-
-    async fn run<C: StreamTrait>(
-        &self,
-        db: ConnectionRef<'_>,
-        _: Option<&C>,
-        statement: Statement,
-    ) -> Result<Self::Output, StoreError> {
-        Ok(db.query_all_raw(statement).await?)
-    }
-}
-
-impl Operation for Execute {
-    type Output = u64;
-    const RETRY_ON_DISCONNECT: bool = false;
-
-    async fn run<C: StreamTrait>(
-        &self,
-        db: ConnectionRef<'_>,
-        _: Option<&C>,
-        statement: Statement,
-    ) -> Result<u64, StoreError> {
-        Ok(db.execute_raw(statement).await?.rows_affected())
-    }
-}
-
-impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Operation for QueryMap<F> {
-    type Output = Vec<T>;
-
-    async fn run<C: StreamTrait>(
-        &self,
-        db: ConnectionRef<'_>,
-        streaming: Option<&C>,
-        statement: Statement,
-    ) -> Result<Vec<T>, StoreError> {
-        let Some(db) = streaming else {
-            let rows = db.query_all_raw(statement).await?;
-            return rows.into_iter().map(|row| (self.0)(&row)).collect();
-        };
-        let mut rows = pin!(db.stream_raw(statement).await?);
-        let mut decoded = Vec::new();
-        while let Some(row) = rows.try_next().await? {
-            decoded.push((self.0)(&row)?);
+    ) -> Result<(), StoreError> {
+        match self {
+            Self::Execute(affected) => **affected = db.execute_raw(statement).await?.rows_affected(),
+            Self::Query(rows) => **rows = db.query_all_raw(statement).await?,
+            Self::Stream(sink) => {
+                sink.clear();
+                let Some(db) = streaming else {
+                    return db.query_all_raw(statement).await?.into_iter().try_for_each(|row| sink.push(&row));
+                };
+                let mut rows = pin!(db.stream_raw(statement).await?);
+                while let Some(row) = rows.try_next().await? {
+                    sink.push(&row)?;
+                }
+            }
         }
-        Ok(decoded)
+        Ok(())
     }
 }
 
@@ -222,59 +233,58 @@ fn is_write(sql: &str) -> bool {
     sql.split_ascii_whitespace().any(|word| matches!(word, "INSERT" | "REPLACE" | "UPDATE" | "DELETE"))
 }
 
-async fn run_with_retry<O: Operation>(
-    plan: Plan<'_>,
-    statement: impl Fn() -> Statement + Send,
-    operation: &O,
-) -> Result<O::Output, StoreError> {
-    let (db, mut needs_transaction) = match plan {
-        Plan::Cached(db) => (db, is_behind_pooler(db)),
-        Plan::Custom(db) => (db, db.get_database_backend() == DbBackend::Postgres),
-    };
-    let selector = PoolSelector::new(db);
-    let mut attempt = 1;
-    loop {
-        let statement = qualify(db, statement());
-        let mut pool = None;
-        let result = if needs_transaction {
-            Box::pin(run_in_transaction(db, statement, operation)).await
-        } else {
-            let needs_write_lock = db.get_database_backend() == DbBackend::Sqlite && is_write(&statement.sql);
-            let _waiter = if needs_write_lock { WaiterPermit::acquire(db).await? } else { None };
-            let db = *pool.insert(selector.select().await?);
-            operation.run(ConnectionRef::pool(db), (!deadline::applies_to(db)).then_some(db), statement).await
+fn run_with_retry<'a>(
+    plan: Plan<'a>,
+    statement: Build<'a>,
+    mut operation: Operation<'a>,
+) -> BoxFuture<'a, Result<(), StoreError>> {
+    Box::pin(async move {
+        let (db, mut needs_transaction) = match plan {
+            Plan::Cached(db) => (db, is_behind_pooler(db)),
+            Plan::Custom(db) => (db, db.get_database_backend() == DbBackend::Postgres),
         };
-        match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {
-            Some(error) if pool.is_some_and(|pool| selector.must_repeat(pool, error)) => continue,
-            // A relay's pool does not test connections before every use.
-            Some(error) if O::RETRY_ON_DISCONNECT && is_connection_lost(error) => {}
-            // The default isolation level may be `SERIALIZABLE`. Retry at `READ COMMITTED`, which waits for concurrent
-            // writers instead of failing.
-            Some(error) if is_immediately_retryable(db.get_database_backend(), error) => needs_transaction = true,
-            Some(error) => {
-                reconnect_if_read_only(db, error);
-                return result;
+        let selector = PoolSelector::new(db);
+        let mut attempt = 1;
+        loop {
+            let statement = qualify(db, statement());
+            let mut pool = None;
+            let result = if needs_transaction {
+                run_in_transaction(db, statement, &mut operation).await
+            } else {
+                let needs_write_lock = db.get_database_backend() == DbBackend::Sqlite && is_write(&statement.sql);
+                let _waiter = if needs_write_lock { WaiterPermit::acquire(db).await? } else { None };
+                let db = *pool.insert(selector.select().await?);
+                operation.run(ConnectionRef::pool(db), (!deadline::applies_to(db)).then_some(db), statement).await
+            };
+            match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {
+                Some(error) if pool.is_some_and(|pool| selector.must_repeat(pool, error)) => continue,
+                // A relay's pool does not test connections before every use.
+                Some(error) if operation.retries_on_disconnect() && is_connection_lost(error) => {}
+                // The default isolation level may be `SERIALIZABLE`. Retry at `READ COMMITTED`, which waits for
+                // concurrent writers instead of failing.
+                Some(error) if is_immediately_retryable(db.get_database_backend(), error) => needs_transaction = true,
+                Some(error) => {
+                    reconnect_if_read_only(db, error);
+                    return result;
+                }
+                None => return result,
             }
-            None => return result,
+            attempt += 1;
         }
-        attempt += 1;
-    }
+    })
 }
 
-async fn run_in_transaction<O: Operation>(
+async fn run_in_transaction(
     db: &DatabaseConnection,
     statement: Statement,
-    operation: &O,
-) -> Result<O::Output, StoreError> {
+    operation: &mut Operation<'_>,
+) -> Result<(), StoreError> {
     let tx = begin(db, default_options(db)).await?;
     if db.get_database_backend() == DbBackend::Postgres {
         tx.execute_unprepared(POSTGRES_SETTINGS).await?;
     }
     match operation.run(ConnectionRef::transaction(&tx), tx.unguarded(), statement).await {
-        Ok(output) => {
-            tx.commit().await.map_err(TxError::from_commit)?;
-            Ok(output)
-        }
+        Ok(()) => Ok(tx.commit().await.map_err(TxError::from_commit)?),
         Err(error) => {
             tx.abort().await;
             Err(error)

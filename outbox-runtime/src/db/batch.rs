@@ -70,7 +70,7 @@ fn open<R: Request>(db: &DatabaseConnection) -> mpsc::Sender<Item<R>> {
     let (sender, items) = mpsc::channel::<Item<R>>(MAX_REQUESTS);
     let closes_at = now + WINDOW;
     batches.push(OpenBatch { pool, closes_at, sender: Box::new(sender.clone()) });
-    tokio::spawn(with_deadlines(quiet(answer::<R>(db.clone(), items, closes_at))));
+    crate::task::spawn(with_deadlines(quiet(answer::<R>(db.clone(), items, closes_at))));
     sender
 }
 

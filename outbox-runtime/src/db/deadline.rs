@@ -9,7 +9,7 @@
 
 use std::{cell::Cell, sync::LazyLock, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use sea_orm::{DatabaseConnection, DbErr, RuntimeErr};
 use tokio::{
     runtime::{Builder, Handle},
@@ -107,7 +107,7 @@ pub(super) async fn run<T: Send + 'static>(
 }
 
 /// Awaits an operation whose caller has gone, and discards it after [`LIMIT`].
-pub(super) async fn finish<T: Send + 'static>(db: DatabaseConnection, mut future: BoxFuture<'static, T>) {
+pub(super) async fn finish(db: DatabaseConnection, mut future: BoxFuture<'static, ()>) {
     if timeout(LIMIT, &mut future).await.is_err() {
         tracing::warn!(limit = ?LIMIT, "cancelled database operation did not finish; discarding its connection");
         discard(future);
@@ -124,7 +124,7 @@ struct Running<'a, T: Send + 'static> {
 impl<T: Send + 'static> Drop for Running<'_, T> {
     fn drop(&mut self) {
         if let Some(future) = self.operation.take() {
-            self.operation.spawn(Box::pin(finish(self.db.clone(), future)));
+            self.operation.spawn(finish(self.db.clone(), future.map(drop).boxed()));
         }
     }
 }

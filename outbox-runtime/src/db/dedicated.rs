@@ -134,7 +134,7 @@ impl<'a> PoolSelector<'a> {
                 Some(Choice::Dedicated) => return Ok(self.db),
                 Some(Choice::Application) => return Ok(&dedicated.application),
                 // sqlx does not report when a connection becomes idle.
-                None => Box::pin(sleep((waited / 8).clamp(Duration::from_millis(1), GRACE_PERIOD))).await,
+                None => sleep((waited / 8).clamp(Duration::from_millis(1), GRACE_PERIOD)).await,
             }
         }
     }
@@ -273,7 +273,7 @@ where
         let read = || {
             let (acquire, query) = (self.application.acquire(), self.query);
             // The query must not be cancelled with its caller. See `must_finish_statements`.
-            let task = tokio::spawn(quiet(async move {
+            let task = crate::task::spawn(quiet(async move {
                 let mut connection = timeout(ACQUIRE_TIMEOUT, acquire).await.ok()?.ok()?;
                 let Ok(rows) = timeout(PING_TIMEOUT, query(&mut connection)).await else {
                     connection.close_on_drop();
@@ -417,7 +417,7 @@ impl RelayPool {
         let parent = parent.clone();
         let registrations = pools.clone().map(|pool| Registration::new(wrap(pool), wrap(parent.clone())));
         let limit = RoleLimit { application: parent.clone(), query: read_limit, value: OnceCell::new() };
-        let closed = tokio::spawn(async move {
+        let closed = crate::task::spawn(async move {
             let ([usual, single], [for_usual, for_single]) = (&pools, &registrations);
             let open = join(for_usual.0.open_on_demand(usual, &limit), for_single.0.open_on_demand(single, &limit));
             let follow_options = async {

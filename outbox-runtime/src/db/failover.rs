@@ -5,7 +5,6 @@
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(unused, reason = "SQLite has no failover"))]
 
 use std::{
-    collections::BTreeSet,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -68,7 +67,7 @@ fn start_sweep<DB: Database>(pool: &Pool<DB>, max_sweeps: u32, probe: Probe<DB>)
     }
     let Some(guard) = SweepGuard::acquire(address(pool)) else { return };
     let pool = pool.clone();
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         let _guard = guard;
         for round in 1..=max_sweeps {
             sleep(SWEEP_DELAY * round).await;
@@ -96,19 +95,23 @@ async fn sweep<DB: Database>(pool: &Pool<DB>, probe: Probe<DB>) -> u32 {
 }
 
 /// The addresses of the pools that are being swept.
-static SWEEPING: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
+static SWEEPING: Mutex<Vec<usize>> = Mutex::new(Vec::new());
 
 struct SweepGuard(usize);
 
 impl SweepGuard {
     fn acquire(pool: usize) -> Option<Self> {
-        let is_new = SWEEPING.lock().unwrap_or_else(PoisonError::into_inner).insert(pool);
-        is_new.then(|| Self(pool))
+        let mut pools = SWEEPING.lock().unwrap_or_else(PoisonError::into_inner);
+        if pools.contains(&pool) {
+            return None;
+        }
+        pools.push(pool);
+        Some(Self(pool))
     }
 }
 
 impl Drop for SweepGuard {
     fn drop(&mut self) {
-        SWEEPING.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        SWEEPING.lock().unwrap_or_else(PoisonError::into_inner).retain(|pool| *pool != self.0);
     }
 }

@@ -60,7 +60,7 @@ impl HeartbeatPool {
             dedicated,
             is_stuck: AtomicBool::new(false),
             waiting_since,
-            _monitor: AbortOnDropHandle::new(tokio::spawn(with_deadlines(quiet(monitor(db.clone(), sender))))),
+            _monitor: AbortOnDropHandle::new(crate::task::spawn(with_deadlines(quiet(monitor(db.clone(), sender))))),
             _in_use: in_use,
         });
         pools.push(Arc::downgrade(&pool));

@@ -20,6 +20,7 @@ use super::{
     redact::{Redactor, is_sensitive, redacted_by_schema, shapes_of},
     upcaster::UpcasterError,
 };
+use crate::sort;
 
 /// Replaces free text that may quote an erased value, such as an error message.
 pub(crate) const ERASED_TEXT: &str = "[erased]";
@@ -44,12 +45,14 @@ pub(crate) fn erase_headers(headers: &mut Headers) {
 /// Returns a marker with a rule for each event that `aggregate` may have emitted. A consumer can still have a copy of
 /// an event that cleanup has deleted.
 pub(crate) fn declared_rules(aggregate: &str) -> Erased {
-    let mut versions = BTreeSet::<(&str, u16)>::new();
+    let mut versions = Vec::<(&str, u16)>::new();
     for known in EventDescriptor::all().filter(|known| known.retired || emits(aggregate, known.event_type)) {
         for &name in std::iter::once(&known.event_type).chain(known.formerly) {
             versions.extend((1..=known.latest_version).map(|version| (name, version)));
         }
     }
+    sort::by_key(&mut versions, |version| *version);
+    versions.dedup();
     versions
         .retain(|&(name, version)| !is_sensitive(name) || matches!(Redactor::new(name, version), Redactor::Known(_)));
     let rules = versions.into_iter().map(|(name, version)| declared_rule(name, version)).collect();

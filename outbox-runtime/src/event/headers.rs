@@ -8,6 +8,7 @@ use super::{
     cloudevents::RESERVED_ATTRIBUTES,
     envelope::{COMPATIBLE_VERSION_HEADER, Headers},
 };
+use crate::sort::CollectMap as _;
 
 /// The header shared by all events that result from one request, named after the CloudEvents extension attribute.
 ///
@@ -106,7 +107,8 @@ impl HeaderBuilder {
     /// An explicit correlation ID in `defaults` replaces an inherited one.
     pub(crate) fn build(&self, defaults: &Self) -> Result<Headers, HeaderError> {
         self.validate(defaults)?;
-        let mut headers: Headers = self.merged(defaults).map(|(name, value)| (name.clone(), value.clone())).collect();
+        let mut headers: Headers =
+            self.merged(defaults).map(|(name, value)| (name.clone(), value.clone())).collect_map();
         if self.is_correlation_inherited
             && !defaults.is_correlation_inherited
             && let Some(explicit) = defaults.headers.get(CORRELATION_HEADER)

@@ -67,7 +67,7 @@ pub(crate) fn spawn(
     state.send_modify(|state| state.status = Notifications::Starting);
     let ping_interval = lease.min(MAX_PING_INTERVAL);
     let listener = Listener { db, direct, pool, relay_id, ping_interval, state: state.clone() };
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         tokio::select! {
             () = state.closed() => {}
             () = listener.run() => {}

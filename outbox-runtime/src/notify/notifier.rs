@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use sea_orm::{DatabaseConnection, DatabaseConnectionType};
 use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -65,7 +66,9 @@ impl Notifier {
             let signals = signal::subscribe();
             // Take the baseline now, because commits can happen before the task is first polled.
             let baseline = *signals.borrow();
-            Some(AbortOnDropHandle::new(runtime.spawn(run(Sender::new(db)?, signals, baseline, shutdown.clone()))))
+            Some(AbortOnDropHandle::new(
+                runtime.spawn(run(Sender::new(db)?, signals, baseline, shutdown.clone()).boxed()),
+            ))
         });
         if task.is_none() {
             tracing::warn!("a notifier requires PostgreSQL and a Tokio runtime; other processes will poll for events");

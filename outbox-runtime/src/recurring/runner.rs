@@ -121,8 +121,8 @@ pub(crate) struct Runner {
 impl Runner {
     /// Checks the declaration and stores its next occurrence. Appends nothing.
     pub(crate) async fn start(declaration: Declaration) -> Result<Self, StartError> {
-        Box::pin(check_outbox(&declaration.db)).await.map_err(StartError::Store)?;
-        let started_at = Box::pin(verify::now(&declaration.db)).await.map_err(StartError::Store)?;
+        check_outbox(&declaration.db).await.map_err(StartError::Store)?;
+        let started_at = verify::now(&declaration.db).await.map_err(StartError::Store)?;
         let example = declaration.validate(started_at).await;
         let name = declaration.name.clone();
         let example = example.map_err(|problem| StartError::Invalid(format!("recurring event `{name}`: {problem}")))?;
@@ -137,7 +137,7 @@ impl Runner {
     /// occurrence would find an older event, and wait for an operator to give it a start.
     pub(crate) fn spawn(self, started: CancellationToken) -> impl Future<Output = ()> {
         let shutdown = CancellationToken::new();
-        let task = AbortOnDropHandle::new(tokio::spawn(self.run(started, shutdown.clone())));
+        let task = AbortOnDropHandle::new(crate::task::spawn(self.run(started, shutdown.clone())));
         async move {
             shutdown.cancel();
             let _ = timeout(STOP_TIMEOUT, task).await;
@@ -151,7 +151,7 @@ impl Runner {
         while !shutdown.is_cancelled() {
             let repairs = signals.borrow().repairs;
             let polled_at = Instant::now();
-            let result = with_timeout(OPERATION_TIMEOUT, quiet(Box::pin(self.poll(Mode::Fire)))).await;
+            let result = with_timeout(OPERATION_TIMEOUT, quiet(self.poll(Mode::Fire))).await;
             let failure = result.as_ref().err().filter(|_| !is_blocked_by_handler(&self.declaration.db));
             if let Some(error) = failure
                 && !is_failing
@@ -171,20 +171,20 @@ impl Runner {
 
     /// Stores the next occurrence, or moves the stored one to a time of this schedule. Returns whether it has done so.
     pub(crate) async fn store_next(&self) -> Result<bool, StoreError> {
-        Ok(Box::pin(self.poll(Mode::Store)).await?.is_zero())
+        Ok(self.poll(Mode::Store).await?.is_zero())
     }
 
     /// Appends all due occurrences.
     #[cfg(feature = "testing")]
     pub(crate) async fn fire_due(&self) -> Result<(), StoreError> {
-        while Box::pin(self.poll(Mode::Fire)).await?.is_zero() {}
+        while self.poll(Mode::Fire).await?.is_zero() {}
         Ok(())
     }
 
     /// Returns the time of the next attempt to fire.
     #[cfg(feature = "testing")]
     pub(crate) async fn deadline(&self) -> Result<Option<crate::store::stepping::Deadline>, StoreError> {
-        let stored = Box::pin(self.timer.read(&self.declaration.db)).await?;
+        let stored = self.timer.read(&self.declaration.db).await?;
         Ok(stored.map(|stored| crate::store::stepping::Deadline {
             name: self.declaration.name.clone(),
             subject: self.declaration.aggregate.to_owned(),
@@ -199,9 +199,9 @@ impl Runner {
     /// A stored error does not delay the step, because it may come from another release.
     async fn poll(&self, mode: Mode) -> Result<Duration, StoreError> {
         let db = &self.declaration.db;
-        let stored = Box::pin(self.timer.read(db)).await?;
-        let now = Box::pin(verify::now(db)).await?;
-        let problem = match Box::pin(self.try_step(mode, stored.as_ref(), now)).await {
+        let stored = self.timer.read(db).await?;
+        let now = verify::now(db).await?;
+        let problem = match self.try_step(mode, stored.as_ref(), now).await {
             Ok(delay) => return Ok(delay),
             Err(Failure::Declaration(problem)) => problem,
             Err(Failure::Store(error)) if stored.is_none() => return Err(error),
@@ -213,7 +213,7 @@ impl Runner {
             tracing::error!(timer, error, "recurring event failed; retrying later");
         }
         if let Some(stored) = stored {
-            Box::pin(firing::record_failure(db, stored.timer_id, &problem)).await?;
+            firing::record_failure(db, stored.timer_id, &problem).await?;
         }
         Ok(MAX_POLL_INTERVAL)
     }
@@ -237,7 +237,7 @@ impl Runner {
             let remaining = seen.and_then(|seen| (seen.occurrence.due_at - now).to_std().ok());
             return Ok(remaining.unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL));
         }
-        let Some(locked) = Box::pin(self.timer.lock(db)).await? else { return Ok(MAX_POLL_INTERVAL) };
+        let Some(locked) = self.timer.lock(db).await? else { return Ok(MAX_POLL_INTERVAL) };
         // Another replica may have taken the step in the meantime.
         let Some(step) = plan(locked.stored.as_ref(), locked.now)? else {
             locked.tx.abort().await;
@@ -247,7 +247,7 @@ impl Runner {
             Some(due_at) => Some(self.declaration.event(due_at).await.map_err(Failure::Declaration)?),
             None => None,
         };
-        Box::pin(self.timer.commit(locked.tx, event, step.next)).await?;
+        self.timer.commit(locked.tx, event, step.next).await?;
         signal::committed();
         Ok(Duration::ZERO)
     }

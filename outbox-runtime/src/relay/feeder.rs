@@ -75,7 +75,7 @@ impl Feeder {
         sleep(HEAD_START).await;
         let mut is_stuck = false;
         while feed_writer::is_any_pending(db, &ids).await? {
-            let poll = Box::pin(self.poll(db, is_stuck)).await?;
+            let poll = self.poll(db, is_stuck).await?;
             if !poll.has_fanout {
                 break;
             }
@@ -88,7 +88,7 @@ impl Feeder {
     pub(super) async fn publish_all_to_feed(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let mut has_more = self.has_fanout.load(Ordering::SeqCst);
         while has_more {
-            has_more = Box::pin(self.poll(db, false)).await?.has_more;
+            has_more = self.poll(db, false).await?.has_more;
         }
         Ok(())
     }

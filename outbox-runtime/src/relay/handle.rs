@@ -473,19 +473,18 @@ impl RelayBuilder {
         let id = config.relay_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
 
         let RelayPool { db, single, in_use, closed: pool_closed } = RelayPool::new(&self.db);
-        let lanes = Box::pin(check_outbox(&db)).await?;
-        let schemas = Box::pin(quiet(pin_schemas(&db))).await?;
+        let lanes = check_outbox(&db).await?;
+        let schemas = quiet(pin_schemas(&db)).await?;
         let mut destination = publisher.destination();
         if let Some(name) = config.broker_name.clone() {
             destination = destination.identified_by(move || std::future::ready(Ok(Some(name.clone()))));
         }
         copy::check_transport(destination.is_broker())?;
-        Box::pin(local_types::declare(&db)).await?;
+        local_types::declare(&db).await?;
         let identity = Arc::new(IdentityCheck::new(db.clone(), config.outbox_name.clone(), destination));
-        Box::pin(claim_outbox(&db, &identity, config.is_beside_feed)).await?;
-        config.database = Box::pin(quiet(database::label(&db))).await?;
-        let cleanup =
-            Box::pin(config.retention.runner(&db, CleanupTask::log(&db)?.for_relay(id.clone(), lease))).await?;
+        claim_outbox(&db, &identity, config.is_beside_feed).await?;
+        config.database = quiet(database::label(&db)).await?;
+        let cleanup = config.retention.runner(&db, CleanupTask::log(&db)?.for_relay(id.clone(), lease)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
         if let Some(direct) = self.listen {
@@ -496,14 +495,14 @@ impl RelayBuilder {
 
         let max_batch_size = publisher.max_batch_size();
         let topology = Topology { dialect: Dialect::of(&db)?, lanes, max_batch_size };
-        let monitor = Box::pin(Arc::clone(&identity).start(publish_timeout)).await;
+        let monitor = Arc::clone(&identity).start(publish_timeout).await;
         let conflicts = identity.conflicts();
         let mut state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
         state.handle(Input::Identified(conflicts.borrow().clone()), Instant::now());
         let executor = Executor::new(db.clone(), id.clone(), config.clone(), identity)?;
         let executor = Arc::new(executor.with_idle_pool(single));
         let (sender, status) = watch::channel(state.status(Instant::now()));
-        let driver = Box::pin(Driver::register(state, Arc::clone(&executor), sender.clone(), gate.is_some())).await?;
+        let driver = Driver::register(state, Arc::clone(&executor), sender.clone(), gate.is_some()).await?;
 
         let shutdown = CancellationToken::new();
         let cleanup =
@@ -511,7 +510,7 @@ impl RelayBuilder {
         let signals = Signals::new(shutdown.clone(), notifications, conflicts);
         let stop_timers =
             timers::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
-        let task = tokio::spawn(async move {
+        let task = crate::task::spawn(async move {
             let _guards = (in_use, schemas, monitor);
             let result = driver.run(&publisher, publish_timeout, gate, signals).await;
             stop_timers.await;
@@ -547,7 +546,7 @@ fn spawn_cleanup(
     let run = runner.run(shutdown.clone(), move |cleanup: &CleanupStatus| {
         status.send_modify(|status| status.cleanup.clone_from(cleanup));
     });
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         let _in_use = in_use;
         if let Some(gate) = gate
             && shutdown.run_until_cancelled(gate.cancelled()).await.is_none()

@@ -62,7 +62,7 @@ impl IdentityCheck {
     pub(super) async fn start(self: Arc<Self>, limit: Duration) -> Option<AbortOnDropHandle<()>> {
         self.destination.identify.as_ref()?;
         let (sender, first_result) = oneshot::channel();
-        let task = AbortOnDropHandle::new(tokio::spawn(self.monitor(limit, sender)));
+        let task = AbortOnDropHandle::new(crate::task::spawn(self.monitor(limit, sender)));
         let _ = timeout(STARTUP_WAIT, first_result).await;
         Some(task)
     }

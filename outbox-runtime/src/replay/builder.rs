@@ -160,7 +160,7 @@ impl Replay {
             check_outbox(&db).await?;
             if !publisher.destination().is_database() {
                 copy::check_transport(publisher.destination().is_broker())?;
-                Box::pin(local_types::declare(&db)).await?;
+                local_types::declare(&db).await?;
             }
             Schema::Outbox.check_settings(&db).await?;
             let mut point = match start {

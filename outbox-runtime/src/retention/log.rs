@@ -71,7 +71,7 @@ impl LogRetention {
         advertise(&db, policy).await?;
         let shutdown = CancellationToken::new();
         let token = shutdown.clone();
-        let task = tokio::spawn(async move {
+        let task = crate::task::spawn(async move {
             let renew = async {
                 while token.run_until_cancelled(sleep(RENEWAL_INTERVAL)).await.is_some() {
                     if let Err(error) = advertise(&db, policy).await {

@@ -125,7 +125,7 @@ async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken)
 
 /// Fails if a projection needs the log in `db` for its rebuilds.
 pub(super) async fn check_projections(db: &DatabaseConnection) -> Result<(), CleanupError> {
-    match quiet(Box::pin(projections::keeping_log(db))).await?.into_iter().next() {
+    match quiet(projections::keeping_log(db)).await?.into_iter().next() {
         Some(name) => Err(CleanupError::KeptForProjection(name)),
         None => Ok(()),
     }

@@ -179,72 +179,74 @@ impl Components {
     pub(super) async fn into_blueprint(mut self) -> Result<Blueprint, ServiceError> {
         self.check_routes().await?;
         if let Some(interval) = self.verify_interval {
-            Box::pin(prepare_verification(&mut self.verify_targets, self.outbox.as_ref(), interval)).await?;
+            prepare_verification(&mut self.verify_targets, self.outbox.as_ref(), interval).await?;
         }
         let duties = self.duties.into_iter().collect::<Result<Vec<_>, _>>()?;
         for (db, duty) in &duties {
             if matches!(duty, Duty::Feed | Duty::Fanout) {
-                Box::pin(check_feed(db)).await?;
+                check_feed(db).await?;
             } else {
-                Box::pin(check_outbox(db)).await?;
+                check_outbox(db).await?;
             }
         }
         let consumers = self.consumers.into_iter().map(|consumer| (consumer.builder, consumer.feed)).collect();
         Ok(Blueprint { db: self.outbox, duties, recurring: self.recurring, consumers })
     }
 
-    pub(super) async fn start(self) -> Result<(ServiceStatus, SupervisorTask), ServiceError> {
-        self.check_routes().await?;
-        if self.consumers.is_empty() {
-            self.connected.cancel();
-        }
-        let mut supervisor = Supervisor::default();
-        if let Some(interval) = self.verify_interval {
+    pub(super) fn start(self) -> BoxFuture<'static, Result<(ServiceStatus, SupervisorTask), ServiceError>> {
+        Box::pin(async move {
+            self.check_routes().await?;
+            if self.consumers.is_empty() {
+                self.connected.cancel();
+            }
+            let mut supervisor = Supervisor::default();
+            if let Some(interval) = self.verify_interval {
+                let shutdown = supervisor.shutdown.clone();
+                let stop = start_verification(self.verify_targets, self.outbox, interval, shutdown).await?;
+                supervisor.helpers.push(stop);
+            }
+            for start in self.helpers {
+                let stop = start.await?;
+                supervisor.helpers.push(stop);
+            }
+            let consumers_started = CancellationToken::new();
+            for declaration in self.recurring {
+                let stop = start_recurring(declaration, consumers_started.clone()).await?;
+                supervisor.helpers.push(stop);
+            }
+            let mut relays = Vec::new();
+            for start in self.relays {
+                let started = spawn(start).await;
+                match started.map_err(RelayError::Ended).flatten() {
+                    Ok(relay) => {
+                        relays.push(relay.status());
+                        supervisor.add_relay(relay);
+                    }
+                    Err(error) => {
+                        supervisor.stop(Vec::new()).await;
+                        return Err(error.into());
+                    }
+                }
+            }
+            for consumer in self.consumers {
+                let (control, task) = consumer.builder.into_task(consumer.source);
+                supervisor.feed_readers.extend(consumer.feed.map(|_| control.clone()));
+                supervisor.add_consumer(control, task);
+            }
             let shutdown = supervisor.shutdown.clone();
-            let stop = Box::pin(start_verification(self.verify_targets, self.outbox, interval, shutdown)).await?;
-            supervisor.helpers.push(stop);
-        }
-        for start in self.helpers {
-            let stop = start.await?;
-            supervisor.helpers.push(stop);
-        }
-        let consumers_started = CancellationToken::new();
-        for declaration in self.recurring {
-            let stop = Box::pin(start_recurring(declaration, consumers_started.clone())).await?;
-            supervisor.helpers.push(stop);
-        }
-        let mut relays = Vec::new();
-        for start in self.relays {
-            let started = spawn(start).await;
-            match started.map_err(RelayError::Ended).flatten() {
-                Ok(relay) => {
-                    relays.push(relay.status());
-                    supervisor.add_relay(relay);
-                }
-                Err(error) => {
-                    supervisor.stop(Vec::new()).await;
-                    return Err(error.into());
+            let consumers = supervisor.controls.clone();
+            let ended = CancellationToken::new();
+            let mut supervisor = spawn(supervisor.run(self.connected, self.feed_connected, ended.clone().drop_guard()));
+            let status = ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown, ended };
+            for mut consumer in consumers {
+                let is_running = consumer.wait_for_startup().await;
+                // A consumer that has already connected and failed does not end the service.
+                if !is_running && !consumer.has_subscribed() {
+                    return Err(failure(&mut supervisor).await);
                 }
             }
-        }
-        for consumer in self.consumers {
-            let (control, task) = consumer.builder.into_task(consumer.source);
-            supervisor.feed_readers.extend(consumer.feed.map(|_| control.clone()));
-            supervisor.add_consumer(control, task);
-        }
-        let shutdown = supervisor.shutdown.clone();
-        let consumers = supervisor.controls.clone();
-        let ended = CancellationToken::new();
-        let mut supervisor = spawn(supervisor.run(self.connected, self.feed_connected, ended.clone().drop_guard()));
-        let status = ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown, ended };
-        for mut consumer in consumers {
-            let is_running = consumer.wait_for_startup().await;
-            // A consumer that has already connected and failed does not end the service.
-            if !is_running && !consumer.has_subscribed() {
-                return Err(failure(&mut supervisor).await);
-            }
-        }
-        consumers_started.cancel();
-        Ok((status, supervisor))
+            consumers_started.cancel();
+            Ok((status, supervisor))
+        })
     }
 }

@@ -477,47 +477,53 @@ impl ServiceBuilder {
 
     /// Creates the publisher and the sources. Drops the transport, because a `LocalTransport` must close with its
     /// relay.
-    async fn into_components(mut self) -> Result<Components, ServiceError> {
-        if let Some(error) = self.components.error.take() {
-            return Err(error);
-        }
-        if self.omits_relay && self.beside_feed.is_some() {
-            let problem = "`publish_to` needs the relay that `without_relay` omits; remove one of these calls";
-            return Err(ServiceError::InvalidConfig(problem.into()));
-        }
-        let db = self.components.outbox.clone();
-        if let Some(db) = &db
-            && !linked_types().is_empty()
-            && Box::pin(find_outbox(db)).await?
-        {
-            Box::pin(local_types::declare_if_permitted(db)).await?;
-        }
-        let default_feed = db.clone().filter(|_| self.transport.is_none());
-        let transport =
-            self.transport.take().unwrap_or_else(|| Box::new(DatabaseTransport::new(db.clone().unwrap_or_default())));
-        match db {
-            Some(db) if self.omits_relay => {
-                self.components.add_retention(db.clone(), self.retention.clone())?;
-                if !self.omits_timers && Box::pin(find_outbox(&db)).await? {
-                    Box::pin(check_timer_access(&db)).await?;
-                    self.components.add_timers(db);
+    fn into_components(mut self) -> BoxFuture<'static, Result<Components, ServiceError>> {
+        Box::pin(async move {
+            if let Some(error) = self.components.error.take() {
+                return Err(error);
+            }
+            if self.omits_relay && self.beside_feed.is_some() {
+                let problem = "`publish_to` needs the relay that `without_relay` omits; remove one of these calls";
+                return Err(ServiceError::InvalidConfig(problem.into()));
+            }
+            let db = self.components.outbox.clone();
+            if let Some(db) = &db
+                && !linked_types().is_empty()
+                && find_outbox(db).await?
+            {
+                local_types::declare_if_permitted(db).await?;
+            }
+            let default_feed = db.clone().filter(|_| self.transport.is_none());
+            let transport = self
+                .transport
+                .take()
+                .unwrap_or_else(|| Box::new(DatabaseTransport::new(db.clone().unwrap_or_default())));
+            match db {
+                Some(db) if self.omits_relay => {
+                    self.components.add_retention(db.clone(), self.retention.clone())?;
+                    if !self.omits_timers && find_outbox(&db).await? {
+                        check_timer_access(&db).await?;
+                        self.components.add_timers(db);
+                    }
                 }
+                Some(db) => self.add_publishing(db, transport.publisher().map_err(ServiceError::Transport)?)?,
+                None => {}
             }
-            Some(db) => self.add_publishing(db, transport.publisher().map_err(ServiceError::Transport)?)?,
-            None => {}
-        }
-        for (consumer, source) in self.consumers {
-            self.components.reserve_names(&consumer)?;
-            // A relay of this service may yet allow the feed beside its broker.
-            if let Some(db) = default_feed.as_ref().filter(|_| source.is_none() && self.components.relays.is_empty()) {
-                let name = consumer.first_name().to_owned();
-                Box::pin(check_default_transport(db, &name)).await?;
+            for (consumer, source) in self.consumers {
+                self.components.reserve_names(&consumer)?;
+                // A relay of this service may yet allow the feed beside its broker.
+                if let Some(db) =
+                    default_feed.as_ref().filter(|_| source.is_none() && self.components.relays.is_empty())
+                {
+                    let name = consumer.first_name().to_owned();
+                    check_default_transport(db, &name).await?;
+                }
+                let source = source.map_or_else(|| transport.source(consumer.first_name()), Ok);
+                self.components.add_consumer(consumer, source.map_err(ServiceError::Transport)?);
             }
-            let source = source.map_or_else(|| transport.source(consumer.first_name()), Ok);
-            self.components.add_consumer(consumer, source.map_err(ServiceError::Transport)?);
-        }
-        self.components.check_retention().await?;
-        Ok(self.components)
+            self.components.check_retention().await?;
+            Ok(self.components)
+        })
     }
 
     /// Adds the component that publishes the outbox in `db`, given the publisher of the service's transport.

@@ -41,7 +41,7 @@ pub(super) async fn start_timers(db: DatabaseConnection) -> Result<Stop, Service
 }
 
 pub(crate) async fn start_runner(declaration: Declaration) -> Result<Runner, ServiceError> {
-    Box::pin(Runner::start(declaration)).await.map_err(|error| match error {
+    Runner::start(declaration).await.map_err(|error| match error {
         StartError::Invalid(problem) => ServiceError::InvalidConfig(problem),
         StartError::Store(error) => error.into(),
     })

@@ -133,5 +133,5 @@ pub(super) async fn failure(supervisor: &mut SupervisorTask) -> ServiceError {
 }
 
 pub(super) fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(tokio::spawn(future))
+    AbortOnDropHandle::new(crate::task::spawn(future))
 }

@@ -44,12 +44,12 @@ pub(crate) struct Parked {
 
 async fn fetch<T: FromRow>(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<Vec<T>, StoreError> {
     let statement = Dialect::of(db)?.statement(sql, values);
-    Box::pin(autocommit::fetch_all(db, &statement)).await
+    autocommit::fetch_all(db, &statement).await
 }
 
 async fn execute(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<(), StoreError> {
     let statement = Dialect::of(db)?.statement(sql, values);
-    Box::pin(autocommit::execute(db, &statement)).await.map(drop)
+    autocommit::execute(db, &statement).await.map(drop)
 }
 
 /// Returns the IDs of the pending events, in the order of their saves.
@@ -110,7 +110,7 @@ pub(crate) async fn documents(db: &DatabaseConnection, index: &str) -> Result<Ve
 /// Deletes pending rows without a lease.
 pub(crate) async fn complete(db: &DatabaseConnection, ids: &[Uuid]) -> Result<(), StoreError> {
     let statement = delete_by_id(Dialect::of(db)?, "outbox_pending", ids, "true");
-    Box::pin(autocommit::execute(db, &statement)).await.map(drop)
+    autocommit::execute(db, &statement).await.map(drop)
 }
 
 /// Replaces the default of `recorded_at` with the test's time.

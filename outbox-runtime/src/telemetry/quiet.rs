@@ -40,9 +40,13 @@ thread_local! {
 ///
 /// New spans are disabled inside `future`, so it should not call application code. Spawned tasks are not covered.
 pub(crate) fn quiet<F: Future>(future: F) -> Instrumented<F> {
+    future.instrument(span())
+}
+
+fn span() -> Span {
     // Setting a subscriber in a process that has none would permanently disable tracing's fallback to `log`.
     let is_needed = application().is_some() || tracing::enabled!(target: STATEMENTS, Level::INFO);
-    future.instrument(if is_needed { dispatcher::with_default(&FILTER, Span::current) } else { Span::none() })
+    if is_needed { dispatcher::with_default(&FILTER, Span::current) } else { Span::none() }
 }
 
 /// Returns the application's subscriber if this thread is inside the span.

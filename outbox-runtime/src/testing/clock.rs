@@ -75,7 +75,7 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
         }
     }
     if autocommit::query_one(db, &dialect.table_exists("outbox_timers")).await?.is_some() {
-        Box::pin(fire_due(db, &CancellationToken::new())).await?;
+        fire_due(db, &CancellationToken::new()).await?;
     }
     signal::repaired();
     Ok(())

@@ -25,14 +25,14 @@ use crate::{
 /// [`migrate`](crate::migrate).
 #[doc(alias("truncate", "clean"))]
 pub async fn reset(db: &DatabaseConnection) -> Result<(), MigrateError> {
-    let schemas = Box::pin(installed_schemas(db)).await?;
+    let schemas = installed_schemas(db).await?;
     if schemas.is_empty() {
         return Err(StoreError::NotMigrated.into());
     }
-    Box::pin(clear_tables(db, &schemas)).await?;
+    clear_tables(db, &schemas).await?;
     if schemas.contains(&Schema::Outbox) {
         // Declares the linked aggregates.
-        Box::pin(MigrateOptions::default().outbox_only().run(db)).await?;
+        MigrateOptions::default().outbox_only().run(db).await?;
     }
     Ok(())
 }

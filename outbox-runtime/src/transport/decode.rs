@@ -6,9 +6,12 @@ use serde_json::json;
 use uuid::Uuid;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use crate::event::{
-    CloudEvents, Envelope, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, chain,
-    to_validated_json,
+use crate::{
+    event::{
+        CloudEvents, Envelope, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, chain,
+        to_validated_json,
+    },
+    sort::CollectMap as _,
 };
 
 // Limits for the attributes that are stored with an unreadable message.
@@ -42,8 +45,11 @@ pub fn decode_message(
         },
         Err(error) => chain(&error),
     };
-    let attributes: BTreeMap<String, String> =
-        attributes.into_iter().take(MAX_ATTRIBUTES).map(|(name, value)| (storable(&name), storable(&value))).collect();
+    let attributes: BTreeMap<String, String> = attributes
+        .into_iter()
+        .take(MAX_ATTRIBUTES)
+        .map(|(name, value)| (storable(&name), storable(&value)))
+        .collect_map();
     let payload = json!({
         "problem": problem,
         "place": storable(location),

@@ -74,7 +74,7 @@ pub(crate) async fn run(arguments: &ConsumerArguments) -> Result<()> {
     // Add one connection for the retry poller and one for the benchmark's queries.
     let db = connect_with(&database.url, CONCURRENCY + 2).await?;
     for workload in [Workload::Insert, Workload::Slow, Workload::SharedRows, Workload::Failing] {
-        Box::pin(measure_rate(&database, &db, workload, arguments)).await?;
+        measure_rate(&database, &db, workload, arguments).await?;
     }
     let name = "median latency of a single event".to_owned();
     let mut case = Case::new("consumer", name, "µs", Variant::Batched, "batches of 64");

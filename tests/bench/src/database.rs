@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
+use futures_util::future::BoxFuture;
 use outbox_runtime::MigrateOptions;
 use sea_orm::{
     ConnectOptions, ConnectionTrait, Database, DatabaseConnection, DbBackend, Schema, Statement,
@@ -114,18 +115,20 @@ impl BenchDatabase {
     }
 
     /// Creates a database without tables.
-    pub(crate) async fn empty(kind: DatabaseKind) -> Result<Self> {
-        if kind == DatabaseKind::Sqlite {
-            let dir = tempfile::tempdir()?;
-            let url = format!("sqlite://{}?mode=rwc", dir.path().join("bench.db").display());
-            return Ok(Self { conn: connect(&url).await?, url, kind, name: None, _dir: Some(dir) });
-        }
-        let (server, admin) = kind.server();
-        let name = format!("outbox_bench_{}_{}", process::id(), NEXT_DATABASE_ID.fetch_add(1, Ordering::Relaxed));
-        let admin = Database::connect(admin).await.with_context(|| format!("cannot connect to {kind:?}"))?;
-        admin.execute_unprepared(&format!("CREATE DATABASE {name}")).await?;
-        let url = format!("{server}/{name}");
-        Ok(Self { conn: connect(&url).await?, url, kind, name: Some(name), _dir: None })
+    pub(crate) fn empty(kind: DatabaseKind) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            if kind == DatabaseKind::Sqlite {
+                let dir = tempfile::tempdir()?;
+                let url = format!("sqlite://{}?mode=rwc", dir.path().join("bench.db").display());
+                return Ok(Self { conn: connect(&url).await?, url, kind, name: None, _dir: Some(dir) });
+            }
+            let (server, admin) = kind.server();
+            let name = format!("outbox_bench_{}_{}", process::id(), NEXT_DATABASE_ID.fetch_add(1, Ordering::Relaxed));
+            let admin = Database::connect(admin).await.with_context(|| format!("cannot connect to {kind:?}"))?;
+            admin.execute_unprepared(&format!("CREATE DATABASE {name}")).await?;
+            let url = format!("{server}/{name}");
+            Ok(Self { conn: connect(&url).await?, url, kind, name: Some(name), _dir: None })
+        })
     }
 
     /// Fills the event log, assigning events to aggregates round-robin.

@@ -42,7 +42,7 @@ pub(crate) struct DiskArguments {
 
 pub(crate) async fn run(arguments: &DiskArguments) -> Result<()> {
     for per_aggregate in [1, 10] {
-        Box::pin(measure(arguments, per_aggregate)).await?;
+        measure(arguments, per_aggregate).await?;
     }
     Ok(())
 }
@@ -51,12 +51,12 @@ async fn measure(arguments: &DiskArguments, per_aggregate: usize) -> Result<()> 
     let database = BenchDatabase::create(arguments.database).await?;
     let db = &database.conn;
     let events = f64::from(arguments.events);
-    Box::pin(fill(db, arguments.events, per_aggregate)).await?;
+    fill(db, arguments.events, per_aggregate).await?;
     let mut sizes = Vec::new();
     for table in TABLES {
         sizes.push((table, count_rows(db, table).await?, table_bytes(&database, table).await?));
     }
-    Box::pin(clean_up(db)).await?;
+    clean_up(db).await?;
 
     let case = format!("{events} events on {:?}, {per_aggregate} per aggregate", arguments.database);
     let mut total = 0.0;
@@ -105,7 +105,7 @@ async fn start(db: &DatabaseConnection, retention: Option<Duration>) -> Result<S
             }
         });
     }
-    let service = Box::pin(builder.start()).await?;
+    let service = builder.start().await?;
     for name in CONSUMERS {
         wait_for(&service, name, |status| status.state() == ConsumerState::Running).await?;
     }
@@ -118,7 +118,7 @@ async fn fill(db: &DatabaseConnection, events: u32, per_aggregate: usize) -> Res
     event.note = "x".repeat(PAYLOAD_BYTES - serde_json::to_string(&event)?.len());
     let ids = iter::repeat_with(Uuid::now_v7).flat_map(|id| iter::repeat_n(id, per_aggregate));
     let ids: Vec<Uuid> = ids.take(usize::try_from(events)?).collect();
-    let service = Box::pin(start(db, None)).await?;
+    let service = start(db, None).await?;
     let mut appended = 0_u64;
     for chunk in ids.chunks(EVENTS_PER_TRANSACTION) {
         let events: Vec<_> = chunk.iter().map(|id| (*id, event.clone())).collect();
@@ -134,7 +134,7 @@ async fn fill(db: &DatabaseConnection, events: u32, per_aggregate: usize) -> Res
 
 /// Runs the service with a short retention until the log and the inboxes are empty.
 async fn clean_up(db: &DatabaseConnection) -> Result<()> {
-    let service = Box::pin(start(db, Some(Duration::from_secs(1)))).await?;
+    let service = start(db, Some(Duration::from_secs(1))).await?;
     let started = Instant::now();
     for table in ["outbox_events", "outbox_consumer_processed"] {
         while count_rows(db, table).await? > 0.0 {

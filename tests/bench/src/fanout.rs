@@ -68,11 +68,11 @@ pub(crate) async fn run(arguments: &FanoutArguments) -> Result<()> {
         };
         let name = format!("local delivery with the broker {state}, batches of {batch_size}, {database:?}");
         let mut case = Case::pair("fanout", name, "events/s", "feed and relay", "feed alone", Goal::AtLeast(floor));
-        let combined = Box::pin(Pipeline::create(arguments, Some(broker))).await?;
-        let alone = Box::pin(Pipeline::create(arguments, None)).await?;
+        let combined = Pipeline::create(arguments, Some(broker)).await?;
+        let alone = Pipeline::create(arguments, None).await?;
         let run_once = async |side: Side| {
             let pipeline = if side == Side::Ours { &combined } else { &alone };
-            Box::pin(pipeline.measure(arguments.events)).await
+            pipeline.measure(arguments.events).await
         };
         case.measure(&arguments.options, run_once).await?;
         case.print(&arguments.options);
@@ -127,7 +127,7 @@ impl Pipeline {
         if let Some(broker) = self.broker {
             builder = builder.add_relay(Relay::builder(db.clone(), broker).beside_feed());
         }
-        let service = Box::pin(builder.start()).await?;
+        let service = builder.start().await?;
         wait_for(&service, CONSUMER, |status| status.state() == ConsumerState::Running).await?;
         if self.broker.is_some() {
             wait_for_relay(&service, |status| status.lanes > 0).await?;
@@ -166,7 +166,7 @@ impl Pipeline {
             db.close().await?;
             Ok((rate, total))
         });
-        let measurement = Box::pin(measurement).await?;
+        let measurement = measurement.await?;
         let applied = self.count("bench_applied").await? - before;
         ensure!(applied == i64::from(events), "{applied} of {events} events were applied");
         let pending = self.count("outbox_pending").await?;

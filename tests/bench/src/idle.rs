@@ -53,7 +53,7 @@ pub(crate) async fn run(arguments: &IdleArguments) -> Result<()> {
             "one consumer",
             Goal::AtMost(limit),
         );
-        case.measure(options, async |side| Box::pin(measure(kind, side, Duration::from_secs(*seconds))).await).await?;
+        case.measure(options, async |side| measure(kind, side, Duration::from_secs(*seconds)).await).await?;
         case.print(options);
     }
     Ok(())
@@ -67,7 +67,7 @@ async fn measure(kind: DatabaseKind, side: Side, duration: Duration) -> Result<f
     } else {
         count_statements(&database, Arc::clone(&count)).await?
     };
-    let service = Box::pin(start(&db, side)).await?;
+    let service = start(&db, side).await?;
     sleep(WARM_UP).await;
     count.store(0, Ordering::Relaxed);
     let started = Instant::now();

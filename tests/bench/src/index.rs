@@ -79,10 +79,10 @@ pub(crate) async fn run(arguments: &IndexArguments) -> Result<()> {
     let name = format!("memory for {large} rows vs. {small}");
     let mut memory = Case::pair(SUITE, name, "peak RSS in kB", "large table", "small table", Goal::AtMost(1.2));
     rate.measure(options, async |side| {
-        let outcome = Box::pin(measure(side, Engine::Table, large)).await?;
+        let outcome = measure(side, Engine::Table, large).await?;
         if side == Side::Ours {
             memory.record(Side::Ours, outcome.peak_kb);
-            memory.record(Side::Baseline, Box::pin(measure(side, Engine::Table, small)).await?.peak_kb);
+            memory.record(Side::Baseline, measure(side, Engine::Table, small).await?.peak_kb);
         }
         Ok(outcome.rows_per_second)
     })
@@ -91,8 +91,7 @@ pub(crate) async fn run(arguments: &IndexArguments) -> Result<()> {
     memory.print(options);
 
     let mut rate = rate_case(format!("fill of {large} rows, discarding the documents"), Goal::ReportOnly);
-    rate.measure(options, async |side| Ok(Box::pin(measure(side, Engine::Discard, large)).await?.rows_per_second))
-        .await?;
+    rate.measure(options, async |side| Ok(measure(side, Engine::Discard, large).await?.rows_per_second)).await?;
     rate.print(options);
     Ok(())
 }
@@ -143,7 +142,7 @@ pub(crate) async fn run_child(arguments: &ChildArguments) -> Result<()> {
     if arguments.by_hand {
         fill_by_hand(&db, &index).await?;
     } else {
-        Box::pin(fill(db, index)).await?;
+        fill(db, index).await?;
     }
     let sent = sent.load(Ordering::Relaxed);
     ensure!(sent == arguments.rows, "sent {sent} documents for {} rows", arguments.rows);

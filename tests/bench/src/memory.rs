@@ -103,7 +103,7 @@ pub(crate) async fn run_child(role: Role, url: &str, events: u32) -> Result<()> 
             relay.stop().await?;
         }
         Role::Replay => {
-            let _outcome = Box::pin(Replay::publish(db, Selection::all(), broker(1)).run()).await?;
+            let _outcome = Replay::publish(db, Selection::all(), broker(1)).run().await?;
         }
         Role::Consumer => done.store(consume(&db, events).await?, Ordering::Relaxed),
     }

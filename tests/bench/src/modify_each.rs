@@ -105,9 +105,9 @@ async fn save_by_hand(db: &DatabaseConnection) -> Result<u64> {
             let query = Entity::find().filter(Column::Id.gt(after)).limit(u64::from(PAGE_SIZE));
             let mut orders = Order::load_all(tx, query).await?;
             orders.iter_mut().for_each(emit_snapshot);
-            anyhow::Ok(Box::pin(save_all(&mut orders, tx)).await?)
+            anyhow::Ok(save_all(&mut orders, tx).await?)
         });
-        let saved = Box::pin(page).await?;
+        let saved = page.await?;
         let Some(last) = saved.last() else { return Ok(count) };
         after = last.id;
         count += saved.len() as u64;

@@ -68,12 +68,12 @@ pub(crate) async fn run(arguments: &ProjectionArguments) -> Result<()> {
         for round in 0..options.round_count {
             for side in rate.run_order(round) {
                 if side == Side::Ours {
-                    let outcome = Box::pin(measure(feed, large, BATCH_SIZE)).await?;
+                    let outcome = measure(feed, large, BATCH_SIZE).await?;
                     rate.record(side, outcome.rate);
                     memory.record(side, outcome.peak_kb);
                 } else {
-                    rate.record(side, Box::pin(measure(Backlog::Pending, small, BATCH_SIZE)).await?.rate);
-                    memory.record(side, Box::pin(measure(feed, small, BATCH_SIZE)).await?.peak_kb);
+                    rate.record(side, measure(Backlog::Pending, small, BATCH_SIZE).await?.rate);
+                    memory.record(side, measure(feed, small, BATCH_SIZE).await?.peak_kb);
                 }
             }
         }
@@ -84,7 +84,7 @@ pub(crate) async fn run(arguments: &ProjectionArguments) -> Result<()> {
     let mut rate = against_live(format!("catching up on {unbatched} events, without batches"));
     rate.measure(options, async |side| {
         let backlog = if side == Side::Ours { Backlog::Feed { events_per_row: FULL_ROW } } else { Backlog::Pending };
-        anyhow::Ok(Box::pin(measure(backlog, unbatched, 1)).await?.rate)
+        anyhow::Ok(measure(backlog, unbatched, 1).await?.rate)
     })
     .await?;
     rate.print(options);
@@ -98,7 +98,7 @@ async fn measure(backlog: Backlog, events: u32, batch_size: usize) -> Result<Out
     db.execute_unprepared(CREATE_APPLIED).await?;
     if matches!(backlog, Backlog::Pending) {
         // Catch up on the empty log, so that every event is live.
-        Box::pin(project(db, 0, batch_size)).await?;
+        project(db, 0, batch_size).await?;
     }
     database.fill_log(events, events.div_ceil(EVENTS_PER_AGGREGATE)).await?;
     match backlog {
@@ -135,7 +135,7 @@ async fn fill_feed(database: &BenchDatabase, events: u32, events_per_row: u32) -
 
 /// Runs in the child process. Applies the events and prints the peak resident memory in kB.
 pub(crate) async fn run_child(url: &str, events: u32, batch_size: usize) -> Result<()> {
-    Box::pin(project(&connect(url).await?, events, batch_size)).await?;
+    project(&connect(url).await?, events, batch_size).await?;
     print_peak_memory()
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct TestClockArguments {
 pub(crate) async fn run(TestClockArguments { days, options }: &TestClockArguments) -> Result<()> {
     let name = format!("{days} events");
     let mut case = Case::pair("test-clock", name, "ms", "daily timer", "one by one", Goal::AtMost(2.0));
-    case.measure(options, async |side| Box::pin(run_once(side, *days)).await).await?;
+    case.measure(options, async |side| run_once(side, *days).await).await?;
     case.print(options);
     Ok(())
 }

@@ -62,9 +62,9 @@ impl Publisher for CountingPublisher {
 }
 
 pub(crate) async fn run(arguments: &TimersArguments) -> Result<()> {
-    Box::pin(compare_rates(arguments)).await?;
-    Box::pin(compare_memory(arguments)).await?;
-    Box::pin(compare_latency(arguments)).await
+    compare_rates(arguments).await?;
+    compare_memory(arguments).await?;
+    compare_latency(arguments).await
 }
 
 /// Creates a database in which each of `timers` orders has a timer that is due in `days`.
@@ -104,7 +104,7 @@ async fn compare_rates(arguments: &TimersArguments) -> Result<()> {
     };
 
     let mut case = new_case("saves");
-    case.measure(options, async |side| Box::pin(save_rate(&database(side).conn, *events / 10)).await).await?;
+    case.measure(options, async |side| save_rate(&database(side).conn, *events / 10).await).await?;
     case.print(options);
 
     for db in [&full, &empty] {
@@ -113,7 +113,7 @@ async fn compare_rates(arguments: &TimersArguments) -> Result<()> {
     let mut case = new_case("delivery");
     let deliver = async |side| {
         database(side).fill_queue().await?;
-        Box::pin(drain::measure(&database(side).conn, *events)).await
+        drain::measure(&database(side).conn, *events).await
     };
     case.measure(options, deliver).await?;
     case.print(options);
@@ -154,7 +154,7 @@ async fn compare_memory(arguments: &TimersArguments) -> Result<()> {
 async fn compare_latency(arguments: &TimersArguments) -> Result<()> {
     let TimersArguments { due, options, .. } = arguments;
     let during = timeout(TIMEOUT, Box::pin(latencies(*due, 1))).await.context("the burst did not end")??;
-    let without = Box::pin(latencies(0, during.len())).await?;
+    let without = latencies(0, during.len()).await?;
     for (label, percent) in [("p50", 50), ("p99", 99), ("maximum", 100)] {
         let name = format!("{label} latency of other events while firing {due} timers");
         let mut case = Case::pair("timers", name, "ms", "during the burst", "no timers", Goal::ReportOnly);

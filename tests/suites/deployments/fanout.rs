@@ -51,10 +51,10 @@ const RELAYS: &str = "SELECT count(*) FROM outbox_relays WHERE heartbeat_until >
 
 pub async fn run(arguments: &[&str]) -> Result<()> {
     match arguments {
-        ["shop", url] => Box::pin(serve_shop(url, None)).await,
-        ["shop", url, servers] => Box::pin(serve_shop(url, Some(*servers))).await,
-        ["finance", url, servers] => Box::pin(serve_finance(url, servers)).await,
-        [server, directory] => Box::pin(deploy(server, directory)).await,
+        ["shop", url] => serve_shop(url, None).await,
+        ["shop", url, servers] => serve_shop(url, Some(*servers)).await,
+        ["finance", url, servers] => serve_finance(url, servers).await,
+        [server, directory] => deploy(server, directory).await,
         _ => bail!("expected the URL of a PostgreSQL server, and a directory for Kafka"),
     }
 }
@@ -82,7 +82,7 @@ async fn deploy(server: &str, directory: &str) -> Result<()> {
         };
         save_during(&db, next_part()?, upgrade).await?;
     }
-    Box::pin(replay_earlier_events(&db, &kafka.servers)).await?;
+    replay_earlier_events(&db, &kafka.servers).await?;
     wait_for(&finance_db, EFFECTS, count(&db, LINES).await?).await?;
 
     println!("Stopping Kafka");
@@ -111,7 +111,7 @@ async fn deploy(server: &str, directory: &str) -> Result<()> {
     compare_finance(&db, &finance_db, &purchases).await?;
     local.and(remote)?;
     wait_for(&db, PENDING, 0).await?;
-    Box::pin(check_ledger(&db, &purchases)).await?;
+    check_ledger(&db, &purchases).await?;
     for consumer in [LEDGER, revenue::NAME, loyalty::NAME, tiers::NAME] {
         verify(&url, &url, consumer).await?;
     }
@@ -126,7 +126,7 @@ async fn create_database(server: &str, role: &str) -> Result<(String, DatabaseCo
     let admin = Database::connect(format!("{server}/postgres")).await?;
     admin.execute_unprepared(&format!("CREATE DATABASE {name}")).await?;
     let url = format!("{server}/{name}");
-    let db = Box::pin(database::open(&url, false)).await?;
+    let db = database::open(&url, false).await?;
     Ok((url, db))
 }
 
@@ -146,7 +146,7 @@ async fn save_during(
     let is_done = Cell::new(false);
     let write = async |writer: i32| {
         for purchase in purchases.iter().filter(|purchase| purchase.customer % 2 == writer) {
-            Box::pin(save(db, std::slice::from_ref(purchase))).await?;
+            save(db, std::slice::from_ref(purchase)).await?;
             if !is_done.get() {
                 // Make the load last for the duration of the change.
                 sleep(Duration::from_millis(40)).await;
@@ -244,7 +244,7 @@ async fn serve_shop(url: &str, servers: Option<&str>) -> Result<()> {
     if let Some(servers) = servers {
         service = service.publish_to(KafkaTransport::new(kafka_config(servers)));
     }
-    Box::pin(service.start().await?.run_until(terminate.recv())).await?;
+    service.start().await?.run_until(terminate.recv()).await?;
     Ok(())
 }
 
@@ -255,6 +255,6 @@ async fn serve_finance(url: &str, servers: &str) -> Result<()> {
         .transport(KafkaTransport::new(kafka_config(servers)))
         .without_relay()
         .consumer(FINANCE, |consumer| configure(consumer.on(revenue::handle)));
-    Box::pin(service.start().await?.run_until(pending::<()>())).await?;
+    service.start().await?.run_until(pending::<()>()).await?;
     Ok(())
 }

@@ -30,10 +30,10 @@ use crate::{
 
 pub async fn run(arguments: &[&str]) -> Result<()> {
     match arguments {
-        ["database", directory] => Box::pin(deploy(directory, None)).await,
-        ["kafka", directory] => Box::pin(deploy(directory, Some(Kafka::start(directory).await?))).await,
-        ["serve", url] => Box::pin(serve(url, DatabaseTransport::new)).await,
-        ["serve", url, servers] => Box::pin(serve(url, |_| KafkaTransport::new(kafka_config(servers)))).await,
+        ["database", directory] => deploy(directory, None).await,
+        ["kafka", directory] => deploy(directory, Some(Kafka::start(directory).await?)).await,
+        ["serve", url] => serve(url, DatabaseTransport::new).await,
+        ["serve", url, servers] => serve(url, |_| KafkaTransport::new(kafka_config(servers))).await,
         _ => bail!("expected `database` or `kafka`, and a directory for the servers"),
     }
 }
@@ -44,15 +44,15 @@ async fn deploy(directory: &str, mut kafka: Option<Kafka>) -> Result<()> {
     let mut patroni = Patroni::start(directory).await?;
     let url = patroni.url.clone();
     let program = env::current_exe()?;
-    let db = retry(async || Box::pin(database::open(&url, false)).await).await?;
+    let db = retry(async || database::open(&url, false).await).await?;
     let servers = kafka.as_ref().map_or("", |kafka| &kafka.servers);
     let replica = format!("{}\nreplicated\nserve\n{url}\n{servers}", program.display());
     let mut replicas = [Process::start(&replica)?, Process::start(&replica)?];
 
     let (first, rest) = purchases.split_at(purchases.len() / 3);
     let (second, third) = rest.split_at(rest.len() / 2);
-    Box::pin(save_during(&db, first, async { Ok(()) })).await?;
-    Box::pin(save_during(&db, second, patroni.switch_over())).await?;
+    save_during(&db, first, async { Ok(()) }).await?;
+    save_during(&db, second, patroni.switch_over()).await?;
     let leader = patroni.roles().await?.0;
     let kills = async {
         if let Some(kafka) = &mut kafka {
@@ -60,7 +60,7 @@ async fn deploy(directory: &str, mut kafka: Option<Kafka>) -> Result<()> {
         }
         patroni.kill(leader).await
     };
-    Box::pin(save_during(&db, third, kills)).await?;
+    save_during(&db, third, kills).await?;
 
     // After a timeout, the comparison below reports the missing events.
     let delivered = wait_for_effects(&db, expected_effects(&purchases)?).await;
@@ -89,7 +89,7 @@ async fn save_during(
     let is_done = std::cell::Cell::new(false);
     let saving = async {
         for purchase in purchases.chunks(1) {
-            retry(async || Box::pin(save(db, purchase)).await).await?;
+            retry(async || save(db, purchase).await).await?;
             if !is_done.get() {
                 // Make the load last until the fault has occurred.
                 sleep(Duration::from_millis(20)).await;
@@ -200,6 +200,6 @@ async fn serve<T: Transport + 'static>(url: &str, transport: impl FnOnce(Databas
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)))
         .consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)));
-    Box::pin(service.start().await?.run_until(pending::<()>())).await?;
+    service.start().await?.run_until(pending::<()>()).await?;
     Ok(())
 }

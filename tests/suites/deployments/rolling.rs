@@ -38,8 +38,8 @@ const TIMEOUT: Duration = Duration::from_mins(3);
 
 pub async fn run(arguments: &[&str]) -> Result<()> {
     match arguments {
-        [url] => Box::pin(deploy(url)).await,
-        [url, index, release] => Box::pin(serve(url, index.parse()?, release)).await,
+        [url] => deploy(url).await,
+        [url, index, release] => serve(url, index.parse()?, release).await,
         _ => bail!("expected the URL of an empty PostgreSQL database"),
     }
 }
@@ -172,7 +172,7 @@ async fn serve(url: &str, index: i32, release: &str) -> Result<()> {
             _ = stopped => Ok(()),
         }
     };
-    Box::pin(service.run_until(work)).await?
+    service.run_until(work).await?
 }
 
 /// Saves the purchases of every second customer, as far as the `demand` table allows. Only returns after an error.

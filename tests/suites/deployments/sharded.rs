@@ -46,9 +46,9 @@ const TIMEOUT: Duration = Duration::from_mins(4);
 
 pub async fn run(arguments: &[&str]) -> Result<()> {
     match arguments {
-        ["shop", server] => Box::pin(shop(server)).await,
-        ["serve", server, name, nats] => Box::pin(serve(server, name, nats)).await,
-        [server, directory] => Box::pin(deploy(server, directory)).await,
+        ["shop", server] => shop(server).await,
+        ["serve", server, name, nats] => serve(server, name, nats).await,
+        [server, directory] => deploy(server, directory).await,
         _ => bail!("expected the URL of a PostgreSQL server and a directory for NATS"),
     }
 }
@@ -91,7 +91,7 @@ async fn deploy(server: &str, directory: &str) -> Result<()> {
     let effects = expected_effects(&purchases)?;
     // After a timeout, the comparison below reports the missing events.
     let delivered = wait_for(db, &mut processes, "SELECT count(*) FROM journal", effects).await;
-    let verified = Box::pin(cluster.verify()).await;
+    let verified = cluster.verify().await;
     cluster.collect_customers().await?;
     let summary = compare(db, &purchases).await?;
     delivered?;
@@ -139,7 +139,7 @@ async fn wait_for(db: &DatabaseConnection, processes: &mut [Process], sql: &str,
 }
 
 async fn open(server: &str, name: &str) -> Result<DatabaseConnection> {
-    Box::pin(database::open(&format!("{server}/outbox_test_shard_{name}"), false)).await
+    database::open(&format!("{server}/outbox_test_shard_{name}"), false).await
 }
 
 struct Cluster {
@@ -232,9 +232,9 @@ async fn shop(server: &str) -> Result<()> {
     let saved = count(&cluster.central, "SELECT purchases FROM progress").await?;
     for purchase in input::purchases()?.into_iter().skip(usize::try_from(saved)?) {
         if purchase.number % 5 == 0 {
-            Box::pin(cluster.move_customer(purchase.customer)).await?;
+            cluster.move_customer(purchase.customer).await?;
         }
-        Box::pin(cluster.save(&purchase)).await?;
+        cluster.save(&purchase).await?;
         cluster.central.execute_unprepared(&format!("UPDATE progress SET purchases = {}", purchase.number)).await?;
     }
     pending().await
@@ -252,6 +252,6 @@ async fn serve(server: &str, name: &str, node: &str) -> Result<()> {
             .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)));
     }
     let service = builder.start().await?;
-    Box::pin(service.run_until(pending::<()>())).await?;
+    service.run_until(pending::<()>()).await?;
     Ok(())
 }

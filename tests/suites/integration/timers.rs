@@ -173,7 +173,7 @@ async fn test_service_without_a_relay_fires_timers_but_publishes_nothing(db: Tes
     let consuming = || new().transport(LocalTransport::new(["billing"]).unwrap()).without_relay();
     schedule::<Alarm>(&db, 1, "wake", earlier(), rang(7)).await;
     for (builder, fired) in [(new().without_timers(), 0), (consuming().without_timers(), 0), (consuming(), 1)] {
-        let app = Box::pin(TestService::new(builder)).await.unwrap();
+        let app = TestService::new(builder).await.unwrap();
         app.settle().await.unwrap();
         assert_eq!((db.count(WAITING).await, db.rows("outbox_pending").await), (1 - fired, fired));
     }
@@ -185,7 +185,7 @@ async fn service_without_a_relay_starts_with_only_an_inbox(kind: Kind) {
     MigrateOptions::default().inbox_only().run(&db.conn).await.unwrap();
     let new = || Service::builder(db.conn.clone()).without_relay();
     new().start().await.unwrap().stop().await.unwrap();
-    Box::pin(TestService::new(new())).await.unwrap().settle().await.unwrap();
+    TestService::new(new()).await.unwrap().settle().await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -204,7 +204,7 @@ async fn options_that_contradict_a_relay_are_refused(db: TestDb) {
         assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains(option)), "{result:?}");
     }
     for (builder, option) in cases() {
-        let error = anyhow::Error::new(Box::pin(TestService::new(builder)).await.unwrap_err());
+        let error = anyhow::Error::new(TestService::new(builder).await.unwrap_err());
         assert!(format!("{error:#}").contains(option), "{error:#}");
     }
 }
@@ -227,7 +227,7 @@ async fn cancellation_reports_whether_it_won_against_firing(db: TestDb) {
             sleep(delay).await;
             cancel::<Alarm>(&db, id, "wake").await
         };
-        let (is_cancelled, ()) = tokio::join!(Box::pin(cancelling), Box::pin(fire(&db)));
+        let (is_cancelled, ()) = tokio::join!(cancelling, fire(&db));
         // The delay converges on the moment at which the two collide.
         delay = delay.mul_f64(if is_cancelled { 1.4 } else { 0.8 }).min(Duration::from_millis(200));
         fired.extend((!is_cancelled).then_some((1, id)));
@@ -487,7 +487,7 @@ async fn timer_fires_in_a_shared_sequence_that_is_always_locked(db: TestDb) {
         has_fired.set(true);
         service.stop().await.unwrap();
     };
-    tokio::join!(join_all((0..4).map(|_| write())), Box::pin(firing));
+    tokio::join!(join_all((0..4).map(|_| write())), firing);
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE aggregate_id = '1'").await, 1);
     assert_eq!(db.count("SELECT max(aggregate_sequence) FROM outbox_events").await, db.rows("outbox_events").await);
 }
@@ -543,12 +543,12 @@ async fn save_with_events_changes_timers(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn tenants_have_separate_timers_and_sequences(db: TestDb) {
     for tenant in ["acme", "a/b~1", "gone"] {
-        with_tenant(tenant, Box::pin(schedule::<Alarm>(&db, 1, "wake", later(), rang(1)))).await;
-        let timers = with_tenant(tenant, Box::pin(timers_of::<Alarm>(&db, 1))).await;
+        with_tenant(tenant, schedule::<Alarm>(&db, 1, "wake", later(), rang(1))).await;
+        let timers = with_tenant(tenant, timers_of::<Alarm>(&db, 1)).await;
         assert!(matches!(&timers[..], [timer] if timer.tenant.as_deref() == Some(tenant)), "{timers:?}");
     }
     assert!(!cancel::<Alarm>(&db, 1, "wake").await);
-    assert!(with_tenant("gone", Box::pin(cancel::<Alarm>(&db, 1, "wake"))).await);
+    assert!(with_tenant("gone", cancel::<Alarm>(&db, 1, "wake")).await);
     fire(&db).await;
     assert_eq!(logged(&db, "number").await, [(1, 1), (1, 1)]);
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);

@@ -34,7 +34,7 @@ fn handled(transcript: &Transcript, consumer: &str) -> Vec<String> {
 }
 
 async fn reset_and_pay(db: &TestDb, service: ServiceBuilder) -> Transcript {
-    let app = Box::pin(TestService::new(service)).await.unwrap();
+    let app = TestService::new(service).await.unwrap();
     save(db, reset()).await;
     save(db, paid()).await;
     app.settle().await.unwrap()
@@ -45,7 +45,7 @@ async fn feed_delivers_the_event_and_a_consumer_of_the_broker_passes_its_marker(
     let service = both_routes(&db, |finance| {
         finance.park_unknown_types(true).on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()))
     });
-    let transcript = Box::pin(reset_and_pay(&db, service)).await;
+    let transcript = reset_and_pay(&db, service).await;
     assert_eq!(transcript.events::<ResetRequested>().len(), 1);
     assert_eq!(handled(&transcript, "mailer"), [ResetRequested::TYPE]);
     assert_eq!(handled(&transcript, "finance"), [Paid::TYPE]);
@@ -57,7 +57,7 @@ async fn feed_delivers_the_event_and_a_consumer_of_the_broker_passes_its_marker(
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_of_the_broker_catches_up_on_markers(db: TestDb) {
-    Box::pin(reset_and_pay(&db, mailer(&db))).await;
+    reset_and_pay(&db, mailer(&db)).await;
     let service = both_routes(&db, |finance| {
         finance.outbox(db.conn.clone()).start_from(StartFrom::Beginning).on(
             async |event: Envelope, _: Delivery, _: &Tx| {
@@ -66,7 +66,7 @@ async fn consumer_of_the_broker_catches_up_on_markers(db: TestDb) {
             },
         )
     });
-    Box::pin(TestService::new(service)).await.unwrap().settle().await.unwrap();
+    TestService::new(service).await.unwrap().settle().await.unwrap();
     assert_eq!(db.rows("outbox_consumer_processed WHERE consumer_name = 'finance'").await, 2);
 }
 
@@ -76,7 +76,7 @@ async fn consumer_of_the_broker_cannot_handle_a_local_type(db: TestDb) {
     let linked = both_routes(&db, |finance| finance.on(async |_: ResetRequested, _: Delivery, _: &Tx| Ok(())));
     let recorded = both_routes(&db, |finance| finance.on(async |_: Paid, _: Delivery, _: &Tx| Ok(())));
     for service in [linked, recorded] {
-        let error = Box::pin(service.start()).await.unwrap_err();
+        let error = service.start().await.unwrap_err();
         assert!(format!("{error:?}").contains("cannot handle the local event type"), "{error:?}");
     }
 }
@@ -84,6 +84,6 @@ async fn consumer_of_the_broker_cannot_handle_a_local_type(db: TestDb) {
 #[databases(sqlite)]
 async fn check_of_stored_events_includes_local_ones(db: TestDb) {
     save(&db, reset()).await;
-    let report = Box::pin(admin::check_events(&db.conn, |_, _| {})).await.unwrap();
+    let report = admin::check_events(&db.conn, |_, _| {}).await.unwrap();
     assert!(format!("{report:?}").contains(ResetRequested::TYPE), "{report:?}");
 }

@@ -70,7 +70,7 @@ async fn recorded_type_is_withheld_until_an_operator_publishes_it(db: TestDb) {
     save(&db, Paid { note: SECRET.repeat(10_000) }).await;
     within(broker.wait_for(3)).await;
     assert_eq!(markers(&replay(&db).await), [1, 2, 3]);
-    let findings = Box::pin(admin::unstable::examine(&db.conn)).await.unwrap();
+    let findings = admin::unstable::examine(&db.conn).await.unwrap();
     assert!(findings.iter().any(|finding| finding.found.contains("`patron.paid`")));
 
     outbox_ok(&db, &["publish-type", Paid::TYPE, "--actor", "ada", "--reason", "needed", "--yes"]).await;
@@ -110,7 +110,7 @@ async fn migrations_services_relays_and_replays_record_every_name(db: TestDb) {
         db.run("DELETE FROM outbox_local_types").await;
     }
     check_and_clear(&db).await;
-    Box::pin(Service::builder(db.conn.clone()).start()).await.unwrap().stop().await.unwrap();
+    Service::builder(db.conn.clone()).start().await.unwrap().stop().await.unwrap();
     check_and_clear(&db).await;
     start_relay(&db).await.0.stop().await.unwrap();
     check_and_clear(&db).await;
@@ -129,7 +129,7 @@ async fn debezium_is_refused_in_both_orders(db: TestDb) {
     db.run("DELETE FROM outbox_local_types; UPDATE outbox_meta SET debezium_slot = 'shop'").await;
     let error = outbox_runtime::migrate(&db.conn).await.unwrap_err();
     assert!(error.to_string().contains("Debezium would publish"), "{error}");
-    let error = Box::pin(Service::builder(db.conn.clone()).without_relay().start()).await.unwrap_err();
+    let error = Service::builder(db.conn.clone()).without_relay().start().await.unwrap_err();
     assert!(format!("{error:?}").contains("Debezium would publish"), "{error:?}");
     assert_eq!(db.rows("outbox_local_types").await, 0);
 }

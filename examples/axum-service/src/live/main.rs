@@ -72,7 +72,7 @@ async fn get_ticket(
     Path(id): Path<i64>,
 ) -> Result<String, StatusCode> {
     let load = async { Ok(entity::tickets::Entity::find_by_id(id).one(&db).await?.map(|ticket| ticket.dish)) };
-    let dish = updates.cached(id, Box::pin(load)).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+    let dish = updates.cached(id, load).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
     dish.ok_or(StatusCode::NOT_FOUND)
 }
 

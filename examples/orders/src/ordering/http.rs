@@ -63,7 +63,7 @@ async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: B
         let mut order = Order::place(buyer.id, request.items, request.shipping, pay_by)?;
         Ok::<_, ApiError>(order.save(tx).await?.id)
     });
-    let id = Box::pin(placing).await?;
+    let id = placing.await?;
     Ok((StatusCode::CREATED, Json(json!({ "id": id }))).into_response())
 }
 

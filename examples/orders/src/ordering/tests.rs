@@ -58,7 +58,7 @@ impl Shop {
             let mut order = Order::place(buyer.id, items, Shipping::default(), now() + PAYMENT_PERIOD)?;
             anyhow::Ok(order.save(tx).await?.id)
         });
-        Box::pin(placing).await
+        placing.await
     }
 
     async fn assert_settled(&self, id: Uuid, status: Status) -> Result<()> {
@@ -83,13 +83,13 @@ impl Shop {
 
 async fn database() -> Result<DatabaseConnection> {
     let db = Database::connect("sqlite::memory:").await?;
-    Box::pin(outbox_runtime::migrate(&db)).await?;
+    outbox_runtime::migrate(&db).await?;
     Ok(db)
 }
 
 /// Returns the production transport without a server. `TestService` replaces it with a simulated broker.
 async fn nats() -> Result<NatsTransport> {
-    Ok(Box::pin(NatsTransport::connect("127.0.0.1:1", ConnectOptions::new())).await?)
+    Ok(NatsTransport::connect("127.0.0.1:1", ConnectOptions::new()).await?)
 }
 
 #[tokio::test]

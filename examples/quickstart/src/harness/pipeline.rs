@@ -64,7 +64,7 @@ pub async fn run(
         try_join!(shop::run(db, remaining, counter), try_join_all(waits))?;
         drain(db).await
     };
-    Box::pin(service.run_until(done)).await?
+    service.run_until(done).await?
 }
 
 /// Waits until no event is pending or unread, so that the check also covers redelivered and unexpected events.

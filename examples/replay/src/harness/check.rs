@@ -60,9 +60,9 @@ pub async fn compare_rebuild(db: &DatabaseConnection) -> Result<()> {
     // Otherwise a rebuild that changes nothing would pass.
     leaderboard::Entity::update_many().col_expr(leaderboard::Column::Points, Expr::value(-1_i64)).exec(db).await?;
     let service = Service::builder(db.clone()).projection(leaderboard::NAME, leaderboard::configure_new);
-    let service = Box::pin(service.start()).await?;
+    let service = service.start().await?;
     catch_up(db, leaderboard::NAME).await?;
-    let report = Box::pin(service.run_until(Rebuild::new(leaderboard::NAME).run(db, AUDIT))).await??;
+    let report = service.run_until(Rebuild::new(leaderboard::NAME).run(db, AUDIT)).await??;
     ensure!(report == RebuildReport::default(), "the rebuild did not apply every event as it was saved: {report:?}");
 
     let rebuilt = read_leaderboard(db).await?;

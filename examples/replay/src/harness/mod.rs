@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_mins(4);
 const AUDIT: Audit<'static> = Audit::new("replay", "count the cents");
 
 pub async fn run(url: &str) -> Result<()> {
-    timeout(TIMEOUT, Box::pin(run_steps(url))).await.with_context(|| format!("timed out after {TIMEOUT:?}"))?
+    timeout(TIMEOUT, run_steps(url)).await.with_context(|| format!("timed out after {TIMEOUT:?}"))?
 }
 
 async fn run_steps(url: &str) -> Result<()> {
@@ -43,40 +43,37 @@ async fn run_steps(url: &str) -> Result<()> {
     let (blocked, remaining) = remaining.split_at(100);
     let (after_rollback, remaining) = remaining.split_at(400);
     let db = connect(url).await?;
-    Box::pin(create_tables(&db)).await?;
+    create_tables(&db).await?;
 
     println!("1. Run two replicas of the faulty release, with kills and failing handlers");
-    let mut deployment = Box::pin(Deployment::start(url, &db)).await?;
-    Box::pin(deployment.save_with_kills(earlier, Release::Faulty)).await?;
+    let mut deployment = Deployment::start(url, &db).await?;
+    deployment.save_with_kills(earlier, Release::Faulty).await?;
     catch_up(&db, leaderboard::NAME).await?;
 
     println!("\n2. Upgrade one replica, and abort the rollout");
     revenue::create_table(&db, NEW).await?;
-    tokio::try_join!(
-        Box::pin(deployment.abort_rollout(beside_canary)),
-        Box::pin(check::check_first_read(&db, earlier))
-    )?;
+    tokio::try_join!(deployment.abort_rollout(beside_canary), check::check_first_read(&db, earlier))?;
 
     println!("\n3. Save a purchase that the faulty release cannot add to the leaderboard");
-    Box::pin(deployment.halt_leaderboard(blocked)).await?;
+    deployment.halt_leaderboard(blocked).await?;
 
     println!("\n4. Roll out the fixed release");
-    Box::pin(deployment.roll_out()).await?;
+    deployment.roll_out().await?;
 
     println!("\n5. Roll it back");
-    Box::pin(deployment.roll_back(after_rollback)).await?;
+    deployment.roll_back(after_rollback).await?;
 
     println!("\n6. Roll it out again while purchases continue, and remove {OLD}");
-    Box::pin(deployment.save_with_kills(remaining, Release::Fixed)).await?;
-    Box::pin(remove_old_revenue(url, &db)).await?;
-    Box::pin(deployment.finish()).await?;
+    deployment.save_with_kills(remaining, Release::Fixed).await?;
+    remove_old_revenue(url, &db).await?;
+    deployment.finish().await?;
 
     println!("\n7. Compare the tables with the input file");
-    Box::pin(check::compare_revenue(&db, &all)).await?;
-    Box::pin(check::compare_leaderboard(&db, &all)).await?;
+    check::compare_revenue(&db, &all).await?;
+    check::compare_leaderboard(&db, &all).await?;
 
     println!("\n8. Request another rebuild of the leaderboard");
-    Box::pin(check::compare_rebuild(&db)).await
+    check::compare_rebuild(&db).await
 }
 
 struct Deployment<'a> {
@@ -160,7 +157,7 @@ impl<'a> Deployment<'a> {
         let before = check::read_leaderboard(self.db).await?;
         let expected = check::count_applied(self.db, OLD).await? + i64::try_from(purchases.len())?;
         self.restart_all(Release::Faulty)?;
-        Box::pin(self.save_with_kills(purchases, Release::Faulty)).await?;
+        self.save_with_kills(purchases, Release::Faulty).await?;
         catch_up(self.db, OLD).await?;
         ensure!(check::count_applied(self.db, OLD).await? == expected, "{OLD} must have {expected} purchases");
         ensure!(check::read_leaderboard(self.db).await? == before, "version 1 wrote to the leaderboard of version 2");
@@ -193,7 +190,7 @@ async fn remove_old_revenue(url: &str, db: &DatabaseConnection) -> Result<()> {
     loop {
         let cli = Cli::try_parse_from(command.into_iter().chain(options))?;
         let mut error = Vec::new();
-        if Box::pin(outbox_cli::run_to(cli, &mut io::sink(), &mut error)).await == ExitCode::SUCCESS {
+        if outbox_cli::run_to(cli, &mut io::sink(), &mut error).await == ExitCode::SUCCESS {
             break;
         }
         let error = String::from_utf8(error)?;

@@ -71,8 +71,8 @@ pub async fn serve(url: &str, release: Release) -> Result<()> {
             .projection(leaderboard::NAME, |projection| unreliable(leaderboard::configure_new(projection)))
             .projection(revenue::NEW, |projection| revenue::configure_new(projection).lease(LEASE)),
     };
-    let service = Box::pin(service.start()).await?;
-    Ok(Box::pin(service.run_until(pending::<()>())).await?)
+    let service = service.start().await?;
+    Ok(service.run_until(pending::<()>()).await?)
 }
 
 /// Fails the first attempt of one purchase in 1,000, after the handler has written its row.

@@ -16,7 +16,7 @@ pub async fn save(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<()>
     let write = async |writer: i32| {
         let share: Vec<_> = purchases.iter().copied().filter(|purchase| purchase.customer % 3 == writer).collect();
         for batch in share.chunks(PURCHASES_PER_TRANSACTION) {
-            Box::pin(save_batch(db, batch)).await?;
+            save_batch(db, batch).await?;
             // SQLite's write lock is not fair, so writers without pauses would starve the replicas.
             sleep_randomly(100..250).await;
         }

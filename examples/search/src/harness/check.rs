@@ -114,7 +114,7 @@ mod tests {
 
     async fn load_one_purchase(db: &DatabaseConnection) -> Result<()> {
         let row = purchase::Model { customer_id: 1, number: 1, date: "1997-01-18".parse()?, discs: 2, cents: 2_973 };
-        Box::pin(load_rows(db, &[row])).await
+        load_rows(db, &[row]).await
     }
 
     #[tokio::test]
@@ -146,7 +146,7 @@ mod tests {
         let db = connect(directory.path(), SHOP).await?;
         load_one_purchase(&db).await?;
         record_writes(&db).await?;
-        Box::pin(outbox_runtime::migrate(&db)).await?;
+        outbox_runtime::migrate(&db).await?;
         let no_changes = BTreeSet::new();
         compare_writes(&db, &no_changes, 0).await?;
 

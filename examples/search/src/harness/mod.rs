@@ -32,7 +32,7 @@ const TIMEOUT: Duration = Duration::from_mins(4);
 
 pub async fn run() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let steps = Box::pin(run_steps(directory.path()));
+    let steps = run_steps(directory.path());
     timeout(TIMEOUT, steps).await.with_context(|| format!("timed out after {TIMEOUT:?}"))?
 }
 
@@ -42,17 +42,15 @@ async fn run_steps(directory: &Path) -> Result<()> {
     let db = connect(directory, SHOP).await?;
 
     println!("1. Load the {} purchases of 1997, without events", old.len());
-    Box::pin(load_rows(&db, old)).await?;
+    load_rows(&db, old).await?;
     check::record_writes(&db).await?;
 
     println!("\n2. Add the outbox and the index, while saving the {} purchases of 1998", live.len());
-    Box::pin(outbox_runtime::migrate(&db)).await?;
+    outbox_runtime::migrate(&db).await?;
     let engine = connect(directory, index::NAME).await?;
     let search = SearchIndex::open(engine.clone()).await?;
-    let ((service, filled), late_write) = tokio::try_join!(
-        Box::pin(fill_with_kills(directory, &db, &engine, live)),
-        Box::pin(erase_once_indexed(&db, &engine)),
-    )?;
+    let ((service, filled), late_write) =
+        tokio::try_join!(fill_with_kills(directory, &db, &engine, live), erase_once_indexed(&db, &engine))?;
     let waited = admin::wait_until_caught_up(&db, index::NAME, TIMEOUT / 2).await;
     service.kill()?;
     waited?;
@@ -122,7 +120,7 @@ async fn fill_with_kills(
         }
         anyhow::Ok((Process::start(directory)?, filled))
     };
-    let ((), result) = tokio::try_join!(Box::pin(save(db, purchases)), Box::pin(kills))?;
+    let ((), result) = tokio::try_join!(save(db, purchases), kills)?;
     Ok(result)
 }
 
@@ -153,7 +151,7 @@ async fn erase_once_indexed(db: &DatabaseConnection, engine: &DatabaseConnection
     let sql = "SELECT version, text FROM versions JOIN documents ON documents.rowid = id WHERE id = ?";
     loop {
         if let Some(row) = engine.query_one_raw(statement(sql, [id.into()])).await? {
-            Box::pin(customer::forget(db, id)).await?;
+            customer::forget(db, id).await?;
             println!("erased customer {id}");
             return Ok(IndexWrite { id, version: row.try_get_by_index(0)?, document: row.try_get_by_index(1)? });
         }

@@ -5,6 +5,7 @@ use std::{collections::HashMap, error::Error, future::poll_fn, sync::Arc, task::
 use aws_config::SdkConfig;
 use aws_sdk_sns::types::PublishBatchRequestEntry;
 use aws_sdk_sqs::types::SendMessageBatchRequestEntry;
+use futures_util::future::BoxFuture;
 use outbox_runtime::{
     BoxError, Envelope,
     event::CloudEvents,
@@ -78,24 +79,26 @@ impl AwsPublisher {
     }
 
     /// Sends a batch and replies to its publishes. Dropping a reply makes its publish fail.
-    async fn send(&self, batch: Batch) {
-        let (messages, mut replies) = batch.close().await;
-        // The request may still be waiting for credentials or a connection, and must not send a cancelled event.
-        let cancelled = poll_fn(|cx| {
-            if replies.iter_mut().any(|reply| reply.poll_closed(cx).is_ready()) {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
+    fn send(&self, batch: Batch) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (messages, mut replies) = batch.close().await;
+            // The request may still be waiting for credentials or a connection, and must not send a cancelled event.
+            let cancelled = poll_fn(|cx| {
+                if replies.iter_mut().any(|reply| reply.poll_closed(cx).is_ready()) {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            });
+            let response = tokio::select! {
+                biased;
+                () = cancelled => return,
+                response = Box::pin(self.request(&messages)) => response,
+            };
+            for (reply, result) in replies.into_iter().zip(split_response(&messages, response)) {
+                let _ = reply.send(result);
             }
-        });
-        let response = tokio::select! {
-            biased;
-            () = cancelled => return,
-            response = Box::pin(self.request(&messages)) => response,
-        };
-        for (reply, result) in replies.into_iter().zip(split_response(&messages, response)) {
-            let _ = reply.send(result);
-        }
+        })
     }
 
     async fn request(&self, messages: &[Message]) -> Result<EntryResults, BoxError> {
@@ -171,7 +174,7 @@ impl Publisher for AwsPublisher {
         let publishing = async {
             let (reply, result) = oneshot::channel();
             if let Some(batch) = self.batcher.add(message, reply) {
-                Box::pin(self.send(batch)).await;
+                self.send(batch).await;
             }
             result.await
         };

@@ -10,6 +10,7 @@ use async_nats::{
     connection::State,
     jetstream::{Context, context::GetStreamByNameErrorKind, stream::Config},
 };
+use futures_util::future::BoxFuture;
 use outbox_runtime::{BoxError, transport::PublishError};
 use tokio::{sync::Mutex, time::timeout};
 use uuid::Uuid;
@@ -38,7 +39,7 @@ pub(super) async fn identify(client: Client, context: Context, cache: Cache) -> 
         return Ok(Some(identity.clone()));
     }
     // The server does not reply to a forbidden request, so a missing permission cannot be told from an outage.
-    let identity = Box::pin(find_or_create(&context)).await.map_err(|error| {
+    let identity = find_or_create(&context).await.map_err(|error| {
         PublishError::unavailable(format!(
             "cannot check the identity of NATS: {error}; if JetStream is available, allow `$JS.API.STREAM.NAMES` and \
              `$JS.API.STREAM.CREATE.*`, or set the relay's `broker_name`"
@@ -48,22 +49,24 @@ pub(super) async fn identify(client: Client, context: Context, cache: Cache) -> 
     Ok(Some(identity))
 }
 
-async fn find_or_create(context: &Context) -> Result<String, BoxError> {
-    match context.stream_by_subject(SUBJECT).await {
-        Err(error) if matches!(error.kind(), GetStreamByNameErrorKind::NotFound) => {}
-        found => return Ok(found?),
-    }
-    let config = Config {
-        name: format!("outbox-identity-{}", Uuid::now_v7().simple()),
-        description: Some("Identifies this broker to outbox relays. Do not delete.".into()),
-        subjects: vec![SUBJECT.into()],
-        // An account can require a limit.
-        max_bytes: 1_024,
-        ..Config::default()
-    };
-    let created = context.create_stream(config).await.map(drop);
-    match (context.stream_by_subject(SUBJECT).await, created) {
-        (Err(_), Err(error)) => Err(error.into()),
-        (found, _) => Ok(found?),
-    }
+fn find_or_create(context: &Context) -> BoxFuture<'_, Result<String, BoxError>> {
+    Box::pin(async move {
+        match context.stream_by_subject(SUBJECT).await {
+            Err(error) if matches!(error.kind(), GetStreamByNameErrorKind::NotFound) => {}
+            found => return Ok(found?),
+        }
+        let config = Config {
+            name: format!("outbox-identity-{}", Uuid::now_v7().simple()),
+            description: Some("Identifies this broker to outbox relays. Do not delete.".into()),
+            subjects: vec![SUBJECT.into()],
+            // An account can require a limit.
+            max_bytes: 1_024,
+            ..Config::default()
+        };
+        let created = context.create_stream(config).await.map(drop);
+        match (context.stream_by_subject(SUBJECT).await, created) {
+            (Err(_), Err(error)) => Err(error.into()),
+            (found, _) => Ok(found?),
+        }
+    })
 }

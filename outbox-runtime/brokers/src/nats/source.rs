@@ -19,7 +19,7 @@ use async_nats::{
     },
 };
 use futures_util::{
-    future::{join_all, try_join_all},
+    future::{BoxFuture, join_all, try_join_all},
     stream::{SelectAll, Stream, StreamExt as _},
 };
 use outbox_runtime::{
@@ -274,7 +274,7 @@ impl SubscriptionConfig {
         let deliver_policy = match self.group.started_at() {
             _ if self.start_from == StartFrom::Now => DeliverPolicy::New,
             // Reading older messages is only slower.
-            Some(at) => Box::pin(policy_since(opened, at)).await.unwrap_or(DeliverPolicy::All),
+            Some(at) => policy_since(opened, at).await.unwrap_or(DeliverPolicy::All),
             None => DeliverPolicy::All,
         };
         let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
@@ -381,11 +381,16 @@ async fn open_consumer(
 }
 
 /// Converts a time to a sequence, because servers such as 2.9.10 cannot update a consumer that began at a time.
-async fn policy_since(stream: &jetstream::stream::Stream, at: chrono::DateTime<chrono::Utc>) -> Option<DeliverPolicy> {
-    let deliver_policy = DeliverPolicy::ByStartTime { start_time: parse_rfc3339(&at.to_rfc3339()).ok()? };
-    let probe = stream.create_consumer(pull::Config { deliver_policy, ..Default::default() }).await.ok()?;
-    let _ = stream.delete_consumer(&probe.cached_info().name).await;
-    Some(DeliverPolicy::ByStartSequence { start_sequence: probe.cached_info().delivered.stream_sequence + 1 })
+fn policy_since(
+    stream: &jetstream::stream::Stream,
+    at: chrono::DateTime<chrono::Utc>,
+) -> BoxFuture<'_, Option<DeliverPolicy>> {
+    Box::pin(async move {
+        let deliver_policy = DeliverPolicy::ByStartTime { start_time: parse_rfc3339(&at.to_rfc3339()).ok()? };
+        let probe = stream.create_consumer(pull::Config { deliver_policy, ..Default::default() }).await.ok()?;
+        let _ = stream.delete_consumer(&probe.cached_info().name).await;
+        Some(DeliverPolicy::ByStartSequence { start_sequence: probe.cached_info().delivered.stream_sequence + 1 })
+    })
 }
 
 /// Fails if the description of a JetStream consumer names another owner.

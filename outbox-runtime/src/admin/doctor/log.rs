@@ -46,7 +46,7 @@ pub(super) async fn check_local_types(db: &DatabaseConnection) -> Option<Finding
 }
 
 pub(super) async fn check_sequences(db: &DatabaseConnection) -> Finding {
-    match Box::pin(doctor::split_aggregates(db)).await {
+    match doctor::split_aggregates(db).await {
         Ok(split) if split.is_empty() => passed("sequences", "each aggregate type has one original name"),
         Ok(split) => {
             let found = format!("aggregate types {split:?} have several original names, which splits their sequences");

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 
 use super::{
@@ -57,28 +58,28 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     let mut schemas = Vec::new();
     for schema in Schema::ALL {
         // Another revision may have other indexes and columns, and is already a finding.
-        if tables.contains(schema.main_table()) && StoreError::unless_denied(Box::pin(schema.check(db)).await).is_ok() {
+        if tables.contains(schema.main_table()) && StoreError::unless_denied(schema.check(db).await).is_ok() {
             schemas.push(schema);
         }
     }
     if !schemas.is_empty() {
-        findings.extend(Box::pin(check_indexes(db, &schemas)).await);
-        findings.extend(Box::pin(check_privileges(db, &schemas)).await);
-        findings.extend(Box::pin(check_access(db, &schemas)).await);
+        findings.extend(check_indexes(db, &schemas).await);
+        findings.extend(check_privileges(db, &schemas).await);
+        findings.extend(check_access(db, &schemas).await);
     }
     if tables.contains("outbox_pending") {
-        findings.extend(Box::pin(check_local_types(db)).await);
+        findings.extend(check_local_types(db).await);
         findings.push(check_sequences(db).await);
-        let numbers = Box::pin(check_sequence_numbers(db)).await;
+        let numbers = check_sequence_numbers(db).await;
         // Both checks can fail for the same reason.
         if !findings.contains(&numbers) {
             findings.push(numbers);
         }
     }
     // A halt is a problem already, and so is a table that cannot be read.
-    findings.extend(Box::pin(check_delayed_erasures(db)).await.unwrap_or_default());
+    findings.extend(check_delayed_erasures(db).await.unwrap_or_default());
     // If the sizes cannot be read, `status` has failed too, which is already a finding.
-    findings.extend(Box::pin(check_disk(db)).await.unwrap_or_default());
+    findings.extend(check_disk(db).await.unwrap_or_default());
     Ok(findings)
 }
 
@@ -90,109 +91,114 @@ pub async fn examine_quickly(db: &DatabaseConnection) -> Result<Vec<Finding>, St
     Ok(run_bounded_checks(db).await?.0)
 }
 
-/// Returns the findings and the library's tables.
-async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BTreeSet<String>), StoreError> {
-    let mut tables = doctor::table_names(db).await?;
-    let schemas: Vec<Schema> = Schema::ALL.into_iter().filter(|schema| tables.contains(schema.main_table())).collect();
-    if schemas.is_empty() {
-        let found = "no outbox or inbox tables exist, or this role cannot access them";
-        let remedy = "run `outbox migrate` to create them. If they are in another schema, add it to the URL: \
+/// The findings and the library's tables.
+type BoundedChecks = (Vec<Finding>, BTreeSet<String>);
+
+fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedChecks, StoreError>> {
+    Box::pin(async move {
+        let mut tables = doctor::table_names(db).await?;
+        let schemas: Vec<Schema> =
+            Schema::ALL.into_iter().filter(|schema| tables.contains(schema.main_table())).collect();
+        if schemas.is_empty() {
+            let found = "no outbox or inbox tables exist, or this role cannot access them";
+            let remedy = "run `outbox migrate` to create them. If they are in another schema, add it to the URL: \
             `postgres://…/shop?options=-csearch_path%3Dpublic,NAME`";
-        return Ok((vec![finding("tables", Severity::Problem, found, remedy)], BTreeSet::new()));
-    }
-    tables.retain(|table| Schema::ALL.iter().any(|schema| schema.tables().contains(&table.as_str())));
+            return Ok((vec![finding("tables", Severity::Problem, found, remedy)], BTreeSet::new()));
+        }
+        tables.retain(|table| Schema::ALL.iter().any(|schema| schema.tables().contains(&table.as_str())));
 
-    let mut findings = Vec::new();
-    let mut blocking = Vec::new();
-    let mut is_copy = false;
-    for schema in schemas {
-        findings.extend(check_revision(db, schema).await?);
-        // `check_revision` has reported why the meta table cannot be read.
-        is_copy |= schema.is_copy(db).await.unwrap_or(false);
-        match schema.check_settings(db).await {
-            Err(StoreError::Setting { problem, remedy }) => {
-                blocking.push(finding("settings", Severity::Problem, problem, remedy));
+        let mut findings = Vec::new();
+        let mut blocking = Vec::new();
+        let mut is_copy = false;
+        for schema in schemas {
+            findings.extend(check_revision(db, schema).await?);
+            // `check_revision` has reported why the meta table cannot be read.
+            is_copy |= schema.is_copy(db).await.unwrap_or(false);
+            match schema.check_settings(db).await {
+                Err(StoreError::Setting { problem, remedy }) => {
+                    blocking.push(finding("settings", Severity::Problem, problem, remedy));
+                }
+                result => result?,
             }
-            result => result?,
         }
-    }
-    blocking.dedup();
-    if findings.is_empty() {
-        findings.push(passed("tables", format!("{} present", tables.len())));
-    }
-    if is_copy {
-        let found = "this database is marked as a copy, so services need OUTBOX_COPY and run no effects";
-        let remedy = "if it is the production database, run `outbox mark-copy --undo --reason TEXT`";
-        findings.push(finding("copy", Severity::Warning, found, remedy));
-    }
-    let settings = doctor::settings(db).await?;
-    // Other findings report an inbox that cannot be read.
-    if tables.contains("outbox_consumer_registry") && registry::list(db).await.is_ok_and(|all| !all.is_empty()) {
-        blocking.extend(check_idle_transactions(&settings));
-    }
-    findings.extend(check_settings(db.get_database_backend(), &settings, blocking));
+        blocking.dedup();
+        if findings.is_empty() {
+            findings.push(passed("tables", format!("{} present", tables.len())));
+        }
+        if is_copy {
+            let found = "this database is marked as a copy, so services need OUTBOX_COPY and run no effects";
+            let remedy = "if it is the production database, run `outbox mark-copy --undo --reason TEXT`";
+            findings.push(finding("copy", Severity::Warning, found, remedy));
+        }
+        let settings = doctor::settings(db).await?;
+        // Other findings report an inbox that cannot be read.
+        if tables.contains("outbox_consumer_registry") && registry::list(db).await.is_ok_and(|all| !all.is_empty()) {
+            blocking.extend(check_idle_transactions(&settings));
+        }
+        findings.extend(check_settings(db.get_database_backend(), &settings, blocking));
 
-    let has_outbox = tables.contains("outbox_pending");
-    let mut consumers = Vec::new();
-    let mut cut_off = Vec::new();
-    match status(db).await {
-        Ok(status) => {
-            // Other findings report an inbox that cannot be read.
-            let inputs = Box::pin(consumers::inputs(db)).await.unwrap_or_default();
-            let unserved = find_unserved(&status, &inputs);
-            if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
-                findings.extend(check_relays(&status, &unserved));
+        let has_outbox = tables.contains("outbox_pending");
+        let mut consumers = Vec::new();
+        let mut cut_off = Vec::new();
+        match status(db).await {
+            Ok(status) => {
+                // Other findings report an inbox that cannot be read.
+                let inputs = consumers::inputs(db).await.unwrap_or_default();
+                let unserved = find_unserved(&status, &inputs);
+                if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
+                    findings.extend(check_relays(&status, &unserved));
+                }
+                findings.extend(check_feed(&status));
+                findings.extend(check_timers(&status));
+                findings.extend(status.debezium_slot.as_ref().map(check_slot));
+                // The query fails on a standby.
+                if has_outbox
+                    && let Ok(Some(connector)) = debezium::connector_state(db).await
+                    && !connector.has_publication
+                {
+                    let found =
+                        format!("publication `{}` was altered or dropped, so Debezium may miss events", connector.slot);
+                    let remedy =
+                        "stop the connector, run `outbox debezium enable` with the same slot, and start it again";
+                    findings.push(finding("slots", Severity::Problem, found, remedy));
+                }
+                findings.extend(status.consumers.iter().flat_map(check_consumer));
+                findings.extend(status.parked.iter().filter_map(check_parked));
+                if !status.parked.is_empty() {
+                    let jobs = StoreError::unless_denied(overview::failing_jobs(db).await)?;
+                    findings.extend(jobs.iter().flatten().filter_map(check_job));
+                }
+                findings.extend(status.consumers.iter().filter_map(check_progress));
+                findings.extend(status.consumers.iter().filter_map(check_versions));
+                findings.extend(status.consumers.iter().filter_map(check_documents));
+                findings.extend(status.consumers.iter().filter_map(check_projection_lag));
+                for projection in status.consumers.iter().filter(|consumer| consumer.is_projection) {
+                    findings.extend(check_omissions(db, &projection.name).await?);
+                }
+                findings.extend(status.consumers.iter().map(check_verification));
+                findings.extend(status.sagas.iter().flat_map(check_saga));
+                add_outbox_advice(&mut findings, &status, &inputs);
+                if status.uses_only_feed() {
+                    cut_off = unserved;
+                }
+                consumers = status.consumers;
             }
-            findings.extend(check_feed(&status));
-            findings.extend(check_timers(&status));
-            findings.extend(status.debezium_slot.as_ref().map(check_slot));
-            // The query fails on a standby.
-            if has_outbox
-                && let Ok(Some(connector)) = debezium::connector_state(db).await
-                && !connector.has_publication
-            {
-                let found =
-                    format!("publication `{}` was altered or dropped, so Debezium may miss events", connector.slot);
-                let remedy = "stop the connector, run `outbox debezium enable` with the same slot, and start it again";
-                findings.push(finding("slots", Severity::Problem, found, remedy));
+            // Continue, because other findings usually show the cause, such as a missing table or privilege.
+            Err(error) => {
+                let found = format!("the tables cannot be read: {}", telemetry::chain(&error));
+                findings.push(finding("relays", Severity::Problem, found, "fix the other findings, then check again"));
             }
-            findings.extend(status.consumers.iter().flat_map(check_consumer));
-            findings.extend(status.parked.iter().filter_map(check_parked));
-            if !status.parked.is_empty() {
-                let jobs = StoreError::unless_denied(Box::pin(overview::failing_jobs(db)).await)?;
-                findings.extend(jobs.iter().flatten().filter_map(check_job));
-            }
-            findings.extend(status.consumers.iter().filter_map(check_progress));
-            findings.extend(status.consumers.iter().filter_map(check_versions));
-            findings.extend(status.consumers.iter().filter_map(check_documents));
-            findings.extend(status.consumers.iter().filter_map(check_projection_lag));
-            for projection in status.consumers.iter().filter(|consumer| consumer.is_projection) {
-                findings.extend(Box::pin(check_omissions(db, &projection.name)).await?);
-            }
-            findings.extend(status.consumers.iter().map(check_verification));
-            findings.extend(status.sagas.iter().flat_map(check_saga));
-            add_outbox_advice(&mut findings, &status, &inputs);
-            if status.uses_only_feed() {
-                cut_off = unserved;
-            }
-            consumers = status.consumers;
         }
-        // Continue, because other findings usually show the cause, such as a missing table or privilege.
-        Err(error) => {
-            let found = format!("the tables cannot be read: {}", telemetry::chain(&error));
-            findings.push(finding("relays", Severity::Problem, found, "fix the other findings, then check again"));
+        if has_outbox {
+            // Other findings show why the query fails, such as a missing table or privilege.
+            let subscriptions = subscriptions::list(db).await.unwrap_or_default();
+            // A consumer that is cut off needs its subscription to recover, so its removal must not be suggested.
+            for subscription in subscriptions.iter().filter(|subscription| !cut_off.contains(&subscription.consumer)) {
+                let health = consumers.iter().find(|consumer| consumer.name == subscription.consumer);
+                findings.push(check_subscription(subscription, health));
+            }
+            findings.extend(check_retention(db).await.unwrap_or_else(|error| vec![not_checked("retention", &error)]));
         }
-    }
-    if has_outbox {
-        // Other findings show why the query fails, such as a missing table or privilege.
-        let subscriptions = Box::pin(subscriptions::list(db)).await.unwrap_or_default();
-        // A consumer that is cut off needs its subscription to recover, so its removal must not be suggested.
-        for subscription in subscriptions.iter().filter(|subscription| !cut_off.contains(&subscription.consumer)) {
-            let health = consumers.iter().find(|consumer| consumer.name == subscription.consumer);
-            findings.push(check_subscription(subscription, health));
-        }
-        findings
-            .extend(Box::pin(check_retention(db)).await.unwrap_or_else(|error| vec![not_checked("retention", &error)]));
-    }
-    Ok((findings, tables))
+        Ok((findings, tables))
+    })
 }

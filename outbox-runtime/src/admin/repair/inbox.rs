@@ -1,5 +1,6 @@
 //! Repairs of events that a consumer has parked.
 
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
@@ -17,21 +18,23 @@ use crate::{
     },
 };
 
-pub(super) async fn apply(
-    db: &DatabaseConnection,
-    consumer: &str,
-    request: Request<'_>,
-    change: &Change,
-) -> Result<(), AdminError> {
-    let tx = begin(db, consumer, request, change).await?;
-    let audit = request.audit;
-    match change {
-        Change::Retry => Ok(tx.retry(audit.actor, audit.reason).await?),
-        Change::Replace(replacement) => replace(tx, replacement, audit).await,
-        Change::Skip => skip(tx, audit).await,
-        Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
-        Change::Discard => Ok(tx.discard("discard", false, audit.actor, audit.reason).await?),
-    }
+pub(super) fn apply<'a>(
+    db: &'a DatabaseConnection,
+    consumer: &'a str,
+    request: Request<'a>,
+    change: &'a Change,
+) -> BoxFuture<'a, Result<(), AdminError>> {
+    Box::pin(async move {
+        let tx = begin(db, consumer, request, change).await?;
+        let audit = request.audit;
+        match change {
+            Change::Retry => Ok(tx.retry(audit.actor, audit.reason).await?),
+            Change::Replace(replacement) => replace(tx, replacement, audit).await,
+            Change::Skip => skip(tx, audit).await,
+            Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
+            Change::Discard => Ok(tx.discard("discard", false, audit.actor, audit.reason).await?),
+        }
+    })
 }
 
 async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) -> Result<(), AdminError> {

@@ -110,7 +110,7 @@ pub async fn find(
     let selection = Selection { event_id: Some(event_id), ..select(db, target, &RepairFilter::default()).await? };
     let mut row = parked::list(db, &selection, 1).await?.pop();
     if row.is_none() && target == Target::Outbox {
-        row = Box::pin(store::outbox::repair::find_corrupt(db, event_id)).await?;
+        row = store::outbox::repair::find_corrupt(db, event_id).await?;
     }
     Ok(row)
 }
@@ -282,9 +282,7 @@ pub async fn skip_all(
     let mut skipped = 0;
     let mut errors = Vec::new();
     for (event_id, revision) in events {
-        match Box::pin(EventRepair::new(target, event_id, Change::Skip).expect_revision(revision).apply(db, audit))
-            .await
-        {
+        match EventRepair::new(target, event_id, Change::Skip).expect_revision(revision).apply(db, audit).await {
             Ok(()) => skipped += 1,
             Err(error @ AdminError::Store(_)) => {
                 errors.push((event_id, error));
@@ -318,7 +316,7 @@ async fn select<'a>(
 ) -> Result<Selection<'a>, AdminError> {
     let consumer = if let Target::Consumer(name) = target { Some(name) } else { None };
     let aggregate_type = match filter.aggregate_type {
-        Some(name) if consumer.is_none() => Some(Box::pin(names::resolve(db, name, None)).await?),
+        Some(name) if consumer.is_none() => Some(names::resolve(db, name, None).await?),
         name => name.map(str::to_owned),
     };
     Ok(Selection { consumer, filter: *filter, aggregate_type, ..Selection::default() })

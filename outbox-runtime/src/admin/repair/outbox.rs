@@ -40,7 +40,7 @@ pub(super) async fn begin(
 ) -> Result<RepairTransaction, AdminError> {
     let event_id = request.event_id;
     // A corrupt event has no hold to lock, and no publication to race with.
-    let is_corrupt = matches!(change, Change::Skip) && Box::pin(repair::find_corrupt(db, event_id)).await?.is_some();
+    let is_corrupt = matches!(change, Change::Skip) && repair::find_corrupt(db, event_id).await?.is_some();
     let tx = RepairTransaction::begin(db, event_id).await?;
     let result = match change {
         Change::AcceptGap => Err(AdminError::no_gap(event_id)),

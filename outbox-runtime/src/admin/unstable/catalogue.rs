@@ -52,7 +52,7 @@ pub fn event_types() -> Vec<EventType> {
 /// # Errors
 /// Returns [`StoreError`] if the inbox cannot be read.
 pub async fn handlers(db: &DatabaseConnection) -> Result<BTreeMap<&'static str, Vec<String>>, StoreError> {
-    let entries = Box::pin(registry::list(db)).await?;
+    let entries = registry::list(db).await?;
     let names = |event_type: &str| -> Vec<String> {
         entries
             .iter()

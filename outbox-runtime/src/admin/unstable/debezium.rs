@@ -15,6 +15,7 @@ use sea_orm::{DatabaseConnection, DbBackend};
 
 use crate::{
     admin::error::AdminError,
+    sort::CollectMap as _,
     store::outbox::{
         debezium::{self, Obstacle},
         producer,
@@ -41,7 +42,7 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminErro
             "invalid slot name {slot:?}; use 1 to 63 lowercase ASCII letters, digits or `_`"
         )));
     }
-    match Box::pin(debezium::enable(db, slot)).await? {
+    match debezium::enable(db, slot).await? {
         None => Ok(()),
         Some(Obstacle::OtherSlot(current)) => Err(AdminError::Refused(format!(
             "Debezium already publishes this outbox through slot `{current}`; disable it first"
@@ -78,7 +79,7 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminErro
 /// Returns [`AdminError`] if the database is not PostgreSQL or a statement fails.
 pub async fn disable(db: &DatabaseConnection) -> Result<u64, AdminError> {
     require_postgres(db)?;
-    Ok(Box::pin(debezium::disable(db)).await?)
+    Ok(debezium::disable(db).await?)
 }
 
 /// Returns the settings of a connector that publishes the outbox to `topic`, in the format of `KafkaPublisher`.
@@ -161,7 +162,7 @@ pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BT
         ("transforms.format.header", "content-type"),
         ("transforms.format.value.literal", "application/json"),
     ];
-    Ok(settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    Ok(settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect_map())
 }
 
 fn require_postgres(db: &DatabaseConnection) -> Result<(), AdminError> {

@@ -85,7 +85,7 @@ pub async fn caused_by(db: &DatabaseConnection, cause: Uuid, limit: u32) -> Resu
     let from = seconds.and_then(|seconds| DateTime::from_timestamp(seconds, 0));
     let after = if let Some(from) = from { log::id_after(db, from, MAX_SCANNED).await? } else { None };
     let filter = EventFilter { caused_by: Some(cause), from, after, ..EventFilter::default() };
-    Ok(Box::pin(search(db, &filter, limit)).await?.events)
+    Ok(search(db, &filter, limit).await?.events)
 }
 
 /// Returns `event` and up to `context` events before and after it in its aggregate or shared sequence, in order.

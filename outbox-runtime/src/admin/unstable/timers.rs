@@ -63,6 +63,6 @@ async fn intervene(
     audit: Audit<'_>,
 ) -> Result<(), AdminError> {
     audit.validate_for(db)?;
-    let is_changed = Box::pin(timers::intervene(db, timer_id, intervention, audit.actor, audit.reason)).await?;
+    let is_changed = timers::intervene(db, timer_id, intervention, audit.actor, audit.reason).await?;
     is_changed.then_some(()).ok_or_else(|| AdminError::no_timer(timer_id))
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use chrono::{DateTime, Utc};
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 
 use super::{
@@ -18,6 +19,7 @@ use crate::{
     admin::{error::AdminError, repair::Audit},
     db::StoreError,
     event::{ANY_EVENT_TYPE, FOREIGN_PRODUCER},
+    sort::CollectMap as _,
     store::{
         inbox::{
             record::{Verdict, Verification},
@@ -119,8 +121,8 @@ impl Verify {
     /// Returns [`AdminError`] if a name is unknown or a query fails.
     pub async fn run(&self) -> Result<Report, AdminError> {
         // Box the large futures so that they do not inflate the caller's.
-        let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
-        let report = Box::pin(self.compare(&subject)).await?;
+        let subject = Subject::load(&self.db, &self.consumer, self.since).await?;
+        let report = self.compare(&subject).await?;
         if self.since.is_none() {
             let verdict = report.verdict();
             let change = |entry: &mut Entry| {
@@ -157,7 +159,7 @@ impl Verify {
     #[doc(hidden)]
     pub async fn resolve(&self, report: &Report, action: Action, audit: Audit<'_>) -> Result<u64, AdminError> {
         audit.validate_for(&self.db)?;
-        let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
+        let subject = Subject::load(&self.db, &self.consumer, self.since).await?;
         let found = &report.candidates;
         let would_reorder = action == Action::Repair && subject.record.keeps_feed_order() && !found.missing.is_empty();
         if would_reorder || (action == Action::RunUnhandled && subject.record.is_projection()) {
@@ -181,7 +183,7 @@ impl Verify {
         } else if report.affected(action) == 0 {
             Ok(0)
         } else if found.owner == (subject.name.clone(), subject.record.catch_up.finished_at()) {
-            Ok(Box::pin(resolve::apply(&subject, &self.outboxes, report, action, audit)).await?)
+            Ok(resolve::apply(&subject, &self.outboxes, report, action, audit).await?)
         } else {
             Err(AdminError::Changed(
                 "cannot resolve a report that is outdated or belongs to another consumer; verify again".into(),
@@ -189,56 +191,58 @@ impl Verify {
         }
     }
 
-    async fn compare(&self, subject: &Subject) -> Result<Report, AdminError> {
-        let origins = self.origins().await?;
-        let mut report = subject.empty_report();
-        if let Some(blocked) = subject.obstacle(&origins).await? {
-            return Ok(blocked);
-        }
-        let received = store::received_names(&self.db, &subject.name).await?;
-        let mut selected = self.select(subject, &origins, &received, &mut report).await?;
-        selected.retain(|(_, name)| subject.record.coverage.reads_erasures(name));
-        let mut markers = Vec::new();
-        if selected.iter().any(|(_, name)| !subject.record.coverage.reads(name)) {
-            for origin in &origins {
-                markers.extend(Box::pin(history::markers(&origin.db, subject.erasures_from())).await?);
+    fn compare<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Report, AdminError>> {
+        Box::pin(async move {
+            let origins = self.origins().await?;
+            let mut report = subject.empty_report();
+            if let Some(blocked) = subject.obstacle(&origins).await? {
+                return Ok(blocked);
             }
-        }
-        let mut scans = Vec::new();
-        let mut capacity = MAX_CANDIDATES;
-        let selects_all = self.aggregate_types.is_empty();
-        for prefix in &selected {
-            let reader = Reader::new(&subject.record, prefix, received.contains(prefix));
-            let mut scan = Scan::new(subject, &origins, prefix, reader, capacity);
-            if scan.is_filtered() {
-                Box::pin(scan.run_on_erasures(&markers, &mut report)).await?;
-            } else {
-                Box::pin(scan.run(&mut report)).await?;
+            let received = store::received_names(&self.db, &subject.name).await?;
+            let mut selected = self.select(subject, &origins, &received, &mut report).await?;
+            selected.retain(|(_, name)| subject.record.coverage.reads_erasures(name));
+            let mut markers = Vec::new();
+            if selected.iter().any(|(_, name)| !subject.record.coverage.reads(name)) {
+                for origin in &origins {
+                    markers.extend(history::markers(&origin.db, subject.erasures_from()).await?);
+                }
             }
-            capacity -= scan.undecided().len();
-            scans.push(scan);
-        }
-        let mut barriers: Vec<_> =
-            origins.iter().map(|origin| Barrier::new(subject, &origin.db, self.assumes_drained)).collect();
-        Box::pin(wait::until_decided(subject, &mut scans, &mut barriers, self.wait, &mut report)).await?;
-        report.add_count(EventState::Pending, scans.iter().map(|scan| scan.undecided().len() as u64).sum());
-        // This comes last, because an event that has arrived meanwhile may have been marked.
-        let is_selected = |key: &str| selects_all || scans.iter().any(|scan| scan.contains(key));
-        Box::pin(unhandled::collect(subject, &origins, &is_selected, &mut report)).await?;
-        if let Some(blocked) = subject.obstacle(&origins).await? {
-            return Ok(blocked);
-        }
-        if report.verdict() == Verdict::Complete {
-            report.candidates.clocks =
-                scans.iter().filter(|scan| !scan.is_filtered()).filter_map(Scan::clock).collect();
-        }
-        Ok(report)
+            let mut scans = Vec::new();
+            let mut capacity = MAX_CANDIDATES;
+            let selects_all = self.aggregate_types.is_empty();
+            for prefix in &selected {
+                let reader = Reader::new(&subject.record, prefix, received.contains(prefix));
+                let mut scan = Scan::new(subject, &origins, prefix, reader, capacity);
+                if scan.is_filtered() {
+                    scan.run_on_erasures(&markers, &mut report).await?;
+                } else {
+                    scan.run(&mut report).await?;
+                }
+                capacity -= scan.undecided().len();
+                scans.push(scan);
+            }
+            let mut barriers: Vec<_> =
+                origins.iter().map(|origin| Barrier::new(subject, &origin.db, self.assumes_drained)).collect();
+            wait::until_decided(subject, &mut scans, &mut barriers, self.wait, &mut report).await?;
+            report.add_count(EventState::Pending, scans.iter().map(|scan| scan.undecided().len() as u64).sum());
+            // This comes last, because an event that has arrived meanwhile may have been marked.
+            let is_selected = |key: &str| selects_all || scans.iter().any(|scan| scan.contains(key));
+            unhandled::collect(subject, &origins, &is_selected, &mut report).await?;
+            if let Some(blocked) = subject.obstacle(&origins).await? {
+                return Ok(blocked);
+            }
+            if report.verdict() == Verdict::Complete {
+                report.candidates.clocks =
+                    scans.iter().filter(|scan| !scan.is_filtered()).filter_map(Scan::clock).collect_map();
+            }
+            Ok(report)
+        })
     }
 
     async fn origins(&self) -> Result<Vec<Origin>, AdminError> {
         let mut origins: Vec<Origin> = Vec::new();
         for db in &self.outboxes {
-            let origin = Box::pin(Origin::load(db)).await?;
+            let origin = Origin::load(db).await?;
             if origins.iter().any(|other| other.producer_id == origin.producer_id) {
                 return Err(AdminError::Invalid(format!(
                     "two outboxes have the producer ID `{}`; pass each outbox once",

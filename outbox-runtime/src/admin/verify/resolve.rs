@@ -1,5 +1,6 @@
 //! Applies an action to the findings of a report. Each change checks again, under a lock, that it is still needed.
 
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -26,35 +27,38 @@ use crate::{
 const READ_BYTES: usize = 16 * 1024 * 1024;
 
 /// Returns the number of events that were changed.
-pub(super) async fn apply(
-    subject: &Subject,
-    outboxes: &[DatabaseConnection],
-    report: &Report,
+pub(super) fn apply<'a>(
+    subject: &'a Subject,
+    outboxes: &'a [DatabaseConnection],
+    report: &'a Report,
     action: Action,
-    audit: Audit<'_>,
-) -> Result<u64, StoreError> {
-    let Subject { db, name, .. } = subject;
-    let found = &report.candidates;
-    let kind = match action {
-        Action::Repair => "repair",
-        Action::RunUnhandled => "run_unhandled",
-        Action::Dismiss => "dismiss",
-        Action::AcceptLoss => "accept_loss",
-    };
-    // The entry comes first, so that an interruption cannot lose it.
-    let detail = report.rebuild_reason().map_or_else(|| format!("events: {}", report.affected(action)), str::to_owned);
-    let fields = [kind, audit.actor, audit.reason];
-    let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(&detail), fields);
-    autocommit::execute(db, &entry).await?;
-    match action {
-        Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
-        Action::RunUnhandled => enqueue(subject, outboxes, &found.unhandled, true).await,
-        Action::Dismiss => dismiss(subject, found, fields).await,
-        Action::AcceptLoss => match &found.rebuild_reason {
-            Some(reason) => waive_rebuild(subject, reason).await,
-            None => accept_loss(subject, found).await,
-        },
-    }
+    audit: Audit<'a>,
+) -> BoxFuture<'a, Result<u64, StoreError>> {
+    Box::pin(async move {
+        let Subject { db, name, .. } = subject;
+        let found = &report.candidates;
+        let kind = match action {
+            Action::Repair => "repair",
+            Action::RunUnhandled => "run_unhandled",
+            Action::Dismiss => "dismiss",
+            Action::AcceptLoss => "accept_loss",
+        };
+        // The entry comes first, so that an interruption cannot lose it.
+        let detail =
+            report.rebuild_reason().map_or_else(|| format!("events: {}", report.affected(action)), str::to_owned);
+        let fields = [kind, audit.actor, audit.reason];
+        let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(&detail), fields);
+        autocommit::execute(db, &entry).await?;
+        match action {
+            Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
+            Action::RunUnhandled => enqueue(subject, outboxes, &found.unhandled, true).await,
+            Action::Dismiss => dismiss(subject, found, fields).await,
+            Action::AcceptLoss => match &found.rebuild_reason {
+                Some(reason) => waive_rebuild(subject, reason).await,
+                None => accept_loss(subject, found).await,
+            },
+        }
+    })
 }
 
 async fn enqueue(
@@ -76,7 +80,7 @@ async fn enqueue(
             };
             let corrupt = |_| StoreError::Corrupt { table: "outbox_events", found: format!("event {event_id}") };
             let event = row.event.map_err(corrupt)?;
-            queued += u64::from(Box::pin(unhandled::enqueue(db, name, record, &event, is_late)).await?);
+            queued += u64::from(unhandled::enqueue(db, name, record, &event, is_late).await?);
             break;
         }
     }
@@ -87,8 +91,7 @@ async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Res
     let mut events = found.unlogged.clone();
     events.extend(found.unhandled.iter().map(|event| (event.event_id, event.recorded_at)));
     let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
-    Box::pin(unhandled::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection().then_some(audit)))
-        .await
+    unhandled::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection().then_some(audit)).await
 }
 
 async fn waive_rebuild(subject: &Subject, reason: &RebuildReason) -> Result<u64, StoreError> {
@@ -102,7 +105,7 @@ async fn accept_loss(subject: &Subject, found: &Candidates) -> Result<u64, Store
     let Subject { db, name, .. } = subject;
     let mut accepted = found.expired;
     for gap in &found.gaps {
-        if Box::pin(unhandled::pass(db, name, &gap.ordering_key, gap.first, gap.last)).await? {
+        if unhandled::pass(db, name, &gap.ordering_key, gap.first, gap.last).await? {
             accepted += gap.count();
         }
     }

@@ -9,11 +9,7 @@
 //! Sequences have no gaps, so an ordered consumer's position accounts for all earlier events. Each consumer records the
 //! settings under which that does not hold in `outbox_consumer_registry`; its events are then looked up in the inbox.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    mem,
-    time::Instant,
-};
+use std::{collections::HashMap, mem, time::Instant};
 
 use chrono::{DateTime, Utc};
 
@@ -25,6 +21,7 @@ use super::{
 };
 use crate::{
     admin::error::AdminError,
+    sort,
     store::{
         inbox::record::{BEGINNING, add_loss},
         outbox::{
@@ -146,13 +143,15 @@ impl<'a> Scan<'a> {
 
     /// Examines those of `markers` that belong to these sequences, in place of [`run`](Self::run).
     pub(super) async fn run_on_erasures(&mut self, markers: &[Marker], report: &mut Report) -> Result<(), AdminError> {
-        let mut events = BTreeSet::new();
+        let mut events = Vec::new();
         for marker in markers {
             let key = marker.key();
             if key.producer_id == self.producer_id && key.name == self.name {
-                events.insert((key.id.to_owned(), marker.aggregate_sequence));
+                events.push((key.id.to_owned(), marker.aggregate_sequence));
             }
         }
+        sort::by_key(&mut events, Clone::clone);
+        events.dedup();
         self.undecided =
             events.into_iter().map(|event| Undecided { event, seen_at: None, awaited: Awaited::Publication }).collect();
         self.recheck(&[], report).await

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     db::StoreError,
+    sort::CollectMap as _,
     store::{
         inbox::{
             registry::Registry,
@@ -35,7 +36,7 @@ pub(super) async fn collect(
         let page = unhandled::page(db, name, record, after).await?;
         let Some(last) = page.last() else { break };
         after = Some(last.event_id);
-        let mut rows: BTreeMap<Uuid, UnhandledRow> = page.into_iter().map(|row| (row.event_id, row)).collect();
+        let mut rows: BTreeMap<Uuid, UnhandledRow> = page.into_iter().map(|row| (row.event_id, row)).collect_map();
         let ids: Vec<Uuid> = rows.keys().copied().collect();
         let mut events = Vec::new();
         for origin in origins {

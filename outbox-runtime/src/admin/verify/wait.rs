@@ -32,10 +32,10 @@ pub(super) async fn until_decided(
         // These reads precede the examination, which therefore sees the result of all work that they show as done.
         let outlook = store::outlook(db, name, limit.saturating_sub(started_at.elapsed())).await?;
         for barrier in &mut *barriers {
-            Box::pin(barrier.advance(outlook.may_drain)).await?;
+            barrier.advance(outlook.may_drain).await?;
         }
         for scan in &mut *scans {
-            Box::pin(scan.recheck(barriers, report)).await?;
+            scan.recheck(barriers, report).await?;
         }
         let remaining = list_awaited(scans, store::count_late(db, name).await?);
         if remaining != awaited {

@@ -12,11 +12,14 @@ use super::{
     position::{Given, assign},
     relation::Relation,
 };
-use crate::aggregate::{
-    columns::TableColumn,
-    error::WriteError,
-    placeholder::{Placeholders, is_epoch, is_generated_key, is_generated_time},
-    untyped::{Node, UntypedRow, integer_like},
+use crate::{
+    aggregate::{
+        columns::TableColumn,
+        error::WriteError,
+        placeholder::{Placeholders, is_epoch, is_generated_key, is_generated_time},
+        untyped::{Node, UntypedRow, integer_like},
+    },
+    sort,
 };
 
 /// A child as it was loaded.
@@ -131,7 +134,7 @@ impl Plan {
         let nested = Self::all(&relation.nested, &as_parents.collect::<Vec<_>>(), &old_nodes)?;
         let occupied: HashSet<_> = nested.iter().flat_map(Self::awaiting_inserts).map(|old| old.parent_index).collect();
         let mut unmatched: Vec<_> = matcher.unmatched.into_values().collect();
-        unmatched.sort_by_key(|old| old.index);
+        sort::by_key(&mut unmatched, |old| old.index);
         let (emptied, removed) = unmatched.into_iter().partition(|old| occupied.contains(&old.index));
         Ok(Self { relation, current, removed, emptied, nested })
     }

@@ -8,12 +8,15 @@ use sea_orm::{
 };
 
 use super::statements::Statements;
-use crate::aggregate::{
-    columns::Columns,
-    entity::{AnyEntity, entity_of},
-    error::WriteError,
-    row::RowWriter,
-    untyped::{Node, UntypedRow, integer},
+use crate::{
+    aggregate::{
+        columns::Columns,
+        entity::{AnyEntity, entity_of},
+        error::WriteError,
+        row::RowWriter,
+        untyped::{Node, UntypedRow, integer},
+    },
+    sort,
 };
 
 /// Keeps a query within every database's limit on parameters.
@@ -220,7 +223,7 @@ impl Relation {
                 (literal.split('.').next().and_then(|whole| whole.parse().ok()).unwrap_or(0), literal)
             }
         };
-        children.sort_by_cached_key(|Node { row, .. }| {
+        sort::by_key(children, |Node { row, .. }| {
             let key: Vec<_> = self.columns.key.iter().map(|&column| part(row.get(column))).collect();
             (self.position_of(row).unwrap_or(i128::MAX), key)
         });

@@ -231,7 +231,7 @@ impl<'a, A: Aggregate> ModifyEach<'a, A> {
     async fn commit(&self, keys: &[ValueTuple], page: Page<ValueTuple>) -> Result<Page<ValueTuple>, Failure> {
         let db = self.db;
         let attempt = async move |tx: &Tx| self.write(keys, page, tx).await;
-        Box::pin(transact(db, attempt)).await
+        transact(db, attempt).await
     }
 
     /// Modifies the roots with these `keys`, adds the results to `page` and runs the hook.

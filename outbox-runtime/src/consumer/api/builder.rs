@@ -1130,7 +1130,7 @@ impl ConsumerBuilder {
     fn spawn(self, source: BoxSource<'static>) -> BoxFuture<'static, Result<Consumer, ConsumerError>> {
         Box::pin(async move {
             let (control, task) = self.into_task(source);
-            let mut consumer = Consumer { control, task: Some(AbortOnDropHandle::new(tokio::spawn(task))) };
+            let mut consumer = Consumer { control, task: Some(AbortOnDropHandle::new(crate::task::spawn(task))) };
             let is_running = consumer.control.wait_for_startup().await;
             if !is_running {
                 consumer.join().await?;

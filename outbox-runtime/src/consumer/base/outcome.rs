@@ -3,7 +3,7 @@
 //! The value is only kept in memory. Each of the handler's transactions gets a clone, because running the closure again
 //! after a conflict would repeat the failed calls that it has ignored.
 
-use std::{any::Any, collections::BTreeMap, sync::Arc};
+use std::{any::Any, sync::Arc};
 
 /// The value that an effects closure has returned, or the reason why there is none. Passed to the handler of
 /// [`ConsumerBuilder::on_with_effects`](crate::consumer::ConsumerBuilder::on_with_effects).
@@ -34,7 +34,7 @@ impl EffectValue {
 
 /// The outcomes for one event, by the index of their closure.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EffectOutcomes(BTreeMap<usize, EffectOutcome<EffectValue>>);
+pub(crate) struct EffectOutcomes(Vec<(usize, EffectOutcome<EffectValue>)>);
 
 impl EffectOutcomes {
     /// Gives each of the closures the same outcome.
@@ -43,12 +43,13 @@ impl EffectOutcomes {
     }
 
     pub(crate) fn insert(&mut self, index: usize, outcome: EffectOutcome<EffectValue>) {
-        self.0.insert(index, outcome);
+        self.0.push((index, outcome));
     }
 
     /// Returns `None` if the closure has not accepted the event, or does not return a `T`.
     pub(crate) fn get<T: Any + Clone>(&self, index: usize) -> Option<EffectOutcome<T>> {
-        Some(match self.0.get(&index)? {
+        let (_, outcome) = self.0.iter().rfind(|(closure, _)| *closure == index)?;
+        Some(match outcome {
             EffectOutcome::Completed(value) => EffectOutcome::Completed(value.0.downcast_ref::<T>()?.clone()),
             EffectOutcome::Erased => EffectOutcome::Erased,
             EffectOutcome::DatabaseCopy => EffectOutcome::DatabaseCopy,

@@ -8,7 +8,6 @@
 
 use std::{collections::HashSet, pin::pin, sync::Arc};
 
-use futures_util::FutureExt as _;
 use sea_orm::{ConnectionTrait as _, DbBackend, DbErr};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::Instrument as _;
@@ -69,7 +68,7 @@ impl<'a> Bulk<'a> {
     pub(crate) async fn park_blocked(&self, events: &[Arc<Envelope>]) -> Vec<Outcome> {
         let Ok(()) = self.store_unlogged_types(events).await else { return Vec::new() };
         let Ok(Some((_connection, tx))) = self.begin_bulk().await else { return Vec::new() };
-        let Ok(outcomes) = Box::pin(InboxTx::new(self.instance, &tx).park_blocked(events)).await else {
+        let Ok(outcomes) = InboxTx::new(self.instance, &tx).park_blocked(events).await else {
             tx.abort().await;
             return Vec::new();
         };
@@ -79,7 +78,7 @@ impl<'a> Bulk<'a> {
     async fn store_unlogged_types(&self, events: &[Arc<Envelope>]) -> Result<(), StoreError> {
         for event in events {
             if self.instance.lacks_unlogged_type(event) {
-                self.instance.store_unlogged_type(event).boxed().await?;
+                self.instance.store_unlogged_type(event).await?;
             }
         }
         Ok(())
@@ -116,7 +115,7 @@ impl<'a> Bulk<'a> {
         let is_default = self.instance.config.batches_by_default()
             && groups.iter().flatten().any(|event| self.processor.interest(event) != Interest::Unhandled);
         if is_default {
-            match eligibility::check(self.instance).boxed().await {
+            match eligibility::check(self.instance).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(Vec::new()),
                 Err(error) => return failed(error.is_connection_lost()),
@@ -150,7 +149,7 @@ impl<'a> Bulk<'a> {
             tx.discard_connection();
             tx.abort().await;
             drop(connection);
-            let reported = eligibility::disable(self.instance).boxed().await;
+            let reported = eligibility::disable(self.instance).await;
             return failed(reported.is_err_and(|error| error.is_connection_lost()));
         }
         let is_timeout = matches!(error, BatchError::TimedOut(_));
@@ -175,11 +174,11 @@ impl<'a> Bulk<'a> {
             }
         }
         match error {
-            BatchError::TimedOut(Some(session)) => Box::pin(terminate(self.instance, tx, session)).await,
+            BatchError::TimedOut(Some(session)) => terminate(self.instance, tx, session).await,
             BatchError::NotNext(candidates) if !is_connection_lost => {
                 tx.abort().await;
                 drop(connection);
-                return Box::pin(self.drop_duplicates(&candidates)).await.or_else(|error| {
+                return self.drop_duplicates(&candidates).await.or_else(|error| {
                     failed(matches!(error, AttemptError::Store(error) if error.is_connection_lost()))
                 });
             }
@@ -227,7 +226,7 @@ impl<'a> Bulk<'a> {
             // SQLite's write lock is already held. On a server, a slow network must not make batches smaller.
             let started_at = if tx.get_database_backend() == DbBackend::Sqlite { began_at } else { Instant::now() };
             let events = prefixes.pop().unwrap_or_default();
-            return Ok(vec![self.handle_default_batch(tx, events, started_at).boxed().await?]);
+            return Ok(vec![self.handle_default_batch(tx, events, started_at).await?]);
         }
         let session = Session::of(tx).await?;
         let size: usize = prefixes.iter().map(Vec::len).sum();
@@ -274,7 +273,7 @@ impl<'a> Bulk<'a> {
             outcomes.push(group);
         }
         if let Some(call) = &mut batch_call {
-            Box::pin(self.call_batch_handler(tx, call)).await?;
+            self.call_batch_handler(tx, call).await?;
         }
         Ok(outcomes)
     }
@@ -377,7 +376,7 @@ impl<'a> Bulk<'a> {
                 match case {
                     SpecialCase::UnknownType => {
                         if record.is_none() {
-                            let entry = Box::pin(self.instance.store.registry.get(tx)).await;
+                            let entry = self.instance.store.registry.get(tx).await;
                             *record = Some(entry.map_err(|_| BatchError::Failed)?.record);
                         }
                         if record.as_ref().is_some_and(|record| record.needs_handler(&event.event_type)) {

@@ -54,7 +54,7 @@ pub(crate) async fn rejection(
         other => other,
     };
     let Some((rejection, event)) = rejection.zip(failed.info.event()) else { return Ok(None) };
-    Ok(Box::pin(instance.store.erasures.is_omittable(db, event)).await?.then_some(rejection))
+    Ok(instance.store.erasures.is_omittable(db, event).await?.then_some(rejection))
 }
 
 /// Returns the error to store if a handler has halted its projection by rejecting an erased event. The remedy is safe
@@ -123,12 +123,12 @@ pub(crate) fn run_erasure_passes<'a>(instance: &'a Instance, stop: &'a Cancellat
         while timeout(delay, stop.cancelled()).await.is_err() {
             delay = POLL_INTERVAL;
             let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return };
-            let _ = Box::pin(store.attempts.expire(db)).await.inspect_err(warn);
-            let due = Box::pin(store.erasures.due(db)).await.inspect_err(warn).unwrap_or_default();
+            let _ = store.attempts.expire(db).await.inspect_err(warn);
+            let due = store.erasures.due(db).await.inspect_err(warn).unwrap_or_default();
             drop(connection);
             for marker in due {
                 let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await else { return };
-                let _ = Box::pin(run_erasure_pass(instance, marker)).await.inspect_err(warn);
+                let _ = run_erasure_pass(instance, marker).await.inspect_err(warn);
             }
         }
     }))
@@ -136,7 +136,7 @@ pub(crate) fn run_erasure_passes<'a>(instance: &'a Instance, stop: &'a Cancellat
 
 pub(crate) async fn run_erasure_pass(instance: &Instance, marker: Uuid) -> Result<(), StoreError> {
     let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
-    if let Err(error) = Box::pin(lock_and_run_pass(instance, &tx, marker)).await {
+    if let Err(error) = lock_and_run_pass(instance, &tx, marker).await {
         tx.abort().await;
         return Err(error);
     }

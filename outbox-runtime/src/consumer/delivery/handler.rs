@@ -604,7 +604,7 @@ impl Handlers {
                     match call(delivery.clone(), effects).await {
                         Ok(value) => outcomes.insert(index, EffectOutcome::Completed(value)),
                         Err(error) => {
-                            if !Box::pin(context.ends_at_erased_response(&error)).await {
+                            if !context.ends_at_erased_response(&error).await {
                                 return Err(Failure::from_handler(error));
                             }
                             outcomes.insert(index, EffectOutcome::Erased);

@@ -5,7 +5,7 @@
 //! next in sequence or are plain duplicates.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
@@ -146,13 +146,9 @@ impl<'a> InboxTx<'a> {
         Box::pin(async move {
             self.check_generation(matches!(item, WorkItem::Parked(_))).await?;
             let plan = match item {
-                WorkItem::Delivery(event) => {
-                    Box::pin(self.plan_delivery(event, prior.failed(), false, is_unhandled)).await?
-                }
-                WorkItem::Postponed(event) => {
-                    Box::pin(self.plan_delivery(event, prior.failed(), true, is_unhandled)).await?
-                }
-                WorkItem::Parked(key) => Box::pin(self.plan_parked(key, prior.failed())).await?,
+                WorkItem::Delivery(event) => self.plan_delivery(event, prior.failed(), false, is_unhandled).await?,
+                WorkItem::Postponed(event) => self.plan_delivery(event, prior.failed(), true, is_unhandled).await?,
+                WorkItem::Parked(key) => self.plan_parked(key, prior.failed()).await?,
             };
             // No lock was held since the attempt was planned, so another instance may have applied an erasure.
             // Finding one schedules an erasure pass for what the attempt has stored.
@@ -165,7 +161,7 @@ impl<'a> InboxTx<'a> {
                 WorkItem::Parked(_) => prior.failed().and_then(|failed| failed.info.event()),
             };
             if let Some(event) = event.filter(|event| self.instance.is_supersedable(event)) {
-                Box::pin(self.store.occurrences.make_outdated_due(self.tx, &event.context)).await?;
+                self.store.occurrences.make_outdated_due(self.tx, &event.context).await?;
             }
             Ok(plan)
         })
@@ -201,7 +197,7 @@ impl<'a> InboxTx<'a> {
                 store.parked.remove(tx, event_id).await?;
             }
             if is_marker && is_new && instance.config.is_projection() {
-                Box::pin(self.report_repeated_skip(&ready.event)).await?;
+                self.report_repeated_skip(&ready.event).await?;
             }
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
             // must not set one, because that would prevent rebuilds.
@@ -282,7 +278,7 @@ impl<'a> InboxTx<'a> {
             self.record_attempt(&ready, failure).await?;
             // The attempt's clearing was rolled back, and an operator may now skip the marker.
             if is_erasure(&ready.event) {
-                Box::pin(self.store.erasures.apply(self.tx, &ready.event)).await?;
+                self.store.erasures.apply(self.tx, &ready.event).await?;
             }
             let is_failure = !matches!(state.reason, ParkReason::NewerVersion | ParkReason::Unavailable);
             if state.reason == ParkReason::NewerVersion && previous_reason == Some(ParkReason::NewerVersion) {
@@ -302,7 +298,7 @@ impl<'a> InboxTx<'a> {
             return Ok(());
         }
         let may_overtake = is_retry || !self.instance.config.keeps_feed_order();
-        match Box::pin(self.store.registry.share_generation(self.tx)).await? {
+        match self.store.registry.share_generation(self.tx).await? {
             Some(fence) if fence.generation == self.turn.generation && (may_overtake || !fence.has_failure) => Ok(()),
             Some(_) => Err(AttemptError::Abort(Abort::Superseded)),
             None => Err(AttemptError::Contended(CONTENDED_LOCK_DELAY)),
@@ -369,7 +365,7 @@ impl<'a> InboxTx<'a> {
             groups.iter().flatten().map(|event| (key_of(event), event.context.event_id)).unzip();
         let known = self.store.parked.find_known(self.tx, &ids).await?;
         let positions = self.store.batches.positions(self.tx, &keys).await?;
-        let positions: BTreeMap<_, _> = keys.into_iter().zip(positions).collect();
+        let positions: HashMap<_, _> = keys.into_iter().zip(positions).collect();
         let is_duplicate = |event: &&Arc<Envelope>| {
             let (key, event_id, sequence) = identify(event);
             known.contains(&event_id) && positions.get(&key).is_some_and(|position| sequence <= *position)
@@ -502,7 +498,7 @@ impl<'a> InboxTx<'a> {
         // In a filtered sequence, an erasure may have raised the first number without advancing the position.
         let may_precede_first = self.turn.was_filtered && (position == 0 || !is_ordered) && !event.context.is_foreign();
         if !is_next || may_precede_first || head.is_some() || (!is_ordered && failed.is_some()) {
-            arrival.evidence = Box::pin(store.positions.evidence(tx, &key, &event.context)).await?;
+            arrival.evidence = store.positions.evidence(tx, &key, &event.context).await?;
             let retention = self.instance.config.retention;
             // Age alone must not make an ordered consumer drop an event that has waited for it in the transport.
             if !is_ordered || arrival.kind == ArrivalKind::CatchUp {
@@ -609,9 +605,9 @@ impl<'a> InboxTx<'a> {
             return Ok(());
         }
         if self.instance.is_supersedable(&ready.event) {
-            Box::pin(self.store.occurrences.mark_failing(self.tx, &ready.event.context)).await?;
+            self.store.occurrences.mark_failing(self.tx, &ready.event.context).await?;
         }
-        Box::pin(self.store.attempts.record(self.tx, &ready.event, ready.attempt, &failure.describe())).await
+        self.store.attempts.record(self.tx, &ready.event, ready.attempt, &failure.describe()).await
     }
 
     async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, StoreError> {

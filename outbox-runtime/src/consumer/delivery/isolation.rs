@@ -181,7 +181,7 @@ impl<'a> Admission<'a> {
                 instance.suspects().acquit(event_id);
             }
             // An error must not hide a commit. At worst, it attributes one unrelated crash to the event.
-            let _ = Box::pin(try_with_retry(instance, || store.heartbeat.end_isolation(db, event_id, has_ended))).await;
+            let _ = try_with_retry(instance, || store.heartbeat.end_isolation(db, event_id, has_ended)).await;
         }
         self.tracked.clear();
         self.guard = None;

@@ -187,14 +187,10 @@ impl Processor {
             Ending::Prepare(preparation) => preparation,
         };
         Err(match preparation {
-            Preparation::ReadLog(event) => {
-                after_log_read(Box::pin(first_sequence::store(&self.instance, &event)).await)
-            }
-            Preparation::FindNewer(event) => {
-                after_log_read(Box::pin(supersession::read_log(&self.instance, &event)).await)
-            }
+            Preparation::ReadLog(event) => after_log_read(first_sequence::store(&self.instance, &event).await),
+            Preparation::FindNewer(event) => after_log_read(supersession::read_log(&self.instance, &event).await),
             Preparation::UnloggedType(event) => {
-                self.instance.store_unlogged_type(&event).boxed().await.map_err(AttemptError::Store)?;
+                self.instance.store_unlogged_type(&event).await.map_err(AttemptError::Store)?;
                 Setback::Prepared
             }
             Preparation::Effects { info, delivery } => match self.run_effects(info, &delivery).await {
@@ -204,7 +200,7 @@ impl Processor {
                 }
                 Err(AttemptError::Failed(failed)) => {
                     let connection = retry.acquire_connection().await;
-                    Box::pin(self.classify_failure(failed, prior, connection)).await
+                    self.classify_failure(failed, prior, connection).await
                 }
                 Err(error) => error.into(),
             },
@@ -313,9 +309,7 @@ impl Processor {
             }
         };
         Err(match error {
-            AttemptError::Failed(failed) if !is_transient => {
-                Box::pin(self.classify_failure(failed, prior, connection)).await
-            }
+            AttemptError::Failed(failed) if !is_transient => self.classify_failure(failed, prior, connection).await,
             error => Setback::Error { error, is_transient, connection: Some(connection) },
         })
     }
@@ -386,7 +380,7 @@ impl Processor {
         }
         // An attempt whose effects have run is completed.
         if self.instance.is_supersedable(event) && prior.completed_effects(event).is_none() {
-            match Box::pin(supersession::decide(&self.instance, tx, event)).await? {
+            match supersession::decide(&self.instance, tx, event).await? {
                 Decision::Attempt => {}
                 Decision::ReadLog => return Ok(Ending::Prepare(Preparation::FindNewer(Arc::clone(event)))),
                 Decision::Superseded => {
@@ -398,7 +392,7 @@ impl Processor {
         }
         let Instance { name, store, .. } = &*self.instance;
         if self.instance.is_supersedable(event) {
-            Box::pin(store.occurrences.clear_failing(tx, &event.context)).await?;
+            store.occurrences.clear_failing(tx, &event.context).await?;
         }
         let event_id = event.context.event_id;
         let delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
@@ -417,7 +411,7 @@ impl Processor {
                     return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt), precaution));
                 }
                 SpecialCase::UnknownType => {
-                    let entry = Box::pin(store.registry.get(tx)).await.map_err(AttemptError::Store)?;
+                    let entry = store.registry.get(tx).await.map_err(AttemptError::Store)?;
                     if entry.record.needs_handler(&event.event_type) {
                         return Err(failed(Failure::Decode(DecodeError::UnknownType {
                             event_type: event.event_type.clone(),
@@ -426,19 +420,19 @@ impl Processor {
                 }
                 SpecialCase::Unhandled => {
                     if !ready.is_unhandled {
-                        Box::pin(store.processed.mark_unhandled(tx, &event.event_type, event_id)).await?;
+                        store.processed.mark_unhandled(tx, &event.event_type, event_id).await?;
                     }
                 }
                 SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
                 SpecialCase::Effects => {
-                    let Some(outcomes) = Box::pin(self.effect_outcomes(tx, &delivery, prior)).await? else {
+                    let Some(outcomes) = self.effect_outcomes(tx, &delivery, prior).await? else {
                         let info = AttemptInfo::new(event, attempt);
                         return Ok(Ending::Prepare(Preparation::Effects { info, delivery }));
                     };
                     effects = outcomes;
                 }
                 SpecialCase::Erasure => {
-                    Box::pin(store.erasures.apply(tx, event)).await?;
+                    store.erasures.apply(tx, event).await?;
                 }
             }
         }

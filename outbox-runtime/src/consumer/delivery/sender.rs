@@ -175,7 +175,7 @@ impl Sender {
     pub(crate) async fn run(mut self, feed: Option<DatabaseConnection>, stop: CancellationToken) {
         let instance = Arc::clone(&self.instance);
         let Instance { name, status, presence, .. } = &*instance;
-        if let Err(error) = Box::pin(self.skip_backlog(feed.as_ref(), &stop)).await {
+        if let Err(error) = self.skip_backlog(feed.as_ref(), &stop).await {
             tracing::warn!(
                 consumer = &**name,
                 error = chain(&error),
@@ -222,7 +222,7 @@ impl Sender {
     /// Sends every due document without any backoff. Returns how many it has sent.
     #[cfg(feature = "testing")]
     pub(crate) async fn drain(mut self) -> Result<usize, StoreError> {
-        Box::pin(self.skip_backlog(None, &CancellationToken::new())).await?;
+        self.skip_backlog(None, &CancellationToken::new()).await?;
         let mut sent = 0;
         for mut pace in self.paces() {
             loop {

@@ -21,7 +21,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::Instrument as _;
 use uuid::Uuid;
 
-use crate::{consumer::base::status::StatusReporter, db::with_deadlines};
+use crate::{consumer::base::status::StatusReporter, db::with_deadlines, task::spawn_on};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -100,7 +100,7 @@ impl Watchdog {
         let mut calls = lock(&self.calls);
         if !calls.is_empty() {
             // Wakes an idle worker, which then takes over the I/O driver.
-            runtime.spawn(async {});
+            spawn_on(runtime, async {});
         }
         for call in &mut *calls {
             call.duration += INTERVAL;
@@ -121,7 +121,7 @@ impl Watchdog {
         self.status.record_error(&format!("the handler of {subject} is blocking its thread"));
         let status = self.status.clone();
         let (report, ended) = oneshot::channel::<()>();
-        runtime.spawn(async move {
+        spawn_on(runtime, async move {
             let _stall = status.stall_guard();
             let _ = ended.await;
         });

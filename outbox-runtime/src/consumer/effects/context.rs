@@ -417,7 +417,7 @@ impl EffectContext {
     {
         let context = Arc::clone(self);
         let name = step.to_owned();
-        let task = tokio::spawn(async move { operation(&context, &name).await }.in_current_span());
+        let task = crate::task::spawn(async move { operation(&context, &name).await }.in_current_span());
         match AbortOnDropHandle::new(task).await.map_err(JoinError::try_into_panic) {
             Ok(result) => result,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
@@ -426,9 +426,9 @@ impl EffectContext {
     }
 
     /// Runs `operation`, retrying conflicts and outages. Any other error interrupts the attempt.
-    async fn with_retry<T, F>(&self, step: &str, operation: impl Fn() -> F) -> Result<T, EffectError>
+    async fn with_retry<T: Send, F>(&self, step: &str, operation: impl Fn() -> F + Sync) -> Result<T, EffectError>
     where
-        F: Future<Output = Result<T, StoreError>>,
+        F: Future<Output = Result<T, StoreError>> + Send,
     {
         match try_with_retry(&self.instance, operation).await {
             Ok(Ok(value)) => Ok(value),

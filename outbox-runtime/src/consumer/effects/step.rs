@@ -193,7 +193,7 @@ impl Effects {
         // A test may drop `call`, so it must not invoke the application's closure before it is polled.
         #[cfg(feature = "testing")]
         let call = self.context.intercept(step, call);
-        let finished = Box::pin(timeout_at(claim.deadline, call).instrument(span.clone())).await;
+        let finished = timeout_at(claim.deadline, call).instrument(span.clone()).await;
         let result = finished.unwrap_or_else(|_| Err(timed_out(self.timeout)));
         #[cfg(feature = "testing")]
         let result = self.context.observe(step, claim, result);
@@ -208,7 +208,7 @@ impl Effects {
         span::fail(&span, if error.is_rejection() { "rejected" } else { "unknown" });
         self.context.record_failure(step, claim, &error).await?;
         #[cfg(feature = "testing")]
-        Box::pin(self.context.await_other_steps()).await;
+        self.context.await_other_steps().await;
         let step = step.to_owned();
         let is_rejection = error.is_rejection();
         let source = error.into_source();

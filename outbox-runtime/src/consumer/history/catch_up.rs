@@ -4,7 +4,7 @@
 //! keeps cleanup away meanwhile. Other logs are never written: cleanup records a deletion in `outbox_expired` before
 //! making it, and the reader checks that table after each read.
 
-use std::mem;
+use std::{collections::BTreeMap, mem};
 
 use futures_util::future::{BoxFuture, try_join};
 use tokio::{sync::mpsc, time::Instant};
@@ -89,7 +89,7 @@ pub(crate) async fn peek(instance: &Instance, logs: &Logs, record: &Record) -> R
     const UNLIMITED: usize = tokio::sync::Semaphore::MAX_PERMITS;
     let (sender, mut pages) = mpsc::channel(UNLIMITED);
     let (opened, _open_pages) = mpsc::channel(UNLIMITED);
-    Box::pin(read(instance, logs, record.clone(), &sender, opened)).await?;
+    read(instance, logs, record.clone(), &sender, opened).await?;
     Ok(std::iter::from_fn(|| pages.try_recv().ok()).flatten().collect())
 }
 
@@ -103,7 +103,7 @@ async fn read(
     let Instance { db, config, store, .. } = instance;
     let joins = record.joins_mid_stream();
     let repairs =
-        if record.is_projection() { store.repeats.list(db, record.repairs_since()).await? } else { [].into() };
+        if record.is_projection() { store.repeats.list(db, record.repairs_since()).await? } else { BTreeMap::new() };
     let mut history = History::new(logs, &record, config);
     loop {
         let Page { mut rows, passed, read_at } = history.next_page().await?;
@@ -117,7 +117,7 @@ async fn read(
         }
         for row in &mut rows {
             if let Some(repair) = repairs.get(&row.event_id) {
-                Box::pin(repeat(instance, logs, *repair, row)).await?;
+                repeat(instance, logs, *repair, row).await?;
             }
         }
         history.save(&mut record.catch_up);

@@ -162,7 +162,7 @@ impl Logs {
             }
             if self.feed.is_some() && self.all.len() == 1 {
                 let mut unread = segments::since(db, from).await?;
-                if let Some(rest) = Box::pin(skip_unrelated(db, config, record, &unread)).await? {
+                if let Some(rest) = skip_unrelated(db, config, record, &unread).await? {
                     // Cleanup may have deleted an event before the search reached it. Later checks cover only `rest`.
                     self.check(record).await?;
                     if record.waiting().is_some() {

@@ -44,8 +44,8 @@ pub(crate) async fn register(instance: &Instance) -> Result<(), Abort> {
 /// Runs the liveness probe and deletes old rows. Another version must not, or it could make the owner seem gone.
 pub(crate) async fn check_peers(instance: &Instance) -> Result<(), Abort> {
     let Instance { db, store, .. } = instance;
-    with_retry(instance, || Box::pin(store.heartbeat.probe_liveness(db))).await?;
-    with_retry(instance, || Box::pin(store.heartbeat.delete_old(db))).await
+    with_retry(instance, || store.heartbeat.probe_liveness(db)).await?;
+    with_retry(instance, || store.heartbeat.delete_old(db)).await
 }
 
 pub(crate) struct Heartbeat<'a> {
@@ -138,7 +138,7 @@ impl<'a> Heartbeat<'a> {
     /// Ignores the pool's quota, so that slow handlers cannot make the instance appear dead.
     async fn write(&mut self, report: &Report, is_shared: bool) -> bool {
         let Instance { name, db, status, presence, .. } = self.instance;
-        let result = Box::pin(quiet(store_report(self.instance, self.pool.as_deref(), report, is_shared))).await;
+        let result = quiet(store_report(self.instance, self.pool.as_deref(), report, is_shared)).await;
         match &result {
             Ok(true) => presence.record_heartbeat(Instant::now()),
             Err(error) if !is_blocked_by_handler(db) => {

@@ -12,9 +12,13 @@
 //! Only the last kind uses up an event's attempts. The extra attempt of a starting instance does not, and keeps the
 //! event's retry time. Restarts therefore neither shorten nor extend the retries.
 
-use std::time::Duration;
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use futures_util::future::BoxFuture;
 use sea_orm::ConnectionTrait as _;
 use tokio::time::Instant;
 
@@ -322,21 +326,65 @@ impl<'a> Retry<'a> {
 }
 
 /// Runs `operation`, retrying conflicts and outages. Returns a rejection as the inner error.
-pub(crate) async fn try_with_retry<T, F>(
+pub(crate) async fn try_with_retry<T: Send, F>(
     instance: &Instance,
-    operation: impl Fn() -> F,
+    operation: impl Fn() -> F + Sync,
 ) -> Result<Result<T, StoreError>, Abort>
 where
-    F: Future<Output = Result<T, StoreError>>,
+    F: Future<Output = Result<T, StoreError>> + Send,
 {
-    db::with_deadlines(async move {
+    let output = Output(Mutex::new(None));
+    match retry_outages(instance, &|| output.store(operation())).await? {
+        Ok(()) => output.take().map(Ok),
+        Err(rejection) => Ok(Err(rejection)),
+    }
+}
+
+/// Runs an `operation` of the startup, retrying conflicts, outages and statement timeouts. Other rejections are fatal.
+///
+/// A release that adds a handler to a projection waits for a delivery of the previous release, which can be slow.
+pub(crate) async fn with_retry<T: Send, F>(instance: &Instance, operation: impl Fn() -> F + Sync) -> Result<T, Abort>
+where
+    F: Future<Output = Result<T, StoreError>> + Send,
+{
+    let output = Output(Mutex::new(None));
+    retry_timeouts(instance, &|| output.store(operation())).await?;
+    output.take()
+}
+
+/// Starts one attempt, which stores its value in an [`Output`]. The retry loops are therefore compiled only once.
+type Operation<'a> = &'a (dyn Fn() -> BoxFuture<'a, Result<(), StoreError>> + Sync);
+
+/// The value of the attempt that has succeeded.
+struct Output<T>(Mutex<Option<T>>);
+
+impl<T: Send> Output<T> {
+    fn store<'a>(
+        &'a self,
+        attempt: impl Future<Output = Result<T, StoreError>> + Send + 'a,
+    ) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let value = attempt.await?;
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+            Ok(())
+        })
+    }
+
+    /// Does not fail after a successful attempt.
+    fn take(&self) -> Result<T, Abort> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take().ok_or(Abort::Shutdown)
+    }
+}
+
+fn retry_outages<'a>(
+    instance: &'a Instance,
+    operation: Operation<'a>,
+) -> BoxFuture<'a, Result<Result<(), StoreError>, Abort>> {
+    Box::pin(db::with_deadlines(async move {
         let mut retry = Retry::new(instance);
         loop {
             let connection = instance.quota.acquire().await;
-            let error = match operation().await {
-                Ok(value) => return Ok(Ok(value)),
-                Err(error) => error,
-            };
+            let Err(error) = operation().await else { return Ok(Ok(())) };
             drop(connection);
             let backend = instance.db.get_database_backend();
             let is_transient = error.database_error().is_some_and(|error| db::is_transient(backend, error));
@@ -346,29 +394,24 @@ where
                 return Ok(Err(rejection));
             }
         }
-    })
-    .await
+    }))
 }
 
-/// Runs an `operation` of the startup, retrying conflicts, outages and statement timeouts. Other rejections are fatal.
-///
-/// A release that adds a handler to a projection waits for a delivery of the previous release, which can be slow.
-pub(crate) async fn with_retry<T, F>(instance: &Instance, operation: impl Fn() -> F) -> Result<T, Abort>
-where
-    F: Future<Output = Result<T, StoreError>>,
-{
-    let mut delays = outage_backoff();
-    loop {
-        match try_with_retry(instance, &operation).await? {
-            Err(error) if error.database_error().is_some_and(db::is_statement_timeout) => {
-                let error = chain(&error);
-                tracing::error!(consumer = &*instance.name, error, "database operation failed; retrying");
-                instance.status.record_error(&error);
+fn retry_timeouts<'a>(instance: &'a Instance, operation: Operation<'a>) -> BoxFuture<'a, Result<(), Abort>> {
+    Box::pin(async move {
+        let mut delays = outage_backoff();
+        loop {
+            match retry_outages(instance, operation).await? {
+                Err(error) if error.database_error().is_some_and(db::is_statement_timeout) => {
+                    let error = chain(&error);
+                    tracing::error!(consumer = &*instance.name, error, "database operation failed; retrying");
+                    instance.status.record_error(&error);
+                }
+                result => return result.map_err(|error| Abort::Fatal(ConsumerError::Tables(error))),
             }
-            result => return result.map_err(|error| Abort::Fatal(ConsumerError::Tables(error))),
+            instance.sleep(delays.next()).await?;
         }
-        instance.sleep(delays.next()).await?;
-    }
+    })
 }
 
 /// The circumstances of a failed attempt.

@@ -162,13 +162,13 @@ impl Instance {
 
     /// Records the declared tables that a migration has recreated. Returns the row if it has changed.
     pub(crate) async fn find_recreated_tables(&self) -> Result<Option<Entry>, StoreError> {
-        Box::pin(self.store.tables.find_recreated(&self.db, &self.store.registry, self.config.tables())).await
+        self.store.tables.find_recreated(&self.db, &self.store.registry, self.config.tables()).await
     }
 
     /// Makes the failed documents of an index due, because this release may be able to send them.
     pub(crate) async fn reschedule_documents(&self) -> Result<(), StoreError> {
         if self.config.is_index() {
-            Box::pin(autocommit::execute(&self.db, &self.store.documents.reschedule())).await?;
+            autocommit::execute(&self.db, &self.store.documents.reschedule()).await?;
         }
         Ok(())
     }

@@ -65,7 +65,7 @@ pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Abort>>
 /// withholds a handled type. `feed` is the database of the source.
 pub(crate) async fn check_source(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Abort> {
     if feed.is_none() {
-        let recorded = with_retry(instance, || Box::pin(local_types::list_if_visible(&instance.db))).await?;
+        let recorded = with_retry(instance, || local_types::list_if_visible(&instance.db)).await?;
         refuse_local_types(&instance.config, &recorded)
             .map_err(|error| Abort::Fatal(ConsumerError::InvalidConfig(error.to_string())))?;
     }
@@ -117,9 +117,9 @@ pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result
         return Ok(None);
     }
     let is_first = record.stage() == Stage::New;
-    let conflict = Box::pin(store.tables.claim(db, &store.registry, config.tables(), is_first)).await?;
+    let conflict = store.tables.claim(db, &store.registry, config.tables(), is_first).await?;
     if conflict.is_none() && config.has_version_of(&store.registry.load(db).await?.record) {
-        Box::pin(notify_former_owners(instance)).await?;
+        notify_former_owners(instance).await?;
     }
     Ok(conflict.map(|conflict| match conflict {
         Conflict::Owned { table, owner } if is_first => {
@@ -306,7 +306,7 @@ pub(crate) async fn has_older_events(
     let event_types: BTreeSet<_> = record.coverage.event_types().keys().cloned().collect();
     let unrelated = config.unrelated_aggregates(record, &event_types);
     let event_types = selects.then_some(&event_types);
-    Box::pin(history::has_older(log, Scope::Except(&unrelated), event_types, record.created_at())).await
+    history::has_older(log, Scope::Except(&unrelated), event_types, record.created_at()).await
 }
 
 /// The events from before a consumer's creation in the outbox of its service, which a broker's new queue cannot show.
@@ -336,6 +336,6 @@ pub(crate) async fn search_service(instance: &Instance, record: &Record) -> Resu
     }
     // A program that links only the event types does not know their aggregates.
     let Some(sequence_names) = config.aggregates.clone() else { return Ok(OlderEvents::Unhandled) };
-    let is_read = Box::pin(history::has_older(db, Scope::Only(&sequence_names), None, record.created_at())).await?;
+    let is_read = history::has_older(db, Scope::Only(&sequence_names), None, record.created_at()).await?;
     Ok(if is_read { OlderEvents::Unhandled } else { OlderEvents::OfOtherAggregates })
 }

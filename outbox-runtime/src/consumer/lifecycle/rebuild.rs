@@ -73,7 +73,7 @@ pub(crate) fn run<'a>(
             *entry = store.registry.update(db, &|stored| stored.record.raise_unused_version(config.version())).await?;
             return Ok(None);
         }
-        let refusal = match attempt(processor, feed, entry).boxed().await {
+        let refusal = match attempt(processor, feed, entry).await {
             Ok(()) => None,
             Err(ResetError::Refused(refusal)) => Some(refusal),
             Err(ResetError::Store(error)) if is_temporary(db, &error) => return Err(error),
@@ -138,9 +138,9 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     if logs.is_empty() {
         return Err(Refusal::NoLog.into());
     }
-    let restarted = check_history(instance, &logs, request, entry.clone()).boxed().await?;
+    let restarted = check_history(instance, &logs, request, entry.clone()).await?;
     for log in logs.by_id().values() {
-        check_event_versions(processor, log, logs.route(), &restarted).boxed().await?;
+        check_event_versions(processor, log, logs.route(), &restarted).await?;
     }
     let unneeded = restarted.projection.unneeded().clone();
     let is_steady = presence.covers_reset_window(Instant::now());
@@ -211,7 +211,7 @@ impl Reset<'_> {
             // A policy could hide rows from the callback, and events would be added to them. This makes it fail.
             tx.execute_unprepared("SET LOCAL row_security = off").await?;
         }
-        self.clear_tables(tx).boxed().await?;
+        self.clear_tables(tx).await?;
         let mut entry = store.registry.lock(tx).await?;
         if !self.is_due(tx, &entry).await? {
             return Ok(false);
@@ -336,7 +336,7 @@ async fn check_event_versions(
     let Instance { db, store, .. } = processor.instance();
     let repairs = store.repeats.list(db, record.repairs_since()).await?;
     let sequence_names = record.coverage.sequence_names();
-    let mut known_versions = BTreeSet::new();
+    let mut known_versions = Vec::new();
     let mut pages = Pages::new(log, "e.schema_version > 1", &[]);
     let columns = "e.event_id, e.sequence_name, e.event_type, e.schema_version";
     while let Some(mut rows) = pages.next::<VersionedEvent>(columns, "").await? {
@@ -361,7 +361,7 @@ async fn check_event_versions(
                 // Each event of a version that is only compatible is checked, because any can have a new variant.
                 event.context.headers.remove(COMPATIBLE_VERSION_HEADER);
                 if !processor.is_too_new(&event) {
-                    known_versions.insert((event.event_type, i32::from(event.schema_version)));
+                    known_versions.push((event.event_type, i32::from(event.schema_version)));
                 }
             }
             if !page.is_truncated {

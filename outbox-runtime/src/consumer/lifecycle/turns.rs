@@ -9,7 +9,7 @@
 use std::{future::pending, mem, ops::ControlFlow, panic::resume_unwind, pin::pin, sync::Arc, time::Duration};
 
 use chrono::TimeDelta;
-use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture, join, join_all, join3};
+use futures_util::future::{BoxFuture, OptionFuture, join, join_all, join3};
 use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -160,7 +160,7 @@ async fn run_until_shutdown(
     });
     let turns = async {
         let _stop = stop.clone().drop_guard();
-        let result = Box::pin(lifecycle.take_turns(&mut reader)).await;
+        let result = lifecycle.take_turns(&mut reader).await;
         // Unfinished jobs have been dropped by now. They may have held the connection that the source needs.
         let _ = timeout(limit, reader.disconnect()).await;
         result
@@ -247,7 +247,7 @@ impl<'a> Lifecycle<'a> {
             self.findings.is_registered = entry.record.is_supported() && instance.config.has_version_of(&entry.record);
             if instance.config.is_in_service && self.findings.feed.is_none() && entry.record.is_undecided() {
                 self.findings.older_events =
-                    with_retry(instance, || Box::pin(startup::search_service(instance, &entry.record))).await?;
+                    with_retry(instance, || startup::search_service(instance, &entry.record)).await?;
             }
             heartbeat::register(instance).await?;
             self.admit(&entry.record).await?;
@@ -304,11 +304,11 @@ impl<'a> Lifecycle<'a> {
         let mut kept = TurnState::default();
         loop {
             let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
-            let prepared = self.instance.finish_within(limit, Box::pin(quiet(self.prepare(reader, &mut kept)))).await;
+            let prepared = self.instance.finish_within(limit, quiet(self.prepare(reader, &mut kept))).await;
             let result = match prepared.unwrap_or(Ok(Role::IDLE)) {
                 Ok(role) => {
                     drop(outage.take());
-                    Box::pin(self.take_turn(reader, role)).await
+                    self.take_turn(reader, role).await
                 }
                 Err(error) => Err(error),
             };
@@ -344,43 +344,49 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Performs the actions that [`next_step`] requires, and returns the role that follows them.
-    pub(crate) async fn prepare(&self, reader: &mut Reader<'_>, kept: &mut TurnState) -> Result<Role, TurnError> {
-        let Instance { db, config, store, status, .. } = self.instance;
-        let entry = Box::pin(self.load()).await?;
-        status.set_paused(entry.is_paused);
-        let before = status.current();
-        kept.facts.begin_turn(&entry.record);
-        kept.facts.reads_feed = self.findings.feed.is_some();
-        if !mem::replace(&mut kept.has_begun, true) {
-            kept.facts.is_registered = self.findings.is_registered;
-        }
-        kept.facts.was_refused = kept.refused_until > Some(Instant::now());
-        kept.facts.was_connected = before.source_connected;
-        kept.facts.was_standby = before.is_standby();
-        kept.facts.was_halted = before.halted_at.is_some();
-        let mut loaded = Loaded { entry, halt: None, logs: Logs::default() };
-        loop {
-            kept.facts.lease = store.registry.lease(&loaded.entry);
-            kept.facts.is_paused = loaded.entry.is_paused;
-            match next_step(config, &loaded.entry.record, &kept.facts) {
-                Step::Do(action) => {
-                    if self.perform(action, reader, kept, &mut loaded).boxed().await?.is_break() {
-                        return Ok(Role::IDLE);
-                    }
-                    kept.facts.complete(action);
-                }
-                Step::Wait(limit) => return Ok(Role::Wait(limit)),
-                Step::Retry => {
-                    let Some(halt) = loaded.halt else { return Ok(Role::IDLE) };
-                    if halt.due_in != Some(Duration::ZERO) {
-                        store.parked.reschedule_failed(db).await?;
-                    }
-                    return Ok(Role::Retry(loaded.entry.record, halt));
-                }
-                Step::CatchUp => return Ok(Role::CatchUp(loaded.entry.record, loaded.logs)),
-                Step::Live => return Ok(Role::Live(loaded.entry.record)),
+    pub(crate) fn prepare<'f>(
+        &'f self,
+        reader: &'f mut Reader<'_>,
+        kept: &'f mut TurnState,
+    ) -> BoxFuture<'f, Result<Role, TurnError>> {
+        Box::pin(async move {
+            let Instance { db, config, store, status, .. } = self.instance;
+            let entry = self.load().await?;
+            status.set_paused(entry.is_paused);
+            let before = status.current();
+            kept.facts.begin_turn(&entry.record);
+            kept.facts.reads_feed = self.findings.feed.is_some();
+            if !mem::replace(&mut kept.has_begun, true) {
+                kept.facts.is_registered = self.findings.is_registered;
             }
-        }
+            kept.facts.was_refused = kept.refused_until > Some(Instant::now());
+            kept.facts.was_connected = before.source_connected;
+            kept.facts.was_standby = before.is_standby();
+            kept.facts.was_halted = before.halted_at.is_some();
+            let mut loaded = Loaded { entry, halt: None, logs: Logs::default() };
+            loop {
+                kept.facts.lease = store.registry.lease(&loaded.entry);
+                kept.facts.is_paused = loaded.entry.is_paused;
+                match next_step(config, &loaded.entry.record, &kept.facts) {
+                    Step::Do(action) => {
+                        if self.perform(action, reader, kept, &mut loaded).await?.is_break() {
+                            return Ok(Role::IDLE);
+                        }
+                        kept.facts.complete(action);
+                    }
+                    Step::Wait(limit) => return Ok(Role::Wait(limit)),
+                    Step::Retry => {
+                        let Some(halt) = loaded.halt else { return Ok(Role::IDLE) };
+                        if halt.due_in != Some(Duration::ZERO) {
+                            store.parked.reschedule_failed(db).await?;
+                        }
+                        return Ok(Role::Retry(loaded.entry.record, halt));
+                    }
+                    Step::CatchUp => return Ok(Role::CatchUp(loaded.entry.record, loaded.logs)),
+                    Step::Live => return Ok(Role::Live(loaded.entry.record)),
+                }
+            }
+        })
     }
 
     /// Performs one action and notes its results. Breaks if a shutdown has interrupted it.
@@ -394,7 +400,7 @@ impl<'a> Lifecycle<'a> {
         let instance @ Instance { name, db, config, store, status, presence, shutdown, .. } = self.instance;
         match action {
             Action::Register => {
-                *entry = match Box::pin(self.register()).await {
+                *entry = match self.register().await {
                     Ok(entry) => entry,
                     Err(Abort::Fatal(error)) => return Err(error.into()),
                     Err(_) => return Ok(ControlFlow::Break(())),
@@ -415,9 +421,9 @@ impl<'a> Lifecycle<'a> {
                     *refused_until = Some(Instant::now() + presence.reset_window().max(began.elapsed() * 20));
                 }
             }
-            Action::ClaimTables => facts.owns_tables = Box::pin(self.claim_tables(entry)).await?,
+            Action::ClaimTables => facts.owns_tables = self.claim_tables(entry).await?,
             Action::ClaimLease => {
-                if !Box::pin(store.registry.claim(db, entry, config.lease)).await? && entry.has_lapsed_lease() {
+                if !store.registry.claim(db, entry, config.lease).await? && entry.has_lapsed_lease() {
                     status.record_error("cannot take over while another instance has an open transaction");
                 }
             }
@@ -437,10 +443,10 @@ impl<'a> Lifecycle<'a> {
                 None => status.set_state(state, entry),
             },
             Action::FindFeedReader => facts.has_feed_reader = store.heartbeat.has_feed_reader(db).await?,
-            Action::LeaveFeed => Box::pin(switching::leave_feed(instance, entry)).await?,
+            Action::LeaveFeed => switching::leave_feed(instance, entry).await?,
             Action::JoinFeed => {
                 if let Some(subscription) = reader.subscription() {
-                    let (joined, producer_id) = Box::pin(switching::join_feed(instance, &subscription)).await?;
+                    let (joined, producer_id) = switching::join_feed(instance, &subscription).await?;
                     (*entry, facts.joined_feed) = (joined, Some(producer_id));
                 }
             }
@@ -451,17 +457,17 @@ impl<'a> Lifecycle<'a> {
             }
             Action::MaintainLog => {
                 if let (Some(log), Some(halt)) = (&self.findings.feed, halt) {
-                    Box::pin(upkeep.run(instance, log, halt)).await.unwrap_or_else(|error| self.report(&error));
+                    upkeep.run(instance, log, halt).await.unwrap_or_else(|error| self.report(&error));
                 }
             }
             Action::FindUnhandled => {
-                Box::pin(self.find_unhandled(&entry.record)).await.unwrap_or_else(|error| self.report(&error));
+                self.find_unhandled(&entry.record).await.unwrap_or_else(|error| self.report(&error));
             }
             Action::Activate => *entry = startup::activate(instance, entry.clone()).await?,
             Action::FindOlderEvents => facts.has_older_events = Some(self.has_older_events(&entry.record).await?),
-            Action::Begin => *entry = Box::pin(self.begin(reader, &entry.record, facts)).await?,
+            Action::Begin => *entry = self.begin(reader, &entry.record, facts).await?,
             Action::PlanCatchUp => {
-                *logs = Box::pin(Logs::open(instance, &entry.record, reader.log().as_ref())).await?;
+                *logs = Logs::open(instance, &entry.record, reader.log().as_ref()).await?;
                 facts.can_catch_up = self.plan(logs, entry).await?;
             }
             Action::ClearUnknownWait => {
@@ -578,43 +584,45 @@ impl<'a> Lifecycle<'a> {
         })
     }
 
-    async fn take_turn(&self, reader: &mut Reader<'_>, role: Role) -> Result<Next, TurnError> {
-        let record = match role {
-            Role::Wait(limit) => return Ok(Next::Wait(limit)),
-            Role::Retry(record, halt) => {
-                self.instance.begin_turn(&record, true);
-                retry_parked(self.processor, halt.ordering_key).await?;
+    fn take_turn<'f>(&'f self, reader: &'f mut Reader<'_>, role: Role) -> BoxFuture<'f, Result<Next, TurnError>> {
+        Box::pin(async move {
+            let record = match role {
+                Role::Wait(limit) => return Ok(Next::Wait(limit)),
+                Role::Retry(record, halt) => {
+                    self.instance.begin_turn(&record, true);
+                    retry_parked(self.processor, halt.ordering_key).await?;
+                    return Ok(Next::Turn);
+                }
+                Role::CatchUp(record, logs) => return self.catch_up(&logs, &record).await.map(|()| Next::Turn),
+                Role::Live(record) => record,
+            };
+            if reader.follow_server(record.server()) {
+                let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
                 return Ok(Next::Turn);
             }
-            Role::CatchUp(record, logs) => return self.catch_up(&logs, &record).await.map(|()| Next::Turn),
-            Role::Live(record) => record,
-        };
-        if reader.follow_server(record.server()) {
-            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-            return Ok(Next::Turn);
-        }
-        self.instance.begin_turn(&record, reader.log().is_some());
-        let stop = self.instance.shutdown.child_token();
-        let log = reader.log();
-        let watch = async {
-            if record.can_be_superseded() {
-                quiet(self.watch(&record, log.as_ref())).await;
-            } else {
-                pending::<()>().await;
+            self.instance.begin_turn(&record, reader.log().is_some());
+            let stop = self.instance.shutdown.child_token();
+            let log = reader.log();
+            let watch = async {
+                if record.can_be_superseded() {
+                    quiet(self.watch(&record, log.as_ref())).await;
+                } else {
+                    pending::<()>().await;
+                }
+            };
+            let has_ended = stop.child_token();
+            let working = async {
+                let _ended = has_ended.clone().drop_guard();
+                self.work_during(reader, &record, &stop, watch).await
+            };
+            join(working, self.send_documents(&record, has_ended.clone())).await.0?;
+            if !stop.is_cancelled() || self.instance.shutdown.is_cancelled() {
+                return Ok(Next::End);
             }
-        };
-        let has_ended = stop.child_token();
-        let working = async {
-            let _ended = has_ended.clone().drop_guard();
-            self.work_during(reader, &record, &stop, Box::pin(watch)).await
-        };
-        join(working, self.send_documents(&record, has_ended.clone())).await.0?;
-        if !stop.is_cancelled() || self.instance.shutdown.is_cancelled() {
-            return Ok(Next::End);
-        }
-        // The dropped deliveries must come again before those that the source has buffered.
-        let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-        Ok(Next::Turn)
+            // The dropped deliveries must come again before those that the source has buffered.
+            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+            Ok(Next::Turn)
+        })
     }
 
     /// Runs the sender of an index until `stop` is cancelled, and waits for its last call.
@@ -622,7 +630,7 @@ impl<'a> Lifecycle<'a> {
         let Some(sender) = self.processor.sender(record) else { return };
         // In this task, an index that blocks its thread would also stop the heartbeat.
         let sending = with_deadlines(sender.run(self.findings.feed.clone(), stop));
-        let task = AbortOnDropHandle::new(tokio::spawn(sending.in_current_span()));
+        let task = AbortOnDropHandle::new(crate::task::spawn(sending.in_current_span()));
         if let Some(Err(error)) = self.instance.finish_within(self.instance.config.shutdown_timeout, task).await
             && let Ok(panic) = error.try_into_panic()
         {
@@ -659,42 +667,46 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Waits until a change of the record ends the turn. Keeps a read model's progress up to date.
-    async fn watch(&self, turn: &Record, log: Option<&DatabaseConnection>) {
-        let Instance { db, store, status, .. } = self.instance;
-        let mut delays = self.poll_delays();
-        let mut progress = None;
-        let mut processed = status.current().processed();
-        loop {
-            let is_busy = mem::replace(&mut processed, status.current().processed()) != processed;
-            sleep(if is_busy { delays.next().min(BUSY_INTERVAL) } else { self.next_delay(&mut delays) }).await;
-            let step = async {
-                let summary = if is_busy { None } else { self.instance.summary().await };
-                let (mut entry, is_idle) = match summary {
-                    Some(summary) => (summary.entry, summary.is_clear),
-                    None => (store.registry.load(db).await?, false),
-                };
-                if !entry.record.is_same_turn(turn) {
-                    return Ok(false);
-                }
-                if !turn.is_read_model() {
-                    return Ok(true);
-                }
-                status.set_state(ConsumerState::Running, &entry);
-                let progress = match &mut progress {
-                    Some(progress) => progress,
-                    unopened => {
-                        unopened.insert(Progress::new(self.instance, Logs::open(self.instance, turn, log).await?, turn))
+    fn watch<'f>(&'f self, turn: &'f Record, log: Option<&'f DatabaseConnection>) -> BoxFuture<'f, ()> {
+        Box::pin(async move {
+            let Instance { db, store, status, .. } = self.instance;
+            let mut delays = self.poll_delays();
+            let mut progress = None;
+            let mut processed = status.current().processed();
+            loop {
+                let is_busy = mem::replace(&mut processed, status.current().processed()) != processed;
+                sleep(if is_busy { delays.next().min(BUSY_INTERVAL) } else { self.next_delay(&mut delays) }).await;
+                let step = async {
+                    let summary = if is_busy { None } else { self.instance.summary().await };
+                    let (mut entry, is_idle) = match summary {
+                        Some(summary) => (summary.entry, summary.is_clear),
+                        None => (store.registry.load(db).await?, false),
+                    };
+                    if !entry.record.is_same_turn(turn) {
+                        return Ok(false);
                     }
+                    if !turn.is_read_model() {
+                        return Ok(true);
+                    }
+                    status.set_state(ConsumerState::Running, &entry);
+                    let progress = match &mut progress {
+                        Some(progress) => progress,
+                        unopened => unopened.insert(Progress::new(
+                            self.instance,
+                            Logs::open(self.instance, turn, log).await?,
+                            turn,
+                        )),
+                    };
+                    progress.update(&mut entry, is_idle).await?;
+                    status.set_state(ConsumerState::Running, &entry);
+                    Ok(true)
                 };
-                progress.update(&mut entry, is_idle).await?;
-                status.set_state(ConsumerState::Running, &entry);
-                Ok(true)
-            };
-            match Box::pin(step).await {
-                Ok(true) => {}
-                Ok(false) => return,
-                Err(error) => self.report(&error),
+                match step.await {
+                    Ok(true) => {}
+                    Ok(false) => return,
+                    Err(error) => self.report(&error),
+                }
             }
-        }
+        })
     }
 }

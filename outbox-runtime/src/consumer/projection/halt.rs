@@ -75,7 +75,7 @@ async fn apply_erasures(instance: &Instance, log: &DatabaseConnection, halt: &Ha
     let key = parse_key("outbox_consumer_parked", &halt.ordering_key)?;
     for marker in history::erasures_after(log, key, halt.aggregate_sequence).await? {
         let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
-        if let Err(error) = Box::pin(apply_erasure(instance, &tx, halt, &marker)).await {
+        if let Err(error) = apply_erasure(instance, &tx, halt, &marker).await {
             tx.abort().await;
             return Err(error);
         }

@@ -45,7 +45,7 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
         };
         Ok(store.registry.update(db, &add).await?.record)
     };
-    match with_timeout(UNRESPONSIVE_AFTER, Box::pin(quiet(query))).await {
+    match with_timeout(UNRESPONSIVE_AFTER, quiet(query)).await {
         Ok(record) if instance.config.has_version_of(&record) => Some(Box::new(record)),
         // The turn is about to end, and the version that owns the tables may need these events.
         Ok(_) => {

@@ -34,6 +34,7 @@ use crate::{
     },
     db::with_deadlines,
     fault::{FaultPoint, reach},
+    sort,
 };
 
 /// How long a job continues with parked events before its aggregate's deliveries and other aggregates get a turn.
@@ -218,7 +219,7 @@ async fn process_until_committed(
         {
             break Err(abort);
         }
-        match Box::pin(retry.decide(setback, &mut prior, admission.is_isolated())).await {
+        match retry.decide(setback, &mut prior, admission.is_isolated()).await {
             Ok(Next::Attempt | Next::RecordFailure) => {}
             Ok(Next::Protect(info, precaution)) => suspect = Some((info, precaution)),
             Ok(Next::Suspend { delay, rejection }) => {
@@ -252,7 +253,7 @@ async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> (V
     // With a rate limit, only events without a handler are batched.
     context.resources.throttle.refund();
     let Ok(guard) = isolation::admit(processor.instance(), None).await else { return (batches, None) };
-    batches.sort_by(|left, right| left.key.cmp(&right.key));
+    sort::by_key(&mut batches, |batch| batch.key.clone());
     let groups: Vec<Vec<_>> =
         batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
     let Ok(tracked) = isolation::track(processor, &groups.concat()).await else { return (batches, None) };

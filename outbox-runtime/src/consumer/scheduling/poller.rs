@@ -82,7 +82,7 @@ impl<'a> Poller<'a> {
             } else {
                 Some(connection)
             };
-            Box::pin(self.query(limit, has_backlog, has_retried)).await
+            self.query(limit, has_backlog, has_retried).await
         };
         let mut query = pin!(quiet(query));
         let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {

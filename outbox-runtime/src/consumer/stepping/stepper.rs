@@ -3,7 +3,7 @@
 use std::{future::ready, sync::Arc};
 
 use chrono::TimeDelta;
-use futures_util::future::join;
+use futures_util::future::{BoxFuture, join};
 use sea_orm::DatabaseConnection;
 use tokio::sync::Mutex;
 
@@ -154,12 +154,12 @@ impl Stepper {
         // These would otherwise wait for real time to pass.
         self.kept.upkeep = Upkeep::default();
         self.kept.refused_until = None;
-        let role = Box::pin(lifecycle.prepare(self.reader.get_mut(), &mut self.kept)).await?;
+        let role = lifecycle.prepare(self.reader.get_mut(), &mut self.kept).await?;
         let feed = self.reader.get_mut().log();
         if self.logs.is_empty()
             && let Role::CatchUp(record, _) | Role::Live(record) = &role
         {
-            self.logs = Box::pin(Logs::open(instance, record, feed.as_ref())).await?;
+            self.logs = Logs::open(instance, record, feed.as_ref()).await?;
         }
         let mut history = Vec::new();
         self.mode = match role {
@@ -170,7 +170,7 @@ impl Stepper {
             }
             Role::Live(record) => {
                 if record.is_projection() && !self.logs.is_empty() {
-                    Box::pin(find_unhandled(instance, &self.logs, &record)).await?;
+                    find_unhandled(instance, &self.logs, &record).await?;
                     instance.find_recreated_tables().await?;
                 }
                 Mode::Live
@@ -208,7 +208,7 @@ impl Stepper {
     /// Begins to read the event's aggregate if that unexpectedly emits a handled type.
     pub(crate) async fn discover(&mut self, event: &Arc<Envelope>) -> Result<(), BoxError> {
         if !self.reads(event) && self.handles(event) {
-            let record = Box::pin(filtering::check(&self.processor, vec![Arc::clone(event)])).await;
+            let record = filtering::check(&self.processor, vec![Arc::clone(event)]).await;
             self.record = *record.ok_or("failed to read the consumer's record")?;
         }
         Ok(())
@@ -223,9 +223,9 @@ impl Stepper {
         let mut contentions = 0;
         probe.begin(faults);
         let outcome = loop {
-            let next = match Box::pin(self.processor.attempt(item, &mut prior, &mut retry)).await {
+            let next = match self.processor.attempt(item, &mut prior, &mut retry).await {
                 Ok(outcome) => break outcome,
-                Err(setback) => Box::pin(retry.decide(setback, &mut prior, false)).await,
+                Err(setback) => retry.decide(setback, &mut prior, false).await,
             };
             if matches!(next, Ok(Next::Attempt)) {
                 continue;
@@ -257,7 +257,8 @@ impl Stepper {
         let Instance { probe, status, .. } = self.instance();
         probe.begin(faults);
         loop {
-            let outcomes = Box::pin(Bulk::new(&self.processor).process_batch(vec![events.to_vec()]))
+            let outcomes = Bulk::new(&self.processor)
+                .process_batch(vec![events.to_vec()])
                 .await
                 .unwrap_or_default()
                 .pop()
@@ -273,18 +274,20 @@ impl Stepper {
     }
 
     /// Continues the fill of an index and sends its due documents. Returns how many it has sent.
-    pub(crate) async fn send_documents(&mut self) -> Result<usize, StoreError> {
-        let Some(sender) = self.processor.sender(&self.record).filter(|_| self.mode == Mode::Live) else {
-            return Ok(0);
-        };
-        self.instance().probe.begin(Faults::default());
-        let sent = Box::pin(sender.drain()).await?;
-        self.instance().probe.finish();
-        if self.record.index.fill().is_some() {
-            let Instance { db, store, .. } = self.instance();
-            self.record = store.registry.load(db).await?.record;
-        }
-        Ok(sent)
+    pub(crate) fn send_documents(&mut self) -> BoxFuture<'_, Result<usize, StoreError>> {
+        Box::pin(async move {
+            let Some(sender) = self.processor.sender(&self.record).filter(|_| self.mode == Mode::Live) else {
+                return Ok(0);
+            };
+            self.instance().probe.begin(Faults::default());
+            let sent = sender.drain().await?;
+            self.instance().probe.finish();
+            if self.record.index.fill().is_some() {
+                let Instance { db, store, .. } = self.instance();
+                self.record = store.registry.load(db).await?.record;
+            }
+            Ok(sent)
+        })
     }
 
     /// Runs the erasure passes that are due. With `is_drained`, also records that a read model has caught up.
@@ -298,7 +301,7 @@ impl Stepper {
             return Ok(());
         }
         for marker in store.erasures.due(db).await? {
-            Box::pin(run_erasure_pass(instance, marker)).await?;
+            run_erasure_pass(instance, marker).await?;
         }
         if is_drained && config.is_read_model() && self.mode == Mode::Live && !self.logs.is_empty() {
             if config.is_index() && (self.record.index.fill().is_some() || store.documents.has_stale(db, None).await?) {

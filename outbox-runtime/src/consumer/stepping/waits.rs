@@ -75,7 +75,7 @@ pub(crate) fn run_reader<'a>(
             return Ok(timeout);
         };
         // The wait is cancel safe, but the calls of a test service are not.
-        let task = tokio::spawn(async move { driver.run_reader(index, event, timeout).await });
+        let task = crate::task::spawn(async move { driver.run_reader(index, event, timeout).await });
         task.await.unwrap_or_else(|error| Err(error.to_string())).map_err(DbErr::Custom)?;
         Ok(Duration::ZERO)
     })

@@ -83,7 +83,7 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
         match self.0 {
-            Target::Pool(db) if is_behind_pooler(db) => Box::pin(run_pinned(db, |tx| tx.execute_raw(statement))).await,
+            Target::Pool(db) if is_behind_pooler(db) => run_pinned(db, |tx| tx.execute_raw(statement)).await,
             Target::Pool(db) => run_on_pool(db, |db| async move { db.execute_raw(statement).await }).await,
             Target::Guarded(tx) => tx.execute_raw(statement).await,
             Target::Unguarded(tx) => tx.execute_raw(statement).await,
@@ -103,9 +103,7 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
         match self.0 {
-            Target::Pool(db) if is_behind_pooler(db) => {
-                Box::pin(run_pinned(db, |tx| tx.query_one_raw(statement))).await
-            }
+            Target::Pool(db) if is_behind_pooler(db) => run_pinned(db, |tx| tx.query_one_raw(statement)).await,
             Target::Pool(db) => run_on_pool(db, |db| async move { db.query_one_raw(statement).await }).await,
             Target::Guarded(tx) => tx.query_one_raw(statement).await,
             Target::Unguarded(tx) => tx.query_one_raw(statement).await,
@@ -114,9 +112,7 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
         match self.0 {
-            Target::Pool(db) if is_behind_pooler(db) => {
-                Box::pin(run_pinned(db, |tx| tx.query_all_raw(statement))).await
-            }
+            Target::Pool(db) if is_behind_pooler(db) => run_pinned(db, |tx| tx.query_all_raw(statement)).await,
             Target::Pool(db) => run_on_pool(db, |db| async move { db.query_all_raw(statement).await }).await,
             Target::Guarded(tx) => tx.query_all_raw(statement).await,
             Target::Unguarded(tx) => tx.query_all_raw(statement).await,

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use async_trait::async_trait;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, future::BoxFuture};
 use sea_orm::{
     AccessMode, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
     QueryResult, SqliteTransactionMode, Statement, TransactionOptions, TransactionTrait as _, Value,
@@ -22,13 +22,16 @@ use super::{
     spawn_on_drop::SpawnOnDrop,
     sqlite,
 };
-use crate::db::{
-    deadline,
-    dedicated::PoolSelector,
-    error::TxError,
-    pooler,
-    quota::WaiterPermit,
-    schemas::{MARKER, Schemas},
+use crate::{
+    db::{
+        deadline,
+        dedicated::PoolSelector,
+        error::TxError,
+        pooler,
+        quota::WaiterPermit,
+        schemas::{MARKER, Schemas},
+    },
+    task::spawn_on,
 };
 
 /// Returns options for `READ COMMITTED`, so that statements see everything committed before a lock was acquired.
@@ -63,15 +66,20 @@ pub(crate) fn default_options(db: &DatabaseConnection) -> TransactionOptions {
 /// Begins a transaction. If cancelled, it completes in a background task and then rolls back.
 ///
 /// Cancelling sqlx's `begin` can return a PostgreSQL connection to the pool inside a transaction (sqlx issue 4385).
-pub(crate) async fn begin(db: &DatabaseConnection, options: TransactionOptions) -> Result<TransactionGuard, TxError> {
-    let selector = PoolSelector::new(db);
-    loop {
-        let pool = selector.select().await.map_err(TxError::Begin)?;
-        match Box::pin(begin_on(pool, options)).await {
-            Err(TxError::Begin(error)) if selector.must_repeat(pool, &error) => {}
-            result => return result,
+pub(crate) fn begin(
+    db: &DatabaseConnection,
+    options: TransactionOptions,
+) -> BoxFuture<'_, Result<TransactionGuard, TxError>> {
+    Box::pin(async move {
+        let selector = PoolSelector::new(db);
+        loop {
+            let pool = selector.select().await.map_err(TxError::Begin)?;
+            match begin_on(pool, options).await {
+                Err(TxError::Begin(error)) if selector.must_repeat(pool, &error) => {}
+                result => return result,
+            }
         }
-    }
+    })
 }
 
 async fn begin_on(db: &DatabaseConnection, mut options: TransactionOptions) -> Result<TransactionGuard, TxError> {
@@ -97,7 +105,7 @@ async fn begin_on(db: &DatabaseConnection, mut options: TransactionOptions) -> R
         Ok(TransactionGuard::new(&db, tx))
     });
     if deadline::applies_to(pool) {
-        return Box::pin(deadline::run(pool, future)).await.map_err(TxError::Begin);
+        return deadline::run(pool, future).await.map_err(TxError::Begin);
     }
     SpawnOnDrop::from_boxed(future).await.map_err(TxError::Begin)
 }
@@ -250,15 +258,19 @@ impl TransactionGuard {
         .await
     }
 
-    pub(crate) async fn commit(self) -> Result<(), DbErr> {
-        let lock = self.lock_to_end().await;
-        finish_holding(lock, Box::pin(self.commit_locked())).await
+    pub(crate) fn commit(self) -> BoxFuture<'static, Result<(), DbErr>> {
+        Box::pin(async move {
+            let lock = self.lock_to_end().await;
+            finish_holding(lock, self.commit_locked()).await
+        })
     }
 
     /// Rolls back. The rollback of a top-level transaction is deferred until its last savepoint is dropped.
-    pub(crate) async fn rollback(self) -> Result<(), DbErr> {
-        let lock = self.lock_to_end().await;
-        finish_holding(lock, Box::pin(self.rollback_locked())).await
+    pub(crate) fn rollback(self) -> BoxFuture<'static, Result<(), DbErr>> {
+        Box::pin(async move {
+            let lock = self.lock_to_end().await;
+            finish_holding(lock, self.rollback_locked()).await
+        })
     }
 
     async fn run<T, F>(&self, statement: impl FnOnce(Arc<DatabaseTransaction>) -> F + Send) -> Result<T, DbErr>
@@ -461,7 +473,7 @@ impl Drop for TopLevel {
         } else if self.must_discard()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(deadline::finish::<()>(connection.pool.clone(), Box::pin(close_connection(tx))));
+            spawn_on(&runtime, deadline::finish(connection.pool.clone(), Box::pin(close_connection(tx))));
         }
     }
 }

@@ -8,6 +8,8 @@ use std::{
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tokio::runtime::Handle;
 
+use crate::task::spawn_on;
+
 /// A future that continues in a new task if it is dropped before completion.
 ///
 /// Spawning it up front would add two task switches to every operation.
@@ -31,9 +33,9 @@ impl<T: Send + 'static> SpawnOnDrop<T> {
     }
 
     /// Spawns `task` on the runtime that created this future, which may be dropped outside it.
-    pub(crate) fn spawn<U: Send + 'static>(&self, task: BoxFuture<'static, U>) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(runtime) = &self.runtime {
-            runtime.spawn(task);
+            spawn_on(runtime, task);
         }
     }
 }
@@ -55,7 +57,7 @@ impl<T: Send + 'static> Future for SpawnOnDrop<T> {
 impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
         if let Some(future) = self.take() {
-            self.spawn(future);
+            self.spawn(future.map(drop));
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) async fn rollback(tx: DatabaseTransaction) {
 /// Starts a rollback from a destructor. Outside a runtime, the rollback is left to sqlx.
 pub(super) fn start_rollback(tx: DatabaseTransaction) {
     let Ok(runtime) = Handle::try_current() else { return };
-    let mut future = Box::pin(quiet(rollback(tx)));
+    let mut future = quiet(rollback(tx)).boxed();
     // Poll once to send `ROLLBACK` now. Other writers may need the lock before this runtime polls a new task.
     if (&mut future).now_or_never().is_none() {
         runtime.spawn(future);

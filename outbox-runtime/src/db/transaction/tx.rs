@@ -298,7 +298,7 @@ impl Tx {
             self.abort().await;
             return Err(error);
         }
-        Box::pin(self.inner.restore_search_path()).await.map_err(TxError::Rejected)?;
+        self.inner.restore_search_path().await.map_err(TxError::Rejected)?;
         self.inner.commit().await.map_err(TxError::from_commit)?;
         self.scope.committed.store(true, Ordering::Release);
         if let Some(callback) = self.state.on_commit.get() {

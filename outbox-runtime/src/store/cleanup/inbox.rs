@@ -82,7 +82,7 @@ pub(crate) async fn scan(
         }
     }
     if !unhandled.is_empty() {
-        let kept = Box::pin(expire_unhandled(lease, &unhandled)).await?;
+        let kept = expire_unhandled(lease, &unhandled).await?;
         batch.deletable.retain(|id| !kept.contains(id));
     }
     if let Some(last) = rows.last().filter(|_| !batch.deletable.is_empty()) {

@@ -14,6 +14,7 @@ use super::scope::ConsumerScope;
 use crate::{
     db::{Decode as _, Dialect, FromRow, Insert, StoreError, autocommit, dialect::millis},
     event::ERASED_TEXT,
+    sort::{self, CollectMap as _},
     store::outbox::feed::random_id,
 };
 
@@ -110,7 +111,9 @@ impl Documents {
             if is_erasure { erasure.as_str() } else { "" }
         );
         // One statement must not update a row twice.
-        let rows: Vec<_> = ids.iter().map(|id| (key_of(id), id)).collect::<BTreeMap<_, _>>().into_values().collect();
+        let mut rows: Vec<_> = ids.iter().collect();
+        sort::by_key(&mut rows, |id| key_of(id));
+        rows.dedup();
         let token = random_id();
         for chunk in rows.chunks(MAX_ROWS_PER_INSERT) {
             let add = |insert: Insert, id: &&String| self.add_row(insert, id, token).value("is_erased", is_erasure);
@@ -157,7 +160,7 @@ impl Documents {
         loaded_after: DateTime<Utc>,
     ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
-        let sent: BTreeMap<_, _> = sent.iter().map(|row| (key_of(&row.document_id), row)).collect();
+        let sent: BTreeMap<_, _> = sent.iter().map(|row| (key_of(&row.document_id), row)).collect_map();
         let keys: Vec<_> = sent.keys().copied().collect();
         // Waiting for a delivery could deadlock, because it marks documents in several statements.
         let lock = match dialect {

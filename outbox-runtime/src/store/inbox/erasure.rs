@@ -137,7 +137,7 @@ impl Erasures {
     /// Records an [`Erased`] event, and clears what is stored for the earlier events of its aggregate. Requires the
     /// position lock. Can be repeated.
     pub(crate) async fn apply(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
-        Box::pin(self.run_erasure_pass(tx, marker)).await.map(drop)
+        self.run_erasure_pass(tx, marker).await.map(drop)
     }
 
     pub(crate) async fn is_recorded(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
@@ -156,7 +156,7 @@ impl Erasures {
     /// Like [`apply`](Self::apply), but schedules no further erasure pass unless an earlier event is parked or making a
     /// call.
     pub(crate) async fn repeat(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
-        let has_parked = Box::pin(self.run_erasure_pass(tx, marker)).await?;
+        let has_parked = self.run_erasure_pass(tx, marker).await?;
         let calls = format!(
             "SELECT 1 FROM outbox_consumer_effects
              WHERE {} AND aggregate_sequence < $3 AND state = 'started' AND busy_until > {} LIMIT 1",

@@ -273,7 +273,7 @@ impl InstanceRow {
     /// on the connection.
     pub(crate) async fn try_write(&self, db: &DatabaseConnection, report: &Report) -> Result<bool, StoreError> {
         let heartbeats = [Heartbeat { row: self.clone(), report: report.clone() }];
-        Ok(Box::pin(write_unlocked(db, &heartbeats)).await?.contains(&self.id))
+        Ok(write_unlocked(db, &heartbeats).await?.contains(&self.id))
     }
 
     /// Like [`try_write`](Self::try_write), but in a [batch](batch::submit) with the heartbeats of other consumers.

@@ -1,6 +1,6 @@
 //! Looks up the state of events in a consumer's inbox.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
@@ -46,11 +46,11 @@ pub(crate) async fn find_all(
     db: &DatabaseConnection,
     consumer: &str,
     ids: &[Uuid],
-) -> Result<BTreeMap<Uuid, Recorded>, StoreError> {
+) -> Result<HashMap<Uuid, Recorded>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!("SELECT j.event_id, {} FROM {} j", columns("j.event_id"), dialect.uuid_table("$2"));
     let statement = dialect.statement(sql, [consumer.into(), dialect.uuids(ids)]);
-    let mut found = BTreeMap::new();
+    let mut found = HashMap::new();
     for row in autocommit::query_all(db, || statement.clone()).await? {
         found.insert(row.get::<Uuid>("event_id")?, Recorded::from_row(&row)?);
     }

@@ -15,6 +15,7 @@ use super::{
 use crate::{
     db::{FromRow, StoreError, autocommit},
     event::{Envelope, Erased, Payload as _, erase_copy},
+    sort::CollectMap as _,
 };
 
 /// The latest skip or replacement of an event.
@@ -48,7 +49,7 @@ impl Repeats {
                      AND repaired_at > $2 ORDER BY repaired_at, repair_id";
         let statement = self.scope.statement(sql, [self.scope.dialect().timestamp(since)]);
         let repairs: Vec<Repair> = autocommit::fetch_all(db, &statement).await?;
-        Ok(repairs.into_iter().map(|repair| (repair.event_id, repair)).collect())
+        Ok(repairs.into_iter().map(|repair| (repair.event_id, repair)).collect_map())
     }
 
     /// Returns the repaired event, or `None` if it is corrupt. `markers` are the later erasures in its sequence, which

@@ -8,7 +8,10 @@ use super::{
     registry::{Entry, Registry},
     scope::ConsumerScope,
 };
-use crate::db::{Decode as _, Dialect, FromRow, StoreError, TxError, autocommit, begin, read_committed};
+use crate::{
+    db::{Decode as _, Dialect, FromRow, StoreError, TxError, autocommit, begin, read_committed},
+    sort::CollectMap as _,
+};
 
 /// The unquoted name of a table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -177,7 +180,7 @@ impl Tables {
         let sql = "SELECT table_name FROM outbox_consumer_tables WHERE consumer_name = $1";
         let owned = tx.query_all_raw(self.scope.statement(sql, [])).await?.decode::<String>()?;
         let key = |table: &Table| if table.schema == current { table.name.clone() } else { table.to_string() };
-        Ok(tables.iter().map(|table| (key(table), table)).filter(|(key, _)| !owned.contains(key)).collect())
+        Ok(tables.iter().map(|table| (key(table), table)).filter(|(key, _)| !owned.contains(key)).collect_map())
     }
 
     /// Fails if a table that the projection does not own yet cannot be read.

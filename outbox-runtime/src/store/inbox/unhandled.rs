@@ -68,7 +68,7 @@ pub(crate) async fn enqueue(
 ) -> Result<bool, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let tx = Tx::open(db, read_committed(db)).await?;
-    let result = Box::pin(park(&tx, &scope, record, event, late)).await;
+    let result = park(&tx, &scope, record, event, late).await;
     if matches!(result, Ok(true)) {
         tx.finish().await?;
     } else {
@@ -104,7 +104,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let erasures = Erasures::new(scope.clone());
     let parked = ParkedEvents::new(scope.clone(), RetryOrder::Sequence);
     if is_erasure(event) {
-        Box::pin(erasures.apply(tx, event)).await?;
+        erasures.apply(tx, event).await?;
         // As in a delivery, an erasure must not begin a filtered sequence.
         if !record.coverage.has_always_read(context.ordering_key().name) {
             Positions::new(scope.clone()).join_after(tx, &key, context.aggregate_sequence).await?;

@@ -1,6 +1,6 @@
 //! The versions of a projection's instances, according to their heartbeats.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DbErr, QueryResult};
@@ -9,6 +9,7 @@ use uuid::Uuid;
 use super::instances::is_in_this_process;
 use crate::{
     db::{Decode as _, Dialect, FromRow, Row as _, StoreError},
+    sort,
     telemetry::shell_word,
 };
 
@@ -69,7 +70,10 @@ impl Fleet {
 
     /// Returns the running versions in ascending order.
     pub(crate) fn versions(&self) -> Vec<u32> {
-        self.running().map(|member| member.version).collect::<BTreeSet<_>>().into_iter().collect()
+        let mut versions: Vec<_> = self.running().map(|member| member.version).collect();
+        sort::by_key(&mut versions, |version| *version);
+        versions.dedup();
+        versions
     }
 
     /// Judges the versions below `version` for the instance `id`. A heartbeat is recent for the length of `window`.

@@ -160,7 +160,7 @@ impl Schema {
         // Only the application's own transactions use idempotency keys, so they can be subject to its policies.
         let tables: Vec<_> =
             self.tables().iter().copied().filter(|table| *table != "outbox_idempotency_keys").collect();
-        Box::pin(doctor::check_settings(db, &tables)).await
+        doctor::check_settings(db, &tables).await
     }
 
     /// Returns the row of the schema's meta table after checking its revision.
@@ -192,12 +192,12 @@ impl Schema {
     }
 
     pub(crate) async fn is_copy(self, db: &DatabaseConnection) -> Result<bool, StoreError> {
-        Ok(Box::pin(self.read_meta(db)).await?.get("is_copy")?)
+        Ok(self.read_meta(db).await?.get("is_copy")?)
     }
 
     /// Like `read_meta`, but also checks the mark of a copy, which does not restrict administration.
     async fn read_meta_at_startup(self, db: &DatabaseConnection) -> Result<QueryResult, StoreError> {
-        let row = Box::pin(self.read_meta(db)).await?;
+        let row = self.read_meta(db).await?;
         copy::check_mark(row.get("is_copy")?)?;
         Ok(row)
     }
@@ -256,7 +256,7 @@ pub(crate) async fn pin_schemas(db: &DatabaseConnection) -> Result<Option<Arc<Sc
         Dialect::Sqlite => return Ok(None),
     };
     let (outbox, inbox, search_path): (Option<String>, Option<String>, String) =
-        Box::pin(autocommit::fetch_one(db, &dialect.statement(sql, []))).await?;
+        autocommit::fetch_one(db, &dialect.statement(sql, [])).await?;
     let outbox = outbox.or_else(|| inbox.clone()).ok_or(StoreError::NotMigrated)?;
     let inbox = inbox.as_ref().unwrap_or(&outbox);
     let tables = OUTBOX_TABLES.iter().chain(&["outbox_status", "outbox_publish_to_feed"]);

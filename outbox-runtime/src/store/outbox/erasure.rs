@@ -25,6 +25,7 @@ use crate::{
         ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, cleared_fields,
         erase_headers, erase_original, is_shared_sequence, with_tenant_prefix,
     },
+    sort::CollectMap as _,
     store::{parked::error_group, preview::as_text},
 };
 
@@ -176,7 +177,7 @@ impl AggregateErasure<'_> {
         let mut after = 0_i64;
         let mut last_without_tenant = 0;
         loop {
-            let rows = Box::pin(self.lock_page(after)).await?;
+            let rows = self.lock_page(after).await?;
             for row in &rows {
                 after = row.aggregate_sequence;
                 if let Ok(headers) = serde_json::from_str::<Headers>(&row.headers)
@@ -191,7 +192,7 @@ impl AggregateErasure<'_> {
                     continue;
                 }
                 names.insert(row.aggregate_type.clone());
-                Box::pin(self.erase_event(row, &mut payloads)).await?;
+                self.erase_event(row, &mut payloads).await?;
                 self.erase_hold(row.event_id).await?;
                 payloads.report.events += 1;
             }
@@ -201,7 +202,7 @@ impl AggregateErasure<'_> {
         }
         self.erase_audit_reasons(&names).await?;
         let Some(sequence) = sequence else { return Ok(Cleared { marker: None, last_without_tenant }) };
-        Box::pin(self.erase_timers(&mut payloads)).await?;
+        self.erase_timers(&mut payloads).await?;
         let marker = (sequence.moved_after != Some(sequence.last_sequence)).then_some(payloads.marker);
         Ok(Cleared { marker, last_without_tenant })
     }
@@ -339,7 +340,7 @@ impl AggregateErasure<'_> {
     /// Gives each timer a new ID, so that an attempt that has just failed cannot store its error.
     async fn erase_timers(&self, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
         const FILTER: &str = "owner = $1 AND aggregate_key = $2";
-        let tenant: Headers = self.tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect();
+        let tenant: Headers = self.tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect_map();
         let key = with_tenant_prefix(&self.aggregate_id, &tenant).into_owned();
         let [payload, headers] = ["payload", "headers"].map(|column| as_text(self.dialect, column));
         let select = format!(

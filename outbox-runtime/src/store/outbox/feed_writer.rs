@@ -92,7 +92,7 @@ impl FeedWriter {
         if published > 0 {
             reach(FaultPoint::DuringFeedWrite).await?;
         } else if !is_call && has_more && poll.is_intact {
-            Box::pin(self.append_and_dequeue(db, &mut poll)).await?;
+            self.append_and_dequeue(db, &mut poll).await?;
         }
         Ok(poll)
     }

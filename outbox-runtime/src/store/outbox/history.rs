@@ -26,6 +26,7 @@ use crate::{
         with_timeout, without_deadlines,
     },
     event::{Envelope, OrderingKey},
+    sort,
     store::cleanup::scan::Cursor,
 };
 
@@ -69,7 +70,7 @@ impl Range {
 
     /// Counts the events that pass `filter`.
     pub(crate) async fn count(self, db: &DatabaseConnection, filter: &Filter) -> Result<u64, StoreError> {
-        Ok(Box::pin(self.scan::<u64>(db, "count(*)", filter)).await?.into_iter().sum())
+        Ok(self.scan::<u64>(db, "count(*)", filter).await?.into_iter().sum())
     }
 
     /// Selects `columns` from the events that pass `filter`, with one statement for each page of the range.
@@ -272,7 +273,7 @@ pub(crate) async fn read_selected(
     let statement = || dialect.statement(&sql, [dialect.uuids(ids)].into_iter().chain(filter.values.iter().cloned()));
     let decode = |row: &QueryResult| Ok((row.get::<i64>(16)?, LogRow::decode(dialect, row)?));
     let mut rows = autocommit::query_map(db, statement, decode).await?;
-    rows.sort_by_key(|(index, _)| *index);
+    sort::by_key(&mut rows, |(index, _)| *index);
     payloads::load(db, route, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
 }
 
@@ -296,7 +297,7 @@ pub(crate) async fn markers(db: &DatabaseConnection, from: DateTime<Utc>) -> Res
     let columns = "producer_id, sequence_name, sequence_id, aggregate_sequence";
     let filter = Filter { sql: "AND e.event_type = 'outbox.erased'".to_owned(), values: Vec::new() };
     let range = Range::since(db, from).await?;
-    Box::pin(range.scan(db, columns, &filter)).await
+    range.scan(db, columns, &filter).await
 }
 
 /// Returns the erasure markers that follow the number `after` in a sequence, in order.
@@ -393,7 +394,7 @@ pub(crate) async fn expired(
 /// Returns whether any event has been published, even if it has expired since.
 pub(crate) async fn has_published(db: &DatabaseConnection) -> Result<bool, StoreError> {
     let filter = format!("AND {IS_PUBLISHED} ORDER BY e.recorded_at");
-    let oldest = with_timeout(SCAN_TIMEOUT, without_deadlines(Box::pin(first_time(db, &filter)))).await?;
+    let oldest = with_timeout(SCAN_TIMEOUT, without_deadlines(first_time(db, &filter))).await?;
     Ok(oldest.is_some() || !expired(db, DateTime::UNIX_EPOCH).await?.is_empty())
 }
 
@@ -418,7 +419,7 @@ pub(crate) async fn has_older(
     let expired = expired(db, DateTime::UNIX_EPOCH).await?;
     let has_expired = expired.keys().any(|name| event_types.is_none_or(|types| types.contains(name)));
     if has_expired && let Scope::Only(names) = scope {
-        return Ok(StoreError::unless_denied(Box::pin(lacks_first_event(db, names)).await)?.unwrap_or(true));
+        return Ok(StoreError::unless_denied(lacks_first_event(db, names).await)?.unwrap_or(true));
     }
     Ok(has_expired)
 }

@@ -195,7 +195,7 @@ pub(crate) async fn write(
     // Waiting for an application's transaction would delay every other hold. A later scan flags the skipped events.
     if dialect == Dialect::MySql && !flagged.is_empty() {
         // There, flagging also locks the log.
-        flagged = Box::pin(try_share_mysql(&tx, &flagged)).await?;
+        flagged = try_share_mysql(&tx, &flagged).await?;
     }
     if !flagged.is_empty() {
         tx.execute_raw(flag(dialect, &flagged, has_fanout)).await?;
@@ -244,7 +244,7 @@ async fn was_erased(tx: &TransactionGuard, dialect: Dialect, hold: &NewHold) -> 
 
 async fn write_failure(tx: &TransactionGuard, dialect: Dialect, hold: &NewHold) -> Result<(), DbErr> {
     let Head { ref key, event_id, .. } = hold.head;
-    let error = if Box::pin(was_erased(tx, dialect, hold)).await? { Some(ERASED_TEXT) } else { hold.error.as_deref() };
+    let error = if was_erased(tx, dialect, hold).await? { Some(ERASED_TEXT) } else { hold.error.as_deref() };
     let upsert = Insert::new(dialect, "outbox_holds")
         .value("sequence_name", &*key.name)
         .value("sequence_id", &*key.id)

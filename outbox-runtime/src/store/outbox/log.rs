@@ -21,6 +21,7 @@ use crate::{
         autocommit::{self, Plan},
     },
     event::{CAUSATION_HEADER, CORRELATION_HEADER, TENANT_HEADER, headers::tenant_prefix, is_shared_sequence},
+    sort,
 };
 
 /// How many events one statement of a listing examines, unless an index finds them.
@@ -164,13 +165,12 @@ pub(crate) async fn list(
             None => false,
         };
     if is_one_query {
-        return Box::pin(list_page(db, filter, sequence_names, limit, max_scanned)).await;
+        return list_page(db, filter, sequence_names, limit, max_scanned).await;
     }
     let mut filter = *filter;
     let mut events = Vec::new();
     loop {
-        let (page, last_scanned) =
-            Box::pin(list_page(db, &filter, sequence_names.clone(), limit, Some(MAX_SCANNED))).await?;
+        let (page, last_scanned) = list_page(db, &filter, sequence_names.clone(), limit, Some(MAX_SCANNED)).await?;
         events.extend(page);
         if last_scanned.is_none() || events.len() >= limit as usize {
             events.truncate(limit as usize);
@@ -341,7 +341,7 @@ pub(crate) async fn timeline(
     {
         events.extend(find(db, event_id).await?);
     }
-    events.sort_by_key(|event| event.aggregate_sequence);
+    sort::by_key(&mut events, |event| event.aggregate_sequence);
     Ok(events)
 }
 

@@ -103,7 +103,7 @@ pub(crate) async fn resolve(
         }
     }
     let values = [Value::from(aggregate_type)];
-    let latest = Box::pin(search::newest::<String>(db, "e.sequence_name", "e.aggregate_type = $1", &values)).await?;
+    let latest = search::newest::<String>(db, "e.sequence_name", "e.aggregate_type = $1", &values).await?;
     Ok(latest.unwrap_or_else(|| aggregate_type.to_owned()))
 }
 

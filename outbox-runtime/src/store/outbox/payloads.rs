@@ -122,7 +122,7 @@ pub(super) async fn load<T: PayloadRow>(
                 break;
             }
         }
-        let fetched = if large.is_empty() { HashMap::new() } else { Box::pin(fetch(db, route, large)).await? };
+        let fetched = if large.is_empty() { HashMap::new() } else { fetch(db, route, large).await? };
         for row in rows.iter_mut().skip(kept).take(step) {
             kept += 1;
             match complete(row, route, &fetched) {

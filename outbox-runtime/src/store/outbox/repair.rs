@@ -46,7 +46,7 @@ pub(crate) async fn repaired_ids(db: &DatabaseConnection) -> Result<Vec<Uuid>, S
 
 /// Returns the event if it is pending and cannot be decoded. The relay never holds it.
 pub(crate) async fn find_corrupt(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<ParkedEvent>, StoreError> {
-    let Some(problem) = Box::pin(pending::corruption(db, event_id)).await? else { return Ok(None) };
+    let Some(problem) = pending::corruption(db, event_id).await? else { return Ok(None) };
     let dialect = Dialect::of(db)?;
     let sql = format!(
         "SELECT event_id, {TRACKED_TYPE} AS tracked_type, aggregate_id, sequence_id, aggregate_sequence,

@@ -43,10 +43,10 @@ pub(crate) async fn exists(
     };
     // The order of IDs is close to that of the rows on disk, so it is the faster way to read everything.
     let Some(names) = names else {
-        return Ok(Box::pin(newest::<i64>(db, "e.aggregate_sequence", condition, values)).await?.is_some());
+        return Ok(newest::<i64>(db, "e.aggregate_sequence", condition, values).await?.is_some());
     };
     for name in &names {
-        if Box::pin(exists_under(db, name, condition, values)).await? {
+        if exists_under(db, name, condition, values).await? {
             return Ok(true);
         }
     }

@@ -19,6 +19,7 @@ use crate::{
         headers::{tenant_of, tenant_prefix},
         is_shared_sequence, names_of, sequence_id,
     },
+    sort,
 };
 
 const SELECT: &str = "SELECT timer_id, owner, name, aggregate_type, aggregate_id, aggregate_key, event_type, due_at";
@@ -191,7 +192,7 @@ pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &st
     for key in owner.keys() {
         timers.extend(tx.query_all_raw(dialect.statement(&sql, key)).await?.decode::<Timer>()?);
     }
-    timers.sort_by_key(|timer| (timer.due_at, timer.timer_id));
+    sort::by_key(&mut timers, |timer| (timer.due_at, timer.timer_id));
     Ok(timers)
 }
 

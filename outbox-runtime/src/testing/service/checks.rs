@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 
 use super::{documents, engine::Engine, erasure::erase_all, rebuild, worker::Worker};
@@ -22,45 +23,47 @@ pub(super) struct Checks {
 
 impl Checks {
     /// Checks the last deployment on each database.
-    pub(super) async fn run(&self, engines: &[Arc<Mutex<Engine>>]) -> anyhow::Result<()> {
-        let mut replaced = HashSet::new();
-        let mut current = Vec::new();
-        for shared in engines.iter().rev() {
-            let mut engine = shared.lock().await;
-            if engine.inboxes().is_disjoint(&replaced) {
-                Box::pin(engine.finish()).await.context(
+    pub(super) fn run<'a>(&'a self, engines: &'a [Arc<Mutex<Engine>>]) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async move {
+            let mut replaced = HashSet::new();
+            let mut current = Vec::new();
+            for shared in engines.iter().rev() {
+                let mut engine = shared.lock().await;
+                if engine.inboxes().is_disjoint(&replaced) {
+                    engine.finish().await.context(
                     "failed to settle after the closure; if a guard removes a database or a fake, return that guard",
                 )?;
-                current.push(shared);
+                    current.push(shared);
+                }
+                replaced.extend(engine.inboxes().iter().cloned());
             }
-            replaced.extend(engine.inboxes().iter().cloned());
-        }
-        let mut sent = HashMap::<_, Copies>::new();
-        for engine in engines {
-            for worker in engine.lock().await.workers() {
-                sent.entry(identity(worker)).or_default().extend(worker.sent().clone());
+            let mut sent = HashMap::<_, Copies>::new();
+            for engine in engines {
+                for worker in engine.lock().await.workers() {
+                    sent.entry(identity(worker)).or_default().extend(worker.sent().clone());
+                }
             }
-        }
-        for engine in &current {
-            Box::pin(self.compare(&mut *engine.lock().await, &sent)).await?;
-        }
-        for engine in &current {
-            Box::pin(self.erase_and_rebuild(&mut *engine.lock().await)).await.context(
+            for engine in &current {
+                self.compare(&mut *engine.lock().await, &sent).await?;
+            }
+            for engine in &current {
+                self.erase_and_rebuild(&mut *engine.lock().await).await.context(
                 "the final checks erased the aggregates that have redacted fields, whose events then have empty values",
             )?;
-        }
-        Ok(())
+            }
+            Ok(())
+        })
     }
 
     async fn compare(&self, engine: &mut Engine, sent: &HashMap<String, Copies>) -> anyhow::Result<()> {
         // Indexes come first, because a rebuild can change generated values that they load.
         for worker in engine.workers().iter().filter(|worker| self.covers(worker)) {
             if let Some(sent) = sent.get(&identity(worker)) {
-                Box::pin(documents::check(worker, sent, &self.excluded)).await?;
+                documents::check(worker, sent, &self.excluded).await?;
             }
         }
         for worker in engine.projections().filter(|worker| self.covers(worker)) {
-            Box::pin(rebuild::check(worker, &self.excluded)).await?;
+            rebuild::check(worker, &self.excluded).await?;
         }
         Ok(())
     }
@@ -69,13 +72,13 @@ impl Checks {
     async fn erase_and_rebuild(&self, engine: &mut Engine) -> anyhow::Result<()> {
         let mut has_erased = false;
         for outbox in engine.outboxes() {
-            has_erased |= Box::pin(erase_all(outbox, &self.unchecked)).await?;
+            has_erased |= erase_all(outbox, &self.unchecked).await?;
         }
         if has_erased {
-            Box::pin(engine.run_projections(&self.unchecked)).await?;
+            engine.run_projections(&self.unchecked).await?;
             for worker in engine.projections().filter(|worker| self.covers(worker)) {
                 rebuild::reset(worker).await?;
-                Box::pin(rebuild::catch_up(worker)).await?;
+                rebuild::catch_up(worker).await?;
             }
         }
         Ok(())

@@ -69,7 +69,7 @@ fn open(url: &str) -> BoxFuture<'_, Result<DatabaseConnection, TestError>> {
                 "call `testing::database` in the closure of `explore`; for a single run, add `.seeds(1)`".into(),
             ));
         };
-        Box::pin(migrate(&db)).await.map_err(failed)?;
+        migrate(&db).await.map_err(failed)?;
         Ok(db)
     })
 }
@@ -93,18 +93,18 @@ impl Databases {
     async fn open(&self, url: &str) -> Result<DatabaseConnection, DbErr> {
         let mut all = self.0.lock().await;
         if let Some(unused) = all.iter_mut().find(|owned| owned.url == url && owned.pool.is_none()) {
-            return Box::pin(unused.open(false)).await;
+            return unused.open(false).await;
         }
         // It is listed before it exists, so that a cancellation cannot leave it behind.
         all.push(Owned { url: url.to_owned(), name: format!("outbox_test_{}", Uuid::now_v7().simple()), pool: None });
-        Box::pin(all.last_mut().ok_or(DbErr::RecordNotInserted)?.open(true)).await
+        all.last_mut().ok_or(DbErr::RecordNotInserted)?.open(true).await
     }
 
     pub(super) async fn remove(&self) -> Result<(), TestError> {
         let mut all = self.0.lock().await;
         let mut result = Ok(());
         for owned in &*all {
-            result = result.and(Box::pin(owned.remove()).await);
+            result = result.and(owned.remove().await);
         }
         all.clear();
         result.map_err(failed)

@@ -93,15 +93,14 @@ impl Deployment {
             consumers.extend(repeat(index).zip(service.consumers));
         }
         for outbox in &mut deployment.outboxes {
-            Box::pin(outbox.start_relay()).await?;
+            outbox.start_relay().await?;
         }
         // The startup of a consumer compares the times of the fixtures with its own.
         deployment.observe().await?;
         let mut names = HashMap::new();
         for (index, (builder, feed)) in consumers {
             let name = builder.name().to_owned();
-            let stepper =
-                Box::pin(Stepper::start(builder, feed.clone())).await.map_err(|error| failed(&name, error))?;
+            let stepper = Stepper::start(builder, feed.clone()).await.map_err(|error| failed(&name, error))?;
             let info = stepper.info();
             let label = database::label(&stepper.instance().db).await?;
             let inbox = format!("{} {label}", info.inbox_id);
@@ -112,8 +111,8 @@ impl Deployment {
             }
             deployment.inboxes.insert(inbox);
             match feed {
-                Some(db) => Box::pin(deployment.add_to_feed(stepper, &db)).await?,
-                None => Box::pin(deployment.add_to_broker(stepper)).await?,
+                Some(db) => deployment.add_to_feed(stepper, &db).await?,
+                None => deployment.add_to_broker(stepper).await?,
             }
         }
         for db in relayed {
@@ -123,15 +122,15 @@ impl Deployment {
         }
         deployment.observe().await?;
         for worker in &mut deployment.workers {
-            Box::pin(worker.begin_turn(&mut deployment.recorder)).await?;
-            Box::pin(worker.update_turn(&mut deployment.recorder)).await?;
+            worker.begin_turn(&mut deployment.recorder).await?;
+            worker.update_turn(&mut deployment.recorder).await?;
         }
         Ok(deployment)
     }
 
     async fn observe(&mut self) -> Result<(), TestError> {
         for outbox in &mut self.outboxes {
-            Box::pin(outbox.observe(&mut self.recorder, TEST)).await?;
+            outbox.observe(&mut self.recorder, TEST).await?;
         }
         Ok(())
     }
@@ -151,7 +150,7 @@ impl Deployment {
 
     async fn add_to_feed(&mut self, mut stepper: Stepper, db: &DatabaseConnection) -> Result<(), TestError> {
         let info = stepper.info();
-        let subscribed = Box::pin(subscribe(db, &info)).await;
+        let subscribed = subscribe(db, &info).await;
         let subscription = subscribed.map_err(|error| failed(&info.name, ConsumerError::Source(error.into())))?;
         stepper.connect(Subscribed { subscription: Some(subscription), has_backlog: false });
         let stored = subscriptions::find(db, &info.name).await?;

@@ -7,6 +7,7 @@ use std::{collections::HashSet, mem, sync::Arc};
 
 use anyhow::anyhow;
 use chrono::{DateTime, TimeDelta, Utc};
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -31,6 +32,7 @@ use crate::{
     recurring::Runner,
     seed,
     service::{Blueprint, start_runner},
+    sort,
     store::stepping::{self, Deadline},
     timers::fire_due,
 };
@@ -60,43 +62,45 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) async fn start(
+    pub(super) fn start(
         mut services: Vec<Blueprint>,
         start: Option<DateTime<Utc>>,
         seed: u64,
-    ) -> Result<Self, TestError> {
-        let databases = services
-            .iter()
-            .flat_map(|service| &service.consumers)
-            .map(|(consumer, _)| consumer.verification_target().0)
-            .collect();
-        let mut producers = Vec::new();
-        for service in &services {
-            producers.extend(service.db.clone());
-            producers.extend(service.duties.iter().map(|(db, _)| db.clone()));
-            producers.extend(service.consumers.iter().filter_map(|(_, feed)| feed.clone()));
-        }
-        let test_clock = start_clock(databases, producers, start).await?;
-        let mut recurring = Vec::new();
-        for service in &mut services {
-            for declaration in std::mem::take(&mut service.recurring) {
-                recurring.push(start_runner(declaration).await?);
+    ) -> BoxFuture<'static, Result<Self, TestError>> {
+        Box::pin(async move {
+            let databases = services
+                .iter()
+                .flat_map(|service| &service.consumers)
+                .map(|(consumer, _)| consumer.verification_target().0)
+                .collect();
+            let mut producers = Vec::new();
+            for service in &services {
+                producers.extend(service.db.clone());
+                producers.extend(service.duties.iter().map(|(db, _)| db.clone()));
+                producers.extend(service.consumers.iter().filter_map(|(_, feed)| feed.clone()));
             }
-        }
-        let Deployment { outboxes, workers, recorder, inboxes, .. } = Box::pin(Deployment::start(services)).await?;
-        seed::set_active(true);
-        Ok(Self {
-            clock: test_clock,
-            started_at: clock::now(),
-            outboxes,
-            workers,
-            recurring,
-            inboxes,
-            schedule: Schedule::new(seed),
-            recorder,
-            lateness: TimeDelta::zero(),
-            reported_steps: 0,
-            reported_problems: Vec::new(),
+            let test_clock = start_clock(databases, producers, start).await?;
+            let mut recurring = Vec::new();
+            for service in &mut services {
+                for declaration in std::mem::take(&mut service.recurring) {
+                    recurring.push(start_runner(declaration).await?);
+                }
+            }
+            let Deployment { outboxes, workers, recorder, inboxes, .. } = Deployment::start(services).await?;
+            seed::set_active(true);
+            Ok(Self {
+                clock: test_clock,
+                started_at: clock::now(),
+                outboxes,
+                workers,
+                recurring,
+                inboxes,
+                schedule: Schedule::new(seed),
+                recorder,
+                lateness: TimeDelta::zero(),
+                reported_steps: 0,
+                reported_problems: Vec::new(),
+            })
         })
     }
 
@@ -123,7 +127,7 @@ impl Engine {
 
     /// Works towards `goal`. Fails unless exactly the `expected` names then have a problem.
     pub(super) async fn run(&mut self, goal: Goal, expected: &[String]) -> Result<Transcript, TestError> {
-        let transcript = Box::pin(self.run_tolerating(goal, expected)).await?;
+        let transcript = self.run_tolerating(goal, expected).await?;
         match expected.iter().find(|name| !self.reported_problems.contains(name)) {
             Some(name) => Err(TestError::Other(anyhow!("expected `{name}` to have a problem, but it has none"))),
             None => Ok(transcript),
@@ -131,43 +135,51 @@ impl Engine {
     }
 
     /// Works towards `goal`. Fails if a name that is not `expected` then has a problem.
-    async fn run_tolerating(&mut self, goal: Goal, expected: &[String]) -> Result<Transcript, TestError> {
-        let started_at = clock::now();
-        Box::pin(self.begin_call()).await?;
-        Box::pin(self.work(goal)).await?;
-        if matches!(goal, Goal::Time(_)) {
-            Box::pin(self.make_up_retries(expected)).await?;
-        }
-        Box::pin(self.store_progress()).await?;
-        let problems = Box::pin(self.problems()).await?;
-        self.reported_problems = problems.iter().map(|problem| problem.name.clone()).collect();
-        let transcript = self.take_transcript(started_at, problems);
-        if self.reported_problems.iter().any(|name| !expected.contains(name)) {
-            return Err(TestError::Problems(transcript));
-        }
-        Ok(transcript)
+    fn run_tolerating<'a>(
+        &'a mut self,
+        goal: Goal,
+        expected: &'a [String],
+    ) -> BoxFuture<'a, Result<Transcript, TestError>> {
+        Box::pin(async move {
+            let started_at = clock::now();
+            self.begin_call().await?;
+            self.work(goal).await?;
+            if matches!(goal, Goal::Time(_)) {
+                self.make_up_retries(expected).await?;
+            }
+            self.store_progress().await?;
+            let problems = self.problems().await?;
+            self.reported_problems = problems.iter().map(|problem| problem.name.clone()).collect();
+            let transcript = self.take_transcript(started_at, problems);
+            if self.reported_problems.iter().any(|name| !expected.contains(name)) {
+                return Err(TestError::Problems(transcript));
+            }
+            Ok(transcript)
+        })
     }
 
     /// Works until `end` without the readers that the seed makes late. Leaves its steps and problems to the next call.
-    pub(super) async fn elapse(&mut self, end: DateTime<Utc>) -> Result<(), TestError> {
-        Box::pin(self.begin_call()).await?;
-        let count = self.workers.len();
-        seed::with_plan(|plan| plan.readers = plan.readers.max(count));
-        let mut names = Vec::new();
-        for index in self.schedule.late_workers(count) {
-            if let Some(worker) = self.workers.get_mut(index) {
-                worker.is_late = true;
-                names.push(worker.name().to_owned());
+    pub(super) fn elapse(&mut self, end: DateTime<Utc>) -> BoxFuture<'_, Result<(), TestError>> {
+        Box::pin(async move {
+            self.begin_call().await?;
+            let count = self.workers.len();
+            seed::with_plan(|plan| plan.readers = plan.readers.max(count));
+            let mut names = Vec::new();
+            for index in self.schedule.late_workers(count) {
+                if let Some(worker) = self.workers.get_mut(index) {
+                    worker.is_late = true;
+                    names.push(worker.name().to_owned());
+                }
             }
-        }
-        if !names.is_empty() {
-            self.recorder.note(format!("  late: {}", names.join(", ")));
-            self.lateness += end - clock::now();
-        }
-        let result = Box::pin(self.work(Goal::Time(end))).await;
-        self.release_late_workers();
-        result?;
-        Ok(Box::pin(self.store_progress()).await?)
+            if !names.is_empty() {
+                self.recorder.note(format!("  late: {}", names.join(", ")));
+                self.lateness += end - clock::now();
+            }
+            let result = self.work(Goal::Time(end)).await;
+            self.release_late_workers();
+            result?;
+            Ok(self.store_progress().await?)
+        })
     }
 
     /// Settles without faults before the final checks. The problems that the last call has reported may remain.
@@ -179,19 +191,21 @@ impl Engine {
 
     /// Runs one reader for a wait, until it has processed `event` or else everything that is due. Leaves its steps and
     /// problems to the next call.
-    pub(super) async fn run_reader(&mut self, reader: usize, event: Option<Uuid>) -> Result<(), TestError> {
-        Box::pin(self.begin_call()).await?;
-        if event.is_none() {
-            let timers = self.timers().await?;
-            Box::pin(self.fire_timers(&timers)).await?;
-        }
-        for (index, worker) in self.workers.iter_mut().enumerate() {
-            worker.is_late = index != reader;
-        }
-        let result = Box::pin(self.deliver_until(reader, event)).await;
-        self.release_late_workers();
-        result?;
-        Ok(Box::pin(self.store_progress()).await?)
+    pub(super) fn run_reader(&mut self, reader: usize, event: Option<Uuid>) -> BoxFuture<'_, Result<(), TestError>> {
+        Box::pin(async move {
+            self.begin_call().await?;
+            if event.is_none() {
+                let timers = self.timers().await?;
+                self.fire_timers(&timers).await?;
+            }
+            for (index, worker) in self.workers.iter_mut().enumerate() {
+                worker.is_late = index != reader;
+            }
+            let result = self.deliver_until(reader, event).await;
+            self.release_late_workers();
+            result?;
+            Ok(self.store_progress().await?)
+        })
     }
 
     async fn deliver_until(&mut self, reader: usize, event: Option<Uuid>) -> Result<(), TestError> {
@@ -200,11 +214,11 @@ impl Engine {
             if worker.retries().next().is_some() {
                 self.release_late_workers();
             }
-            if !Box::pin(self.deliver(|worker| !worker.is_late)).await? {
+            if !self.deliver(|worker| !worker.is_late).await? {
                 break;
             }
         }
-        Box::pin(self.send_documents()).await?;
+        self.send_documents().await?;
         Ok(())
     }
 
@@ -227,7 +241,7 @@ impl Engine {
             for worker in workers {
                 worker.hasten_retries(wait).await?;
             }
-            Box::pin(self.work(Goal::Time(clock::now()))).await?;
+            self.work(Goal::Time(clock::now())).await?;
         }
         Ok(())
     }
@@ -235,7 +249,7 @@ impl Engine {
     async fn work(&mut self, goal: Goal) -> Result<(), TestError> {
         let mut rounds = 0;
         loop {
-            if Box::pin(self.deliver(|worker| !worker.is_late)).await? || Box::pin(self.send_documents()).await? {
+            if self.deliver(|worker| !worker.is_late).await? || self.send_documents().await? {
                 continue;
             }
             rounds += 1;
@@ -249,14 +263,14 @@ impl Engine {
             self.restore_races().await?;
             let timers = self.timers().await?;
             if timers.iter().any(is_due) {
-                Box::pin(self.fire_timers(&timers)).await?;
+                self.fire_timers(&timers).await?;
                 if goal == Goal::NextTimer {
                     return Ok(());
                 }
                 continue;
             }
             let deadlines = self.saga_deadlines().await?;
-            if Box::pin(self.poll_sagas(&deadlines)).await? {
+            if self.poll_sagas(&deadlines).await? {
                 continue;
             }
             let next =
@@ -278,8 +292,8 @@ impl Engine {
     async fn begin_call(&mut self) -> Result<(), TestError> {
         self.publish(None).await?;
         for worker in &mut self.workers {
-            Box::pin(worker.begin_turn(&mut self.recorder)).await?;
-            Box::pin(worker.update_turn(&mut self.recorder)).await?;
+            worker.begin_turn(&mut self.recorder).await?;
+            worker.update_turn(&mut self.recorder).await?;
         }
         Ok(())
     }
@@ -289,12 +303,12 @@ impl Engine {
         // The commit of a plain SeaORM transaction cannot be observed.
         races::end_transaction();
         for (index, outbox) in self.outboxes.iter_mut().enumerate() {
-            let has_events = Box::pin(outbox.observe(&mut self.recorder, emitter.unwrap_or(TEST))).await?;
+            let has_events = outbox.observe(&mut self.recorder, emitter.unwrap_or(TEST)).await?;
             if !has_events && emitter.is_some() {
                 continue;
             }
-            let in_feed = Box::pin(outbox.publish_to_feed()).await?;
-            let published = Box::pin(outbox.publish()).await?;
+            let in_feed = outbox.publish_to_feed().await?;
+            let published = outbox.publish().await?;
             for (feed, messages) in [(Some(index), in_feed), (None, published)] {
                 for message in messages {
                     for worker in &mut self.workers {
@@ -384,7 +398,7 @@ impl Engine {
         }
         for outbox in &self.outboxes {
             if outbox.fires_timers() {
-                Box::pin(fire_due(outbox.db(), &CancellationToken::new())).await?;
+                fire_due(outbox.db(), &CancellationToken::new()).await?;
             }
         }
         for runner in &self.recurring {
@@ -408,18 +422,18 @@ impl Engine {
                 deadlines.extend(stepping::saga_deadlines(db, saga.name()).await?);
             }
         }
-        deadlines.sort_by_cached_key(|deadline| self.recorder.rank(&deadline.subject));
+        sort::by_key(&mut deadlines, |deadline| self.recorder.rank(&deadline.subject));
         Ok(deadlines)
     }
 
     /// Handles due deadlines and deletes expired instances. Returns whether there were any.
     async fn poll_sagas(&mut self, deadlines: &[Deadline]) -> Result<bool, TestError> {
         let recorder = &self.recorder;
-        let sort = |keys: &mut [String]| keys.sort_by_cached_key(|key| recorder.rank(key));
+        let sort = |keys: &mut [String]| sort::by_key(keys, |key| recorder.rank(key));
         let mut handled = 0;
         for Instance { db, quota, sagas, shutdown, .. } in self.live_instances() {
             for saga in sagas {
-                handled += Box::pin(saga.poll(db, quota, shutdown, &sort)).await?;
+                handled += saga.poll(db, quota, shutdown, &sort).await?;
             }
         }
         if handled > 0 {
@@ -488,8 +502,8 @@ impl Engine {
 
     /// Lets the projections catch up. Fails if one that is not `exempt` has a new problem.
     pub(super) async fn run_projections(&mut self, exempt: &[String]) -> Result<(), TestError> {
-        Box::pin(self.begin_call()).await?;
-        while Box::pin(self.deliver(is_projection)).await? {}
+        self.begin_call().await?;
+        while self.deliver(is_projection).await? {}
         let mut problems = self.unreported_problems(is_projection);
         problems.retain(|problem| !exempt.contains(&problem.name));
         if problems.is_empty() {

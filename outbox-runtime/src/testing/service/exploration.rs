@@ -255,7 +255,7 @@ async fn run_once<T>(test: impl Future<Output = anyhow::Result<T>>, checks: &Che
                 "the closure of `explore` must start a `TestService` in its own task".into(),
             ));
         }
-        Ok(Ok(_guard)) => match AssertUnwindSafe(Box::pin(checks.run(&engines))).catch_unwind().await {
+        Ok(Ok(_guard)) => match AssertUnwindSafe(checks.run(&engines)).catch_unwind().await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => describe(&error),
             Err(panic) => describe_panic(&*panic),

@@ -253,7 +253,7 @@ impl TestService {
         Box::pin(async move {
             let event = if event.context.event_id.is_nil() { into_foreign(event)? } else { event };
             let mut engine = self.engine.lock().await;
-            Box::pin(engine.receive(event)).await
+            engine.receive(event).await
         })
     }
 
@@ -310,7 +310,7 @@ impl TestServiceBuilder {
             for service in self.services {
                 services.push(service.await?);
             }
-            let engine = Box::pin(Engine::start(services, self.start, exploration::current_seed())).await?;
+            let engine = Engine::start(services, self.start, exploration::current_seed()).await?;
             let engine = Arc::new(tokio::sync::Mutex::new(engine));
             exploration::register(&engine);
             let driver: Arc<dyn Driver> = engine.clone();
@@ -331,7 +331,7 @@ impl Driver for tokio::sync::Mutex<Engine> {
     fn run_reader(&self, index: usize, event: Option<Uuid>, limit: Duration) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let Ok(mut engine) = tokio::time::timeout(limit, self.lock()).await else { return Ok(()) };
-            Box::pin(engine.run_reader(index, event)).await.map_err(|error| format!("{error:?}"))
+            engine.run_reader(index, event).await.map_err(|error| format!("{error:?}"))
         })
     }
 }

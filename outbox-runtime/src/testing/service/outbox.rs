@@ -60,7 +60,7 @@ impl Outbox {
     /// them.
     pub(super) async fn start_relay(&mut self) -> Result<(), StoreError> {
         if self.duties.contains(&Duty::Fanout) {
-            Box::pin(fanout::enable(&self.db)).await?;
+            fanout::enable(&self.db).await?;
         }
         if self.duties.contains(&Duty::Relay) {
             self.unpublished = self.read(Route::Relay, &stepping::in_feed(&self.db).await?).await?;
@@ -109,7 +109,7 @@ impl Outbox {
         let start = last.end;
         let mut feed_writer = FeedWriter::default();
         loop {
-            let poll = Box::pin(feed_writer.poll(&self.db, last.id, true)).await?;
+            let poll = feed_writer.poll(&self.db, last.id, true).await?;
             *last = poll.last;
             if !poll.has_more {
                 break;
@@ -153,7 +153,7 @@ impl Outbox {
     async fn read_feed(&self, mut start: i64) -> Result<Vec<Message>, StoreError> {
         let mut messages = Vec::new();
         while let Some(last) = self.last.as_ref().filter(|last| start < last.end) {
-            let found = Box::pin(page::read(&self.db, last, start)).await?;
+            let found = page::read(&self.db, last, start).await?;
             let (entries, next) = found.ok_or(StoreError::RowMissing { table: "outbox_feed" })?;
             messages.extend(
                 entries.into_iter().map(|entry| Message { event: entry.event, position: Some(entry.position) }),
@@ -167,7 +167,7 @@ impl Outbox {
         const MAX_BYTES: usize = 1 << 30;
         let mut messages = Vec::new();
         for chunk in ids.chunks(MAX_EVENTS) {
-            let rows = Box::pin(history::read_ids(&self.db, route, chunk, MAX_BYTES)).await?.rows;
+            let rows = history::read_ids(&self.db, route, chunk, MAX_BYTES).await?.rows;
             messages
                 .extend(rows.into_iter().map(|row| Message { event: Arc::new(row.into_envelope()), position: None }));
         }

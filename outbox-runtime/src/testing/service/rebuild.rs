@@ -36,7 +36,7 @@ pub(super) async fn check(worker: &mut Worker, excluded: &[String]) -> anyhow::R
     if tables.is_empty() {
         // Only an earlier deployment may have applied events. A rebuild shows which tables this one writes.
         let cleared = reset(worker).await?.written;
-        Box::pin(catch_up(worker)).await?;
+        catch_up(worker).await?;
         tables = find_tables(worker).await?;
         // If its reset clears a table, the test's events may correctly have changed no row.
         let clears_a_table = cleared.iter().any(|write| !is_library_table(&write.table));
@@ -51,7 +51,7 @@ pub(super) async fn check(worker: &mut Worker, excluded: &[String]) -> anyhow::R
     if tables.is_empty() {
         return Ok(());
     }
-    Box::pin(compare(worker, &tables, excluded)).await?;
+    compare(worker, &tables, excluded).await?;
 
     let name = worker.name();
     let used = worker.used_tables();
@@ -113,7 +113,7 @@ async fn compare(worker: &mut Worker, tables: &Tables, excluded: &[String]) -> a
             );
         }
     }
-    Box::pin(catch_up(worker)).await?;
+    catch_up(worker).await?;
     for (table, _, live) in &snapshots {
         live.compare(&Snapshot::read(&db, table, excluded).await?)?;
     }
@@ -127,7 +127,7 @@ pub(super) async fn reset(worker: &Worker) -> anyhow::Result<UsedTables> {
     if !worker.is_drained() || record.stage() == Stage::New || !worker.instance().config.has_version_of(record) {
         return Err(cannot_check(name, "this version of the projection is not live"));
     }
-    let (refusal, used) = reads::observe(Box::pin(worker.stepper().reset())).await;
+    let (refusal, used) = reads::observe(worker.stepper().reset()).await;
     match refusal? {
         None => Ok(used),
         Some(refusal @ (Refusal::NoLog | Refusal::NoReset | Refusal::MissingHandler(_))) => {
@@ -140,10 +140,10 @@ pub(super) async fn reset(worker: &Worker) -> anyhow::Result<UsedTables> {
 /// Finishes a rebuild. Fails if the projection stops at an event.
 pub(super) async fn catch_up(worker: &mut Worker) -> anyhow::Result<()> {
     let mut recorder = Recorder::default();
-    Box::pin(worker.begin_turn(&mut recorder)).await?;
+    worker.begin_turn(&mut recorder).await?;
     // Only the deliveries run later, so that the projection's record has no future times afterwards.
     let shift = ClockShift::new(DELAY);
-    Box::pin(deliver_history(worker, &mut recorder)).await?;
+    deliver_history(worker, &mut recorder).await?;
     drop(shift);
     worker.update_turn(&mut recorder).await?;
     match worker.problems().first() {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
+use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
 use super::{
@@ -150,7 +151,7 @@ impl Worker {
 
     /// Reads the consumer's stored state, which the test may have changed.
     pub(super) async fn begin_turn(&mut self, recorder: &mut Recorder) -> Result<(), TestError> {
-        let result = Box::pin(self.stepper.begin_turn()).await;
+        let result = self.stepper.begin_turn().await;
         let events = result.map_err(|source| self.failure(source))?;
         let messages = events.into_iter().map(|event| Message { event, position: None }).collect();
         self.history = Queue::default();
@@ -164,11 +165,11 @@ impl Worker {
     /// Begins the next turn if a halt or a catch-up has ended.
     pub(super) async fn update_turn(&mut self, recorder: &mut Recorder) -> Result<(), TestError> {
         if self.stepper.mode() == Mode::Halted && !self.has_halted() {
-            Box::pin(self.begin_turn(recorder)).await?;
+            self.begin_turn(recorder).await?;
         }
         if self.stepper.mode() == Mode::CatchingUp && self.history.is_empty() && !self.has_halted() {
-            Box::pin(self.stepper.finish_catch_up()).await?;
-            Box::pin(self.begin_turn(recorder)).await?;
+            self.stepper.finish_catch_up().await?;
+            self.begin_turn(recorder).await?;
         }
         Ok(())
     }
@@ -214,19 +215,26 @@ impl Worker {
         if !self.instance().config.is_projection() {
             return self.perform(work, schedule, recorder).await;
         }
-        let (result, used) = reads::observe(Box::pin(self.perform(work, schedule, recorder))).await;
+        let (result, used) = reads::observe(self.perform(work, schedule, recorder)).await;
         self.used_tables.read.extend(used.read);
         self.used_tables.written.extend(used.written);
         result
     }
 
-    async fn perform(&mut self, work: Work, schedule: &mut Schedule, recorder: &mut Recorder) -> Result<(), TestError> {
-        let result = match work {
-            Work::Deliver(index) => Box::pin(self.deliver(index, schedule, recorder)).await,
-            Work::Retry(row) => Box::pin(self.retry(&row, schedule.faults(), recorder)).await,
-            Work::RetryEarly(row) => Box::pin(self.retry_early(&row, schedule.faults(), recorder)).await,
-        };
-        result.map_err(|source| self.failure(source))
+    fn perform<'a>(
+        &'a mut self,
+        work: Work,
+        schedule: &'a mut Schedule,
+        recorder: &'a mut Recorder,
+    ) -> BoxFuture<'a, Result<(), TestError>> {
+        Box::pin(async move {
+            let result = match work {
+                Work::Deliver(index) => self.deliver(index, schedule, recorder).await,
+                Work::Retry(row) => self.retry(&row, schedule.faults(), recorder).await,
+                Work::RetryEarly(row) => self.retry_early(&row, schedule.faults(), recorder).await,
+            };
+            result.map_err(|source| self.failure(source))
+        })
     }
 
     async fn deliver(
@@ -237,7 +245,7 @@ impl Worker {
     ) -> Result<(), BoxError> {
         let Some(Message { event, .. }) = self.queue().0.get(index).cloned() else { return Ok(()) };
         self.stepper.discover(&event).await?;
-        let batched = Box::pin(self.deliver_batch(index, schedule, recorder)).await;
+        let batched = self.deliver_batch(index, schedule, recorder).await;
         if batched == 0 && self.stepper.reads(&event) {
             let item = WorkItem::Delivery(Arc::clone(&event));
             let outcome = self.process(&item, schedule.faults(), recorder).await?;
@@ -304,7 +312,7 @@ impl Worker {
     }
 
     async fn process(&mut self, item: &WorkItem, faults: Faults, recorder: &mut Recorder) -> Result<Outcome, BoxError> {
-        let (outcome, observations) = Box::pin(self.stepper.process(item, faults)).await?;
+        let (outcome, observations) = self.stepper.process(item, faults).await?;
         if let Outcome::Parked { info, .. } = &outcome {
             // An early retry of a failed call would make the number of calls depend on the seed.
             if outcome.has_failed() && !has_failed_call(&observations) {
@@ -326,7 +334,7 @@ impl Worker {
         if self.is_late || !self.instance().config.is_index() {
             return Ok(false);
         }
-        let (result, copies) = sent::observe(Box::pin(self.stepper.send_documents())).await;
+        let (result, copies) = sent::observe(self.stepper.send_documents()).await;
         self.sent.extend(copies);
         let sent = result?;
         let Instance { name, db, .. } = self.stepper.instance();

@@ -59,13 +59,13 @@ pub(crate) async fn run(arguments: &BrokersArguments) -> Result<()> {
     let brokers = if arguments.brokers.is_empty() { Broker::value_variants() } else { &arguments.brokers };
     for broker in brokers {
         match broker {
-            Broker::Nats => Box::pin(measure::<Nats>("NATS", arguments)).await?,
+            Broker::Nats => measure::<Nats>("NATS", arguments).await?,
             Broker::Redis => {
-                Box::pin(measure::<Redis>("Redis", arguments)).await?;
-                Box::pin(hot::measure(arguments)).await?;
+                measure::<Redis>("Redis", arguments).await?;
+                hot::measure(arguments).await?;
             }
-            Broker::RabbitMq => Box::pin(measure::<Rabbit>("RabbitMQ", arguments)).await?,
-            Broker::Kafka => Box::pin(measure::<Kafka>("Kafka", arguments)).await?,
+            Broker::RabbitMq => measure::<Rabbit>("RabbitMQ", arguments).await?,
+            Broker::Kafka => measure::<Kafka>("Kafka", arguments).await?,
         }
     }
     Ok(())

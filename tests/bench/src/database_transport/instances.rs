@@ -33,7 +33,7 @@ pub(super) async fn run(arguments: &DatabaseTransportArguments) -> Result<()> {
         let mut case = Case::new(SUITE, name, "ms", Some(3_u32), "3 replicas");
         case = case.against(Some(1), "1 replica", goal).against(None, "limit", Goal::AtMost(1.0));
         let run_once = async |replicas: Option<u32>| match replicas {
-            Some(replicas) => Box::pin(measure(replicas, notify, arguments.requests)).await,
+            Some(replicas) => measure(replicas, notify, arguments.requests).await,
             None => Ok(LIMIT_MILLIS),
         };
         case.measure(&arguments.options, run_once).await?;

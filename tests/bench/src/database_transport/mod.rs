@@ -58,10 +58,10 @@ pub(crate) async fn run(arguments: &DatabaseTransportArguments) -> Result<()> {
     let cases = if arguments.cases.is_empty() { TransportCase::value_variants() } else { &arguments.cases };
     for case in cases {
         match case {
-            TransportCase::Consumers => Box::pin(compare_consumers(arguments)).await?,
-            TransportCase::Transactions => Box::pin(count_transactions(&arguments.options)).await?,
-            TransportCase::Instances => Box::pin(instances::run(arguments)).await?,
-            TransportCase::Log => Box::pin(compare_logs(arguments)).await?,
+            TransportCase::Consumers => compare_consumers(arguments).await?,
+            TransportCase::Transactions => count_transactions(&arguments.options).await?,
+            TransportCase::Instances => instances::run(arguments).await?,
+            TransportCase::Log => compare_logs(arguments).await?,
         }
     }
     Ok(())
@@ -73,7 +73,7 @@ async fn compare_consumers(arguments: &DatabaseTransportArguments) -> Result<()>
     let run_once = async |count: u32| {
         let consumers = Consumers { count, others: Others::Aggregates };
         let database = consumers.database().await?;
-        let measurement = Box::pin(save_and_apply(&database, consumers, arguments.events, WRITERS)).await?;
+        let measurement = save_and_apply(&database, consumers, arguments.events, WRITERS).await?;
         database.drop().await?;
         anyhow::Ok(Measurement { value: measurement.cost.context("no cost was measured")?.wal_bytes, ..measurement })
     };
@@ -92,7 +92,7 @@ async fn count_transactions(options: &RunOptions) -> Result<()> {
         let mut case = Case::pair(SUITE, name, "inbox transactions", "10 consumers", "limit", Goal::AtMost(1.0));
         for _ in 0..options.round_count {
             let database = consumers.database().await?;
-            let measurement = Box::pin(save_and_apply(&database, consumers, 90, 1)).await?;
+            let measurement = save_and_apply(&database, consumers, 90, 1).await?;
             let value: f64 = sqlx::query_scalar(COUNT).fetch_one(database.conn.get_postgres_connection_pool()).await?;
             database.drop().await?;
             case.record(Side::Ours, Measurement { value, ..measurement });
@@ -113,7 +113,7 @@ async fn compare_logs(arguments: &DatabaseTransportArguments) -> Result<()> {
     large.checkpoint(arguments.large.into()).await?;
     let run_once = async |side: Side| {
         let database = if side == Side::Ours { &large } else { &empty };
-        Box::pin(save_and_apply(database, Consumers::ONE, arguments.events, WRITERS)).await
+        save_and_apply(database, Consumers::ONE, arguments.events, WRITERS).await
     };
     case.measure(&arguments.options, run_once).await?;
     case.print(&arguments.options);
@@ -150,7 +150,7 @@ async fn save_and_apply(
         db.close().await?;
         Ok((rate, u64::from(events)))
     });
-    let measurement = Box::pin(measurement).await?;
+    let measurement = measurement.await?;
     let applied = count_applied(database).await? - before;
     ensure!(applied == events, "{applied} of {events} events were applied");
     Ok(measurement)

@@ -65,7 +65,7 @@ impl Consumers {
                 Others::Types => consumer.on(record::<Raised>),
             });
         }
-        let service = Box::pin(builder.start()).await?;
+        let service = builder.start().await?;
         for name in &names {
             wait_for(&service, name, |status| status.state() == ConsumerState::Running).await?;
         }

@@ -73,10 +73,10 @@ pub(crate) async fn run(arguments: &GrowthArguments) -> Result<()> {
     let cases = if arguments.cases.is_empty() { all } else { &arguments.cases };
     for case in cases {
         match case {
-            GrowthCase::Backlog => Box::pin(backlog(arguments)).await?,
-            GrowthCase::Kept => Box::pin(kept(arguments)).await?,
-            GrowthCase::Holds => Box::pin(holds(arguments)).await?,
-            GrowthCase::Lanes => Box::pin(lanes(arguments)).await?,
+            GrowthCase::Backlog => backlog(arguments).await?,
+            GrowthCase::Kept => kept(arguments).await?,
+            GrowthCase::Holds => holds(arguments).await?,
+            GrowthCase::Lanes => lanes(arguments).await?,
             GrowthCase::Relays => relays::run(arguments).await?,
             GrowthCase::Pinned => long_transaction::run(arguments).await?,
         }

@@ -51,7 +51,7 @@ impl Incident {
     /// Starts a service, and waits until its source is connected.
     pub(super) async fn start_service(self, db: &DatabaseConnection) -> Result<Service> {
         let builder = Service::builder(db.clone());
-        let service = Box::pin(builder.consumer(CONSUMER, |consumer| self.configure(consumer)).start()).await?;
+        let service = builder.consumer(CONSUMER, |consumer| self.configure(consumer)).start().await?;
         wait_for(&service, CONSUMER, |status| status.state() == ConsumerState::Running).await?;
         Ok(service)
     }

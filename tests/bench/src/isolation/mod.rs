@@ -40,7 +40,7 @@ pub(crate) async fn run(arguments: &IsolationArguments) -> Result<()> {
         let mut tail = case("p99", Goal::AtMost(3.0));
         let mut onset = case("longest initial wait", Goal::ReportOnly);
         let run_once = async |side| {
-            let (initial, steady) = Box::pin(measure(arguments, incident, side)).await.context(name)?;
+            let (initial, steady) = measure(arguments, incident, side).await.context(name)?;
             onset.record(side, percentile(&initial, 100));
             Ok(percentile(&steady, 99))
         };
@@ -58,7 +58,7 @@ async fn measure(arguments: &IsolationArguments, incident: Incident, side: Side)
     let database = BenchDatabase::with_orders(DatabaseKind::Postgres).await?;
     let db = &database.conn;
     db.execute_unprepared(CREATE_APPLIED).await?;
-    let replicas = Box::pin(Replicas::start(incident, &database)).await?;
+    let replicas = Replicas::start(incident, &database).await?;
     // The healthy load alone must stay below the rate limit.
     let rate = if incident == Incident::Unhandled { 5 } else { 50 };
     let mut load = HealthyLoad { database: &database, replicas, rate, saved: 0, measured: 0 };

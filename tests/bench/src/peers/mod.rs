@@ -86,11 +86,11 @@ pub(crate) async fn run(arguments: &PeersArguments) -> Result<()> {
         Some(programs) => programs.clone(),
         None => contender::build().await?,
     };
-    Box::pin(commits::check_latency(&arguments.options)).await?;
+    commits::check_latency(&arguments.options).await?;
     for case in cases {
         for commits in Commits::ALL {
             for comparison in case.comparisons(arguments, commits) {
-                Box::pin(comparison.measure(&programs, commits, &arguments.options)).await?;
+                comparison.measure(&programs, commits, &arguments.options).await?;
             }
         }
     }
@@ -246,7 +246,7 @@ impl Comparison {
         for _ in 0..options.round_count {
             for &contender in &contenders {
                 let run = contender.measure(programs, self.settings.clone(), commits, self.network_delay);
-                runs.push((contender, Box::pin(run).await?));
+                runs.push((contender, run.await?));
             }
             contenders.rotate_left(1);
         }

@@ -56,9 +56,9 @@ pub(crate) async fn run(arguments: &RelayArguments) -> Result<()> {
         }
     }
     let run_once = async |variant: Variant| match variant {
-        Variant::Relay => Box::pin(measure(arguments, aggregates, Duration::ZERO)).await,
-        Variant::HotAggregates => Box::pin(measure(arguments, 10, Duration::ZERO)).await,
-        Variant::SlowBroker => Box::pin(measure(arguments, aggregates, Duration::from_millis(1))).await,
+        Variant::Relay => measure(arguments, aggregates, Duration::ZERO).await,
+        Variant::HotAggregates => measure(arguments, 10, Duration::ZERO).await,
+        Variant::SlowBroker => measure(arguments, aggregates, Duration::from_millis(1)).await,
         Variant::Crate(rival) => rivals::drain(rival, events, aggregates).await,
     };
     case.measure(&arguments.options, run_once).await?;

@@ -39,7 +39,7 @@ pub(crate) struct ChildArguments {
 pub(crate) async fn run_child(arguments: &ChildArguments) -> Result<()> {
     let db = connect(&arguments.url).await?;
     match arguments.role {
-        Role::Writer => Box::pin(run_writers(&db, arguments.rate)).await,
+        Role::Writer => run_writers(&db, arguments.rate).await,
         Role::Pipeline => run_pipeline(db).await,
     }
 }

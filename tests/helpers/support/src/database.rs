@@ -87,12 +87,12 @@ impl TestDb {
     }
 
     async fn open(kind: Kind, url: String, dir: Option<tempfile::TempDir>) -> Self {
-        Self { conn: Box::pin(connect(&url, 12)).await, kind, url, _dir: dir }
+        Self { conn: connect(&url, 12).await, kind, url, _dir: dir }
     }
 
     /// Creates a database without tables on `server` instead of the shared server.
     pub async fn empty_on(kind: Kind, server: String) -> Self {
-        let admin = Box::pin(connect_admin(kind, &server)).await;
+        let admin = connect_admin(kind, &server).await;
         let name = create(&admin, "").await;
         admin.close().await.unwrap();
         Self::open(kind, format!("{server}/{name}"), None).await
@@ -105,14 +105,14 @@ impl TestDb {
                 Kind::Sqlite => {
                     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
                     let file = dir.path().join("outbox.db");
-                    let template = Box::pin(sqlite_template()).await;
+                    let template = sqlite_template().await;
                     fs::copy(template, &file).expect("failed to copy the template");
                     Self::open(kind, sqlite_url(&file), Some(dir)).await
                 }
                 Kind::Postgres => {
                     let server = server_address("OUTBOX_TEST_POSTGRES");
-                    let admin = Box::pin(connect_admin(kind, &server)).await;
-                    let template = Box::pin(postgres_template(&admin, &server)).await;
+                    let admin = connect_admin(kind, &server).await;
+                    let template = postgres_template(&admin, &server).await;
                     // Copying files takes less CPU time, but forces two checkpoints, which are slow on a disk.
                     let strategy = if env::temp_dir().starts_with("/dev/shm") { "STRATEGY FILE_COPY" } else { "" };
                     let name = create(&admin, &format!("TEMPLATE {template} {strategy}")).await;
@@ -257,11 +257,13 @@ fn sqlite_url(file: &Path) -> String {
     format!("sqlite://{}?mode=rwc", file.display())
 }
 
-async fn connect_admin(kind: Kind, server: &str) -> DatabaseConnection {
-    let url = if kind == Kind::Postgres { format!("{server}/postgres") } else { server.to_owned() };
-    let mut options = ConnectOptions::new(url);
-    options.max_connections(1).sqlx_logging(false);
-    Database::connect(options).await.expect("failed to connect to the server; use `tests/run`")
+fn connect_admin(kind: Kind, server: &str) -> BoxFuture<'_, DatabaseConnection> {
+    Box::pin(async move {
+        let url = if kind == Kind::Postgres { format!("{server}/postgres") } else { server.to_owned() };
+        let mut options = ConnectOptions::new(url);
+        options.max_connections(1).sqlx_logging(false);
+        Database::connect(options).await.expect("failed to connect to the server; use `tests/run`")
+    })
 }
 
 /// Creates a database with the given `CREATE DATABASE` options and returns its name.
@@ -320,11 +322,13 @@ async fn postgres_template(admin: &DatabaseConnection, server: &str) -> String {
     name
 }
 
-async fn connect(url: &str, connections: u32) -> DatabaseConnection {
-    let mut options = ConnectOptions::new(url);
-    options.max_connections(connections).acquire_timeout(Duration::from_secs(30)).sqlx_logging(false);
-    options.map_sqlx_sqlite_opts(|options| {
-        options.journal_mode(SqliteJournalMode::Wal).busy_timeout(Duration::from_secs(30))
-    });
-    Database::connect(options).await.expect("failed to connect to the database")
+fn connect(url: &str, connections: u32) -> BoxFuture<'_, DatabaseConnection> {
+    Box::pin(async move {
+        let mut options = ConnectOptions::new(url);
+        options.max_connections(connections).acquire_timeout(Duration::from_secs(30)).sqlx_logging(false);
+        options.map_sqlx_sqlite_opts(|options| {
+            options.journal_mode(SqliteJournalMode::Wal).busy_timeout(Duration::from_secs(30))
+        });
+        Database::connect(options).await.expect("failed to connect to the database")
+    })
 }

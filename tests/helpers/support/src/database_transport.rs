@@ -259,7 +259,7 @@ pub async fn append(db: &DatabaseConnection, event: &Envelope) -> Result<(), DbE
     let mut values = names.map(Value::from).to_vec();
     values.extend([payload.into(), headers.into(), occurred_at]);
     let queue = format!("INSERT INTO outbox_pending (lane, event_id) VALUES (0, '{id}') {on_conflict}");
-    let tx = Box::pin(begin_writing(db)).await?;
+    let tx = begin_writing(db).await?;
     tx.execute_raw(Statement::from_sql_and_values(backend, log, values)).await?;
     tx.execute_unprepared(&queue).await?;
     tx.commit().await

@@ -25,7 +25,7 @@ pub async fn deploy(
     let transport = DatabaseTransport::new(db.conn.clone());
     let service =
         consumers.into_iter().fold(service(db), |service, next| service.add_consumer(next, transport.source()));
-    Box::pin(TestService::new(service)).await
+    TestService::new(service).await
 }
 
 /// Runs the consumers until they are idle.
@@ -33,7 +33,7 @@ pub async fn settle(
     db: &TestDb,
     consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
 ) -> Result<Transcript, TestError> {
-    Box::pin(deploy(db, consumers)).await?.settle().await
+    deploy(db, consumers).await?.settle().await
 }
 
 /// Asserts that a call has failed with exactly one problem, and that its message contains `part`.

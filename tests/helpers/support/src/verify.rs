@@ -13,7 +13,7 @@ use outbox_runtime::admin::{
 use crate::{TestDb, wait::within};
 
 pub async fn finding(db: &TestDb, text: &str) -> Option<Finding> {
-    let findings = Box::pin(admin::unstable::examine_quickly(&db.conn)).await.unwrap();
+    let findings = admin::unstable::examine_quickly(&db.conn).await.unwrap();
     findings.into_iter().find(|finding| finding.found.contains(text))
 }
 
@@ -36,8 +36,8 @@ pub async fn observe(db: &TestDb, wait: Duration) -> Report {
 /// Returns the report from before the action, and the number of resolved events.
 pub fn resolve(verify: &Verify, action: Action) -> BoxFuture<'_, (Report, u64)> {
     Box::pin(async move {
-        let report = Box::pin(verify.run()).await.unwrap();
-        let resolved = Box::pin(verify.resolve(&report, action, AUDIT)).await.unwrap();
+        let report = verify.run().await.unwrap();
+        let resolved = verify.resolve(&report, action, AUDIT).await.unwrap();
         (report, resolved)
     })
 }

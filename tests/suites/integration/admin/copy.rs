@@ -95,14 +95,14 @@ async fn child_process() {
     let Ok(url) = env::var("OUTBOX_TEST_COPY_URL") else { return };
     let db = Database::connect(url).await.unwrap();
     match env::var("OUTBOX_TEST_COMPONENT").unwrap().as_str() {
-        "relay" => Box::pin(relay(db, Remote("NATS"))).await,
-        "webhook" => Box::pin(relay(db, Remote("HTTP"))).await,
-        "undescribed" => Box::pin(relay(db, Recorder::new())).await,
-        "replay" => Box::pin(replay(db, Remote("NATS"))).await,
-        "webhook-replay" => Box::pin(replay(db, Remote("HTTP"))).await,
-        "feed-replay" => Box::pin(replay(db.clone(), DatabaseTransport::new(db))).await,
+        "relay" => relay(db, Remote("NATS")).await,
+        "webhook" => relay(db, Remote("HTTP")).await,
+        "undescribed" => relay(db, Recorder::new()).await,
+        "replay" => replay(db, Remote("NATS")).await,
+        "webhook-replay" => replay(db, Remote("HTTP")).await,
+        "feed-replay" => replay(db.clone(), DatabaseTransport::new(db)).await,
         "source" => billing(Consumer::builder(db, "remote")).run(Remote("NATS")).await.unwrap(),
-        name => Box::pin(serve(db, name)).await,
+        name => serve(db, name).await,
     }
 }
 

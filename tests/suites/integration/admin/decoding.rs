@@ -45,7 +45,7 @@ struct Closed {
 }
 
 async fn check(db: &TestDb) -> DecodeReport {
-    Box::pin(admin::check_events(&db.conn, |_, _| {})).await.unwrap()
+    admin::check_events(&db.conn, |_, _| {}).await.unwrap()
 }
 
 fn count_of<'r>(report: &'r DecodeReport, event_type: &str, version: u16) -> &'r DecodeCount {
@@ -103,7 +103,7 @@ async fn every_page_of_events_timers_and_parked_copies_is_counted(db: TestDb) {
         park(&db, consumer, 70, json!(Envelope::new("order.raised", 1, json!({ "by_cents": 1 })))).await;
     }
     let mut progress = Vec::new();
-    let report = Box::pin(admin::check_events(&db.conn, |done, total| progress.push((done, total)))).await.unwrap();
+    let report = admin::check_events(&db.conn, |done, total| progress.push((done, total))).await.unwrap();
     assert!(report.is_ok(), "{report:?}");
     let raised = count_of(&report, "order.raised", 1);
     assert_eq!((raised.events, raised.timers, raised.parked), (594, 101, 210));
@@ -197,7 +197,7 @@ async fn repairs_apply_and_only_three_failures_are_listed(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn inbox_is_checked_without_an_outbox(kind: Kind) {
     let db = TestDb::empty(kind).await;
-    let result = Box::pin(admin::check_events(&db.conn, |_, _| {})).await;
+    let result = admin::check_events(&db.conn, |_, _| {}).await;
     assert!(matches!(result, Err(StoreError::NotMigrated)), "{result:?}");
     MigrateOptions::default().inbox_only().run(&db.conn).await.unwrap();
     // This is a former name of `fare.set`.

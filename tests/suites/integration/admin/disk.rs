@@ -11,7 +11,7 @@ use outbox_runtime::{
 use outbox_test_support::{Kind, TestDb, cli::outbox_ok, fixtures, relay::save_orders};
 
 pub(super) async fn findings(db: &TestDb, subject: &str) -> Vec<Finding> {
-    let all = Box::pin(admin::unstable::examine(&db.conn)).await.unwrap();
+    let all = admin::unstable::examine(&db.conn).await.unwrap();
     all.into_iter().filter(|finding| finding.subject == subject).collect()
 }
 
@@ -35,7 +35,7 @@ async fn doctor_notes_the_size_and_the_permanent_tables(db: TestDb) {
         assert!(permanent.found.contains(table), "{permanent:?}");
     }
     assert!(outbox_ok(&db, &["doctor"]).await.stdout.contains("retention never deletes"));
-    let quick = Box::pin(admin::unstable::examine_quickly(&db.conn)).await.unwrap();
+    let quick = admin::unstable::examine_quickly(&db.conn).await.unwrap();
     assert!(quick.iter().all(|finding| finding.subject != "disk"), "{quick:?}");
 }
 
@@ -62,7 +62,7 @@ async fn disk_notes_name_only_installed_tables(kind: Kind) {
 #[databases(sqlite, postgres, mariadb)]
 async fn doctor_warns_about_a_marked_copy(db: TestDb) {
     assert!(findings(&db, "copy").await.is_empty());
-    Box::pin(admin::unstable::set_copy(&db.conn, true, Audit::new("ada", "staging"))).await.unwrap();
+    admin::unstable::set_copy(&db.conn, true, Audit::new("ada", "staging")).await.unwrap();
     let [warning]: [Finding; 1] = findings(&db, "copy").await.try_into().unwrap();
     assert_eq!(warning.severity, Severity::Warning);
     assert!(outbox_ok(&db, &["doctor"]).await.stdout.contains("outbox mark-copy --undo"));

@@ -179,13 +179,13 @@ impl Clinic {
     }
 
     async fn consume(&self, events: &[Envelope], expected: &[&str]) {
-        Box::pin(self.run(self.consumer(), events, expected)).await;
+        self.run(self.consumer(), events, expected).await;
     }
 
     async fn repair(&self, event: &Envelope, change: Change) {
         let target = Target::Consumer("clinic");
         let id = event.context.event_id;
-        Box::pin(EventRepair::new(target, id, change).apply(&self.db.conn, QUOTING_AUDIT)).await.unwrap();
+        EventRepair::new(target, id, change).apply(&self.db.conn, QUOTING_AUDIT).await.unwrap();
     }
 
     async fn parked_payloads(&self) -> Vec<Value> {
@@ -236,7 +236,7 @@ async fn version_before_a_nested_rename_loses_only_redacted_values(db: TestDb) {
         Midwife::append(tx, 1_i64, Assigned { home: admitted(1).address, clinic: admitted(1).address }).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(saved).await.unwrap();
+    saved.await.unwrap();
     let clinic = json!({ "road": "High Street", "floor": 1 });
     let old = json!({ "home": { "road": SECRET, "floor": 7 }, "clinic": clinic });
     db.run(&format!("UPDATE outbox_events SET schema_version = 1, payload = '{old}'")).await;
@@ -245,7 +245,7 @@ async fn version_before_a_nested_rename_loses_only_redacted_values(db: TestDb) {
         Midwife::erase(tx, 1_i64).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(erased).await.unwrap();
+    erased.await.unwrap();
     assert_eq!(db.log().await[0].payload, json!({ "home": { "road": "", "floor": 0 }, "clinic": clinic }));
     assert_eq!(leaks(&db).await, NOWHERE);
 }
@@ -287,14 +287,14 @@ async fn erase_claimant(db: &TestDb, event_type: &str, payload: Value) -> Result
         Claimant::append(tx, 1_i64, Covered::default()).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(saved).await.unwrap();
+    saved.await.unwrap();
     db.run(&format!("UPDATE outbox_events SET event_type = '{event_type}', schema_version = 1, payload = '{payload}'"))
         .await;
     let erased = transact(&db.conn, async |tx: &Tx| {
         Claimant::erase(tx, 1_i64).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(erased).await.map_err(|error| format!("{error:?}"))
+    erased.await.map_err(|error| format!("{error:?}"))
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -305,7 +305,7 @@ async fn version_before_several_nested_changes_is_erased_and_still_decodes(db: T
         "travel": policy,
         "spare": { "holder": SECRET, "number": 7, "insurance": policy, "diet": "Vegan" },
     });
-    Box::pin(erase_claimant(&db, "claimant.covered", old)).await.unwrap();
+    erase_claimant(&db, "claimant.covered", old).await.unwrap();
     let erased = &json!(db.log().await[0].decode::<Covered>())[0];
     assert_eq!(json!([erased["cover"]["holder"], erased["travel"]]), json!(["", "Unknown"]));
     assert_eq!(erased["spare"], json!(Cover::default()));
@@ -314,7 +314,7 @@ async fn version_before_several_nested_changes_is_erased_and_still_decodes(db: T
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn version_before_a_json_step_is_refused_with_a_remedy(db: TestDb) {
-    let error = Box::pin(erase_claimant(&db, "claimant.called", json!({ "phone": SECRET }))).await.unwrap_err();
+    let error = erase_claimant(&db, "claimant.called", json!({ "phone": SECRET })).await.unwrap_err();
     assert!(error.contains("use `with`") && error.contains("use `from`"), "{error}");
 }
 
@@ -326,7 +326,7 @@ async fn keys_of_a_flattened_map_are_removed(db: TestDb) {
         Patient::erase(tx, 1_i64).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(saved).await.unwrap();
+    saved.await.unwrap();
     assert_eq!(db.log().await[0].payload, json!({ "ward": 4 }));
     assert_eq!(leaks(&db).await, NOWHERE);
 }
@@ -362,7 +362,7 @@ async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
             Patient::erase(tx, 1_i64).await.unwrap_err();
             Ok::<(), Failed>(())
         });
-        assert!(Box::pin(ignored).await.is_err());
+        assert!(ignored.await.is_err());
         assert_eq!((db.log().await, db.rows("outbox_audit").await), (log, 0));
     }
 }
@@ -378,21 +378,21 @@ async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
             .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
     };
     admit(&db, 1, &[1]).await;
-    let relay = Box::pin(rejecting().start()).await.unwrap();
+    let relay = rejecting().start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
     let id = db.log().await[0].event_id.parse().unwrap();
-    Box::pin(EventRepair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
+    EventRepair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
     admit(&db, 2, &[1, 1]).await;
     admit(&db, 3, &[1]).await;
-    let relay = Box::pin(rejecting().start()).await.unwrap();
+    let relay = rejecting().start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 2).await;
     relay.stop().await.unwrap();
     let id = db.log().await[3].event_id.parse().unwrap();
     let change = replace(&admitted(2));
-    Box::pin(EventRepair::new(Target::Outbox, id, change).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
-    let relay = Box::pin(long_lease_relay(&db.conn, Recorder::new()).start()).await.unwrap();
+    EventRepair::new(Target::Outbox, id, change).apply(&db.conn, QUOTING_AUDIT).await.unwrap();
+    let relay = long_lease_relay(&db.conn, Recorder::new()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 2).await;
     relay.stop().await.unwrap();
     let tables = ["outbox_audit", "outbox_events", "outbox_holds", "outbox_repairs"];
@@ -411,7 +411,7 @@ async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
     subscribe(&db, "clinic").await.unwrap();
     admit(&db, 1, &[1]).await;
     let id = super::fanout::quarantine(&db).await;
-    Box::pin(EventRepair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT)).await.unwrap();
+    EventRepair::new(Target::Outbox, id, Change::Skip).apply(&db.conn, QUOTING_AUDIT).await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
 
@@ -431,7 +431,7 @@ async fn replacement_does_not_hide_that_the_original_is_undecodable(db: TestDb) 
     admit(&db, 1, &[1]).await;
     db.run(&format!("UPDATE outbox_events SET payload = '{}'", json!({ "ward": SECRET }))).await;
     let id = super::fanout::quarantine(&db).await;
-    Box::pin(EventRepair::new(Target::Outbox, id, replace(&admitted(1))).apply(&db.conn, AUDIT)).await.unwrap();
+    EventRepair::new(Target::Outbox, id, replace(&admitted(1))).apply(&db.conn, AUDIT).await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(db.log().await[1].payload["undecodable"], json!([id]));
 }
@@ -439,7 +439,7 @@ async fn replacement_does_not_hide_that_the_original_is_undecodable(db: TestDb) 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays_readable(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[1, 2, 2, 1]).await;
     let events = publish(&db, 4).await;
     clinic.consume(&events, &["2 quarantined 1", "3 behind_parked 0", "4 behind_parked 0"]).await;
@@ -462,7 +462,7 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     );
 
     erase(&db.conn, 1).await.unwrap();
-    Box::pin(clinic.run(clinic.stuck(), &publish(&db, 1).await, &blocked)).await;
+    clinic.run(clinic.stuck(), &publish(&db, 1).await, &blocked).await;
     assert_eq!(leaks(&clinic.db).await, ["contacts"]);
     assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(3), erased_payload(1)]);
 
@@ -479,16 +479,16 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
         Ok(())
     });
     // This delivery is acknowledged after the catch-up.
-    Box::pin(clinic.run(projection.into(), &events[..1], &[])).await;
+    clinic.run(projection.into(), &events[..1], &[]).await;
     assert_eq!(clinic.db.texts("SELECT email FROM contacts").await, [""; 4]);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
     let verification = Verify::new(clinic.db.conn.clone(), "clinic").wait(Duration::ZERO).outbox(db.conn.clone());
-    let report = Box::pin(verification.run()).await.unwrap();
+    let report = verification.run().await.unwrap();
     assert_eq!(report.sequences, 1);
     assert_report(&report, admin::verify::Verdict::Lost, &["2 skipped"]);
 
     let recorder = Recorder::new();
-    Box::pin(Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
+    Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
     assert_eq!(recorder.sequences("1"), [1, 2, 3, 4, 5]);
     assert!(!json!(recorder.log()).to_string().contains(SECRET));
 }
@@ -496,7 +496,7 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
 #[databases(sqlite, postgres, mariadb)]
 async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[2, 2]).await;
     let events = publish(&db, 2).await;
     clinic.consume(&events, &["1 quarantined 1", "2 behind_parked 0"]).await;
@@ -525,10 +525,10 @@ async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
 #[databases(sqlite, postgres, mariadb)]
 async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[1]).await;
     let publisher = Gated::new();
-    let relay = Box::pin(long_lease_relay(&db.conn, publisher.clone()).start()).await.unwrap();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     within(publisher.wait_for_arrivals(1)).await;
     erase(&db.conn, 1).await.unwrap();
     publisher.let_through(2);
@@ -541,7 +541,7 @@ async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
     let strict = Consumer::builder(clinic.db.conn.clone(), "strict")
         .park_unknown_types(true)
         .on(async |_: Admitted, _: Delivery, _: &Tx| Ok(()));
-    Box::pin(clinic.run(strict, &events, &[])).await;
+    clinic.run(strict, &events, &[]).await;
     clinic.consume(&events, &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 }
@@ -569,7 +569,7 @@ async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: 
     admit(&db, 1, &[1]).await;
     let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
         .retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
-    let relay = Box::pin(relay.start()).await.unwrap();
+    let relay = relay.start().await.unwrap();
     within(gate.wait_for_arrivals(1)).await;
     erase(&db.conn, 1).await.unwrap();
     gate.let_through(100);
@@ -578,7 +578,7 @@ async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: 
 
     // The rejection of the erased event is kept, so that an operator can find its cause.
     let id = db.log().await[0].event_id.parse().unwrap();
-    Box::pin(EventRepair::new(Target::Outbox, id, Change::Retry).apply(&db.conn, AUDIT)).await.unwrap();
+    EventRepair::new(Target::Outbox, id, Change::Retry).apply(&db.conn, AUDIT).await.unwrap();
     db.until(&format!("{quarantined} AND last_error LIKE '%invalid: %'"), 1).await;
     relay.stop().await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
@@ -592,7 +592,7 @@ async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(k
     admit(&db, 1, &[1]).await;
     let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
         .retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
-    let relay = Box::pin(relay.start()).await.unwrap();
+    let relay = relay.start().await.unwrap();
     within(gate.wait_for_arrivals(1)).await;
     let eraser = db.connect().await;
     let recorded = "SELECT count(*) FROM outbox_holds";
@@ -602,7 +602,7 @@ async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(k
         db.until(recorded, 1).await;
         Ok::<(), Failed>(())
     });
-    Box::pin(erasing).await.unwrap();
+    erasing.await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
 }
@@ -619,7 +619,7 @@ async fn rejection_that_is_newer_than_the_snapshot_of_an_erasure_is_not_missed(k
     gate.let_through(100);
     let relay =
         long_lease_relay(&db.conn, Quoting(gate)).retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
-    let relay = Box::pin(relay.start()).await.unwrap();
+    let relay = relay.start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_holds", 1).await;
     relay.stop().await.unwrap();
 
@@ -642,7 +642,7 @@ async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
     let scheduled = transact(&db.conn, async |tx: &Tx| {
         Patient::schedule_timer_for(tx, 1_i64, "transfer", due_at, admitted(2)).await
     });
-    Box::pin(outbox_runtime::with_headers([("user", SECRET)], scheduled)).await.unwrap();
+    outbox_runtime::with_headers([("user", SECRET)], scheduled).await.unwrap();
     assert!(leaks(&db).await.contains(&"outbox_timers".to_owned()));
 
     assert_eq!(
@@ -664,11 +664,11 @@ async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[1]).await;
     let original = publish(&db, 1).await.remove(0);
     // The consumer's own struct must suffice.
-    Box::pin(Cleanup::older_than(Duration::ZERO).run(&db.conn)).await.unwrap();
+    Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     let events = [publish(&db, 1).await.remove(0), original];
     clinic.consume(&events, &[]).await;
@@ -679,8 +679,8 @@ async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
     clinic.consume(&events[1..], &["1 sequence_conflict 0"]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 
-    let unordered = Box::pin(Clinic::new(kind)).await;
-    Box::pin(unordered.run(unordered.consumer().unordered(), &events, &[])).await;
+    let unordered = Clinic::new(kind).await;
+    unordered.run(unordered.consumer().unordered(), &events, &[]).await;
     assert_eq!(*unordered.seen.lock().unwrap(), [""]);
     assert_eq!(leaks(&unordered.db).await, NOWHERE);
 }
@@ -688,12 +688,12 @@ async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     let saved = transact(&db.conn, async |tx: &Tx| {
         Outpatient::append_all(tx, [(2_i64, admitted(1)), (1, admitted(2)), (2, admitted(3))]).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(saved).await.unwrap();
+    saved.await.unwrap();
     let mut events = publish(&db, 3).await;
     assert_eq!(
         erasure::erase(&db.conn, "outpatient", "1", AUDIT, erasure::EraseOptions::default()).await.unwrap().events,
@@ -756,7 +756,7 @@ async fn report_names_the_subscribers_whose_inboxes_it_has_not_examined(kind: Ki
     let (broker, source) = Broker::new();
     let consumer = Consumer::builder(other.conn.clone(), "remote").on(async |_: Admitted, _: Delivery, _: &Tx| Ok(()));
     drop(broker);
-    within(Box::pin(consumer.run(source))).await.unwrap();
+    within(consumer.run(source)).await.unwrap();
 
     let report = outbox_unfinished(&db, &["erasures", "patient", "1"]).await.stdout;
     assert!(report.contains("Consumers not examined: remote;"), "{report}");
@@ -785,7 +785,7 @@ async fn undeclared_keys_are_cleared_even_if_the_payload_does_not_decode(db: Tes
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[1, 1]).await;
     let mut mistyped = json!(admitted(1));
     mistyped["ward"] = SECRET.into();
@@ -822,13 +822,13 @@ async fn older_program_does_not_erase_a_field_of_a_compatible_version(db: TestDb
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     let saved = transact(&db.conn, async |tx: &Tx| {
         let events: Vec<(i64, Admitted)> = (1..=4).map(|ward| (1, admitted(ward))).collect();
         Inmate::append_all(tx, events).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(saved).await.unwrap();
+    saved.await.unwrap();
     for (number, name) in [(1, "carer"), (2, "lodger"), (3, "boarder")] {
         let sql = format!("UPDATE outbox_events SET aggregate_type = '{name}' WHERE aggregate_sequence = {number}");
         db.run(&sql).await;
@@ -852,7 +852,7 @@ async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[1, 2]).await;
     let mut events = publish(&db, 2).await;
     db.run("DELETE FROM outbox_events").await;
@@ -869,7 +869,7 @@ async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kin
 async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(kind: Kind) {
     for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1", "2 behind_parked 0"][..])] {
         let db = TestDb::new(kind).await;
-        let clinic = Box::pin(Clinic::new(kind)).await;
+        let clinic = Clinic::new(kind).await;
         let consumer = || {
             Consumer::builder(clinic.db.conn.clone(), "clinic")
                 .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
@@ -890,7 +890,7 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
         let mut events = publish(&db, 1).await;
         erase(&db.conn, 1).await.unwrap();
         events.extend(publish(&db, 1).await);
-        Box::pin(clinic.run(consumer(), &events, expected)).await;
+        clinic.run(consumer(), &events, expected).await;
         let called_once = "SELECT count(*) FROM outbox_consumer_effects WHERE attempt_count = 1";
         assert_eq!(clinic.db.count(called_once).await, 2);
     }
@@ -899,8 +899,8 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn attempt_that_an_erasure_overtakes_is_cleared(kind: Kind) {
     for ward in [1, 2] {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, ward)).await;
+        let clinic = Clinic::new(kind).await;
+        let events = original_and_marker(kind, ward).await;
         let (original, marker) = events.split_at(1);
         let barrier = Arc::new(Barrier::new(2));
         let consumer = || {
@@ -920,21 +920,21 @@ async fn attempt_that_an_erasure_overtakes_is_cleared(kind: Kind) {
         };
         let overtaking = async {
             within(barrier.wait()).await;
-            Box::pin(clinic.run(consumer(), marker, &[])).await;
+            clinic.run(consumer(), marker, &[]).await;
             // The end of the attempt must schedule an erasure pass even if the last one has passed.
             clinic.db.run("UPDATE outbox_consumer_erasures SET next_pass_at = NULL").await;
             within(barrier.wait()).await;
         };
-        tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), overtaking);
-        Box::pin(clinic.assert_cleared()).await;
+        tokio::join!(clinic.run(consumer(), original, &[]), overtaking);
+        clinic.assert_cleared().await;
         assert_eq!(clinic.steps().await, 2);
     }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn step_that_starts_after_an_erasure_is_cleared(kind: Kind) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let clinic = Clinic::new(kind).await;
+    let events = original_and_marker(kind, 1).await;
     let (original, marker) = events.split_at(1);
     let barrier = Arc::new(Barrier::new(2));
     let consumer = || {
@@ -954,23 +954,23 @@ async fn step_that_starts_after_an_erasure_is_cleared(kind: Kind) {
     };
     let overtaking = async {
         within(barrier.wait()).await;
-        Box::pin(clinic.run(consumer(), marker, &[])).await;
+        clinic.run(consumer(), marker, &[]).await;
         within(barrier.wait()).await;
         // A crash at this point would leave the rows as they are.
         within(barrier.wait()).await;
         assert_eq!(clinic.steps().await, 2);
-        Box::pin(clinic.assert_cleared()).await;
+        clinic.assert_cleared().await;
         within(barrier.wait()).await;
     };
-    tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), Box::pin(overtaking));
+    tokio::join!(clinic.run(consumer(), original, &[]), overtaking);
 }
 
 /// The stalled instance repeats the step `bill`, and is the first to reach `mail`.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: Kind) {
     for step in ["bill", "mail"] {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, 1)).await;
+        let clinic = Clinic::new(kind).await;
+        let events = original_and_marker(kind, 1).await;
         let barrier = Arc::new(Barrier::new(2));
         let stall = Arc::clone(&barrier);
         let stalled = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
@@ -992,7 +992,7 @@ async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: K
         );
         let overtaking = async {
             within(barrier.wait()).await;
-            Box::pin(clinic.run(other, &events, &[])).await;
+            clinic.run(other, &events, &[]).await;
             within(barrier.wait()).await;
             // A crash at this point would leave the row as it is.
             within(barrier.wait()).await;
@@ -1000,25 +1000,25 @@ async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: K
                 clinic.db.count("SELECT count(*) FROM outbox_consumer_effects WHERE state = 'succeeded'").await,
                 1
             );
-            Box::pin(clinic.assert_cleared()).await;
+            clinic.assert_cleared().await;
             within(barrier.wait()).await;
         };
-        tokio::join!(Box::pin(clinic.run(stalled, &events[..1], &[])), Box::pin(overtaking));
+        tokio::join!(clinic.run(stalled, &events[..1], &[]), overtaking);
     }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_marker(kind: Kind) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let [original, marker] = Box::pin(original_and_marker(kind, 1)).await;
+    let clinic = Clinic::new(kind).await;
+    let [original, marker] = original_and_marker(kind, 1).await;
     let consumer =
         clinic.unordered().effects_for_erased_events().effects(async |_: Admitted, _: Delivery, effects: Effects| {
             effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
             Ok(())
         });
-    Box::pin(clinic.run(consumer, &[marker, original], &[])).await;
+    clinic.run(consumer, &[marker, original], &[]).await;
     assert_eq!(clinic.steps().await, 1);
-    Box::pin(clinic.assert_cleared()).await;
+    clinic.assert_cleared().await;
     assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM outbox_consumer_erasures").await, 0);
 }
 
@@ -1026,8 +1026,8 @@ async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_mark
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_after_its_marker(kind: Kind) {
     for (ward, attempts) in [(1, 1), (1, 3), (2, 3)] {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let [original, marker] = Box::pin(original_and_marker(kind, ward)).await;
+        let clinic = Clinic::new(kind).await;
+        let [original, marker] = original_and_marker(kind, ward).await;
         let consumer = clinic
             .unordered()
             .retries(fast_retries().max_attempts(attempts))
@@ -1045,17 +1045,17 @@ async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_aft
                 Ok(())
             });
         let quarantined = format!("1 quarantined {attempts}");
-        Box::pin(clinic.run(consumer, &[marker, original], &[quarantined.as_str()])).await;
+        clinic.run(consumer, &[marker, original], &[quarantined.as_str()]).await;
         assert_eq!(clinic.steps().await, 2);
-        Box::pin(clinic.assert_cleared()).await;
+        clinic.assert_cleared().await;
         assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM outbox_consumer_erasures").await, 1);
     }
 }
 
 /// Runs the marker on one instance and the original's step on another. `expected` is what becomes of the original.
 async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerBuilder, expected: &[&str]) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let clinic = Clinic::new(kind).await;
+    let events = original_and_marker(kind, 1).await;
     let (original, marker) = events.split_at(1);
     let step = Arc::new(Barrier::new(2));
     let commit = Arc::new(Barrier::new(2));
@@ -1088,19 +1088,19 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
     };
     let overtaking = async {
         within(step.wait()).await;
-        tokio::join!(Box::pin(clinic.run(consumer(), marker, &[])), Box::pin(starting_the_step));
+        tokio::join!(clinic.run(consumer(), marker, &[]), starting_the_step);
         // A crash at this point would leave the row as it is.
         within(step.wait()).await;
-        Box::pin(clinic.assert_cleared()).await;
+        clinic.assert_cleared().await;
         within(step.wait()).await;
     };
-    tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), Box::pin(overtaking));
+    tokio::join!(clinic.run(consumer(), original, expected), overtaking);
 }
 
 #[databases(postgres, mariadb)]
 async fn step_that_starts_while_the_marker_is_uncommitted_is_cleared(kind: Kind) {
     // SQLite allows one writer at a time.
-    Box::pin(overtake_a_step(kind, |consumer| consumer, &[])).await;
+    overtake_a_step(kind, |consumer| consumer, &[]).await;
 }
 
 #[databases(postgres, mariadb)]
@@ -1109,14 +1109,14 @@ async fn step_that_a_joining_marker_overtakes_is_cleared(kind: Kind) {
         let ordered = serde_json::from_value(serde_json::json!({ "unordered": false })).unwrap();
         consumer.settings(ordered).join_mid_stream(true)
     };
-    Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
+    overtake_a_step(kind, joining, &["1 sequence_conflict 0"]).await;
 }
 
 /// A buffered stream of steps is not polled while the body of its loop runs another step.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn step_that_is_not_polled_does_not_block_other_steps(kind: Kind) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let [original, _] = Box::pin(original_and_marker(kind, 1)).await;
+    let clinic = Clinic::new(kind).await;
+    let [original, _] = original_and_marker(kind, 1).await;
     let consumer = clinic.unordered().effects(async |_: Admitted, _: Delivery, effects: Effects| {
         let mut paused = Box::pin(effects.at_least_once("paused", async move || Ok::<(), CallError>(())));
         let mut index = 0_u32;
@@ -1127,7 +1127,7 @@ async fn step_that_is_not_polled_does_not_block_other_steps(kind: Kind) {
         }
         Ok(())
     });
-    Box::pin(clinic.run(consumer, &[original], &[])).await;
+    clinic.run(consumer, &[original], &[]).await;
     assert_eq!(clinic.db.rows("outbox_consumer_processed").await, 1);
 }
 
@@ -1143,17 +1143,17 @@ async fn installed_binary_refuses_to_erase_and_names_the_alternative() {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_affects_only_its_tenant_and_can_be_exported(db: TestDb) {
-    Box::pin(with_tenant("acme", admit(&db, 1, &[1]))).await;
+    with_tenant("acme", admit(&db, 1, &[1])).await;
     admit(&db, 1, &[2]).await;
     let intact = "SELECT sequence_id FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
-    assert!(Box::pin(with_tenant("a\0b", erase(&db.conn, 1))).await.is_err());
-    Box::pin(with_tenant("acme", erase(&db.conn, 1))).await.unwrap();
+    assert!(with_tenant("a\0b", erase(&db.conn, 1)).await.is_err());
+    with_tenant("acme", erase(&db.conn, 1)).await.unwrap();
     assert_eq!(db.texts(intact).await, ["1"]);
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), outbox_ok(&db, &["erasures", "--json"]).await.stdout).unwrap();
     for target in [&["--from", file.path().to_str().unwrap()][..], &["patient", "1", "--tenant", "acme"]] {
-        Box::pin(with_tenant("acme", admit(&db, 1, &[1]))).await;
+        with_tenant("acme", admit(&db, 1, &[1])).await;
         let args = [&["erase", "--actor", "ada", "--reason", "requested", "--yes"][..], target].concat();
         outbox_ok(&db, &args).await;
         assert_eq!(db.texts(intact).await, ["1"]);
@@ -1169,7 +1169,7 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
             Companion::append(tx, 1_i64, admitted(1)).await?;
             Ok::<(), Failed>(())
         });
-        Box::pin(with_tenant(tenant, saved)).await.unwrap();
+        with_tenant(tenant, saved).await.unwrap();
         if tenant == "none" {
             db.run("UPDATE outbox_events SET headers = '{}'").await;
             for table in ["outbox_events", "outbox_sequences"] {
@@ -1178,7 +1178,7 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
         }
     }
     let refused = transact(&db.conn, async |tx: &Tx| Resident::erase(tx, 1_i64).await);
-    Box::pin(with_tenant("acme", refused)).await.unwrap_err();
+    with_tenant("acme", refused).await.unwrap_err();
 
     // The flags, the remedy if the erasure is refused, and the number of events that are intact afterwards.
     let steps: [(&[&str], Option<&str>, i64); 7] = [
@@ -1218,20 +1218,17 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     for (tenant, ward) in [("acme", 1), ("acme", 2), ("zeta", 3), ("zeta", 4)] {
         let saved = transact(&db.conn, async |tx: &Tx| {
             Outpatient::append(tx, 1_i64, admitted(ward)).await?;
             Ok::<(), Failed>(())
         });
-        Box::pin(with_tenant(tenant, saved)).await.unwrap();
+        with_tenant(tenant, saved).await.unwrap();
     }
     let mut events = publish(&db, 4).await;
-    let erased = Box::pin(with_tenant(
-        "acme",
-        erasure::erase(&db.conn, "outpatient", "1", AUDIT, erasure::EraseOptions::default()),
-    ))
-    .await;
+    let erased =
+        with_tenant("acme", erasure::erase(&db.conn, "outpatient", "1", AUDIT, erasure::EraseOptions::default())).await;
     assert_eq!(erased.unwrap().events, 2);
 
     // One event of the other tenant arrives before the marker, and one after it.
@@ -1246,7 +1243,7 @@ async fn only_the_current_shard_appends_the_marker(kind: Kind) {
     let old = TestDb::new(kind).await;
     let new = TestDb::new(kind).await;
     admit(&old, 1, &[1]).await;
-    Box::pin(erasure::erase(&new.conn, "patient", "1", AUDIT, erasure::EraseOptions::default())).await.unwrap();
+    erasure::erase(&new.conn, "patient", "1", AUDIT, erasure::EraseOptions::default()).await.unwrap();
     for (source, target) in [(&old, &new), (&new, &old), (&old, &new)] {
         let from = source.begin().await;
         let to = target.begin().await;
@@ -1288,7 +1285,7 @@ async fn erasure_updates_the_stored_size(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn event_that_a_reset_has_discarded_is_cleared(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[1, 1, 1]).await;
     let mut events = publish(&db, 3).await;
     events.remove(1);
@@ -1310,7 +1307,7 @@ async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
     admit(&db, 1, &[1]).await;
     let decide = |event: &Envelope| Err(PublishError::rejected(format!("invalid: {}", event.payload)));
     let publisher = Failing { recorder: Recorder::new(), decide };
-    let relay = Box::pin(long_lease_relay(&db.conn, publisher.clone()).start()).await.unwrap();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     let error = relay.status().wait_for(|status| status.rejected > 0).await.unwrap().last_error.clone().unwrap();
     assert!(error.contains("[redacted: error group ") && !error.contains(SECRET), "{error}");
     relay.stop().await.unwrap();
@@ -1322,7 +1319,7 @@ async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
         let command = <outbox_cli::Cli as outbox_cli::clap::Parser>::try_parse_from(argv).unwrap();
         let mut out = Vec::new();
         let mut err = Vec::new();
-        Box::pin(outbox_cli::run_to(command.publisher("bus", publisher.clone()), &mut out, &mut err)).await;
+        outbox_cli::run_to(command.publisher("bus", publisher.clone()), &mut out, &mut err).await;
         let text = String::from_utf8([out, err].concat()).unwrap();
         assert_eq!(text.contains(SECRET), flag == "--reveal", "{text}");
     }
@@ -1351,8 +1348,8 @@ async fn debezium_receives_only_the_marker() {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let clinic = Clinic::new(kind).await;
+    let events = original_and_marker(kind, 1).await;
     clinic.consume(&events[1..], &["2 gap 0"]).await;
     let target = Target::Consumer("clinic");
     let marker = events[1].context.event_id;
@@ -1369,7 +1366,7 @@ async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
         Guest::append(tx, "1".to_owned(), admitted(1)).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(with_tenant("acme", saved)).await.unwrap();
+    with_tenant("acme", saved).await.unwrap();
     let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes", "--no-tenant", "guest", "acme/1"];
     let output = outbox(&db, &command).await;
     assert_eq!((leaks(&db).await, db.rows("outbox_events").await), (vec!["outbox_events".to_owned()], 1));
@@ -1378,8 +1375,8 @@ async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn skipped_marker_leaves_no_response(kind: Kind) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let clinic = Clinic::new(kind).await;
+    let events = original_and_marker(kind, 1).await;
     let consumer = || {
         Consumer::builder(clinic.db.conn.clone(), "clinic")
             .retries(fast_retries().max_attempts(1))
@@ -1391,11 +1388,11 @@ async fn skipped_marker_leaves_no_response(kind: Kind) {
             })
             .on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("no good")))
     };
-    Box::pin(clinic.run(consumer(), &events, &["2 quarantined 1"])).await;
+    clinic.run(consumer(), &events, &["2 quarantined 1"]).await;
     let target = Target::Consumer("clinic");
     let marker = events[1].context.event_id;
     EventRepair::new(target, marker, Change::Skip).apply(&clinic.db.conn, RETRY).await.unwrap();
-    Box::pin(clinic.run(consumer(), &[], &[])).await;
+    clinic.run(consumer(), &[], &[]).await;
     assert_eq!(clinic.steps().await, 1);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 }
@@ -1414,7 +1411,7 @@ async fn delete_contacts(tx: &Tx) -> Result<(), HandlerError> {
 #[databases(sqlite, postgres, mariadb)]
 async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     let projection = || {
         Projection::builder(clinic.db.conn.clone(), "contacts")
             .table("contacts")
@@ -1423,7 +1420,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
     };
     admit(&db, 1, &[1]).await;
     let events = publish(&db, 1).await;
-    Box::pin(clinic.run(projection().on(add_contact).into(), &events, &[])).await;
+    clinic.run(projection().on(add_contact).into(), &events, &[]).await;
     erase(&db.conn, 1).await.unwrap();
     admit(&db, 2, &[1]).await;
     publish(&db, 2).await;
@@ -1448,7 +1445,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
 #[databases(sqlite, postgres, mariadb)]
 async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     let consumer = || {
         Consumer::builder(clinic.db.conn.clone(), "clinic")
             .retries(fast_retries())
@@ -1462,21 +1459,21 @@ async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: K
     examine(&db).await;
     erase(&db.conn, 1).await.unwrap();
     events.extend(publish(&db, 3).await);
-    Box::pin(clinic.run(consumer(), &events[..3], &["3 quarantined 1"])).await;
+    clinic.run(consumer(), &events[..3], &["3 quarantined 1"]).await;
     assert_eq!(leaks(&clinic.db).await, ["contacts"]);
-    Box::pin(clinic.run(consumer(), &events[3..], &[])).await;
+    clinic.run(consumer(), &events[3..], &[]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
     assert_eq!(clinic.omissions().await, ["omit"; 2]);
     // Only the second error was marked as permanent.
     let verification = Verify::new(clinic.db.conn.clone(), "clinic").wait(Duration::ZERO).outbox(db.conn.clone());
-    let report = Box::pin(verification.run()).await.unwrap();
+    let report = verification.run().await.unwrap();
     assert_report(&report, admin::verify::Verdict::Lost, &["1 unhandled"]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[1]).await;
     examine(&db).await;
     erase(&db.conn, 1).await.unwrap();
@@ -1484,7 +1481,7 @@ async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind)
         effects.at_least_once("bill", async move || Ok::<(), CallError>(())).await?;
         Ok(())
     });
-    Box::pin(clinic.run(consumer, &publish(&db, 3).await, &[])).await;
+    clinic.run(consumer, &publish(&db, 3).await, &[]).await;
     assert_eq!(clinic.db.texts("SELECT step FROM outbox_consumer_effects").await, ["bill"]);
     assert_eq!(clinic.omissions().await, ["omit_effects"]);
     assert_eq!(*clinic.seen.lock().unwrap(), [""]);
@@ -1493,7 +1490,7 @@ async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind)
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn intact_event_blocks_the_marker_and_keeps_its_response_until_it_is_repaired(kind: Kind) {
     let db = TestDb::new(kind).await;
-    let clinic = Box::pin(Clinic::new(kind)).await;
+    let clinic = Clinic::new(kind).await;
     examine(&db).await;
     erase(&db.conn, 1).await.unwrap();
     let events = publish(&db, 2).await;
@@ -1501,7 +1498,7 @@ async fn intact_event_blocks_the_marker_and_keeps_its_response_until_it_is_repai
         let found = effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
         Err(permanent(found))
     });
-    Box::pin(clinic.run(consumer, &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
+    clinic.run(consumer, &events, &["1 quarantined 1", "2 behind_parked 0"]).await;
     assert_eq!(clinic.db.texts("SELECT error FROM outbox_consumer_attempts").await, ["[erased]"]);
     assert_eq!(clinic.db.texts("SELECT response FROM outbox_consumer_effects").await, [json!(SECRET).to_string()]);
     clinic.repair(&events[0], Change::Skip).await;

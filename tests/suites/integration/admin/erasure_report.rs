@@ -81,7 +81,7 @@ async fn enrol(db: &TestDb) {
         Donor::append(tx, 1_i64, Thanked { id: 1, note: "thanks".into() }).await?;
         Ok::<(), Failed>(())
     });
-    Box::pin(outbox_runtime::with_headers([("request", "7")], saved)).await.unwrap();
+    outbox_runtime::with_headers([("request", "7")], saved).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -124,7 +124,7 @@ async fn unknown_id_is_reported_and_fails_only_an_unforced_command(db: TestDb) {
         assert!(Benefactor::erase(tx, 1_i64).await?.is_known);
         Ok::<(), Failed>(())
     });
-    Box::pin(erased).await.unwrap();
+    erased.await.unwrap();
 
     // A sequence outlives its events.
     publish(&db, 6).await;

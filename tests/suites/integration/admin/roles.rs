@@ -122,7 +122,7 @@ async fn doctor_reports_what_a_role_cannot_do() {
         ];
         for (roles, denied) in cases {
             let client = fixture.login_as(roles).await;
-            let findings = Box::pin(outbox_runtime::admin::unstable::examine(&client.db)).await.unwrap();
+            let findings = outbox_runtime::admin::unstable::examine(&client.db).await.unwrap();
             let found =
                 |subject: &str| findings.iter().find(|finding| finding.subject == subject).unwrap().found.clone();
             assert_eq!(found("role"), format!("this role cannot: {denied}"));

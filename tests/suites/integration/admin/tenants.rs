@@ -42,7 +42,7 @@ async fn as_tenant<T>(tenant: Option<&str>, future: impl Future<Output = T>) -> 
 /// Erases the ID 1 of one tenant, or the one without a tenant.
 async fn erase(db: &TestDb, tenant: Option<&str>, name: &str) {
     let options = EraseOptions { partial: true, ..EraseOptions::default() };
-    as_tenant(tenant, Box::pin(erasure::erase(&db.conn, name, "1", AUDIT, options))).await.unwrap();
+    as_tenant(tenant, erasure::erase(&db.conn, name, "1", AUDIT, options)).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -52,7 +52,7 @@ async fn erasure_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
         if event.event_type == Admitted::TYPE { Err(PublishError::rejected("invalid")) } else { Ok(()) }
     };
     let relay = long_lease_relay(&db.conn, Failing { recorder: Recorder::new(), decide });
-    let relay = Box::pin(relay.retries(RetryPolicy::default().max_attempts(1)).start()).await.unwrap();
+    let relay = relay.retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
     let quarantined = "FROM outbox_holds WHERE state = 'quarantined'";
     for tenant in tenants {
         let saved = transact(&db.conn, async |tx: &Tx| {
@@ -62,14 +62,12 @@ async fn erasure_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
             Patient::schedule_timer_for(tx, 1_i64, "readmit", Utc::now() + TimeDelta::days(1), admitted(1)).await?;
             Ok::<(), Failed>(())
         });
-        as_tenant(tenant, Box::pin(saved)).await.unwrap();
+        as_tenant(tenant, saved).await.unwrap();
         db.until(&format!("SELECT count(*) {quarantined}"), 2).await;
         let actor = format!("{tenant:?}");
         let audit = Audit::new(&actor, "typo");
         for event in outbox_runtime::admin::repair::list(&db.conn, Target::Outbox, None, 2).await.unwrap() {
-            Box::pin(EventRepair::new(Target::Outbox, event.event_id, Change::Skip).apply(&db.conn, audit))
-                .await
-                .unwrap();
+            EventRepair::new(Target::Outbox, event.event_id, Change::Skip).apply(&db.conn, audit).await.unwrap();
         }
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         let timer_id = timers::list(&db.conn, None, None, 1).await.unwrap()[0].timer_id;
@@ -112,17 +110,17 @@ async fn erasure_of_a_saga_clears_only_the_audit_reasons_of_its_tenant(db: TestD
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn id_that_starts_with_a_tenant_selects_none_of_its_events(db: TestDb) {
     let saved = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Guest::append(tx, "1".to_owned(), admitted(1)).await?));
-    with_tenant("acme", Box::pin(saved)).await.unwrap();
+    with_tenant("acme", saved).await.unwrap();
     let counts = async || {
         let mut filter = EventFilter::default();
         (filter.aggregate_type, filter.aggregate_id) = (Some("guest"), Some("acme/1"));
         let listed = events::list(&db.conn, &filter, 9).await.unwrap();
-        let history = with_tenant("acme", Box::pin(Guest::history(&db.conn, "1".to_owned(), None, 9))).await.unwrap();
+        let history = with_tenant("acme", Guest::history(&db.conn, "1".to_owned(), None, 9)).await.unwrap();
         (history.entries.len(), listed.len())
     };
-    let of_tenant = Box::pin(counts()).await;
+    let of_tenant = counts().await;
     db.run("UPDATE outbox_events SET aggregate_id = 'acme/1', headers = '{}'").await;
-    assert_eq!([of_tenant, Box::pin(counts()).await], [(1, 0), (0, 1)]);
+    assert_eq!([of_tenant, counts().await], [(1, 0), (0, 1)]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -130,7 +128,7 @@ async fn search_distinguishes_a_tenant_with_a_trailing_space(db: TestDb) {
     let tenants = ["café", "café "];
     for tenant in tenants {
         let saved = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?));
-        with_tenant(tenant, Box::pin(saved)).await.unwrap();
+        with_tenant(tenant, saved).await.unwrap();
     }
     for (tenant, sequence) in tenants.into_iter().zip(1_i64..) {
         let mut filter = EventFilter::default();
@@ -143,7 +141,7 @@ async fn search_distinguishes_a_tenant_with_a_trailing_space(db: TestDb) {
 /// Returns `response`, unless the key already has one.
 async fn respond(db: &TestDb, tenant: Option<&str>, key: &str, response: usize) -> anyhow::Result<usize> {
     let request = transact_once(&db.conn, IdempotencyKey::new(key, "body"), async move |_: &Tx| anyhow::Ok(response));
-    as_tenant(tenant, Box::pin(request)).await
+    as_tenant(tenant, request).await
 }
 
 fn is_invalid_key(result: &anyhow::Result<usize>) -> bool {
@@ -182,13 +180,13 @@ async fn invalid_tenant_does_not_select_the_rows_without_a_tenant(db: TestDb) {
     let scheduled = transact(&db.conn, async |tx: &Tx| {
         anyhow::Ok(Patient::schedule_timer_for(tx, 1_i64, "readmit", Utc::now(), admitted(1)).await?)
     });
-    Box::pin(scheduled).await.unwrap();
+    scheduled.await.unwrap();
     for tenant in ["a\0".to_owned(), "a".repeat(1_025)] {
         let result = respond(&db, Some(&tenant), "k", 2).await;
         let cancel =
             transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::cancel_timer_for(tx, 1_i64, "readmit").await?));
         // PostgreSQL refuses U+0000.
-        let is_cancelled = with_tenant(tenant, Box::pin(cancel)).await.unwrap_or(false);
+        let is_cancelled = with_tenant(tenant, cancel).await.unwrap_or(false);
         assert_eq!((is_invalid_key(&result), is_cancelled, db.rows("outbox_timers").await), (true, false, 1));
     }
 }

@@ -186,7 +186,7 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
             assert_eq!(report.verdict(), Verdict::Complete, "{report:?}");
         }
     };
-    tokio::join!(Box::pin(load), Box::pin(check));
+    tokio::join!(load, check);
     until(&mut status, |status| status.applied == 141).await;
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     until_read(&db).await;
@@ -293,7 +293,7 @@ async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(d
     raise(&db.conn, ids[0], 1).await;
     run_and_stop(consumer(), &publish(&db).await).await;
     expire(&db, consumer()).await;
-    assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 5);
+    assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 5);
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
     assert_eq!(verify(&db).await.unchecked, 4);
 
@@ -302,7 +302,7 @@ async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(d
     publish(&db).await;
     assert_report(&verify(&db).await, Verdict::Lost, &["1 missing"]);
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-    assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 1);
+    assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 1);
     for _ in 0..2 {
         assert_eq!(verify(&db).await.verdict(), Verdict::Unknown);
     }
@@ -322,14 +322,14 @@ async fn expired_loss_cannot_be_accepted_while_another_is_still_in_the_log(db: T
         publish(&db).await;
         let report = verify(&db).await;
         assert_eq!(report.count(EventState::Missing), 1);
-        let result = Box::pin(check.resolve(&report, Action::AcceptLoss, AUDIT)).await;
+        let result = check.resolve(&report, Action::AcceptLoss, AUDIT).await;
         if has_expired_loss {
             assert_error!(result, Err(AdminError::Refused), "other events are recoverable");
         } else {
             assert_eq!(result.unwrap(), 0);
         }
         advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-        Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap();
+        Cleanup::older_than(HOUR).run(&db.conn).await.unwrap();
         assert_eq!(verify(&db).await.verdict(), Verdict::Unknown);
     }
     accept_loss(&db).await;
@@ -361,7 +361,7 @@ async fn resolved_loss_does_not_make_expired_history_unknown(db: TestDb) {
     raise(&db.conn, ids[0], 1).await;
     run_and_stop(consumer(), &publish(&db).await).await;
     expire(&db, consumer()).await;
-    assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 5);
+    assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 5);
 
     save_orders(&db, 1, 1).await;
     let lost = publish(&db).await;
@@ -502,7 +502,7 @@ async fn regular_verification_stays_complete_across_both_cleanups(db: TestDb) {
         assert_report(&verify(&db).await, Verdict::Complete, &[]);
         expire(&db, consumer()).await;
         assert_report(&verify(&db).await, Verdict::Complete, &[]);
-        assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 1);
+        assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 1);
         assert_report(&verify(&db).await, Verdict::Complete, &[]);
         raise(&db.conn, ids[0], 1).await;
         live = publish(&db).await;

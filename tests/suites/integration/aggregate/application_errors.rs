@@ -46,7 +46,7 @@ async fn stale_root_is_a_conflict_after_one_retry(db: TestDb) {
             }
             Ok(())
         });
-        let error = Box::pin(outcome).await.unwrap_err();
+        let error = outcome.await.unwrap_err();
         let cause = find_cause::<SaveError>(&error);
         assert!(matches!(cause, Some(SaveError::Conflict { .. })), "{operation}: {error:?}");
         assert_eq!(runs.into_inner(), 2, "{operation}");

@@ -121,7 +121,7 @@ async fn run_on_pool(operation: &str, pool: &DatabaseConnection, id: i64) {
         }
         _ => {
             let key = IdempotencyKey::new(id.to_string(), "");
-            let work = async move |tx: &Tx| Box::pin(open_in_savepoint(tx, id)).await;
+            let work = async move |tx: &Tx| open_in_savepoint(tx, id).await;
             transact_once_with(pool, key, policy, work).await.unwrap();
         }
     }

@@ -130,7 +130,7 @@ async fn only_one_concurrent_save_of_a_version_succeeds(db: TestDb) {
     first.add("paper");
     second.add("glue");
     let other = db.connect().await;
-    let outcomes = tokio::join!(Box::pin(first.save(&db.conn)), Box::pin(second.save(&other)));
+    let outcomes = tokio::join!(first.save(&db.conn), second.save(&other));
     assert!(
         matches!(outcomes, (Ok(_), Err(SaveError::Conflict { .. })) | (Err(SaveError::Conflict { .. }), Ok(_))),
         "{outcomes:?}"

@@ -17,7 +17,7 @@ use sea_orm::{
 use crate::aggregate::fixtures::guarded::{Guarded as _, plain};
 
 async fn open(db: &impl OutboxConnection, id: i64) -> Result<i64, DbErr> {
-    Ok(Box::pin(Tally::open(id, 0).save(db)).await?.id)
+    Ok(Tally::open(id, 0).save(db).await?.id)
 }
 
 async fn count(db: &impl ConnectionTrait) -> Result<usize, DbErr> {

@@ -56,7 +56,7 @@ async fn try_everything(tx: &Tx) -> Result<(), HandlerError> {
 #[databases(sqlite, postgres, mariadb)]
 async fn handler_and_reset_cannot_emit_schedule_or_erase(db: TestDb) {
     async fn handle(_: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-        Box::pin(try_everything(tx)).await
+        try_everything(tx).await
     }
     place(&db).await;
     let projection = || Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);

@@ -68,7 +68,7 @@ async fn queries_return_each_root_once_with_all_its_children(db: TestDb) {
         assert_eq!(describe(Cart::load_all(tx, with_milk).await?), ["a:tea milk"]);
         Ok(())
     };
-    Box::pin(transact(&db.conn, work)).await.unwrap();
+    transact(&db.conn, work).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -98,7 +98,7 @@ async fn find_all_locks_every_root(db: TestDb) {
         save_all(&mut carts, tx).await?;
         Ok(())
     };
-    Box::pin(transact(&db.conn, work)).await.unwrap();
+    transact(&db.conn, work).await.unwrap();
     assert_eq!(db.rows("cart_lines").await, 4);
 }
 
@@ -119,7 +119,7 @@ async fn query_without_matches_locks_the_shared_sequence_unless_a_savepoint_is_o
         }
         Ok(())
     };
-    Box::pin(transact(&db.conn, work)).await.unwrap();
+    transact(&db.conn, work).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -134,7 +134,7 @@ async fn concurrent_find_or_create_calls_share_one_row(db: TestDb) {
                     account.credit(1);
                     account.save(tx).await.map(drop)
                 };
-                Box::pin(transact(&pool, work)).await
+                transact(&pool, work).await
             })
         });
         for task in tasks {
@@ -165,7 +165,7 @@ async fn find_or_create_returns_the_row_that_won_the_race(db: TestDb) {
             customer.promote();
             customer.save(tx).await.map(drop)
         };
-        Box::pin(transact_with(pool, TxPolicy::default().isolation(level), work)).await.unwrap();
+        transact_with(pool, TxPolicy::default().isolation(level), work).await.unwrap();
         assert_eq!(attempts.into_inner(), expected_attempts);
         assert_eq!(named(name).one(pool).await.unwrap().unwrap().tier, customer::Tier::Gold);
     }
@@ -182,7 +182,7 @@ async fn find_or_create_returns_an_unrelated_violation_after_one_retry(db: TestD
         attempts.fetch_add(1, Ordering::Relaxed);
         Customer::load_or_create(tx, named("bob"), || Customer::register("ada")).await
     };
-    let error = DbErr::from(Box::pin(transact(&db.conn, work)).await.unwrap_err());
+    let error = DbErr::from(transact(&db.conn, work).await.unwrap_err());
     assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error:?}");
     assert_eq!(attempts.into_inner(), 2);
     assert_eq!(db.stored("customers").await, [1; 4]);
@@ -196,7 +196,7 @@ async fn created_row_that_does_not_match_the_query_cannot_commit(db: TestDb) {
         assert!(matches!(error, SaveError::Key { .. }), "{error:?}");
         Ok(())
     };
-    let error = Box::pin(transact(&db.conn, work)).await.unwrap_err();
+    let error = transact(&db.conn, work).await.unwrap_err();
     assert!(matches!(error, SaveError::Tx(TxError::Aborted)), "{error:?}");
     assert_eq!(db.stored("customers").await, [0; 4]);
 }

@@ -92,7 +92,7 @@ async fn cascading_delete_blocks_a_concurrent_insert(db: TestDb) {
         within(listed.notified()).await;
         Tally::open(2, 0).save(&db.conn).await
     };
-    let (deleted, inserted) = tokio::join!(delete, Box::pin(insert));
+    let (deleted, inserted) = tokio::join!(delete, insert);
     deleted.unwrap();
     let error = DbErr::from(inserted.unwrap_err());
     assert!(matches!(error.sql_err(), Some(SqlErr::ForeignKeyConstraintViolation(_))), "{error:?}");

@@ -51,5 +51,5 @@ async fn in_tx<T, F>(db: &TestDb, work: F) -> anyhow::Result<T>
 where
     F: for<'t> AsyncFnOnce(&'t Tx) -> anyhow::Result<T> + Clone + Send,
 {
-    Box::pin(transact(&db.conn, work)).await
+    transact(&db.conn, work).await
 }

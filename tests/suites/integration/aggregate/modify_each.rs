@@ -209,7 +209,7 @@ async fn pause_holds_no_locks_and_can_be_cancelled(db: TestDb) {
 async fn rows_inserted_at_the_end_do_not_prolong_the_call(db: TestDb) {
     insert_tallies(&db, 3).await;
     let call = raise_all(&db).before_commit(async |page, tx| {
-        Box::pin(Tally::open(page.last_key + 10, 0).save(tx)).await?;
+        Tally::open(page.last_key + 10, 0).save(tx).await?;
         Ok(())
     });
     assert_eq!(call.await.unwrap().last_key, Some(3));

@@ -37,7 +37,7 @@ async fn writes_on_the_pool_are_refused_inside_a_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     for write in WRITES {
-        let error = in_tx(&db, async |_: &Tx| Box::pin(write_on_pool(&db, write)).await).await.unwrap_err();
+        let error = in_tx(&db, async |_: &Tx| write_on_pool(&db, write).await).await.unwrap_err();
         assert!(matches!(find_cause::<TxError>(&*error), Some(TxError::Nested)), "{write}: {error:?}");
         assert!(format!("{error:#}").contains("pass `tx`"), "{write}: {error:#}");
     }
@@ -53,7 +53,7 @@ async fn outside_transaction_is_refused_inside_a_transaction(db: TestDb) {
     outside_transaction(Tally::open(1, 0).save(&db.conn)).await.unwrap();
     for write in WRITES {
         let work = async |_: &Tx| -> anyhow::Result<()> {
-            outside_transaction(Box::pin(write_on_pool(&db, write))).await?;
+            outside_transaction(write_on_pool(&db, write)).await?;
             Err(Failed::OnPurpose.into())
         };
         let error = in_tx(&db, work).await.unwrap_err();
@@ -93,7 +93,7 @@ async fn another_database_can_be_written_inside_a_transaction(db: TestDb) {
         Tally::open(1, 0).save(&other.conn).await?;
         Err(Failed::OnPurpose)
     });
-    assert!(matches!(Box::pin(work).await, Err(Failed::OnPurpose)));
+    assert!(matches!(work.await, Err(Failed::OnPurpose)));
     assert_eq!(other.rows("tallies").await, 1);
     assert_eq!(db.rows("tallies").await, 1);
 }

@@ -253,7 +253,7 @@ async fn root_that_outlives_its_lock_conflicts_even_without_changes(db: TestDb) 
         Tally::load(tx, 1).await?.discard();
         stale.clone().save(tx).await
     });
-    assert_conflict(Box::pin(joined).await);
+    assert_conflict(joined.await);
     assert_eq!(db.stored("tallies").await, [1; 4]);
 }
 
@@ -282,7 +282,7 @@ async fn save_makes_other_copies_in_its_transaction_stale(db: TestDb) {
                 stale.save(tx).await?;
                 Ok(())
             });
-        let outcome = Box::pin(work).await;
+        let outcome = work.await;
         if case == "rolled-back savepoint" {
             assert!(matches!(outcome, Err(Failed::Save(SaveError::Conflict { .. }))), "{case}: {outcome:?}");
         } else {
@@ -357,7 +357,7 @@ async fn expected_version_applies_to_one_save_and_is_not_retried(db: TestDb) {
             root.expect_version(1).credit(1);
             if is_delete { root.delete(tx).await.map(drop) } else { root.save(tx).await.map(drop) }
         });
-        assert_conflict(Box::pin(work).await);
+        assert_conflict(work.await);
         assert_eq!(runs.into_inner(), 1);
     }
     assert_eq!(db.stored("accounts").await, [1, 0, 0, 0]);

@@ -72,7 +72,7 @@ fn in_key_order(mut items: Vec<quote::Item>) -> Vec<quote::Item> {
 
 async fn load_cart(db: &TestDb, id: &str) -> Cart {
     let work = async |tx: &Tx| Ok::<_, SaveError>(Cart::load(tx, CartId(id.into())).await?);
-    Box::pin(transact(&db.conn, work)).await.unwrap()
+    transact(&db.conn, work).await.unwrap()
 }
 
 #[databases(sqlite, postgres, mariadb)]

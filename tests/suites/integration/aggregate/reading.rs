@@ -58,7 +58,7 @@ async fn read_needs_no_write_access(db: TestDb) {
     open_cart(&db).await;
     let policy = TxPolicy::default().access(AccessMode::ReadOnly);
     let work = transact_with(&db.conn, policy, async |tx: &Tx| anyhow::Ok(count_lines(tx).await));
-    assert_eq!(Box::pin(work).await.unwrap(), [1; 3]);
+    assert_eq!(work.await.unwrap(), [1; 3]);
 
     let replica = db.connect_with(1).await;
     let read_only = db.by_kind(
@@ -106,7 +106,7 @@ async fn read_in_a_transaction_has_its_isolation(db: TestDb) {
             assert_eq!(count_lines(tx).await, before.map(|lines| lines + added), "{level:?}");
             anyhow::Ok(())
         });
-        Box::pin(work).await.unwrap();
+        work.await.unwrap();
     }
 }
 

@@ -131,7 +131,7 @@ async fn saving_the_destination_first_is_a_unique_violation(db: TestDb) {
     reparent_card(&mut boards);
     reset_generated_columns(&mut boards[1].lists[0].cards[0]);
     let work = transact(&db.conn, async |tx: &Tx| boards[1].clone().save(tx).await);
-    let error = DbErr::from(Box::pin(work).await.unwrap_err());
+    let error = DbErr::from(work.await.unwrap_err());
     assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error:?}");
     assert_stored(&db, ["A:x", "B:"], 1).await;
 }

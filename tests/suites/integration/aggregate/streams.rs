@@ -33,7 +33,7 @@ async fn finished_stream_releases_connection(db: TestDb) {
         Tally::open(-1, 0).save(tx).await?;
         Ok(())
     });
-    Box::pin(work).await.unwrap();
+    work.await.unwrap();
     assert_eq!(db.stored("tallies").await, [2_002, 2, 2, 2]);
 }
 

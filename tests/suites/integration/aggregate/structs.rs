@@ -112,8 +112,8 @@ async fn generic_functions_work_with_any_aggregate(db: TestDb) {
     Tally::open(1, 0).save(&db.conn).await.unwrap();
     assert_eq!(tokio::spawn(count_all::<Watched>(db.conn.clone())).await.unwrap(), 1);
     let work = in_tx(&db, async |tx: &Tx| {
-        Box::pin(find_and_delete::<Board>(tx, || 1)).await?;
-        Box::pin(find_and_delete::<Tally>(tx, || 1)).await
+        find_and_delete::<Board>(tx, || 1).await?;
+        find_and_delete::<Tally>(tx, || 1).await
     });
     work.await.unwrap();
     assert_eq!((db.rows("board_cards").await, db.rows("tallies").await), (0, 0));

@@ -256,6 +256,6 @@ async fn repeated_request_does_not_need_the_root_of_its_closure(db: TestDb) {
         let mut tally = Tally::open(3, 0);
         let key = outbox_runtime::aggregate::IdempotencyKey::new("key", "");
         let open = async move |tx: &Tx| anyhow::Ok(tally.save(tx).await?.id);
-        assert_eq!(Box::pin(outbox_runtime::transact_once(&db.conn, key, open)).await.unwrap(), 3);
+        assert_eq!(outbox_runtime::transact_once(&db.conn, key, open).await.unwrap(), 3);
     }
 }

@@ -107,7 +107,7 @@ struct LogPublisher(DatabaseConnection);
 
 impl Publisher for LogPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        Box::pin(append(&self.0, event)).await.map_err(PublishError::unavailable)
+        append(&self.0, event).await.map_err(PublishError::unavailable)
     }
 
     fn max_batch_size(&self) -> usize {
@@ -163,11 +163,11 @@ async fn check_database_transport(db: &TestDb, case: Case) {
         let link = Link::to(db.address().to_owned()).await;
         let mut options = ConnectOptions::new(db.url_at(link.address));
         options.max_connections(4).acquire_timeout(Duration::from_secs(5)).sqlx_logging(false);
-        (Box::pin(Database::connect(options)).await.unwrap(), Some(link))
+        (Database::connect(options).await.unwrap(), Some(link))
     };
     // A source that is closed during an outage keeps its assignment until its lease expires.
     let transport = DatabaseTransport::new(pool.clone()).lease(Duration::from_secs(2));
-    Box::pin(check(&ProxiedTransport { publisher: LogPublisher(pool), transport, link }, case)).await.unwrap();
+    check(&ProxiedTransport { publisher: LogPublisher(pool), transport, link }, case).await.unwrap();
 }
 
 /// Publishes ordered batches and fails every seventh event.

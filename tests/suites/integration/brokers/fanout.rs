@@ -61,21 +61,21 @@ async fn assert_both_deliver(broker: &impl Broker) {
 #[ignore = "requires a broker"]
 async fn feed_and_nats_both_deliver() {
     let broker = Nats::start().await;
-    Box::pin(assert_both_deliver(&broker)).await;
+    assert_both_deliver(&broker).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn feed_and_redis_both_deliver() {
     let broker = Redis::start().await;
-    Box::pin(assert_both_deliver(&broker)).await;
+    assert_both_deliver(&broker).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn feed_and_rabbitmq_both_deliver() {
     let broker = Rabbit::start().await;
-    Box::pin(assert_both_deliver(&broker)).await;
+    assert_both_deliver(&broker).await;
     broker.clean().await;
 }
 
@@ -83,5 +83,5 @@ async fn feed_and_rabbitmq_both_deliver() {
 #[ignore = "requires a broker"]
 async fn feed_and_kafka_both_deliver() {
     let broker = Kafka::start().await;
-    Box::pin(assert_both_deliver(&broker)).await;
+    assert_both_deliver(&broker).await;
 }

@@ -70,7 +70,7 @@ async fn assert_consumed(source: impl Source) {
     let consumer = from_beginning(db.conn.clone(), "readings").accept_foreign_events(true).on(record);
     let mut status = consumer.status();
     let done = until(&mut status, |s| s.applied + s.duplicates + s.unhandled + s.quarantined >= 13);
-    Box::pin(consumer.run_until(source, done)).await.unwrap();
+    consumer.run_until(source, done).await.unwrap();
 
     let mut expected = vec!["A234-1234-1234 /both () [1,null,null]".to_owned()];
     for mode in ["binary", "structured"] {

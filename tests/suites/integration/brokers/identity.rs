@@ -53,14 +53,14 @@ async fn until_refused(relay: &Relay) {
 }
 
 async fn assert_accepted(db: &TestDb, publisher: impl Publisher) {
-    let relay = Box::pin(long_lease_relay(&db.conn, publisher).start()).await.unwrap();
+    let relay = long_lease_relay(&db.conn, publisher).start().await.unwrap();
     publish_one(db).await;
     relay.stop().await.unwrap();
 }
 
 async fn assert_refused(db: &TestDb, publisher: impl Publisher) {
     save_orders(db, 20, 1).await;
-    let relay = Box::pin(long_lease_relay(&db.conn, publisher).start()).await.unwrap();
+    let relay = long_lease_relay(&db.conn, publisher).start().await.unwrap();
     until_refused(&relay).await;
     relay.stop().await.unwrap();
     assert_eq!(pending(db).await, 20);
@@ -106,7 +106,7 @@ async fn assert_events_are_not_split<B: Broker>(recorded: &B, other: &B) {
 async fn relays_with_different_redis_servers_do_not_split_the_events() {
     let recorded = Redis::start().await;
     let other = Redis::start().await;
-    Box::pin(assert_events_are_not_split(&recorded, &other)).await;
+    assert_events_are_not_split(&recorded, &other).await;
 }
 
 /// Uses mock clusters, because `tests/scripts/serve` gives every real one the same ID.
@@ -116,7 +116,7 @@ async fn relays_with_different_redis_servers_do_not_split_the_events() {
 async fn relays_with_different_kafka_clusters_do_not_split_the_events() {
     let recorded = Kafka::mock().await;
     let other = Kafka::mock().await;
-    Box::pin(assert_events_are_not_split(&recorded, &other)).await;
+    assert_events_are_not_split(&recorded, &other).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -213,7 +213,7 @@ async fn redis_user_without_get_or_set_needs_a_broker_name() {
 async fn relays_with_different_nats_servers_do_not_split_the_events() {
     let recorded = Nats::start().await;
     let other = Nats::start().await;
-    Box::pin(assert_events_are_not_split(&recorded, &other)).await;
+    assert_events_are_not_split(&recorded, &other).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -243,7 +243,7 @@ async fn rabbitmq_is_recognized_on_a_new_connection_and_another_server_is_refuse
     let db = outbox().await;
     let rabbit = Rabbit::private(false).await;
     let mut source = rabbit.source("billing").await.unwrap();
-    Box::pin(source.connect(&ConsumerInfo::new("billing"))).await.unwrap();
+    source.connect(&ConsumerInfo::new("billing")).await.unwrap();
     assert_accepted(&db, rabbit.publisher().await.unwrap()).await;
     let other = Rabbit::private(false).await;
     assert_accepted(&db, rabbit.publisher().await.unwrap()).await;
@@ -259,7 +259,7 @@ async fn webhook_may_change_its_token_but_not_its_receiver(db: TestDb) {
     let other = Receiver::start().await;
     assert_refused(&db, HttpPublisher::new(other.url()).unwrap()).await;
     assert!(other.requests().is_empty());
-    let unchecked = Box::pin(long_lease_relay(&db.conn, Recorder::new()).start()).await.unwrap_err().to_string();
+    let unchecked = long_lease_relay(&db.conn, Recorder::new()).start().await.unwrap_err().to_string();
     assert!(unchecked.contains("not to `Destination::unchecked()`"), "{unchecked}");
 }
 

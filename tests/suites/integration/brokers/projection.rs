@@ -80,7 +80,7 @@ async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
 #[ignore = "requires a broker"]
 async fn late_projection_catches_up_hands_over_and_rebuilds_on_nats() {
     let broker = Nats::start().await;
-    Box::pin(assert_catches_up_hands_over_and_rebuilds(&broker)).await;
+    assert_catches_up_hands_over_and_rebuilds(&broker).await;
 }
 
 #[stage(extended)]
@@ -88,7 +88,7 @@ async fn late_projection_catches_up_hands_over_and_rebuilds_on_nats() {
 #[ignore = "requires a broker"]
 async fn late_projection_catches_up_hands_over_and_rebuilds_on_redis() {
     let broker = Redis::start().await;
-    Box::pin(assert_catches_up_hands_over_and_rebuilds(&broker)).await;
+    assert_catches_up_hands_over_and_rebuilds(&broker).await;
 }
 
 #[stage(extended)]
@@ -96,7 +96,7 @@ async fn late_projection_catches_up_hands_over_and_rebuilds_on_redis() {
 #[ignore = "requires a broker"]
 async fn late_projection_catches_up_hands_over_and_rebuilds_on_rabbitmq() {
     let broker = Rabbit::start().await;
-    Box::pin(assert_catches_up_hands_over_and_rebuilds(&broker)).await;
+    assert_catches_up_hands_over_and_rebuilds(&broker).await;
     broker.clean().await;
 }
 
@@ -105,5 +105,5 @@ async fn late_projection_catches_up_hands_over_and_rebuilds_on_rabbitmq() {
 #[ignore = "requires a broker"]
 async fn late_projection_catches_up_hands_over_and_rebuilds_on_kafka() {
     let broker = Kafka::start().await.subscribing();
-    Box::pin(assert_catches_up_hands_over_and_rebuilds(&broker)).await;
+    assert_catches_up_hands_over_and_rebuilds(&broker).await;
 }

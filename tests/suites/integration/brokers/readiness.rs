@@ -90,7 +90,7 @@ async fn start_during_outage(db: &TestDb, transport: impl Transport + 'static) -
 
 async fn assert_starts_and_stops(transport: impl Transport + 'static) {
     let db = TestDb::new(Kind::Sqlite).await;
-    let service = Box::pin(start_during_outage(&db, transport)).await;
+    let service = start_during_outage(&db, transport).await;
     within(service.stop()).await.unwrap();
     assert_eq!(db.rows("outbox_pending").await, 1);
 }
@@ -119,7 +119,7 @@ async fn service_creates_its_stream_and_delivers_once_nats_is_up() {
     let db = TestDb::new(Kind::Sqlite).await;
     let server = Server::start(Software::Nats).await;
     server.kill().await;
-    let service = Box::pin(start_during_outage(&db, nats_transport(server.port).await.stream("shop"))).await;
+    let service = start_during_outage(&db, nats_transport(server.port).await.stream("shop")).await;
     server.restart().await;
     until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 1).await;
     within(service.stop()).await.unwrap();

@@ -48,18 +48,18 @@ pub async fn until_live(db: &TestDb) {
 
 async fn verify(db: &TestDb, flags: &str) -> CliOutput {
     let line = format!("verify --consumer totals --actor ada {flags}");
-    Box::pin(outbox(db, &line.split_whitespace().collect::<Vec<_>>())).await
+    outbox(db, &line.split_whitespace().collect::<Vec<_>>()).await
 }
 
 /// Returns the first finding that contains `text`.
 async fn finding(db: &TestDb, text: &str) -> Option<Finding> {
-    let findings = Box::pin(admin::unstable::examine_quickly(&db.conn)).await.unwrap();
+    let findings = admin::unstable::examine_quickly(&db.conn).await.unwrap();
     findings.into_iter().find(|finding| finding.found.contains(text))
 }
 
 /// Halts `totals`, skips the event as a verification suggests, and returns the next verification's report.
 async fn skip_as_suggested(db: &TestDb) -> String {
-    let (projection, _) = Box::pin(halt_totals(db)).await;
+    let (projection, _) = halt_totals(db).await;
     let halted = verify(db, "").await;
     assert_eq!(halted.code, ExitCode::from(5), "{halted:?}");
     follow(db, &halted.stdout, "parked skip").await;
@@ -72,7 +72,7 @@ async fn skip_as_suggested(db: &TestDb) -> String {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn every_report_names_the_event_at_which_a_projection_is_halted(db: TestDb) {
-    let (projection, id) = Box::pin(halt_totals(&db)).await;
+    let (projection, id) = halt_totals(&db).await;
     age(&db, "outbox_events", "recorded_at", 1, "1 = 1").await;
     for command in [&["status"][..], &["consumers", "list"], &["doctor"]] {
         let text = outbox(&db, command).await.stdout;
@@ -98,7 +98,7 @@ async fn every_report_names_the_event_at_which_a_projection_is_halted(db: TestDb
 #[databases(sqlite)]
 async fn dismissed_skip_is_not_reported_after_a_rebuild(db: TestDb) {
     let advice = "--dismiss --reason TEXT";
-    assert!(Box::pin(skip_as_suggested(&db)).await.contains(advice));
+    assert!(skip_as_suggested(&db).await.contains(advice));
     assert_eq!(verify(&db, &format!("{advice} --yes")).await.code, ExitCode::SUCCESS);
     let report = rebuild(&db, totals(&db.conn)).await.unwrap();
     assert_eq!(report.skipped.len(), 1);
@@ -107,7 +107,7 @@ async fn dismissed_skip_is_not_reported_after_a_rebuild(db: TestDb) {
 
 #[databases(sqlite)]
 async fn skip_is_not_reported_after_a_rebuild_that_forgets_repairs(db: TestDb) {
-    assert!(Box::pin(skip_as_suggested(&db)).await.contains("--forget-repairs"));
+    assert!(skip_as_suggested(&db).await.contains("--forget-repairs"));
     let forget = |request: Rebuild| request.forget_repairs(true);
     let report = rebuild_on(&db.conn, totals(&db.conn), new_transport(&db).source(), forget).await.unwrap();
     assert!(report.skipped.is_empty(), "{report:?}");

@@ -19,7 +19,7 @@ const REBUILD: [&str; 6] = ["consumers", "rebuild", "totals", "--actor=ada", "--
 async fn diagnose(db: &TestDb, phrase: &str, severity: Severity) -> String {
     let list = outbox(db, &["consumers", "list"]).await.stdout;
     assert!(list.contains(phrase), "{list}");
-    let findings = Box::pin(admin::unstable::examine_quickly(&db.conn)).await.unwrap();
+    let findings = admin::unstable::examine_quickly(&db.conn).await.unwrap();
     let finding = findings.iter().find(|finding| finding.found.contains(phrase));
     let finding = finding.unwrap_or_else(|| panic!("{findings:?}"));
     assert_eq!(finding.severity, severity, "{finding:?}");

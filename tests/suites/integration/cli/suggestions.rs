@@ -214,7 +214,7 @@ async fn revealed_errors_include_their_cause(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn suggestions_include_the_tenant(db: TestDb) {
-    Box::pin(outbox_runtime::aggregate::with_tenant("acme", admit(&db, 1, &[1]))).await;
+    outbox_runtime::aggregate::with_tenant("acme", admit(&db, 1, &[1])).await;
     let erased = outbox_ok(&db, &["erase", "patient", "1", "--tenant=acme", "--actor=ada", "--reason=x", "-y"]).await;
     let command = suggestions(&erased.stdout.replace("TYPE", "patient").replace("TENANT", "acme")).remove(0);
     let report = run_binary(&db, &command).await;

@@ -43,7 +43,7 @@ fn sequence_id(tenant: &str) -> String {
 /// Admits patient 1 of each tenant, and patient 2 without one.
 async fn admit_patients(db: &TestDb) {
     for tenant in TENANTS {
-        Box::pin(with_tenant(tenant, admit(db, 1, &[1]))).await;
+        with_tenant(tenant, admit(db, 1, &[1])).await;
     }
     admit(db, 2, &[1]).await;
 }
@@ -78,7 +78,7 @@ async fn events_are_listed_and_replayed_by_tenant(db: TestDb) {
 async fn id_without_a_tenant_is_refused_if_its_type_requires_one(db: TestDb) {
     outbox_runtime::migrate(&db.conn).await.unwrap();
     let append = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Resident::append(tx, 1_i64, admitted(1)).await?));
-    Box::pin(with_tenant("none", append)).await.unwrap();
+    with_tenant("none", append).await.unwrap();
     db.run("UPDATE outbox_events SET headers = '{}', sequence_id = '1'").await;
     let one = "--aggregate-type resident --aggregate-id 1";
     for command in [
@@ -119,7 +119,7 @@ async fn list_of_a_tenants_aggregate_warns_of_events_without_a_tenant(db: TestDb
 async fn events_of_a_shared_sequence_are_listed_by_tenant(db: TestDb) {
     for tenant in TENANTS {
         let append = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?));
-        Box::pin(with_tenant(tenant, append)).await.unwrap();
+        with_tenant(tenant, append).await.unwrap();
     }
     for (tenant, sequence) in TENANTS.into_iter().zip(1..) {
         let command = format!("events list --aggregate-type outpatient --aggregate-id 1 --tenant {tenant}");
@@ -135,7 +135,7 @@ async fn timers_are_listed_by_tenant(db: TestDb) {
                 Patient::schedule_timer_for(tx, 1_i64, "visit", Utc::now() + TimeDelta::days(1), admitted(1)).await?,
             )
         });
-        Box::pin(with_tenant(tenant, schedule)).await.unwrap();
+        with_tenant(tenant, schedule).await.unwrap();
     }
     for tenant in TENANTS {
         for filter in ["--aggregate-id 1", "--limit 9"] {
@@ -202,7 +202,7 @@ async fn quarantined_events_of_a_consumer_are_repaired_by_tenant(db: TestDb) {
 async fn rejected_events_are_repaired_by_tenant(db: TestDb) {
     admit_patients(&db).await;
     let publisher = Failing { recorder: Recorder::new(), decide: |_: &Envelope| Err(PublishError::rejected("no")) };
-    let relay = Box::pin(long_lease_relay(&db.conn, publisher).start()).await.unwrap();
+    let relay = long_lease_relay(&db.conn, publisher).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 5).await;
     relay.stop().await.unwrap();
     repair_by_tenant(&db, "", "rejected").await;

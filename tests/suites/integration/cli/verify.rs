@@ -24,7 +24,7 @@ use crate::admin::verify::billing;
 
 async fn verify(db: &TestDb, flags: &str) -> CliOutput {
     let line = format!("verify --consumer billing --actor ada --reason ticket --json {flags}");
-    Box::pin(outbox(db, &line.split_whitespace().collect::<Vec<_>>())).await
+    outbox(db, &line.split_whitespace().collect::<Vec<_>>()).await
 }
 
 async fn assert_shown(db: &TestDb, verdict: Option<&str>, severity: Severity, gauge: &str) {
@@ -44,10 +44,10 @@ async fn each_result_has_an_exit_code_a_finding_and_a_gauge(inbox: TestDb) {
     let run = async |flags: &str| verify(&inbox, &format!("--outbox {} {flags}", db.url)).await;
     assert_eq!(run("").await.code, ExitCode::FAILURE);
     run_and_stop(billing(&inbox), &live[..1]).await;
-    Box::pin(assert_shown(&inbox, None, Severity::Note, "NaN")).await;
+    assert_shown(&inbox, None, Severity::Note, "NaN").await;
 
     assert_eq!(run("").await.code, ExitCode::from(5));
-    Box::pin(assert_shown(&inbox, Some("unknown"), Severity::Warning, "1")).await;
+    assert_shown(&inbox, Some("unknown"), Severity::Warning, "1").await;
 
     let found = run("--assume-drained").await;
     assert_eq!((found.code, &found.json()["events"]), (ExitCode::from(3), &json!({ "missing": 2 })));
@@ -55,7 +55,7 @@ async fn each_result_has_an_exit_code_a_finding_and_a_gauge(inbox: TestDb) {
     assert_eq!(found.json()["first_lost_event_ids"], json!(lost));
     let text = outbox(&inbox, &["verify", "--consumer=billing", "--assume-drained", "--outbox", &db.url]).await.stdout;
     assert!(lost.iter().all(|id| text.contains(id)), "{text}");
-    Box::pin(assert_shown(&inbox, Some("lost"), Severity::Problem, "2")).await;
+    assert_shown(&inbox, Some("lost"), Severity::Problem, "2").await;
 
     assert_eq!(run("--assume-drained --repair").await.code, ExitCode::from(4));
     assert_eq!(run("--assume-drained --repair --dry-run").await.json()["affected"], 2);
@@ -67,7 +67,7 @@ async fn each_result_has_an_exit_code_a_finding_and_a_gauge(inbox: TestDb) {
     let consumer = within(billing(&inbox).start(source)).await.unwrap();
     inbox.until("SELECT count(*) FROM outbox_consumer_parked", 0).await;
     assert_eq!(run("").await.code, ExitCode::SUCCESS);
-    Box::pin(assert_shown(&inbox, Some("complete"), Severity::Good, "0")).await;
+    assert_shown(&inbox, Some("complete"), Severity::Good, "0").await;
     consumer.stop().await.unwrap();
 }
 

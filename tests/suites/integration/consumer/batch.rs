@@ -689,8 +689,8 @@ async fn unhandled_event_writes_little_more_wal_than_a_handled_one(db: TestDb) {
         db.count("SELECT current_setting('server_version_num')::bigint").await >= 150_000,
         "requires `pg_walinspect`"
     );
-    let handled = Box::pin(wal_per_event("ledger.added")).await;
-    let unhandled = Box::pin(wal_per_event("ledger.noted")).await;
+    let handled = wal_per_event("ledger.added").await;
+    let unhandled = wal_per_event("ledger.noted").await;
     report(&format!("{unhandled} WAL bytes per unhandled event, {handled} per handled event"));
     assert!(unhandled * 10 <= handled * 13, "{unhandled} bytes per unhandled event, {handled} per handled event");
 }

@@ -141,9 +141,9 @@ async fn request_with_swallowed_deadlock(once: bool) -> (i64, i64) {
         for _ in 0..3 {
             let result: Result<i32, Failed> = if once {
                 let key = IdempotencyKey::new("key", "body");
-                Box::pin(transact_once(&db.conn, key, work.clone())).await
+                transact_once(&db.conn, key, work.clone()).await
             } else {
-                Box::pin(transact(&db.conn, work.clone())).await
+                transact(&db.conn, work.clone()).await
             };
             if result.is_ok() {
                 break;
@@ -162,7 +162,7 @@ async fn request_with_swallowed_deadlock(once: bool) -> (i64, i64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn request_with_a_swallowed_deadlock_is_stored_once_and_completely() {
-    let once = Box::pin(request_with_swallowed_deadlock(true)).await;
-    let plain = Box::pin(request_with_swallowed_deadlock(false)).await;
+    let once = request_with_swallowed_deadlock(true).await;
+    let plain = request_with_swallowed_deadlock(false).await;
     assert_eq!([once, plain], [(1, 1), (1, 1)], "(debits, credits) of transact_once and transact");
 }

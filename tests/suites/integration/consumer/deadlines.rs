@@ -41,7 +41,7 @@ async fn use_connections(pool: &DatabaseConnection, count: usize) {
 async fn idle_consumer_resumes_after_silent_failover(db: TestDb) {
     feed::create_tables(&db).await;
     feed::register(&db, "billing").await;
-    let (link, pool) = Box::pin(connect(&db)).await;
+    let (link, pool) = connect(&db).await;
     let consumer = feed::consumer(&pool, "billing");
     let mut status = consumer.status();
     tokio::spawn(consumer.run(DatabaseTransport::new(pool).source()));
@@ -61,7 +61,7 @@ async fn idle_consumer_resumes_after_silent_failover(db: TestDb) {
 #[databases(extended(postgres, mariadb))]
 async fn statements_and_commits_in_flight_are_retried_after_silent_failover(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (link, pool) = Box::pin(connect(&db)).await;
+    let (link, pool) = connect(&db).await;
     let (arrive, mut arrivals) = watch::channel(0_usize);
     let (release, gate) = watch::channel(false);
     let handler = async move |event: Added, delivery: Delivery, tx: &Tx| {

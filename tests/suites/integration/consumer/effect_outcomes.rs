@@ -187,9 +187,9 @@ async fn assert_withheld<E: EventSet + Send + 'static>(
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_of_the_event_before_its_handler_withholds_the_value(kind: Kind) {
-    let events = Box::pin(original_and_marker(kind, 1)).await;
-    Box::pin(assert_withheld::<Admitted>(kind, &events, |consumer| consumer)).await;
-    Box::pin(assert_withheld::<Admitted>(kind, &events, ConsumerBuilder::effects_for_erased_events)).await;
+    let events = original_and_marker(kind, 1).await;
+    assert_withheld::<Admitted>(kind, &events, |consumer| consumer).await;
+    assert_withheld::<Admitted>(kind, &events, ConsumerBuilder::effects_for_erased_events).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -198,5 +198,5 @@ async fn erasure_of_only_the_response_before_the_handler_withholds_the_value(db:
     erase(&db.conn, 1).await.unwrap();
     let events = publish(&db, 2).await;
     assert!(!events[0].context.headers.contains_key(outbox_runtime::event::ERASED_HEADER));
-    Box::pin(assert_withheld::<Examined>(db.kind, &events, |consumer| consumer)).await;
+    assert_withheld::<Examined>(db.kind, &events, |consumer| consumer).await;
 }

@@ -8,7 +8,7 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, DbBackend, DbErr, QueryResult, Statement};
 
 pub async fn call(tx: &Tx, sql: &str) -> Result<Vec<QueryResult>, DbErr> {
-    Box::pin(tx.call_risking_partial_commit(Statement::from_string(tx.get_database_backend(), sql))).await
+    tx.call_risking_partial_commit(Statement::from_string(tx.get_database_backend(), sql)).await
 }
 
 /// Creates the procedure `note`, which inserts its argument into `notes` and then runs `last`.
@@ -40,7 +40,7 @@ async fn statements_that_run_others_are_refused(db: TestDb) {
             }
             Err(Failed::OnPurpose)
         };
-        let result = Box::pin(transact(&db.conn, work)).await;
+        let result = transact(&db.conn, work).await;
         assert!(matches!(result, Err(Failed::OnPurpose)), "{sql}: {result:?}");
         assert_eq!(db.rows("notes").await, 0, "{sql}");
     }
@@ -72,7 +72,7 @@ async fn explicit_call_returns_rows_and_shares_the_transaction(db: TestDb) {
             assert_eq!(rows[0].try_get_by_index::<i64>(0)?, 7);
             if commits { Ok(()) } else { Err(Failed::OnPurpose) }
         };
-        let result = Box::pin(transact(&db.conn, work)).await;
+        let result = transact(&db.conn, work).await;
         assert_eq!((result.is_ok(), db.rows("notes").await), (commits, i64::from(commits)), "{result:?}");
     }
 }
@@ -87,7 +87,7 @@ async fn transaction_that_a_procedure_ends_fails_even_if_the_error_is_ignored(db
             assert!(tx.execute_unprepared("INSERT INTO notes VALUES (0)").await.is_err(), "{sql}");
             Ok(())
         };
-        let result = Box::pin(transact(&db.conn, work)).await;
+        let result = transact(&db.conn, work).await;
         assert!(matches!(result, Err(Failed::Tx(TxError::Aborted))), "{sql}: {result:?}");
     }
     // A retry would have repeated the committed rows.

@@ -37,7 +37,7 @@ async fn succeed<E: Send>(_: E, _: Delivery, _: &Tx) -> anyhow::Result<()> {
 async fn open(db: &TestDb) -> Tally {
     db.create_table(tally::Entity).await;
     let mut tally = Tally::open(1, 5);
-    Box::pin(tally.save(&db.conn)).await.unwrap();
+    tally.save(&db.conn).await.unwrap();
     tally
 }
 
@@ -172,7 +172,7 @@ async fn failed_attempt_of_a_starting_instance_keeps_the_count_and_the_retry_tim
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn doctor_fails_once_an_event_has_been_failing_for_two_minutes(db: TestDb) {
     let severity = async || {
-        let findings = Box::pin(examine(&db.conn)).await.unwrap();
+        let findings = examine(&db.conn).await.unwrap();
         findings.into_iter().find(|finding| finding.found.contains("is retrying 1 event")).unwrap().severity
     };
     run_and_stop(mail(&db).retries(hourly()).on(fail::<Added>), &[event("a", 1)]).await;
@@ -185,7 +185,7 @@ async fn doctor_fails_once_an_event_has_been_failing_for_two_minutes(db: TestDb)
 #[databases(sqlite)]
 async fn doctor_fails_once_a_dependency_has_been_unavailable_for_fifteen_minutes(db: TestDb) {
     let severity = async || {
-        let findings = Box::pin(examine(&db.conn)).await.unwrap();
+        let findings = examine(&db.conn).await.unwrap();
         findings.into_iter().find(|finding| finding.found.contains("until a dependency")).unwrap().severity
     };
     let handler = async |_: Added, _: Delivery, _: &Tx| Err(outbox_runtime::consumer::unavailable("down"));

@@ -105,7 +105,7 @@ impl Case {
         };
         let scenario_error = pipeline.inject_faults(self.scenario, &mut rng).await;
         pipeline.scenario_error = scenario_error.or(pipeline.scenario_error.take());
-        if self.batching && !Box::pin(pipeline.until_batched()).await {
+        if self.batching && !pipeline.until_batched().await {
             pipeline.scenario_error.get_or_insert_with(|| "no transaction applied more than one event".into());
         }
         pipeline.stop_writing().await;

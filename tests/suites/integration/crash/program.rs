@@ -90,7 +90,7 @@ pub async fn connect(url: String) -> DatabaseConnection {
 async fn run(role: &str) {
     let producer = connect(setting("PRODUCER").unwrap()).await;
     match role {
-        "writer" => Box::pin(write(&producer)).await,
+        "writer" => write(&producer).await,
         "relay" => relay(producer, publisher().await).await,
         "migrator" => {
             outbox_runtime::migrate(&producer).await.unwrap();
@@ -117,13 +117,13 @@ async fn run(role: &str) {
         }
         "reader" => {
             let source = database_transport(&producer).source();
-            let result = Box::pin(consumer(producer).quarantine_gaps(true).run(source)).await;
+            let result = consumer(producer).quarantine_gaps(true).run(source).await;
             panic!("{result:?}");
         }
         "all" => {
             let writing = async {
                 if setting("WRITES").is_some() {
-                    Box::pin(write(&producer)).await;
+                    write(&producer).await;
                 }
             };
             tokio::join!(consume(producer.clone(), database_transport(&producer).source()), writing);

@@ -75,7 +75,7 @@ async fn renamed_projection_is_shown_with_its_remaining_time() {
 #[tokio::test]
 async fn halted_projection_links_to_its_event_and_continues_after_a_skip() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let (projection, id) = Box::pin(halt_totals(&db)).await;
+    let (projection, id) = halt_totals(&db).await;
     let site = Site::start(&db.conn).await;
     let later =
         db.texts("SELECT event_id FROM outbox_events WHERE event_type = 'user.joined' AND aggregate_id = '2'").await;

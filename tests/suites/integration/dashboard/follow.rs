@@ -165,7 +165,7 @@ async fn replay_command_of_a_gap_selects_its_tenant() {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn aggregate_link_lists_the_events_of_its_tenant(db: TestDb) {
     for tenant in ["acme", "zeta"] {
-        Box::pin(outbox_runtime::aggregate::with_tenant(tenant, append(&db, "a", 1))).await;
+        outbox_runtime::aggregate::with_tenant(tenant, append(&db, "a", 1)).await;
     }
     let site = Site::start(&db.conn).await;
     let search = "events?aggregate_type=card&aggregate_id=a";

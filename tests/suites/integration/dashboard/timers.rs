@@ -60,7 +60,7 @@ async fn superseded_occurrence_is_labelled(db: TestDb) {
     let sweep = Recurring { aggregate: Chore, name: "sweep", schedule: interval(1), missed: Missed::Last, event: due };
     let fail = async |_: ChoreDue, _: Delivery, _: &Tx| Err(permanent("no broom"));
     let release = service(&db).recurring(sweep).consumer("sweeper", |consumer| consumer.on(fail));
-    let app = Box::pin(TestService::new(release)).await.unwrap();
+    let app = TestService::new(release).await.unwrap();
     app.expect_problem("sweeper").advance(2 * HOUR).await.unwrap();
     let id = db.log().await.remove(0).event_id;
     let site = Site::start(&db.conn).await;

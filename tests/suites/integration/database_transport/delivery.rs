@@ -90,7 +90,7 @@ async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: T
     let billing = consumer(&db.conn, "billing").start(new_transport(&db).source()).await.unwrap();
     until_applied(&db, "billing", 3).await;
     billing.stop().await.unwrap();
-    let expire = async || Box::pin(Cleanup::older_than(Duration::ZERO).run(&db.conn)).await.unwrap().deleted;
+    let expire = async || Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap().deleted;
     assert_eq!(expire().await, 0);
 
     let listed = admin::unstable::subscriptions(&db.conn).await.unwrap();

@@ -32,7 +32,7 @@ async fn produce(db: &DatabaseConnection, stop: &CancellationToken) {
             Ok::<_, Failed>(())
         };
         // Saves fail during the failover.
-        let _ = Box::pin(transact(db, append)).await;
+        let _ = transact(db, append).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -71,7 +71,7 @@ async fn promoted_standby_continues_from_a_consistent_earlier_state(kind: Kind) 
     let linked = connect_at(&old, link.address).await;
     let limit = watch::Sender::new(0);
     let stop = CancellationToken::new();
-    let service = Box::pin(start(&linked, limit.subscribe())).await;
+    let service = start(&linked, limit.subscribe()).await;
     let apply_until = async |db: &TestDb, round: i64| {
         limit.send_replace(round);
         db.until("SELECT count(*) FROM applied", 2 * 4 * round).await;
@@ -94,7 +94,7 @@ async fn promoted_standby_continues_from_a_consistent_earlier_state(kind: Kind) 
         until_in_feed(&new, kept + 100).await;
         stop.cancel();
     };
-    tokio::join!(Box::pin(produce(&linked.conn, &stop)), Box::pin(failover));
+    tokio::join!(produce(&linked.conn, &stop), failover);
 
     until_read(&new).await;
     service.stop().await.unwrap();

@@ -234,19 +234,19 @@ async fn forgotten(db: &TestDb) -> Vec<String> {
 /// Like [`start_and_seed`] for three users, but also creates the table of [`forget`] and stops the consumer.
 async fn seed_for_erasures<K: 'static>(db: &TestDb, consumer: ConsumerBuilder<K>) {
     db.run("CREATE TABLE forgotten (seq varchar(10))").await;
-    Box::pin(start_and_seed(db, consumer, 3)).await.stop().await.unwrap();
+    start_and_seed(db, consumer, 3).await.stop().await.unwrap();
 }
 
 /// Returns the ID of the marker.
 async fn erase_buy(db: &TestDb, id: &str) -> Uuid {
     let options = EraseOptions { partial: false, force: true, dry_run: false };
-    Box::pin(erasure::erase(&db.conn, "buy", id, RETRY, options)).await.unwrap().markers[0]
+    erasure::erase(&db.conn, "buy", id, RETRY, options).await.unwrap().markers[0]
 }
 
 /// Returns the state of the first erasure of `buy` 1.
 async fn erasure_state(db: &TestDb) -> Option<ErasureState> {
     let inboxes = [db.conn.clone()];
-    Box::pin(erasure::history(&db.conn, "buy", "1", None, &inboxes)).await.unwrap()[0].consumers[0].state
+    erasure::history(&db.conn, "buy", "1", None, &inboxes).await.unwrap()[0].consumers[0].state
 }
 
 async fn read_feed<K: 'static>(db: &TestDb, consumer: ConsumerBuilder<K>) {
@@ -317,10 +317,10 @@ async fn filtered_erasure_halts_a_projection_and_its_skip_survives_rebuilds(db: 
     let running = start(&db, users().on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("wrong table")))).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::Halted { .. })).await;
     running.stop().await.unwrap();
-    let findings = Box::pin(admin::unstable::examine(&db.conn)).await.unwrap();
+    let findings = admin::unstable::examine(&db.conn).await.unwrap();
     assert!(findings.iter().any(|finding| finding.found.contains("2 erasures behind it")), "{findings:?}");
 
-    Box::pin(EventRepair::new(Target::Consumer("totals"), first, Change::Skip).apply(&db.conn, RETRY)).await.unwrap();
+    EventRepair::new(Target::Consumer("totals"), first, Change::Skip).apply(&db.conn, RETRY).await.unwrap();
     read_feed(&db, users().on(forget)).await;
     assert_eq!(inbox(&db).await, [6, 5, 0]);
     assert_eq!(rebuild(&db, users().on(forget)).await.unwrap().skipped, [first]);
@@ -354,7 +354,7 @@ async fn switch_with_erasure_handler(db: &TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn overtaken_erasures_of_an_added_aggregate_are_applied_once(db: TestDb) {
-    Box::pin(switch_with_erasure_handler(&db)).await;
+    switch_with_erasure_handler(&db).await;
     erase_twice(&db).await;
     order(&db, 1..=1).await;
     let events = publish(&db).await;
@@ -365,7 +365,7 @@ async fn overtaken_erasures_of_an_added_aggregate_are_applied_once(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn originals_that_arrive_after_a_filtered_erasure_are_dropped(db: TestDb) {
-    Box::pin(switch_with_erasure_handler(&db)).await;
+    switch_with_erasure_handler(&db).await;
     order(&db, 4..=4).await;
     order(&db, 4..=4).await;
     let originals = publish(&db).await;
@@ -382,7 +382,7 @@ async fn originals_that_arrive_after_a_filtered_erasure_are_dropped(db: TestDb) 
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn lost_erasure_of_a_filtered_aggregate_is_reported_and_repaired(db: TestDb) {
-    Box::pin(switch_with_erasure_handler(&db)).await;
+    switch_with_erasure_handler(&db).await;
     erase_buy(&db, "1").await;
     order(&db, 1..=1).await;
     publish(&db).await;

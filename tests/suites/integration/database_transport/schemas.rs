@@ -79,9 +79,9 @@ async fn handler_cannot_select_another_database(db: TestDb) {
 
 #[databases(postgres)]
 async fn handler_selects_a_schema_with_another_outbox(db: TestDb) {
-    let (tenant, name, select) = Box::pin(create_tenant(&db)).await;
+    let (tenant, name, select) = create_tenant(&db).await;
     let shared = with_pool(&db, 3).await;
-    Box::pin(assert_only_application_rows_follow_the_handler(&shared, &name, select)).await;
+    assert_only_application_rows_follow_the_handler(&shared, &name, select).await;
     assert_library_tables_are_empty(&tenant).await;
 }
 
@@ -91,13 +91,13 @@ async fn handler_selects_a_schema_without_an_outbox(db: TestDb) {
     setup.run("CREATE SCHEMA acme; SET search_path = acme").await;
     create_tables(&setup).await;
     let shared = with_pool(&db, 1).await;
-    Box::pin(assert_only_application_rows_follow_the_handler(&shared, "acme", "SET search_path = acme".into())).await;
+    assert_only_application_rows_follow_the_handler(&shared, "acme", "SET search_path = acme".into()).await;
 }
 
 #[databases(postgres, mariadb)]
 async fn application_selects_a_schema_on_the_pool(db: TestDb) {
     create_tables(&db).await;
-    let (tenant, _, select) = Box::pin(create_tenant(&db)).await;
+    let (tenant, _, select) = create_tenant(&db).await;
     let shared = with_pool(&db, 1).await;
     let service =
         Service::builder(shared.conn.clone()).transport(new_transport(&shared)).consumer("billing", |c| c.on(record));

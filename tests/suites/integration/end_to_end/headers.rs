@@ -21,7 +21,7 @@ fn headers(entries: &[(&str, &str)]) -> Headers {
 }
 
 async fn forward_tenant(_: OrderRaised, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
-    with_headers([("tenant", &delivery.headers()["tenant"])], Box::pin(Order::place(1).save(tx))).await?;
+    with_headers([("tenant", &delivery.headers()["tenant"])], Order::place(1).save(tx)).await?;
     Ok(())
 }
 
@@ -31,7 +31,7 @@ async fn headers_reach_handler_and_are_forwarded_only_explicitly(db: TestDb) {
     let inner = with_headers([("actor", "inner")], async { Order::place(1) });
     let mut order = with_headers([("actor", "outer"), ("X-Region", "eu")], inner).await;
     order.emit(OrderRaised { by_cents: 1 }).with_header("actor", ACTOR);
-    let save = with_headers([("tenant", "acme"), ("actor", "save")], Box::pin(order.save(&db.conn)));
+    let save = with_headers([("tenant", "acme"), ("actor", "save")], order.save(&db.conn));
     let cause = correlated("request-17", save).await.unwrap().events[1].event_id.to_string();
 
     let transport = LocalTransport::new(["audit"]).unwrap();
@@ -57,12 +57,12 @@ async fn headers_reach_handler_and_are_forwarded_only_explicitly(db: TestDb) {
 async fn invalid_header_fails_save_and_keeps_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut order = Order::place(1);
-    let error = with_headers([("outbox-replay", "1")], Box::pin(order.save(&db.conn))).await.unwrap_err();
+    let error = with_headers([("outbox-replay", "1")], order.save(&db.conn)).await.unwrap_err();
     assert!(
         matches!(&error, SaveError::Header { source, .. } if source.to_string().contains("is reserved")),
         "{error:?}"
     );
-    let error = correlated("x".repeat(1025), Box::pin(order.save(&db.conn))).await.unwrap_err();
+    let error = correlated("x".repeat(1025), order.save(&db.conn)).await.unwrap_err();
     assert!(
         matches!(&error, SaveError::Header { source, .. } if source.to_string().contains("but the limit is")),
         "{error:?}"

@@ -273,7 +273,7 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, transport: &impl T
             consumers[0].status.wait_for(|status| status.applied >= 10).await.unwrap();
             // Without a relay, a replay provides the duplicates.
             let replay = Replay::publish(pool.clone(), Selection::all(), transport.publisher().unwrap());
-            Box::pin(replay.accept_gaps().run()).await.unwrap();
+            replay.accept_gaps().run().await.unwrap();
         }
         let consumers_first = rng.random();
         if consumers_first {

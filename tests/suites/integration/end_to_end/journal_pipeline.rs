@@ -79,9 +79,9 @@ impl Pipeline {
         let position = self.reference.applied;
         self.reference.apply(step);
         within(Box::pin(self.execute(step, position))).await;
-        Box::pin(self.check_progress()).await;
-        Box::pin(self.converge()).await;
-        Box::pin(self.check_progress()).await;
+        self.check_progress().await;
+        self.converge().await;
+        self.check_progress().await;
     }
 
     /// Repairs everything, and checks that a rebuild changes neither the rows nor the verdict.
@@ -127,8 +127,8 @@ impl Pipeline {
                 self.instances.insert(release, instance);
             }
             Step::Stop(release) => self.instances.remove(&release).unwrap().stop().await.unwrap(),
-            Step::Repair(repair) => Box::pin(self.repair(position, repair)).await,
-            Step::Rebuild => Box::pin(self.rebuild()).await,
+            Step::Repair(repair) => self.repair(position, repair).await,
+            Step::Rebuild => self.rebuild().await,
             Step::Wait => {
                 let is_drained = self.reference.is_drained();
                 let timeout = if is_drained { TIMEOUT } else { PROGRESS_DELAY };
@@ -185,7 +185,7 @@ impl Pipeline {
             (Repair::Replace, EventType::Discounted) => replace(&Discounted { cents: REPLACED_CENTS }),
             (Repair::Replace, EventType::Launched) => replace(&Launched { cents: REPLACED_CENTS }),
         };
-        Box::pin(EventRepair::new(target, event_id, change).apply(&self.db.conn, AUDIT)).await.unwrap();
+        EventRepair::new(target, event_id, change).apply(&self.db.conn, AUDIT).await.unwrap();
     }
 
     fn repaired(&self, repair: Repair) -> BTreeSet<Uuid> {

@@ -362,7 +362,7 @@ impl Pipeline {
         let with_timer = reference.streams.iter().filter(|(_, stream)| stream.timer.is_some());
         let expected: Vec<_> = with_timer.map(|(key, _)| aggregate_id(*key)).collect();
         assert_eq!(self.db.texts("SELECT aggregate_id FROM outbox_timers ORDER BY aggregate_id").await, expected);
-        Box::pin(self.assert_erased(reference)).await;
+        self.assert_erased(reference).await;
     }
 
     /// Checks that no personal data precedes an erasure in the log, or in a consumer that has received the erasure.
@@ -398,16 +398,16 @@ impl Pipeline {
                 with_headers(PERSONAL, Box::pin(self.change(order_id(order), events, outcome))).await;
             }
             Step::Schedule { order } => with_headers(PERSONAL, Box::pin(self.schedule(order_id(order)))).await,
-            Step::ChangeTimer { order, change } => Box::pin(self.change_timer(order_id(order), change)).await,
+            Step::ChangeTimer { order, change } => self.change_timer(order_id(order), change).await,
             Step::SetRejecting { order, rejects } => self.publisher.rejects[order].store(rejects, Ordering::SeqCst),
             Step::Relay { lost_for } => {
                 self.lose_for(lost_for);
-                Box::pin(self.relay(reference)).await;
+                self.relay(reference).await;
                 self.lose_for(None);
             }
             Step::Outage => {
                 self.publisher.is_down.store(true, Ordering::SeqCst);
-                let relay = Box::pin(long_lease_relay(&db, self.publisher.clone()).start()).await.unwrap();
+                let relay = long_lease_relay(&db, self.publisher.clone()).start().await.unwrap();
                 relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
                 relay.stop().await.unwrap();
                 self.publisher.is_down.store(false, Ordering::SeqCst);
@@ -424,21 +424,21 @@ impl Pipeline {
                 };
                 self.repair(Target::Outbox, self.event_id(order, sequence).await, change).await;
             }
-            Step::Erase { order } => Box::pin(self.erase(order_id(order))).await,
+            Step::Erase { order } => self.erase(order_id(order)).await,
             Step::Cleanup => {
-                Box::pin(Cleanup::older_than(Duration::ZERO).run(&db)).await.unwrap();
+                Cleanup::older_than(Duration::ZERO).run(&db).await.unwrap();
             }
             Step::Replay => {
                 let replay = Replay::publish(db, Selection::all(), self.publisher.inner.clone());
-                Box::pin(replay.accept_gaps().run()).await.unwrap();
+                replay.accept_gaps().run().await.unwrap();
             }
             Step::Join { role, batches, .. } | Step::Start { role, batches } => {
-                Box::pin(self.start(reference, role, batches)).await;
+                self.start(reference, role, batches).await;
             }
             Step::Stop(role) => {
                 self.stop(role).await;
             }
-            Step::SetPaused { role, paused } => Box::pin(self.set_paused(role, paused)).await,
+            Step::SetPaused { role, paused } => self.set_paused(role, paused).await,
             Step::SetUnavailable { role, unavailable } => {
                 self.application.outages.lock().unwrap().insert(name(role), unavailable);
             }
@@ -455,7 +455,7 @@ impl Pipeline {
                         self.repair(target, event.event_id, if skips { Change::Skip } else { Change::Retry }).await;
                     }
                 }
-                Box::pin(self.start(reference, role, batches)).await;
+                self.start(reference, role, batches).await;
             }
             Step::Rebuild(role) => {
                 rebuild_running(&self.db, name(role)).await.unwrap();
@@ -541,7 +541,7 @@ impl Pipeline {
     }
 
     async fn repair(&self, target: Target<'_>, event_id: Uuid, change: Change) {
-        Box::pin(EventRepair::new(target, event_id, change).apply(&self.db.conn, AUDIT)).await.unwrap();
+        EventRepair::new(target, event_id, change).apply(&self.db.conn, AUDIT).await.unwrap();
     }
 
     fn lose_for(&self, role: Option<Role>) {
@@ -552,12 +552,11 @@ impl Pipeline {
 
     async fn relay(&self, reference: &Reference) {
         if let AnyPublisher::Database(inner) = &self.publisher.inner {
-            let timers =
-                Box::pin(Service::builder(self.db.conn.clone()).transport(inner.clone()).start()).await.unwrap();
+            let timers = Service::builder(self.db.conn.clone()).transport(inner.clone()).start().await.unwrap();
             self.converge(reference).await;
             return timers.stop().await.unwrap();
         }
-        let relay = Box::pin(long_lease_relay(&self.db.conn, self.publisher.clone()).start()).await.unwrap();
+        let relay = long_lease_relay(&self.db.conn, self.publisher.clone()).start().await.unwrap();
         self.converge(reference).await;
         let mut expected = Vec::new();
         for (key, stream) in reference.streams.iter().filter(|(_, stream)| stream.is_quarantined) {
@@ -654,7 +653,7 @@ impl Pipeline {
         let deadline = Instant::now() + TIMEOUT * 5 / 6;
         let expected = Snapshot::expected(reference);
         loop {
-            let actual = Box::pin(self.snapshot()).await.normalized(reference);
+            let actual = self.snapshot().await.normalized(reference);
             assert_eq!(excess(&actual.effects, &expected.effects), None, "unexpected effect");
             assert_eq!(excess(&actual.log, &expected.log), None, "unexpected event");
             if actual == expected {

@@ -126,9 +126,9 @@ async fn every_statement_is_prepared_in_a_transaction(db: TestDb) {
     within(Rebuild::new("totals").run(&pool, audit)).await.unwrap();
     Projection::is_caught_up(&pool, "totals", TIMEOUT).await.unwrap();
     assert!(Projection::has_caught_up_once(&pool, "totals").await.unwrap());
-    Box::pin(admin::unstable::status(&pool)).await.unwrap();
-    Box::pin(admin::unstable::examine(&pool)).await.unwrap();
-    Box::pin(admin::erasure::erase(&pool, "unknown", "1", audit, EraseOptions::default())).await.unwrap_err();
+    admin::unstable::status(&pool).await.unwrap();
+    admin::unstable::examine(&pool).await.unwrap();
+    admin::erasure::erase(&pool, "unknown", "1", audit, EraseOptions::default()).await.unwrap_err();
     within(service.stop()).await.unwrap();
 
     // The application's own query shows that the proxy detects such statements.

@@ -103,7 +103,7 @@ impl Inbox {
 
     async fn reset_positions(&self, shards: &[&TestDb]) -> Result<admin::unstable::ResetPositions, AdminError> {
         let logs: Vec<_> = shards.iter().map(|db| db.conn.clone()).collect();
-        Box::pin(admin::unstable::reset_positions(&self.0.conn, "billing", &logs, Audit::new("ada", "failover"))).await
+        admin::unstable::reset_positions(&self.0.conn, "billing", &logs, Audit::new("ada", "failover")).await
     }
 
     /// Returns the report and the number of queued events.
@@ -213,7 +213,7 @@ async fn root_that_has_left_without_events_can_move_back(kind: Kind) {
     let a = shard(kind, "a").await;
     let b = shard(kind, "b").await;
     a.run("INSERT INTO tallies (id, total, paid) VALUES (1, 0, false)").await;
-    Box::pin(Tally::read(&a.conn, 1).await.unwrap().delete(&a.conn)).await.unwrap();
+    Tally::read(&a.conn, 1).await.unwrap().delete(&a.conn).await.unwrap();
     let _ = open(&b, 1, 2).await;
     move_tally(&b, &a, 1).await;
     assert_eq!(a.texts("SELECT producer_id FROM outbox_sequences WHERE last_sequence = 2").await, ["b"]);
@@ -226,7 +226,7 @@ async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
     let _ = open(&a, 1, 2).await;
     move_tally(&a, &b, 1).await;
     let erase = transact(&a.conn, async |tx: &Tx| Tally::erase(tx, 1_i64).await);
-    let erasure = Box::pin(erase).await.unwrap();
+    let erasure = erase.await.unwrap();
     assert_eq!((erasure.events, a.rows("outbox_events").await), (2, 2));
     assert_eq!(a.texts("SELECT aggregate_id FROM outbox_audit WHERE kind = 'erase'").await, ["1"]);
 }
@@ -246,7 +246,7 @@ async fn aggregate_cannot_move_while_it_has_a_timer(kind: Kind) {
     from.rollback().await.unwrap();
 
     let cancel = async |tx: &Tx| Tally::cancel_timer_for(tx, 1_i64, "raise").await;
-    assert!(Box::pin(transact(&a.conn, cancel)).await.unwrap());
+    assert!(transact(&a.conn, cancel).await.unwrap());
     let from = a.begin().await;
     assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(1));
 }
@@ -338,7 +338,7 @@ async fn append_as(db: &TestDb, tenant: &str) -> Result<i64, SaveError> {
         let stored = Tally::append(tx, 1_i64, Raised { by: 1, total: 1 }).await?;
         Ok::<_, SaveError>(stored.aggregate_sequence)
     });
-    with_tenant(tenant, Box::pin(append)).await
+    with_tenant(tenant, append).await
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -370,7 +370,7 @@ async fn tenants_do_not_share_idempotency_keys(db: TestDb) {
     for (tenant, key, response, expected) in requests {
         let key = IdempotencyKey::new(key, "body");
         let request = transact_once(&db.conn, key, async move |_: &Tx| Ok::<_, sea_orm::DbErr>(response));
-        assert_eq!(with_tenant(tenant, Box::pin(request)).await.unwrap(), expected);
+        assert_eq!(with_tenant(tenant, request).await.unwrap(), expected);
     }
 }
 
@@ -394,7 +394,7 @@ async fn tenant_changes_only_its_own_timers(db: TestDb) {
     let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
     let mut tally = Tally::open(1, 0);
     tally.schedule_timer("raise", tomorrow, Raised { by: 1, total: 1 });
-    with_tenant("acmé", Box::pin(tally.save(&db.conn))).await.unwrap();
+    with_tenant("acmé", tally.save(&db.conn)).await.unwrap();
     for (tenant, is_owner) in [("acm", false), ("acmé", true)] {
         let change = transact(&db.conn, async |tx: &Tx| {
             let is_listed = !Tally::timers_for(tx, 1_i64).await?.is_empty();
@@ -402,7 +402,7 @@ async fn tenant_changes_only_its_own_timers(db: TestDb) {
             Tally::schedule_timer_for(tx, 1_i64, "raise", tomorrow, Raised { by: 2, total: 2 }).await?;
             Ok::<_, SaveError>([is_listed, is_cancelled])
         });
-        assert_eq!(with_tenant(tenant, Box::pin(change)).await.unwrap(), [is_owner; 2]);
+        assert_eq!(with_tenant(tenant, change).await.unwrap(), [is_owner; 2]);
         assert_eq!(db.rows("outbox_timers").await, 2);
     }
 }
@@ -435,13 +435,13 @@ async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kin
     let db = shard(kind, "a").await;
     let mut root = TenantTally::new(tally::Model { id: 1, total: 1, paid: false });
     root.emit(Raised { by: 1, total: 1 });
-    let error = Box::pin(root.save(&db.conn)).await.unwrap_err();
+    let error = root.save(&db.conn).await.unwrap_err();
     assert_error!(error, SaveError::Refused, "cannot use aggregate", "`tenant_tally`");
     assert_eq!((db.rows("tallies").await, db.rows("outbox_sequences").await), (0, 0));
 
-    with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
+    with_tenant("acme", root.save(&db.conn)).await.unwrap();
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);
-    assert_error!(Box::pin(root.delete(&db.conn)).await, Err(SaveError::Refused), "cannot use aggregate");
+    assert_error!(root.delete(&db.conn).await, Err(SaveError::Refused), "cannot use aggregate");
     assert_eq!(db.rows("tallies").await, 1);
 }
 
@@ -459,12 +459,12 @@ async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
     );
     tx.rollback().await.unwrap();
     let options = erasure::EraseOptions::default();
-    let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"), options)).await;
+    let erased = erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"), options).await;
     assert!(format!("{erased:?}").contains("without a tenant; use `with_tenant`"), "{erased:?}");
     assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_audit").await), (0, 0));
 
     let tx = db.begin().await;
-    let copied = Box::pin(admin::copy_sequence::<TenantTally>(&tx, &tx, 1)).await;
+    let copied = admin::copy_sequence::<TenantTally>(&tx, &tx, 1).await;
     assert_error!(copied, Err(AdminError::Refused), "cannot copy the sequence");
     with_tenant("acme", TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 })).await.unwrap();
     assert_eq!(with_tenant("acme", TenantTally::erase(&NotCancelSafe(&tx), 1_i64)).await.unwrap().events, 1);
@@ -477,17 +477,17 @@ async fn timers_are_unavailable_without_a_required_tenant(kind: Kind) {
     let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
     let mut root = TenantTally::new(tally::Model { id: 1, total: 1, paid: false });
     root.schedule_timer("raise", tomorrow, Raised { by: 1, total: 1 });
-    with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
+    with_tenant("acme", root.save(&db.conn)).await.unwrap();
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
-    let listed = Box::pin(transact(&db.conn, list)).await;
+    let listed = transact(&db.conn, list).await;
     assert_error!(listed, Err(SaveError::Refused), "cannot use aggregate");
     let cancel = async |tx: &Tx| TenantTally::cancel_timer_for(tx, 1_i64, "raise").await;
-    let cancelled = Box::pin(transact(&db.conn, cancel)).await;
+    let cancelled = transact(&db.conn, cancel).await;
     assert_error!(cancelled, Err(SaveError::Refused), "cannot use aggregate");
 
     let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
-    let listed = with_tenant("acme", Box::pin(transact(&db.conn, list))).await.unwrap();
+    let listed = with_tenant("acme", transact(&db.conn, list)).await.unwrap();
     assert_eq!((listed.len(), listed[0].name.as_str(), listed[0].tenant.as_deref()), (1, "raise", Some("acme")));
 }
 
@@ -535,7 +535,7 @@ async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
     append_as(&a, "acme").await.unwrap();
     let from = a.begin().await;
     let to = b.begin().await;
-    with_tenant("acme", Box::pin(admin::copy_sequence::<Tally>(&from, &to, 1))).await.unwrap();
+    with_tenant("acme", admin::copy_sequence::<Tally>(&from, &to, 1)).await.unwrap();
     to.commit().await.unwrap();
     from.commit().await.unwrap();
     append_as(&b, "acme").await.unwrap();

@@ -41,17 +41,17 @@ use super::{
 
 /// Runs the steps and then the repairs. Calls `on_step` before each of the former.
 async fn run_steps(kind: Kind, mut reference: Reference, steps: Vec<Step>, on_step: impl Fn()) {
-    let mut pipeline = Box::pin(Pipeline::new(kind, reference.transport)).await;
+    let mut pipeline = Pipeline::new(kind, reference.transport).await;
     for step in steps {
         on_step();
         report(&format!("  {step:?}"));
         reference.apply(step);
-        Box::pin(pipeline.run(&reference, step)).await;
+        pipeline.run(&reference, step).await;
     }
     while let Some(step) = reference.next_repair() {
         report(&format!("  to drain: {step:?}"));
         reference.apply(step);
-        Box::pin(pipeline.run(&reference, step)).await;
+        pipeline.run(&reference, step).await;
     }
     assert!(reference.is_drained(), "the repairs have left events: {reference:#?}");
 }
@@ -94,12 +94,12 @@ fn run_journal_seed(kind: Kind, seed: u64) -> Result<(), String> {
     };
     run_sequence(&sequences, seed, true, |reference, steps, on_step| {
         block_on(Box::pin(async {
-            let mut pipeline = Box::pin(Pipeline::new(kind, reference, batch_size)).await;
+            let mut pipeline = Pipeline::new(kind, reference, batch_size).await;
             for step in steps {
                 on_step();
                 pipeline.run(step).await;
             }
-            Box::pin(pipeline.finish()).await;
+            pipeline.finish().await;
         }));
     })
 }
@@ -195,7 +195,7 @@ fn bill_waits_for_the_row_of_a_lost_order(kind: Kind) {
 async fn failing_event_of_a_new_type_is_retried_while_the_old_release_runs(kind: Kind) {
     use journal_reference::{EventType, Reference, Step};
 
-    let mut pipeline = Box::pin(journal_pipeline::Pipeline::new(kind, Reference::new(false), Some(1))).await;
+    let mut pipeline = journal_pipeline::Pipeline::new(kind, Reference::new(false), Some(1)).await;
     for step in [
         Step::Start(Release::New),
         Step::Stop(Release::Old),
@@ -205,7 +205,7 @@ async fn failing_event_of_a_new_type_is_retried_while_the_old_release_runs(kind:
     ] {
         pipeline.run(step).await;
     }
-    Box::pin(pipeline.finish()).await;
+    pipeline.finish().await;
 }
 
 /// Checks that a deliberate bug makes one of the first seeds fail with a missing row.

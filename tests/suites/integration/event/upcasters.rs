@@ -66,7 +66,7 @@ async fn rewrite_log(db: &TestDb, event_type: &str, payload: Value) {
 
 async fn startup_error(consumer: ConsumerBuilder) -> UpcasterError {
     let (_, source) = Broker::new();
-    match within(Box::pin(consumer.run(source))).await {
+    match within(consumer.run(source)).await {
         Err(ConsumerError::Upcaster(error)) => error,
         other => panic!("{other:?}"),
     }

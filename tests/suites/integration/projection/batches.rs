@@ -51,7 +51,7 @@ fn slow(db: &DatabaseConnection, millis: u64) -> ProjectionBuilder {
 }
 
 async fn reason(db: &TestDb) -> Option<String> {
-    Box::pin(admin::consumer_health(&db.conn)).await.unwrap().remove(0).unbatched_reason
+    admin::consumer_health(&db.conn).await.unwrap().remove(0).unbatched_reason
 }
 
 async fn assert_batched(db: &TestDb) {
@@ -60,7 +60,7 @@ async fn assert_batched(db: &TestDb) {
 }
 
 async fn assert_runs_singly(db: &TestDb, projection: ProjectionBuilder, expected: &str) {
-    assert_eq!(Box::pin(catch_up(db, projection)).await.failures, 0);
+    assert_eq!(catch_up(db, projection).await.failures, 0);
     assert_eq!((db.rows("seen").await, db.count(LARGEST_BATCH).await), (EVENTS, 1));
     let reason = reason(db).await.unwrap();
     assert!(reason.contains(expected), "{reason}");

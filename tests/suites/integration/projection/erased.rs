@@ -43,7 +43,7 @@ async fn rebuild_halts_at_an_erased_event_that_violates_a_constraint(db: TestDb)
     assert!(matches!(error, RebuildError::Halted { event_id, .. } if event_id == second), "{error:?}");
     let skip = format!("`outbox parked skip {second} --consumer addresses --reason TEXT`");
     assert!(error.to_string().contains("`is_erased`") && error.to_string().contains(&skip), "{error}");
-    let findings = Box::pin(admin::unstable::examine(&db.conn)).await.unwrap();
+    let findings = admin::unstable::examine(&db.conn).await.unwrap();
     assert!(findings.iter().any(|finding| finding.found.contains("3 erasures behind it")), "{findings:?}");
 
     catch_up(&db, addresses(&db, true)).await;

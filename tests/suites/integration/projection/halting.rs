@@ -122,7 +122,7 @@ async fn halt_is_reported_and_affects_neither_readiness_nor_other_readers(db: Te
     let parked = Consumption::Parked(Some(Reason::Quarantined));
     for (user, expected) in [(1, Consumption::Applied), (2, parked), (4, Consumption::Halted(event))] {
         let wait = admin::wait_for_consumer(&db.conn, "journal", event_of(&db, user).await, HOUR);
-        assert_eq!(within(Box::pin(wait)).await.unwrap(), expected);
+        assert_eq!(within(wait).await.unwrap(), expected);
     }
     let report =
         Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO).run().await.unwrap();
@@ -176,12 +176,12 @@ async fn assert_rollback_halts<E: EventSet + Send + 'static>(db: &TestDb, emit: 
 
 #[databases(sqlite, postgres, mariadb)]
 async fn old_release_halts_at_a_type_that_a_new_one_has_added(db: TestDb) {
-    Box::pin(assert_rollback_halts::<Visited>(&db, visit(&db, 2..=2))).await;
+    assert_rollback_halts::<Visited>(&db, visit(&db, 2..=2)).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn old_release_halts_at_an_aggregate_that_a_new_one_has_added(db: TestDb) {
-    Box::pin(assert_rollback_halts::<Ordered>(&db, order(&db, 2..=2))).await;
+    assert_rollback_halts::<Ordered>(&db, order(&db, 2..=2)).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -200,10 +200,10 @@ async fn child_before_its_parent_halts_a_projection_unless_it_orders_by_aggregat
 }
 
 async fn assert_needs_option<S: Source + 'static>(builder: impl Fn() -> ProjectionBuilder, source: impl Fn() -> S) {
-    let refused = within(Box::pin(builder().start(source()))).await;
+    let refused = within(builder().start(source())).await;
     let Err(ConsumerError::InvalidConfig(problem)) = &refused else { panic!("{}: {refused:?}", builder().name()) };
     assert!(problem.contains("order_by_aggregate"), "{problem}");
-    let instance = within(Box::pin(builder().order_by_aggregate().start(source()))).await.unwrap();
+    let instance = within(builder().order_by_aggregate().start(source())).await.unwrap();
     within(instance.stop()).await.unwrap();
 }
 
@@ -220,7 +220,7 @@ async fn setups_without_one_order_must_order_by_aggregate(db: TestDb) {
     let pool = db.connect().await;
     let local =
         named("local").settings(concurrency(1)).outbox(pool.clone()).start(DatabaseTransport::new(pool).source());
-    caught_up(&within(Box::pin(local)).await.unwrap()).await;
+    caught_up(&within(local).await.unwrap()).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -87,7 +87,7 @@ async fn catch_up_ignores_a_replay(db: TestDb) {
     make_ledger(&db.conn).await;
     subscribe(&db, "other").await.unwrap();
     join_in_reverse(&db, 1).await;
-    within(Box::pin(Replay::publish(db.conn.clone(), Selection::all(), new_transport(&db)).run())).await.unwrap();
+    within(Replay::publish(db.conn.clone(), Selection::all(), new_transport(&db)).run()).await.unwrap();
     assert!(db.count("SELECT count(headers) FROM outbox_feed").await > 0);
     join_in_reverse(&db, 3).await;
     let status = catch_up(&db, journal(&db)).await;
@@ -196,7 +196,7 @@ async fn service_deletes_nothing_until_all_its_readers_have_subscribed(db: TestD
         assert_eq!(db.rows("outbox_events").await, 3);
         is_reachable.send_replace(true);
     });
-    let service = tokio::join!(within(Box::pin(service.start())), meanwhile).0.unwrap();
+    let service = tokio::join!(within(service.start()), meanwhile).0.unwrap();
     db.until("SELECT count(*) FROM outbox_events", 0).await;
     within(service.stop()).await.unwrap();
 }

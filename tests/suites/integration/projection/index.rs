@@ -128,7 +128,7 @@ impl Search {
     }
 
     async fn deploy(&self, db: &TestDb) -> TestService {
-        Box::pin(TestService::new(Service::builder(db.conn.clone()).index("journal", self.clone()))).await.unwrap()
+        TestService::new(Service::builder(db.conn.clone()).index("journal", self.clone())).await.unwrap()
     }
 
     async fn assert_equals_table(&self, db: &TestDb) {
@@ -259,7 +259,7 @@ async fn erase(db: &TestDb, id: i64) {
         User::erase(tx, id).await?;
         Ok::<_, Failed>(())
     };
-    Box::pin(transact(&db.conn, erase)).await.unwrap();
+    transact(&db.conn, erase).await.unwrap();
 }
 
 async fn failing_ids(db: &TestDb) -> Vec<String> {
@@ -371,7 +371,7 @@ async fn save_that_commits_after_its_page_arrives(db: TestDb) {
         drop(is_open.wait_for(|is_open| *is_open).await);
         start(&db, search.builder(&db.conn)).await
     };
-    let (saved, _instance) = tokio::join!(Box::pin(save), Box::pin(subscribe));
+    let (saved, _instance) = tokio::join!(save, subscribe);
     saved.unwrap();
     search.assert_equals_table(&db).await;
     assert_eq!(search.names()[0], "Ada");
@@ -474,7 +474,7 @@ async fn stopping_instance_keeps_the_lease_until_its_call_ends(db: TestDb) {
         assert_eq!(search.call_sizes().len(), call);
         search.set_mode(Mode::Up);
     };
-    tokio::join!(within(first.stop()), Box::pin(release)).0.unwrap();
+    tokio::join!(within(first.stop()), release).0.unwrap();
     search.assert_equals_table(&db).await;
 }
 
@@ -547,7 +547,7 @@ async fn kills_during_calls_quarantine_nothing(db: TestDb) {
 
 /// Returns the severity with which `doctor` reports the failures of the index.
 async fn reported_failure(db: &TestDb) -> Option<Severity> {
-    let findings = Box::pin(examine_quickly(&db.conn)).await.unwrap();
+    let findings = examine_quickly(&db.conn).await.unwrap();
     findings.iter().find(|finding| finding.found.contains("failed to send")).map(|finding| finding.severity)
 }
 
@@ -676,8 +676,7 @@ async fn erasure_finishes_in_simulated_time(db: TestDb) {
     join(&db, 1..=1).await;
     let search = Search::new(Mode::Up);
     let service = Service::builder(db.conn.clone()).index("journal", search);
-    let app =
-        Box::pin(TestService::builder().start_at(chrono::Utc::now() + DAY).service(service).start()).await.unwrap();
+    let app = TestService::builder().start_at(chrono::Utc::now() + DAY).service(service).start().await.unwrap();
     app.settle().await.unwrap();
     erase(&db, 1).await;
     app.advance(DAY).await.unwrap();
@@ -706,7 +705,7 @@ async fn failing_event_delays_no_later_one_and_is_never_quarantined(db: TestDb) 
     app.settle().await.unwrap();
     db.run("UPDATE people SET name = 'Ada'").await;
     let append = async |tx: &Tx| Buy::append_all(tx, [3, 1].map(|user| (1, Ordered { user }))).await;
-    Box::pin(transact(&db.conn, append)).await.unwrap();
+    transact(&db.conn, append).await.unwrap();
     assert_problem(app.advance(3 * DAY).await, "journal", ProblemKind::Failing, "the person is missing");
     assert_eq!(search.names(), ["Ada", "person 2"]);
     db.run("INSERT INTO people VALUES (3, 'Ada')").await;
@@ -820,7 +819,7 @@ async fn index_on_a_broker_needs_no_options_and_no_order(db: TestDb) {
     create_people(&db, 1..=2).await;
     let search = Search::new(Mode::Up);
     let (broker, source) = Broker::new();
-    let _instance = within(Box::pin(search.builder(&db.conn).start(source))).await.unwrap();
+    let _instance = within(search.builder(&db.conn).start(source)).await.unwrap();
     search.until_name(2, Some("person 2")).await;
     for name in ["Ada", "Grace", "Edsger"] {
         rename(&db, 1..=1, name).await;
@@ -867,12 +866,12 @@ async fn unsupported_combinations_are_refused(db: TestDb) {
         new().settings(concurrency(2)).into(),
         new().rate_limit(1).into(),
     ] {
-        let error = Box::pin(index.start(new_transport(&db).source())).await.unwrap_err();
+        let error = index.start(new_transport(&db).source()).await.unwrap_err();
         assert!(matches!(&error, ConsumerError::InvalidConfig(text) if text.contains("`index` cannot")), "{error}");
     }
     let consumer = start(&db, Consumer::builder(db.conn.clone(), "journal").on(record::<Visited>)).await;
     within(consumer.stop()).await.unwrap();
-    let error = Box::pin(new().start(new_transport(&db).source())).await.unwrap_err();
+    let error = new().start(new_transport(&db).source()).await.unwrap_err();
     assert!(error.to_string().contains("has run as a consumer"), "{error}");
     assert_error!(admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::Refused), "is not an index");
 }
@@ -882,14 +881,14 @@ async fn erasure_reaches_the_index_from_an_aggregate_outside_its_set(db: TestDb)
     create_people(&db, 1..=3).await;
     db.create_table(tally::Entity).await;
     // Only the first tally has an event.
-    Box::pin(Tally::open(1, 0).save(&db.conn)).await.unwrap();
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
     db.run("INSERT INTO tallies (id, total, paid) VALUES (2, 0, false)").await;
     let search = Search::new(Mode::Up);
     let _instance = search.fill(&db).await;
     db.run("UPDATE people SET name = '' WHERE id < 3").await;
     for id in [1_i64, 2] {
         let erase = async |tx: &Tx| Tally::erase(tx, id).await;
-        Box::pin(transact(&db.conn, erase)).await.unwrap();
+        transact(&db.conn, erase).await.unwrap();
     }
     search.assert_equals_table(&db).await;
 }

@@ -56,7 +56,7 @@ pub async fn until_halted(db: &TestDb, id: i64, expected: Reason) -> Uuid {
 }
 
 pub async fn repair_event(db: &TestDb, event_id: Uuid, change: Change) {
-    Box::pin(EventRepair::new(Target::Consumer("journal"), event_id, change).apply(&db.conn, AUDIT)).await.unwrap();
+    EventRepair::new(Target::Consumer("journal"), event_id, change).apply(&db.conn, AUDIT).await.unwrap();
 }
 
 /// Waits until the projection has applied everything that is committed.

@@ -141,7 +141,7 @@ async fn retention_that_is_deployed_with_a_consumer_deletes_nothing_before_its_c
         .retention(Retention::For(30 * 24 * HOUR))
         .cleanup_config(fast_cleanup())
         .consumer("archive", |consumer| consumer.start_from(StartFrom::Beginning).batch_size(64).on(archive));
-    let service = within(Box::pin(service.start())).await.unwrap();
+    let service = within(service.start()).await.unwrap();
     until(&mut service.status().consumer("archive").unwrap(), |status| {
         status.state() == ConsumerState::Waiting || status.caught_up
     })
@@ -206,7 +206,7 @@ async fn advised_dismissal_of_a_rejected_erased_event_outlasts_rebuilds(db: Test
         Sale::erase(tx, 1).await?;
         Ok::<_, Failed>(())
     };
-    Box::pin(transact(&db.conn, erase)).await.unwrap();
+    transact(&db.conn, erase).await.unwrap();
     until_current(&db).await;
     let rebuild = async || {
         let report = rebuild_running(&db, NAME).await.unwrap();

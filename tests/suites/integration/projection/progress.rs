@@ -142,7 +142,7 @@ async fn messages_that_a_broker_has_dropped_need_a_verification(db: TestDb) {
     make_ledger(&db.conn).await;
     let (_broker, source) = Broker::new();
     let builder = journal(&db).order_by_aggregate().outbox(db.conn.clone());
-    let _instance = within(Box::pin(builder.start(Lagging(source, Lag::new(0, true))))).await.unwrap();
+    let _instance = within(builder.start(Lagging(source, Lag::new(0, true)))).await.unwrap();
     until_progress(&db, |progress| progress.to_string().contains("dropped unread messages")).await;
     assert!(!is_within(&db, HOUR).await);
     // SQLite's clock counts milliseconds.
@@ -157,7 +157,7 @@ async fn estimated_lag_that_never_reaches_zero_is_passed_by_processing_events(db
     make_ledger(&db.conn).await;
     let (mut broker, source) = Broker::new();
     let builder = journal(&db).order_by_aggregate().outbox(db.conn.clone());
-    let instance = within(Box::pin(builder.start(Lagging(source, Lag::new(3, false))))).await.unwrap();
+    let instance = within(builder.start(Lagging(source, Lag::new(3, false)))).await.unwrap();
     caught_up(&instance).await;
     assert_stays_behind(&db).await;
     let traffic = async {

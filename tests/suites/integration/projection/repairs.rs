@@ -79,19 +79,19 @@ async fn skip_and_replace(db: &TestDb) -> (Uuid, Uuid) {
 }
 
 pub async fn erase(db: &TestDb, id: &str) {
-    let erased = Box::pin(erasure::erase(&db.conn, "renter", id, AUDIT, EraseOptions::default())).await.unwrap();
+    let erased = erasure::erase(&db.conn, "renter", id, AUDIT, EraseOptions::default()).await.unwrap();
     assert_eq!(erased.markers.len(), 1);
 }
 
 async fn erasure_of(db: &TestDb, id: &str) -> ConsumerErasure {
     let inboxes = [db.conn.clone()];
-    let mut reports = Box::pin(erasure::history(&db.conn, "renter", id, None, &inboxes)).await.unwrap();
+    let mut reports = erasure::history(&db.conn, "renter", id, None, &inboxes).await.unwrap();
     reports.remove(0).consumers.into_iter().find(|found| found.consumer == "journal").unwrap()
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn rebuild_repeats_repairs_and_keeps_dismissals_until_it_forgets_them(db: TestDb) {
-    let (skipped, replaced) = Box::pin(skip_and_replace(&db)).await;
+    let (skipped, replaced) = skip_and_replace(&db).await;
     let fixed = || streets(&db, |_| None);
     let verify = Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO);
     let rebuilt = rebuild(&db, fixed()).await.unwrap();
@@ -117,7 +117,7 @@ async fn rebuild_repeats_repairs_and_keeps_dismissals_until_it_forgets_them(db: 
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn repeated_replacement_restores_no_erased_data(db: TestDb) {
-    let (_, replaced) = Box::pin(skip_and_replace(&db)).await;
+    let (_, replaced) = skip_and_replace(&db).await;
     // No instance is running, so the stored replacement is still intact.
     erase(&db, "2").await;
     assert_eq!(rebuild(&db, streets(&db, |_| None)).await.unwrap().replaced, [replaced]);

@@ -33,7 +33,7 @@ async fn service_refuses_a_retention_unless_its_projection_gives_up_rebuilds(db:
     {
         assert!(error.to_string().contains(phrase), "{error}");
     }
-    let in_test = Box::pin(TestService::new(refused())).await.map(drop).map_err(anyhow::Error::from);
+    let in_test = TestService::new(refused()).await.map(drop).map_err(anyhow::Error::from);
     assert!(format!("{in_test:?}").contains("gives up rebuilds"), "{in_test:?}");
 
     let keeping = within(service(totals(&db.conn), Retention::Forever).start()).await.unwrap();
@@ -63,7 +63,7 @@ async fn other_processes_keep_the_log_until_the_projection_is_removed(db: TestDb
     caught_up(&instance).await;
     until_read(&db).await;
     within(instance.stop()).await.unwrap();
-    let result = Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await;
+    let result = Cleanup::older_than(HOUR).run(&db.conn).await;
     assert!(matches!(&result, Err(CleanupError::KeptForProjection(name)) if name == "totals"), "{result:?}");
 
     let other = Service::builder(db.conn.clone()).retention(Retention::For(HOUR)).cleanup_config(fast_cleanup());
@@ -71,10 +71,10 @@ async fn other_processes_keep_the_log_until_the_projection_is_removed(db: TestDb
     // The second pass has begun, so the first one has ended.
     db.until("SELECT count(*) FROM outbox_cleanup_leases WHERE fence > 1", 1).await;
     assert_eq!(db.rows("outbox_events").await, 2);
-    let findings = Box::pin(examine_quickly(&db.conn)).await.unwrap();
+    let findings = examine_quickly(&db.conn).await.unwrap();
     let finding = findings.iter().find(|finding| finding.found.contains("overrides the retention")).unwrap();
     assert_eq!(finding.severity, Severity::Problem);
 
-    Box::pin(remove_consumer(&db.conn, "totals", InboxPolicy::Keep, AUDIT)).await.unwrap();
+    remove_consumer(&db.conn, "totals", InboxPolicy::Keep, AUDIT).await.unwrap();
     db.until("SELECT count(*) FROM outbox_events", 0).await;
 }

@@ -40,7 +40,7 @@ async fn send(db: &TestDb, id: i64) {
         Pallet::append(tx, id, PalletSent { carrier: Carrier::Post, recipient: "Ada".into() }).await?;
         Ok::<_, Failed>(())
     };
-    Box::pin(transact(&db.conn, append)).await.unwrap();
+    transact(&db.conn, append).await.unwrap();
 }
 
 /// Stores an event as the newer release would.
@@ -101,11 +101,11 @@ async fn only_a_version_protects_an_added_field_from_an_older_erasure(db: TestDb
     send_version_2(&db, 1, &payload).await;
     let erase =
         || erasure::erase(&db.conn, "pallet", "1", Audit::new("ada", "requested"), erasure::EraseOptions::default());
-    let error = Box::pin(erase()).await.unwrap_err();
+    let error = erase().await.unwrap_err();
     assert!(format!("{error:?}").contains("version is unknown"), "{error:?}");
     assert_eq!(db.log().await[0].payload, payload);
 
     db.run("UPDATE outbox_events SET schema_version = 1, headers = '{}'").await;
-    Box::pin(erase()).await.unwrap();
+    erase().await.unwrap();
     assert_eq!(db.log().await[0].payload, json!({ "carrier": "Post", "recipient": "", "grams": null }));
 }

@@ -40,13 +40,13 @@ async fn start_on_feed<K: 'static>(db: &TestDb, inbox: &TestDb, builder: Consume
 /// Starts an instance whose queue has no earlier events.
 async fn start_on_queue(builder: ConsumerBuilder) -> (Consumer, Broker) {
     let (broker, source) = Broker::new();
-    (within(Box::pin(builder.start(source))).await.unwrap(), broker)
+    (within(builder.start(source)).await.unwrap(), broker)
 }
 
 /// Runs a relay beside the feed until it has no backlog.
 async fn publish(db: &TestDb) -> Vec<Envelope> {
     let recorder = Recorder::new();
-    let relay = Box::pin(long_lease_relay(&db.conn, recorder.clone()).beside_feed().start()).await.unwrap();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).beside_feed().start().await.unwrap();
     until_empty(db, "outbox_pending").await;
     relay.stop().await.unwrap();
     recorder.log()
@@ -240,7 +240,7 @@ async fn local_readers_do_not_wait_for_a_source_that_cannot_connect(db: TestDb) 
         .transport(new_transport(&db))
         .add_consumer(billing(&db), source)
         .projection("totals", |totals| totals.table("totals").on(apply));
-    let service = Box::pin(service.start()).await.unwrap();
+    let service = service.start().await.unwrap();
     join(&db, 1..=1).await;
     until_read(&db).await;
     db.until("SELECT count(*) FROM totals", 1).await;

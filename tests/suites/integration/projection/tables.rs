@@ -37,7 +37,7 @@ async fn create_child(db: &TestDb, name: &str, parent: &str, on_delete: &str) {
 async fn projection_must_declare_tables_that_exist(db: TestDb) {
     create_model(&db).await;
     for (builder, hint) in [(undeclared(&db, "totals"), "unmanaged_tables"), (totals(&db.conn).table("typo"), "typo")] {
-        let result = within(Box::pin(builder.start(new_transport(&db).source()))).await;
+        let result = within(builder.start(new_transport(&db).source())).await;
         assert!(matches!(&result, Err(ConsumerError::InvalidConfig(problem)) if problem.contains(hint)), "{result:?}");
     }
     assert_eq!(db.rows("outbox_consumer_tables").await, 0);
@@ -67,7 +67,7 @@ async fn empty_table_stays_owned_until_its_projection_is_removed(db: TestDb) {
         let instance = start(&db, undeclared(&db, next).table("totals")).await;
         assert_waits_for(&db, &format!("`{owner}`")).await;
         assert_eq!(owners(&db).await, [owner]);
-        Box::pin(remove_consumer(&db.conn, owner, policy, AUDIT)).await.unwrap();
+        remove_consumer(&db.conn, owner, policy, AUDIT).await.unwrap();
         caught_up(&instance).await;
         assert_eq!(owners(&db).await, [next]);
         within(instance.stop()).await.unwrap();
@@ -182,7 +182,7 @@ async fn removed_projection_needs_a_rebuild_if_another_has_written_its_table(db:
     for name in ["totals", "second"] {
         db.run("DELETE FROM totals").await;
         catch_up(&db, undeclared(&db, name).table("totals")).await;
-        Box::pin(remove_consumer(&db.conn, name, InboxPolicy::Keep, AUDIT)).await.unwrap();
+        remove_consumer(&db.conn, name, InboxPolicy::Keep, AUDIT).await.unwrap();
     }
     let _instance = start(&db, totals(&db.conn)).await;
     until_progress(&db, |progress| progress.to_string().contains("needs a rebuild: table `totals`")).await;
@@ -197,7 +197,7 @@ async fn late_rename_replaces_the_waiting_entry(db: TestDb) {
     within(mistake.stop()).await.unwrap();
     catch_up(&db, totals(&db.conn).stored_as("first")).await;
     assert!(is_caught_up(&db).await);
-    Box::pin(remove_consumer(&db.conn, "totals", InboxPolicy::Keep, AUDIT)).await.unwrap();
+    remove_consumer(&db.conn, "totals", InboxPolicy::Keep, AUDIT).await.unwrap();
     assert_eq!(db.texts("SELECT consumer_name FROM outbox_consumer_registry").await, ["first"]);
     assert!(is_caught_up(&db).await);
     assert_eq!(model(&db).await, (2, 2));

@@ -138,7 +138,7 @@ async fn new_reader_of_erasures_receives_those_before_its_first_event(db: TestDb
     make_ledger(&db.conn).await;
     order(&db, 7..=7).await;
     let options = EraseOptions { partial: false, force: true, dry_run: false };
-    Box::pin(erasure::erase(&db.conn, "buy", "7", RETRY, options)).await.unwrap();
+    erasure::erase(&db.conn, "buy", "7", RETRY, options).await.unwrap();
     add_unrelated(&db, 1, 3_000).await;
     join(&db, 1..=1).await;
     publish_to_feed(&db).await;
@@ -256,8 +256,8 @@ impl Operation {
             }
             Self::Cleanup => assert_eq!(expire(db).await, 0),
             Self::Status => {
-                Box::pin(unstable::status(&db.conn)).await.unwrap();
-                Box::pin(unstable::examine_quickly(&db.conn)).await.unwrap();
+                unstable::status(&db.conn).await.unwrap();
+                unstable::examine_quickly(&db.conn).await.unwrap();
             }
             Self::ListNewest => assert_eq!(events::list(&db.conn, &EventFilter::default(), 5).await.unwrap().len(), 5),
             Self::ListCorrelated => {
@@ -266,7 +266,7 @@ impl Operation {
                 assert!(events::list(&db.conn, &filter, 5).await.unwrap().is_empty());
             }
             Self::Doctor => {
-                Box::pin(unstable::examine(&db.conn)).await.unwrap();
+                unstable::examine(&db.conn).await.unwrap();
             }
         }
     }

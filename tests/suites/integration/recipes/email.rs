@@ -102,7 +102,7 @@ impl Server {
 
     async fn deploy(&self, db: &TestDb) -> TestService {
         let smtp = self.smtp.clone();
-        Box::pin(TestService::new(service(db).consumer("mail", move |consumer| mail(consumer, smtp)))).await.unwrap()
+        TestService::new(service(db).consumer("mail", move |consumer| mail(consumer, smtp))).await.unwrap()
     }
 
     fn set(&self, file: &str, text: Option<&str>) {
@@ -119,12 +119,12 @@ impl Server {
 
 async fn register(db: &TestDb, email: &str) {
     let event = Registered { email: email.into() };
-    Box::pin(transact(&db.conn, async |tx| anyhow::Ok(Member::append(tx, 1, event.clone()).await?))).await.unwrap();
+    transact(&db.conn, async |tx| anyhow::Ok(Member::append(tx, 1, event.clone()).await?)).await.unwrap();
 }
 
 async fn change_password(db: &TestDb) {
     let event = PasswordChanged { email: "ada@example.com".into() };
-    Box::pin(transact(&db.conn, async |tx| anyhow::Ok(Member::append(tx, 1, event.clone()).await?))).await.unwrap();
+    transact(&db.conn, async |tx| anyhow::Ok(Member::append(tx, 1, event.clone()).await?)).await.unwrap();
 }
 
 #[databases(postgres, mariadb)]
@@ -217,6 +217,6 @@ async fn inbox_rows_expire(db: TestDb) {
     assert_eq!(db.rows("outbox_consumer_processed").await, 1);
     age(&db, "outbox_consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
     let smtp = server.smtp.clone();
-    let _service = Box::pin(service(&db).consumer("mail", move |consumer| mail(consumer, smtp)).start()).await.unwrap();
+    let _service = service(&db).consumer("mail", move |consumer| mail(consumer, smtp)).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_consumer_processed", 0).await;
 }

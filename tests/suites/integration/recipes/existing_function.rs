@@ -46,7 +46,7 @@ async fn backlog_does_not_exhaust_a_default_pool(db: TestDb) {
     let shop = Shop { db: pool.clone(), results };
     let service = Service::builder(pool)
         .consumer("confirmations", |consumer| confirmations(consumer, shop).start_from(StartFrom::Beginning));
-    let service = Box::pin(service.start()).await.unwrap();
+    let service = service.start().await.unwrap();
 
     let mut confirmed = Vec::new();
     while confirmed.len() < 40 {

@@ -46,7 +46,7 @@ async fn ten_concurrent_failures_are_recorded_on_a_default_pool(db: TestDb) {
     }
     assert_eq!((db.rows("outbox_events").await, db.rows("logins").await), (10, 0));
 
-    Box::pin(log_in(&pool, 7, "correct")).await.unwrap();
+    log_in(&pool, 7, "correct").await.unwrap();
     assert_eq!((db.rows("outbox_events").await, db.rows("logins").await), (10, 1));
     pool.close().await.unwrap();
 }

@@ -86,14 +86,14 @@ impl Scenario {
 
     async fn raise(&self, amounts: &[i64]) {
         for &cents in amounts {
-            Box::pin(Order::modify(&self.producer.conn, 7, |order| order.raise(cents))).await.unwrap();
+            Order::modify(&self.producer.conn, 7, |order| order.raise(cents)).await.unwrap();
         }
     }
 
     /// Publishes the pending events, and waits until the consumer has applied or parked those that are not lost.
     async fn deliver(&mut self) {
         let publisher = outbox_runtime::testing::RecordingPublisher::new();
-        let relay = Box::pin(Relay::builder(self.producer.conn.clone(), publisher.clone()).start()).await.unwrap();
+        let relay = Relay::builder(self.producer.conn.clone(), publisher.clone()).start().await.unwrap();
         self.producer.until("SELECT count(*) FROM outbox_pending", 0).await;
         relay.stop().await.unwrap();
         for event in publisher.log() {
@@ -107,13 +107,13 @@ impl Scenario {
         use outbox_runtime::{__private::test_hooks::advance_clock, admin::Cleanup};
 
         advance_clock(&self.producer.conn, Duration::from_hours(2)).await.unwrap();
-        Box::pin(Cleanup::older_than(Duration::from_hours(1)).run(&self.producer.conn)).await.unwrap();
+        Cleanup::older_than(Duration::from_hours(1)).run(&self.producer.conn).await.unwrap();
         assert_eq!(self.producer.rows("outbox_events").await, 0);
     }
 
     async fn verify(&self, flags: &[&str]) -> CliOutput {
         let args = ["verify", "--consumer=billing", "--assume-drained", "--wait=1s", "--outbox", &self.producer.url];
-        Box::pin(outbox(&self.consumer, &[args.as_slice(), flags].concat())).await
+        outbox(&self.consumer, &[args.as_slice(), flags].concat()).await
     }
 
     async fn acknowledge(&self) {
@@ -133,7 +133,7 @@ impl Scenario {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn parked_events_and_concurrent_saves_count_once(db: TestDb) {
-    let mut scenario = Box::pin(Scenario::start(db, &[2, 3])).await;
+    let mut scenario = Scenario::start(db, &[2, 3]).await;
     scenario.expire_log().await;
     assert_eq!(parked(&scenario.consumer.conn, "7").await.len(), 3);
 
@@ -150,9 +150,9 @@ async fn parked_events_and_concurrent_saves_count_once(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn lost_creation_and_second_gap_are_closed(db: TestDb) {
-    let mut scenario = Box::pin(Scenario::start(db, &[1, 4])).await;
+    let mut scenario = Scenario::start(db, &[1, 4]).await;
     scenario.expire_log().await;
-    Box::pin(emit_snapshots(&scenario.producer.conn)).await.unwrap();
+    emit_snapshots(&scenario.producer.conn).await.unwrap();
     scenario.raise(&[64]).await;
     scenario.deliver().await;
     scenario.acknowledge().await;
@@ -162,33 +162,33 @@ async fn lost_creation_and_second_gap_are_closed(db: TestDb) {
     scenario.acknowledge().await;
     scenario.assert_both_totals(127).await;
 
-    Box::pin(emit_snapshots(&scenario.producer.conn)).await.unwrap();
+    emit_snapshots(&scenario.producer.conn).await.unwrap();
     scenario.assert_both_totals(127).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn idle_order_is_corrected_even_if_its_loss_was_accepted_first(db: TestDb) {
-    let mut scenario = Box::pin(Scenario::start(db, &[2, 3, 4, 5, 6])).await;
+    let mut scenario = Scenario::start(db, &[2, 3, 4, 5, 6]).await;
     scenario.expire_log().await;
     assert_eq!(scenario.consumer.rows("outbox_consumer_parked").await, 0);
     let advice = scenario.verify(&[]).await.stdout;
     assert!(advice.contains("5 unrecoverable") && advice.contains("First emit snapshot events"), "{advice}");
 
     scenario.acknowledge().await;
-    Box::pin(emit_snapshots(&scenario.producer.conn)).await.unwrap();
+    emit_snapshots(&scenario.producer.conn).await.unwrap();
     scenario.assert_both_totals(63).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn gap_of_an_unhandled_aggregate_needs_no_snapshot(db: TestDb) {
-    let mut scenario = Box::pin(Scenario::start(db, &[2])).await;
+    let mut scenario = Scenario::start(db, &[2]).await;
     create_tables(&scenario.producer).await;
     save_orders(&scenario.producer, 1, 3).await;
     scenario.deliver().await;
     scenario.expire_log().await;
     assert_eq!(scenario.consumer.rows("outbox_consumer_parked").await, 5);
 
-    Box::pin(emit_snapshots(&scenario.producer.conn)).await.unwrap();
+    emit_snapshots(&scenario.producer.conn).await.unwrap();
     scenario.deliver().await;
     scenario.acknowledge().await;
     scenario.assert_both_totals(63).await;

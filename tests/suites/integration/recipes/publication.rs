@@ -68,13 +68,13 @@ async fn event_that_only_reached_the_feed_is_not_confirmed(db: TestDb) {
     publish_to_feed(&db).await;
     assert!(!confirm_publication(&db.conn, early, Duration::from_millis(100)).await);
 
-    assert!(Box::pin(run_relay(&db)).await.is_empty());
+    assert!(run_relay(&db).await.is_empty());
     advance_clock(&db.conn, Duration::from_secs(1)).await.unwrap();
     let late = Order::place(8, 100).save(&db.conn).await.unwrap().events[0].event_id;
     publish_to_feed(&db).await;
     assert!(!confirm_publication(&db.conn, late, Duration::from_millis(100)).await);
 
-    assert_eq!(Box::pin(run_relay(&db)).await.len(), 1);
+    assert_eq!(run_relay(&db).await.len(), 1);
     assert!(confirm_publication(&db.conn, late, Duration::from_mins(1)).await);
     assert!(!confirm_publication(&db.conn, early, Duration::from_millis(100)).await);
 }

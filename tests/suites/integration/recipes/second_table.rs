@@ -42,8 +42,8 @@ async fn both_tables_and_the_event_commit_or_roll_back_together(db: TestDb) {
     db.create_table(fee::Entity).await;
     Order::place(7, 100).save(&db.conn).await.unwrap();
 
-    Box::pin(add_fee(&db.conn, 7, 1, 20)).await.unwrap();
-    let error = Box::pin(add_fee(&db.conn, 7, 1, 3)).await.unwrap_err();
+    add_fee(&db.conn, 7, 1, 20).await.unwrap();
+    let error = add_fee(&db.conn, 7, 1, 3).await.unwrap_err();
 
     let cause = error.downcast_ref::<DbErr>().and_then(DbErr::sql_err);
     assert!(matches!(cause, Some(sea_orm::SqlErr::UniqueConstraintViolation(_))), "{error:?}");

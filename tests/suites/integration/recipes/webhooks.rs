@@ -256,13 +256,13 @@ impl Receiver {
 async fn pay(db: &TestDb, invoices: impl IntoIterator<Item = i64>) {
     for id in invoices {
         let pay = async |tx: &Tx| anyhow::Ok(Invoice::append(tx, id, InvoicePaid { customer_id: 7 }).await?);
-        Box::pin(transact(&db.conn, pay)).await.unwrap();
+        transact(&db.conn, pay).await.unwrap();
     }
 }
 
 async fn deploy(db: &TestDb) -> TestService {
     db.create_table(endpoint::Entity).await;
-    Box::pin(TestService::new(service(db, Client::builder()))).await.unwrap()
+    TestService::new(service(db, Client::builder())).await.unwrap()
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -273,7 +273,7 @@ async fn healthy_endpoints_get_all_events_while_another_hangs(db: TestDb) {
     for id in [2, 3] {
         healthy.push(Receiver::start(&db, id, 7, Some(StatusCode::OK)).await);
     }
-    let _service = Box::pin(service(&db, Client::builder()).start()).await.unwrap();
+    let _service = service(&db, Client::builder()).start().await.unwrap();
     // More events than the sender has slots.
     pay(&db, 10..30).await;
     within(dead.requests.wait_for(|all| !all.is_empty())).await.unwrap();
@@ -331,14 +331,14 @@ async fn backlogs_of_six_hanging_endpoints_delay_a_healthy_one_by_one_timeout(db
         dead.push(Receiver::start(&db, id, 8, None).await);
     }
     let mut healthy = Receiver::start(&db, 7, 7, Some(StatusCode::OK)).await;
-    let _service = Box::pin(service(&db, Client::builder()).start()).await.unwrap();
+    let _service = service(&db, Client::builder()).start().await.unwrap();
     let append = async |tx: &Tx| {
         for id in (0..80).flat_map(|_| 1..=6).chain([7]) {
             Webhooks::append(tx, id, WebhookRequested { body: r#"{"data":{"invoice_id":"1"}}"#.into() }).await?;
         }
         anyhow::Ok(())
     };
-    Box::pin(transact(&db.conn, append)).await.unwrap();
+    transact(&db.conn, append).await.unwrap();
     within(healthy.requests.wait_for(|all| !all.is_empty())).await.unwrap();
     db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason IN ('failing', 'unavailable')", 480).await;
     assert_eq!(dead.iter().map(|receiver| receiver.invoices().len()).collect::<Vec<_>>(), [1; 6]);
@@ -355,11 +355,11 @@ async fn old_request_is_not_given_up_during_a_pause(db: TestDb) {
         }
         anyhow::Ok(())
     };
-    Box::pin(transact(&db.conn, append)).await.unwrap();
+    transact(&db.conn, append).await.unwrap();
     drop(app);
 
     let builder = TestService::builder().service(service(&db, Client::builder())).start_at(now() + 2 * DAY);
-    let app = Box::pin(builder.start()).await.unwrap();
+    let app = builder.start().await.unwrap();
     app.expect_problem("webhook-sender").settle().await.unwrap();
     assert_eq!((receiver.invoices().len(), db.rows("outbox_consumer_parked").await), (1, 2));
     receiver.status.send_replace(Some(StatusCode::OK));
@@ -405,7 +405,7 @@ async fn redirects_and_proxies_are_not_used(db: TestDb) {
     add_endpoint(&db, 2, 7, format!("http://customer.example:{}/", listener.local_addr().unwrap().port())).await;
     let redirect = async move |_: String| axum::response::Redirect::temporary(&target);
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(redirect)).into_future());
-    let app = Box::pin(TestService::new(service(&db, client))).await.unwrap();
+    let app = TestService::new(service(&db, client)).await.unwrap();
     pay(&db, [1]).await;
     assert_problem(app.settle().await, "webhook-sender", ProblemKind::Failing, "returned 307");
     assert_eq!(internal.invoices(), [""; 0]);
@@ -433,7 +433,7 @@ async fn inbox_rows_of_the_sender_expire(db: TestDb) {
     drop(app);
     assert_eq!(db.rows("outbox_consumer_effects").await, 1);
     age(&db, "outbox_consumer_processed", "processed_at", 31 * 24, "1 = 1").await;
-    let _service = Box::pin(service(&db, Client::builder()).start()).await.unwrap();
+    let _service = service(&db, Client::builder()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name = 'webhook-sender'", 0).await;
     db.until("SELECT count(*) FROM outbox_consumer_effects", 0).await;
 }

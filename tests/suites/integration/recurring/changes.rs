@@ -177,6 +177,6 @@ async fn first_occurrence_waits_until_the_consumers_have_registered(db: TestDb) 
 async fn second_consumer_of_the_first_job_still_needs_a_start(db: TestDb) {
     let both = |consumer| mopper(consumer).on(ignore::<ChoreDue>);
     let release = add_second_job(|| service(&db)).await.consumer("mopper", both);
-    let app = Box::pin(TestService::builder().service(release).start_at(at(2)).start()).await.unwrap();
+    let app = TestService::builder().service(release).start_at(at(2)).start().await.unwrap();
     assert_problem(app.settle().await, "mopper", ProblemKind::Waiting, "start_from");
 }

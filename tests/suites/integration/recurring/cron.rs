@@ -66,7 +66,7 @@ fn service(db: sea_orm::DatabaseConnection) -> anyhow::Result<ServiceBuilder> {
 async fn reported_days(db: &TestDb, start: &str) -> Vec<String> {
     db.run("CREATE TABLE reports (day text)").await;
     let builder = TestService::builder().service(service(db.conn.clone()).unwrap()).start_at(start.parse().unwrap());
-    Box::pin(builder.start()).await.unwrap().advance(4 * DAY).await.unwrap();
+    builder.start().await.unwrap().advance(4 * DAY).await.unwrap();
     db.texts("SELECT day FROM reports ORDER BY day").await
 }
 

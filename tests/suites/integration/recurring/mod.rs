@@ -53,7 +53,7 @@ async fn run(releases: Vec<Release>, start: i64, end: i64) -> TestService {
     for release in releases {
         builder = builder.service(release);
     }
-    let app = Box::pin(builder.start()).await.unwrap();
+    let app = builder.start().await.unwrap();
     app.advance((at(end) - at(start)).to_std().unwrap()).await.unwrap();
     app
 }
@@ -199,7 +199,7 @@ async fn failing_handler_does_not_end_the_schedule(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn schedule_is_independent_of_the_callers_tenant_and_the_aggregates_timers(db: TestDb) {
-    drop(with_tenant("acme", Box::pin(run(vec![release(&db, interval(1))], 0, 1))).await);
+    drop(with_tenant("acme", run(vec![release(&db, interval(1))], 0, 1)).await);
     assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["sweep"]);
     let tx = db.begin().await;
     assert!(!Chore::cancel_timer_for(&NotCancelSafe(&tx), "sweep".to_owned(), "sweep").await.unwrap());
@@ -248,7 +248,7 @@ async fn invalid_declarations_prevent_the_start(db: TestDb) {
         ),
     ];
     for (release, part) in cases {
-        assert_refused(Box::pin(release.start()), part).await;
+        assert_refused(release.start(), part).await;
     }
     assert_eq!(db.rows("outbox_timers").await, 0);
 }
@@ -273,7 +273,7 @@ async fn cron_recipe_follows_both_changes_of_daylight_saving_time(db: TestDb) {
             event: due,
         });
         let builder = TestService::builder().service(release).start_at(format!("{start}:00:00.5Z").parse().unwrap());
-        let app = Box::pin(builder.start()).await.unwrap();
+        let app = builder.start().await.unwrap();
         for local in expected {
             app.fire_next_timer().await.unwrap();
             let due_at = appended(&db).await.pop().unwrap();

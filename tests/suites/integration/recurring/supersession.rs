@@ -156,7 +156,7 @@ async fn occurrence_that_awaits_a_dependency_is_superseded(db: TestDb) {
 
 /// Returns the problems that `doctor` reports with the events of consumers.
 async fn problems(db: &TestDb) -> Vec<String> {
-    let mut findings = Box::pin(examine_quickly(&db.conn)).await.unwrap();
+    let mut findings = examine_quickly(&db.conn).await.unwrap();
     findings.retain(|finding| finding.subject == "consumers" && finding.severity == Severity::Problem);
     findings.into_iter().map(|finding| finding.found).collect()
 }

@@ -138,17 +138,17 @@ async fn assert_takeover_counts_expired_leases(kind: Kind) {
 
 #[tokio::test]
 async fn takeover_counts_expired_leases_on_sqlite() {
-    Box::pin(assert_takeover_counts_expired_leases(Kind::Sqlite)).await;
+    assert_takeover_counts_expired_leases(Kind::Sqlite).await;
 }
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn takeover_counts_expired_leases_on_postgres() {
-    Box::pin(assert_takeover_counts_expired_leases(Kind::Postgres)).await;
+    assert_takeover_counts_expired_leases(Kind::Postgres).await;
 }
 
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn takeover_counts_expired_leases_on_mariadb() {
-    Box::pin(assert_takeover_counts_expired_leases(Kind::MariaDb)).await;
+    assert_takeover_counts_expired_leases(Kind::MariaDb).await;
 }

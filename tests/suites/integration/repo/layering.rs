@@ -10,7 +10,7 @@ use regex::Regex;
 
 /// A top-level module may import modules of earlier layers only.
 const LAYERS: [&[&str]; 14] = [
-    &["clock"],
+    &["clock", "sort", "task"],
     &["event", "fault", "seed", "settings"],
     &["telemetry", "saga", "backoff", "rate_limiter"],
     &["db"],

@@ -98,19 +98,19 @@ async fn assert_only_reuse_conflicts(db: &TestDb, batch_size: usize) {
     run_and_stop(billing(), &reused).await;
     assert_eq!(parked(&db.conn, &order).await, ["3 sequence_conflict 0"]);
     let reset = admin::unstable::reset_positions(&db.conn, "billing", slice::from_ref(&db.conn), AUDIT);
-    assert_eq!(Box::pin(reset).await.unwrap().positions, 1);
+    assert_eq!(reset.await.unwrap().positions, 1);
     run_parked(db, billing()).await;
     assert_eq!(effects(&db.conn, &order).await, [1, 2, 3, 3]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn expired_inbox_distinguishes_a_duplicate_from_a_reused_number(db: TestDb) {
-    Box::pin(assert_only_reuse_conflicts(&db, 1)).await;
+    assert_only_reuse_conflicts(&db, 1).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn expired_batch_distinguishes_a_duplicate_from_a_reused_number(db: TestDb) {
-    Box::pin(assert_only_reuse_conflicts(&db, 50)).await;
+    assert_only_reuse_conflicts(&db, 50).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -135,7 +135,7 @@ async fn service_cleans_up_with_either_transport(db: TestDb) {
 async fn warnings(work: impl Future<Output = ()>) -> Vec<String> {
     let log = tempfile::NamedTempFile::new().unwrap();
     let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false).finish().set_default();
-    Box::pin(work).await;
+    work.await;
     let text = fs::read_to_string(log.path()).unwrap();
     text.lines().filter(|line| line.contains("WARN") && line.contains("from expiring")).map(str::to_owned).collect()
 }

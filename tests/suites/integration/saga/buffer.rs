@@ -144,7 +144,7 @@ async fn race(db: &TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn payments_race_with_the_start_and_the_previous_reply(db: TestDb) {
-    Box::pin(race(&db)).await;
+    race(&db).await;
 }
 
 #[tokio::test]
@@ -153,7 +153,7 @@ async fn payments_race_under_repeatable_read() {
     let db = TestDb::new(Kind::Postgres).await;
     let name = db.texts("SELECT current_database()::text").await.remove(0);
     db.run(&format!("ALTER DATABASE {name} SET default_transaction_isolation = 'repeatable read'")).await;
-    Box::pin(race(&db)).await;
+    race(&db).await;
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]

@@ -439,7 +439,7 @@ async fn participant_replies_through_a_chain_of_events_or_from_another_transacti
         Payment::append(tx, 1, charged(1)).await?;
         Ok::<_, sea_orm::DbErr>(())
     });
-    Box::pin(in_reply_to(*CHARGE.get().unwrap(), Box::pin(webhook))).await.unwrap();
+    in_reply_to(*CHARGE.get().unwrap(), webhook).await.unwrap();
     app.settle().await.unwrap();
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
 }

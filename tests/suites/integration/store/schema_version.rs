@@ -220,7 +220,7 @@ async fn assert_trial_remains(db: &TestDb, compatible: i32) {
 async fn service_runs_and_restarts_during_a_compatible_migration(db: TestDb) {
     let statements = trial_migration(&db).await;
     create_tables(&db).await;
-    let replica = Box::pin(start_replica(&db)).await;
+    let replica = start_replica(&db).await;
     // The service prepares its statements before the tables change.
     let mut tally = open(&db, 1, 1).await;
     let mut events = 1;
@@ -233,14 +233,14 @@ async fn service_runs_and_restarts_during_a_compatible_migration(db: TestDb) {
     until_applied(&db, "billing", events).await;
     replica.stop().await.unwrap();
 
-    let replica = Box::pin(start_replica(&db)).await;
+    let replica = start_replica(&db).await;
     raise(&db, &mut tally).await;
     until_applied(&db, "billing", events + 1).await;
     replica.stop().await.unwrap();
     for command in ["migrate", "status"] {
         outbox_ok(&db, &[command]).await;
     }
-    let findings = Box::pin(admin::unstable::examine_quickly(&db.conn)).await.unwrap();
+    let findings = admin::unstable::examine_quickly(&db.conn).await.unwrap();
     assert_eq!((findings[0].subject, findings[0].severity), ("tables", Severity::Good), "{findings:?}");
     assert_trial_remains(&db, 1).await;
 }

@@ -56,7 +56,7 @@ async fn renamed_aggregate_keeps_its_order_whichever_writes_first() {
     append_from_rust(&db, 2).await;
     db.run("BEGIN; SELECT outbox_append('meter', '1', 'tally.paid', 1, '{}'); ROLLBACK").await;
     for id in [1, 2].repeat(5) {
-        tokio::join!(Box::pin(append_from_rust(&db, id)), append_from_sql(&db, id));
+        tokio::join!(append_from_rust(&db, id), append_from_sql(&db, id));
     }
     for event in db.log().await {
         assert_eq!(event.lane, lane_of("dial", &event.aggregate_id, 64).map(i32::from));

@@ -147,7 +147,7 @@ async fn collector_receives_one_trace_from_request_to_second_handler() {
             }
             Ok(())
         });
-    let consumer = Box::pin(consumer.start(transport.source("billing").unwrap())).await.unwrap();
+    let consumer = consumer.start(transport.source("billing").unwrap()).await.unwrap();
     until(&mut consumer.status(), |status| status.caught_up).await;
     let relay = Relay::builder(db.conn.clone(), transport.clone()).start().await.unwrap();
     let request = Box::pin(async { Order::place(4_200).save(&db.conn).await.unwrap() });

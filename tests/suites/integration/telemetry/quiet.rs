@@ -77,7 +77,7 @@ async fn assert_quiet(db: DatabaseConnection) {
 #[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "installs a global subscriber"]
 async fn idle_service_logs_only_the_applications_statements(db: TestDb) {
-    Box::pin(assert_quiet(Database::connect(db.url.as_str()).await.unwrap())).await;
+    assert_quiet(Database::connect(db.url.as_str()).await.unwrap()).await;
 }
 
 #[tokio::test]
@@ -85,5 +85,5 @@ async fn idle_service_logs_only_the_applications_statements(db: TestDb) {
 async fn idle_service_is_quiet_on_in_memory_sqlite() {
     let db = Database::connect("sqlite::memory:").await.unwrap();
     outbox_runtime::migrate(&db).await.unwrap();
-    Box::pin(assert_quiet(db)).await;
+    assert_quiet(db).await;
 }

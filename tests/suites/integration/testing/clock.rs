@@ -29,7 +29,7 @@ async fn open_until(db: &TestDb, id: i64, due_at: DateTime<Utc>) {
     let mut tally = Tally::open(id, 5);
     tally.schedule_timer("expiry", due_at, Closed { total: id });
     tally.raise(1);
-    Box::pin(tally.save(&db.conn)).await.unwrap();
+    tally.save(&db.conn).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -145,12 +145,12 @@ async fn clock_reaches_spawned_tasks_but_no_parallel_test(kind: Kind) {
         app
     }
     let db = database(kind).await;
-    let app = Box::pin(start_in(&db, 2001)).await;
+    let app = start_in(&db, 2001).await;
     let parallel = thread::spawn(move || {
         block_on(Box::pin(async move {
             assert!(now().year() > 2020);
             let db = database(kind).await;
-            let app = Box::pin(start_in(&db, 2011)).await;
+            let app = start_in(&db, 2011).await;
             assert_eq!(app.advance(DAY).await.unwrap().events::<Closed>().len(), 1);
         }));
     });

@@ -87,14 +87,14 @@ async fn assert_continues(db: &TestDb, start: impl AsyncFn() -> Result<TestServi
 #[databases(sqlite, postgres, mariadb)]
 async fn next_deployment_takes_over_the_feed_the_lease_and_the_time(kind: Kind) {
     let db = database(kind).await;
-    Box::pin(assert_continues(&db, || deploy(&db, [report(&db).on(note_id::<Closed>)]))).await;
+    assert_continues(&db, || deploy(&db, [report(&db).on(note_id::<Closed>)])).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn next_deployment_receives_the_backlog_of_the_broker(kind: Kind) {
     let db = database(kind).await;
     let start = || TestService::new(on_broker(&db, "expiry").consumer("expiry", |expiry| expiry.on(note_id::<Closed>)));
-    Box::pin(assert_continues(&db, start)).await;
+    assert_continues(&db, start).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

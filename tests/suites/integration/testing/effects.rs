@@ -33,7 +33,7 @@ async fn fulfil(effects: Effects, remote: Requests) -> anyhow::Result<String> {
         Ok(())
     });
     // The failure of one step cancels the others.
-    let (receipt, parcel, ()) = tokio::try_join!(Box::pin(charge), Box::pin(ship), Box::pin(mail))?;
+    let (receipt, parcel, ()) = tokio::try_join!(charge, ship, mail)?;
     Ok(format!("{receipt} {parcel}"))
 }
 
@@ -65,7 +65,7 @@ async fn assert_fulfilled_once(kind: Kind) -> anyhow::Result<(String, TestDb)> {
 #[databases(sqlite, postgres, mariadb)]
 async fn faults_repeat_no_effect_and_use_neither_attempts_nor_time(kind: Kind) {
     explore(async || {
-        let (text, db) = Box::pin(assert_fulfilled_once(kind)).await?;
+        let (text, db) = assert_fulfilled_once(kind).await?;
         for fault in ["response of `charge`", "response of `ship`", "rolled back #1", "#1 tally.opened again"] {
             assert_eq!(text.matches(fault).count(), 1, "{fault}");
         }

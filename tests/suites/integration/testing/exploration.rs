@@ -101,7 +101,7 @@ async fn waiting_for_other_aggregates_never_exhausts_the_retries(kind: Kind) {
         if id < 5 {
             drop(Account::load(tx, id + 1).await?);
         }
-        Box::pin(open_account(event, delivery, tx)).await
+        open_account(event, delivery, tx).await
     }
     explore(async || {
         let db = database(kind).await;

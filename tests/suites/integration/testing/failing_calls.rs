@@ -105,7 +105,7 @@ async fn ignored_error_of_either_concurrent_step_is_found() {
 async fn best_effort_step_and_its_fake_never_fail() {
     explore(async || {
         let db = database(Kind::Sqlite).await;
-        Box::pin(assert_notified(&db, Ignored::Step("mail"))).await?;
+        assert_notified(&db, Ignored::Step("mail")).await?;
         Ok(db)
     })
     .best_effort("ma*")

@@ -29,7 +29,7 @@ async fn with_audit(
 ) -> TestService {
     let audit = on_broker(inbox, "audit")
         .consumer("audit", |audit| configure(audit.start_from(StartFrom::Beginning).on(note_id::<Opened>)));
-    Box::pin(TestService::builder().service(shop).service(audit).start()).await.unwrap()
+    TestService::builder().service(shop).service(audit).start().await.unwrap()
 }
 
 #[databases(sqlite, postgres, mariadb)]

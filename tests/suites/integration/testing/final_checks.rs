@@ -145,7 +145,7 @@ async fn rebuild_must_survive_the_erasure_of_every_tenant(kind: Kind) {
                 Patron::append(tx, id, Enrolled { email: format!("{id}@example.com") }).await?;
                 anyhow::Ok(())
             });
-            with_tenant(format!("tenant-{id}"), Box::pin(enrol)).await?;
+            with_tenant(format!("tenant-{id}"), enrol).await?;
         }
         app.settle().await?;
         Ok(db)

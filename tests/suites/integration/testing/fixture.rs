@@ -43,7 +43,7 @@ impl Requests {
 
 /// Creates a database with the tables `tallies`, `accounts` and `notes`.
 pub async fn database(kind: Kind) -> TestDb {
-    let db = Box::pin(TestDb::new(kind)).await;
+    let db = TestDb::new(kind).await;
     db.create_table(tally::Entity).await;
     db.create_table(account::Entity).await;
     db.run("CREATE TABLE notes (place bigint NOT NULL, note varchar(100) NOT NULL)").await;
@@ -82,7 +82,7 @@ pub async fn pay_tally(_: Credited, delivery: Delivery, tx: &Tx) -> anyhow::Resu
 
 /// Saves a tally with a total of 5.
 pub async fn open(db: &TestDb, id: i64) {
-    Box::pin(Tally::open(id, 5).save(&db.conn)).await.unwrap();
+    Tally::open(id, 5).save(&db.conn).await.unwrap();
 }
 
 pub fn consumer(db: &TestDb, name: &str) -> ConsumerBuilder {

@@ -26,7 +26,7 @@ pub(super) async fn assert_found(
     let run = |is_correct: bool| {
         explore(move || async move {
             let db = database(Kind::Sqlite).await;
-            Box::pin(test(&db, is_correct)).await?;
+            test(&db, is_correct).await?;
             anyhow::Ok(db)
         })
     };
@@ -167,8 +167,8 @@ async fn timer_cancels_an_order_that_was_paid_after_it_fired() {
         Ok(())
     }
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
-        let expiry = consumer(db, "expiry")
-            .on(async move |_: Closed, _: Delivery, tx: &Tx| Box::pin(expire(tx, is_correct)).await);
+        let expiry =
+            consumer(db, "expiry").on(async move |_: Closed, _: Delivery, tx: &Tx| expire(tx, is_correct).await);
         let app = deploy(db, [expiry]).await?;
         let mut tally = Tally::open(1, 5);
         tally.schedule_timer("expiry", now() + DAY, Closed { total: 5 });

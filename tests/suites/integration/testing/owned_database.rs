@@ -50,7 +50,7 @@ async fn assert_dropped(server: &TestDb, names: &Requests, count: usize) {
 
 async fn open_and_wait(State(db): State<DatabaseConnection>) -> String {
     let event = Tally::open(1, 5).save(&db).await.unwrap().events[0].event_id;
-    let state = Box::pin(admin::wait_for_consumer(&db, "audit", event, HOUR)).await.unwrap();
+    let state = admin::wait_for_consumer(&db, "audit", event, HOUR).await.unwrap();
     format!("{state:?}")
 }
 
@@ -61,7 +61,7 @@ async fn route_runs_its_reader_and_the_server_keeps_no_connections(kind: Kind) {
     let names = Requests::default();
     let mut pools = Vec::new();
     explore(async || {
-        let (db, _app) = Box::pin(start(&server, &names)).await?;
+        let (db, _app) = start(&server, &names).await?;
         pools.push(db.clone());
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let mut client = TcpStream::connect(listener.local_addr()?).await?;
@@ -97,7 +97,7 @@ async fn failing_test_leaves_no_database_despite_an_open_transaction(server: Tes
     let mut transactions = Vec::new();
     let result = explore(async || {
         for _ in 0..2 {
-            let (db, _app) = Box::pin(start(&server, &names)).await?;
+            let (db, _app) = start(&server, &names).await?;
             let tx = db.begin().await?;
             tx.execute_unprepared("INSERT INTO notes VALUES (0, 'locked')").await?;
             transactions.push(tx);
@@ -115,7 +115,7 @@ async fn failing_test_leaves_no_database_despite_an_open_transaction(server: Tes
 async fn cancelled_test_leaves_no_database(server: TestDb) {
     let (names, started) = (Requests::default(), Notify::new());
     let exploration = explore(async || {
-        let _running = Box::pin(start(&server, &names)).await?;
+        let _running = start(&server, &names).await?;
         started.notify_one();
         std::future::pending::<Result<()>>().await
     });
@@ -132,7 +132,7 @@ async fn wait_runs_only_its_reader_and_only_up_to_its_event(kind: Kind) {
     let app = deploy(&db, [accounts(&db), report(&db).on(note_id::<Opened>).into()]).await.unwrap();
     let event = Tally::open(1, 5).save(&db.conn).await.unwrap().events[0].event_id;
     open(&db, 2).await;
-    let _ = Box::pin(admin::wait_for_consumer(&db.conn, "accounts", event, HOUR)).await.unwrap();
+    let _ = admin::wait_for_consumer(&db.conn, "accounts", event, HOUR).await.unwrap();
     assert_eq!((db.rows("accounts").await, db.rows("notes").await), (1, 0));
     for name in ["accounts", "report"] {
         admin::wait_until_caught_up(&db.conn, name, HOUR).await.unwrap();

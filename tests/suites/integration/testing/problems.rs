@@ -27,7 +27,7 @@ use super::fixture::*;
 async fn repair_last(db: &TestDb, transcript: &Transcript, change: Change) {
     let failed = transcript.deliveries().into_iter().rfind(|delivery| delivery.error.is_some()).unwrap();
     let target = Target::Consumer(&failed.consumer);
-    Box::pin(EventRepair::new(target, failed.event.context.event_id, change).apply(&db.conn, RETRY)).await.unwrap();
+    EventRepair::new(target, failed.event.context.event_id, change).apply(&db.conn, RETRY).await.unwrap();
 }
 
 async fn reject_second(event: Opened, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
@@ -135,7 +135,7 @@ async fn refused_payload_rolls_back_children_and_timers(kind: Kind) {
     db.create_table(line::Entity).await;
     open(&db, 1).await;
     let carts = |sku: &'static str| {
-        consumer(&db, "carts").on(async move |_: Opened, _: Delivery, tx: &Tx| Box::pin(fill_cart(tx, sku)).await)
+        consumer(&db, "carts").on(async move |_: Opened, _: Delivery, tx: &Tx| fill_cart(tx, sku).await)
     };
     let app = deploy(&db, [carts("\0")]).await.unwrap();
     let transcript = assert_problem(app.advance(DAY).await, "carts", ProblemKind::Quarantined, "invalid payload");
@@ -169,14 +169,14 @@ async fn count_down(db: &TestDb, total: i64, copies: usize) -> Result<Transcript
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn cycle_that_ends_passes(kind: Kind) {
     let db = database(kind).await;
-    assert_eq!(Box::pin(count_down(&db, 20, 1)).await.unwrap().events::<Credited>().len(), 20);
+    assert_eq!(count_down(&db, 20, 1).await.unwrap().events::<Credited>().len(), 20);
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn endless_chain_that_branches_fails_with_its_cycle(kind: Kind) {
     let db = database(kind).await;
     // This reaches the limit after a few deliveries.
-    let error = Box::pin(count_down(&db, -1, 995)).await.unwrap_err();
+    let error = count_down(&db, -1, 995).await.unwrap_err();
     let text = error.to_string();
     let cycle = text.strip_prefix("endless chain of events: ").expect(&text);
     assert_eq!(cycle, "account.credited -> (pong) -> tally.opened -> (ping) -> account.credited");

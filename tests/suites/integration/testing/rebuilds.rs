@@ -21,7 +21,7 @@ pub struct Patron;
 
 /// Starts the projection, and saves two events that it has yet to apply.
 async fn prepare(db: &TestDb, projection: ProjectionBuilder) -> TestService {
-    let app = Box::pin(deploy(db, [projection])).await.unwrap();
+    let app = deploy(db, [projection]).await.unwrap();
     open(db, 2).await;
     open(db, 1).await;
     app
@@ -178,14 +178,14 @@ async fn enrol_and_erase(db: &TestDb, app: &TestService) {
         Patron::append(tx, 1, Enrolled { email: "ana@example.com".into() }).await?;
         Ok::<_, DbErr>(())
     });
-    Box::pin(enrol).await.unwrap();
+    enrol.await.unwrap();
     app.settle().await.unwrap();
     assert_eq!(notes(db).await, ["ana@example.com"]);
     let erase = transact(&db.conn, async |tx: &Tx| {
         Patron::erase(tx, 1).await?;
         Ok::<_, DbErr>(())
     });
-    Box::pin(erase).await.unwrap();
+    erase.await.unwrap();
     assert_eq!(app.advance(DAY).await.unwrap().events::<Erased>().len(), 1);
 }
 
@@ -198,7 +198,7 @@ async fn projection_that_handles_an_erasure_equals_its_rebuild(kind: Kind) {
     let db = database(kind).await;
     let scenario = async {
         let app = deploy(&db, [report(&db).on(note_email).on(forget)]).await.unwrap();
-        Box::pin(enrol_and_erase(&db, &app)).await;
+        enrol_and_erase(&db, &app).await;
         assert_eq!(notes(&db).await, ["erased"]);
     };
     check_after(&[], scenario).await.unwrap();
@@ -209,7 +209,7 @@ async fn projection_that_keeps_erased_data_is_detected(kind: Kind) {
     let db = database(kind).await;
     let scenario = async {
         let app = deploy(&db, [report(&db).on(note_email)]).await.unwrap();
-        Box::pin(enrol_and_erase(&db, &app)).await;
+        enrol_and_erase(&db, &app).await;
     };
     let (live, rebuilt) = mismatch(check_after(&["notes.place"], scenario).await, "notes");
     assert_eq!([live, rebuilt], [["note = 'ana@example.com'"], ["note = ''"]]);
@@ -244,7 +244,7 @@ async fn erasure_at_the_start_of_a_test_is_confirmed(kind: Kind) {
     let db = database(kind).await;
     let shop = service(&db).consumer("mail", |mail| mail.on(note_email).on(note_id::<Erased>));
     let app = TestService::builder().service(shop).start_at(now() + DAY).start().await.unwrap();
-    Box::pin(enrol_and_erase(&db, &app)).await;
+    enrol_and_erase(&db, &app).await;
     let inboxes = [db.conn.clone()];
     let found = erasure::report(&db.conn, "patron", "1", None, &inboxes).await.unwrap().unwrap();
     assert_ne!(found.consumers[0].state.as_ref().unwrap(), &erasure::ErasureState::Unconfirmed);

@@ -33,7 +33,7 @@ async fn start(kind: Kind) -> anyhow::Result<(TestDb, TestService, Tally)> {
 async fn event_of_a_lost_race_precedes_the_save_unless_the_timer_is_harmless(kind: Kind) {
     for (harmless, cancelled, sequence) in [("other", 0, 3), ("expiry", 1, 2)] {
         explore(async || {
-            let (db, app, mut tally) = Box::pin(start(kind)).await?;
+            let (db, app, mut tally) = start(kind).await?;
             tally.raise(1);
             let saved = tally.cancel_timer("expiry").save(&db.conn).await?;
             assert_eq!((saved.cancelled_timers.len(), saved.events.len()), (cancelled, 1));
@@ -51,7 +51,7 @@ async fn event_of_a_lost_race_precedes_the_save_unless_the_timer_is_harmless(kin
 #[databases(sqlite, postgres, mariadb)]
 async fn rollback_does_not_undo_a_lost_race(kind: Kind) {
     explore(async || {
-        let (db, app, _) = Box::pin(start(kind)).await?;
+        let (db, app, _) = start(kind).await?;
         let cancelling = transact(&db.conn, async |tx: &Tx| {
             anyhow::ensure!(Tally::cancel_timer_for(tx, 1_i64, "expiry").await?, "too late");
             anyhow::Ok(())
@@ -68,7 +68,7 @@ async fn rollback_does_not_undo_a_lost_race(kind: Kind) {
 #[tokio::test]
 async fn races_that_production_cannot_cause_fail_no_test() {
     explore(async || {
-        let (db, app, mut tally) = Box::pin(start(Kind::Sqlite)).await?;
+        let (db, app, mut tally) = start(Kind::Sqlite).await?;
         // The deadline is shortened, suspended and restored.
         tally.schedule_timer("expiry", now() + HOUR, Closed { total: 5 });
         tally.save(&db.conn).await?;
@@ -107,7 +107,7 @@ async fn timer_handler_requires_a_deleted_root() {
 #[databases(sqlite, postgres, mariadb)]
 async fn event_of_a_lost_race_precedes_the_whole_transaction(kind: Kind) {
     explore(async || {
-        let (db, app, _) = Box::pin(start(kind)).await?;
+        let (db, app, _) = start(kind).await?;
         transact(&db.conn, async |tx: &Tx| {
             Tally::append(tx, 1_i64, Closed { total: 6 }).await?;
             Tally::append(tx, 1_i64, Closed { total: 7 }).await?;

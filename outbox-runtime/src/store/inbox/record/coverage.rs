@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
-use crate::event::{ANY_EVENT_TYPE, Envelope, Erased, Payload as _, stands_for_erasure};
+use crate::{
+    event::{ANY_EVENT_TYPE, Envelope, Erased, Payload as _, stands_for_erasure},
+    sort::CollectMap as _,
+};
 
 /// The start of a consumer that processes every event.
 pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
@@ -143,7 +146,7 @@ impl Coverage {
     ) {
         self.add_aggregates(aggregates, now);
         *self = Self {
-            event_types: event_types.iter().map(|name| ((*name).to_owned(), now)).collect(),
+            event_types: event_types.iter().map(|name| ((*name).to_owned(), now)).collect_map(),
             aggregates: self.sequence_names(),
             ..Self::default()
         };

@@ -291,7 +291,7 @@ impl Source for Lagging {
 /// Subscribes a consumer of orders and stops it, so that its next start needs no catch-up. No event may exist yet.
 pub async fn register(db: &TestDb, name: &str, source: impl Source + 'static) {
     let builder = Consumer::builder(db.conn.clone(), name).on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-    let consumer = Box::pin(builder.start(source)).await.unwrap();
+    let consumer = builder.start(source).await.unwrap();
     until(&mut consumer.status(), |status| status.caught_up).await;
     consumer.stop().await.unwrap();
 }

@@ -4,6 +4,7 @@ pub mod journal;
 
 use std::{convert::identity, ops::RangeInclusive, time::Duration};
 
+use futures_util::future::BoxFuture;
 use outbox_runtime::{
     admin::{self, Cleanup, ConsumerProgress, Rebuild, RebuildError, RebuildReport},
     consumer::{ConsumerStatus, Handler},
@@ -61,7 +62,7 @@ macro_rules! producer {
                 $aggregate::append_all(tx, users.clone().map(|user| (user, $event { user }))).await?;
                 Ok::<_, Failed>(())
             };
-            Box::pin(transact(&db.conn, append)).await.unwrap();
+            transact(&db.conn, append).await.unwrap();
         }
     };
 }
@@ -141,12 +142,12 @@ pub fn gated(db: &TestDb, gate: &Gate) -> ProjectionBuilder {
 
 /// Starts an instance on the database transport.
 pub async fn start<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) -> Consumer {
-    within(Box::pin(builder.start(new_transport(db).source()))).await.unwrap()
+    within(builder.start(new_transport(db).source())).await.unwrap()
 }
 
 pub async fn start_on_broker(builder: impl Into<ProjectionBuilder>) -> (Consumer, Broker) {
     let (broker, source) = Broker::new();
-    (within(Box::pin(builder.into().order_by_aggregate().start(source))).await.unwrap(), broker)
+    (within(builder.into().order_by_aggregate().start(source)).await.unwrap(), broker)
 }
 
 pub async fn caught_up(instance: &Consumer) -> ConsumerStatus {
@@ -168,7 +169,7 @@ pub async fn rebuild_running(db: &TestDb, name: &str) -> Result<RebuildReport, R
 
 /// Runs an instance on the database transport for one rebuild.
 pub async fn rebuild(db: &TestDb, builder: impl Into<ProjectionBuilder>) -> Result<RebuildReport, RebuildError> {
-    Box::pin(rebuild_on(&db.conn, builder, new_transport(db).source(), identity)).await
+    rebuild_on(&db.conn, builder, new_transport(db).source(), identity).await
 }
 
 /// Runs an instance on an idle broker for one rebuild.
@@ -177,7 +178,7 @@ pub async fn rebuild_on_broker(
     builder: impl Into<ProjectionBuilder>,
 ) -> Result<RebuildReport, RebuildError> {
     let (_broker, source) = Broker::new();
-    Box::pin(rebuild_on(db, builder, source, identity)).await
+    rebuild_on(db, builder, source, identity).await
 }
 
 /// Runs an instance for one rebuild. `db` has its inbox. Any other running instance may serve the request instead.
@@ -189,8 +190,8 @@ pub async fn rebuild_on(
 ) -> Result<RebuildReport, RebuildError> {
     let builder: ProjectionBuilder = builder.into();
     let request = options(Rebuild::new(builder.name()));
-    let instance = within(Box::pin(builder.start(source))).await.unwrap();
-    let result = within(Box::pin(request.run(db, AUDIT))).await;
+    let instance = within(builder.start(source)).await.unwrap();
+    let result = within(request.run(db, AUDIT)).await;
     within(instance.stop()).await.unwrap();
     result
 }
@@ -202,7 +203,7 @@ pub async fn is_caught_up(db: &TestDb) -> bool {
 
 /// Waits until the progress of a consumer satisfies `reached`.
 pub async fn until_progress(db: &TestDb, reached: impl Fn(&ConsumerProgress) -> bool) -> ConsumerProgress {
-    within(Box::pin(async {
+    within(async {
         loop {
             let consumers = admin::consumer_health(&db.conn).await.unwrap();
             if let Some(progress) = consumers.into_iter().map(|health| health.progress).find(&reached) {
@@ -210,7 +211,7 @@ pub async fn until_progress(db: &TestDb, reached: impl Fn(&ConsumerProgress) -> 
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-    }))
+    })
     .await
 }
 
@@ -220,18 +221,17 @@ pub async fn assert_waits_for(db: &TestDb, expected: &str) {
 }
 
 /// Deletes the events that were published long ago, even if a projection keeps the log, and returns their number.
-pub async fn expire(db: &TestDb) -> u64 {
+pub fn expire(db: &TestDb) -> BoxFuture<'_, u64> {
     let allow =
         r#"UPDATE outbox_consumer_registry SET record = REPLACE(record, '"keeps_log":true', '"keeps_log":false')"#;
-    within(Box::pin(async {
+    Box::pin(within(async move {
         loop {
             db.run(allow).await;
-            match Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await {
+            match Cleanup::older_than(HOUR).run(&db.conn).await {
                 // A running instance has stored its setting again.
                 Err(admin::CleanupError::KeptForProjection(_)) => {}
                 result => return result.unwrap().deleted,
             }
         }
     }))
-    .await
 }

@@ -131,7 +131,7 @@ async fn run_projection(fixture: &RoleFixture, Client { db, .. }: &Client) {
 async fn run_index(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let (mut broker, source) = Broker::new();
     let index = Index::builder(db.clone(), "orders", EmptyIndex).outbox(fixture.db.conn.clone());
-    let index = within(Box::pin(index.start(source))).await.unwrap();
+    let index = within(index.start(source)).await.unwrap();
     let mut raised = event("i", 1);
     raised.event_type = "order.raised".into();
     raised.payload = serde_json::json!({ "by_cents": 1 });

@@ -220,7 +220,7 @@ async fn report_erasure(fixture: &RoleFixture, db: &DatabaseConnection) {
     let id = uuid::Uuid::now_v7();
     Order::place_as(id, 1).save(owner).await.unwrap();
     let id = id.to_string();
-    Box::pin(erasure::erase(owner, "order", &id, AUDIT, erasure::EraseOptions::default())).await.unwrap();
+    erasure::erase(owner, "order", &id, AUDIT, erasure::EraseOptions::default()).await.unwrap();
     let reports = erasure::history(db, "order", &id, None, std::slice::from_ref(db)).await.unwrap();
     assert!(!reports[0].consumers.is_empty());
 }
@@ -259,7 +259,7 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         run_cleanup(fixture, &operator.db).await;
         repair_saga(fixture, &operator.db).await;
         change_timer(fixture, &operator.db).await;
-        Box::pin(report_erasure(fixture, &operator.db)).await;
+        report_erasure(fixture, &operator.db).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",

@@ -97,7 +97,7 @@ async fn wake_on_notification(fixture: &RoleFixture, Client { db, .. }: &Client)
 async fn advertise_retention(fixture: &RoleFixture, client: &Client) {
     let combined = fixture.login_as(&["outbox_writer", "outbox_relay"]).await;
     let service = Service::builder(combined.db.clone());
-    let service = Box::pin(service.retention(Retention::Forever).start()).await.unwrap();
+    let service = service.retention(Retention::Forever).start().await.unwrap();
     service.stop().await.unwrap();
     client.merge_statements(&combined, "outbox_retentions");
     // The retention outlasts the service, and would prevent cleanup.
@@ -133,7 +133,7 @@ async fn relay_privileges_are_sufficient_and_minimal() {
     let denied = ["DELETE FROM outbox_events", "INSERT INTO outbox_repairs (actor) VALUES ('x')"];
     assert_sufficient("outbox_relay", basic_workload, &denied).await;
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
-        Box::pin(advertise_retention(fixture, client)).await;
+        advertise_retention(fixture, client).await;
         publish_events(fixture, client).await;
         run_cleanup(fixture, client).await;
     };

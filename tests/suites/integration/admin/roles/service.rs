@@ -61,7 +61,7 @@ async fn consumer_privileges_are_sufficient_for_an_index() {
         }
         let client = fixture.login_as(&["outbox_consumer"]).await.db;
         let index = Index::builder(client.clone(), "search", EmptyIndex);
-        let instance = Box::pin(index.start(DatabaseTransport::new(client).source())).await.unwrap();
+        let instance = index.start(DatabaseTransport::new(client).source()).await.unwrap();
         let operator = fixture.login_as(&["outbox_operator"]).await.db;
         admin::wait_until_caught_up(&operator, "search", Duration::from_mins(1)).await.unwrap();
         Order::place(1).save(&db.conn).await.unwrap();
@@ -87,7 +87,7 @@ async fn writer_and_relay_privileges_are_sufficient_for_recurring_events() {
                 missed: Missed::All,
                 event: due,
             });
-            let service = Box::pin(service.start()).await.unwrap();
+            let service = service.start().await.unwrap();
             fixture.db.until("SELECT count(*) FROM outbox_events", appended).await;
             service.stop().await.unwrap();
             advance_clock(&fixture.db.conn, HOUR).await.unwrap();
@@ -120,7 +120,7 @@ async fn example_user_can_fire_timers() {
         let mut order = Order::place(1);
         order.schedule_timer("raise", chrono::Utc::now(), OrderRaised { by_cents: 1 });
         order.save(&shop).await.unwrap();
-        let service = Box::pin(Service::builder(shop).without_relay().start()).await.unwrap();
+        let service = Service::builder(shop).without_relay().start().await.unwrap();
         fixture.db.until("SELECT count(*) FROM outbox_events WHERE event_type = 'order.raised'", 1).await;
         service.stop().await.unwrap();
         assert_eq!(fixture.db.rows("outbox_timers").await, 0);

@@ -47,7 +47,7 @@ async fn under_load<T>(db: &TestDb, change: impl Future<Output = T>) -> T {
         is_done.set(true);
         output
     };
-    tokio::join!(Box::pin(write), Box::pin(change)).1
+    tokio::join!(write, change).1
 }
 
 /// Checks that the projection in `inbox` has one row for each event of `log`.
@@ -85,7 +85,7 @@ async fn feed_is_added_under_load_with_a_hold_and_an_open_save(db: TestDb) {
         open = Some(tx);
     }
 
-    let new = under_load(&db, Box::pin(deploy(&db, Some(&broker)))).await;
+    let new = under_load(&db, deploy(&db, Some(&broker))).await;
     until_current(&db).await;
     assert_applied_once(&db, &db).await;
     assert_eq!(db.rows("outbox_holds WHERE state = 'quarantined'").await, 1);
@@ -110,7 +110,7 @@ async fn relay_that_is_added_in_a_rolling_deployment_publishes_from_its_stated_p
     let old = deploy(&db, None).await;
     join(&db, 1..=2).await;
     assert_applies(&db, "1 2").await;
-    let new = under_load(&db, Box::pin(deploy(&db, Some(&broker)))).await;
+    let new = under_load(&db, deploy(&db, Some(&broker))).await;
     old.stop().await.unwrap();
     join(&db, 3..=3).await;
     assert_published(&db, &broker, "recorded_at >= (SELECT relay_since FROM outbox_fanout)").await;

@@ -80,17 +80,17 @@ async fn assert_reads_originals(db: &TestDb, original: usize, replacement: usize
 
 #[databases(sqlite, postgres, mariadb)]
 async fn readers_get_the_originals_of_skipped_and_replaced_events(db: TestDb) {
-    Box::pin(assert_reads_originals(&db, 0, 0)).await;
+    assert_reads_originals(&db, 0, 0).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn readers_get_large_originals(db: TestDb) {
-    Box::pin(assert_reads_originals(&db, LARGE, 0)).await;
+    assert_reads_originals(&db, LARGE, 0).await;
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn readers_ignore_large_replacements(db: TestDb) {
-    Box::pin(assert_reads_originals(&db, 0, LARGE)).await;
+    assert_reads_originals(&db, 0, LARGE).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]

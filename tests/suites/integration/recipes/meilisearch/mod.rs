@@ -49,7 +49,7 @@ async fn erase(db: &TestDb, id: i64) {
         Customer::erase(tx, id).await?;
         anyhow::Ok(())
     };
-    Box::pin(transact(&db.conn, erase)).await.unwrap();
+    transact(&db.conn, erase).await.unwrap();
 }
 
 async fn until_first_page(db: &TestDb) {

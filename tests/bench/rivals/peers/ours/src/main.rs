@@ -1,5 +1,4 @@
 //! `outbox-runtime` with the database transport. Consumers and projections tune only `batch_size`.
-#![recursion_limit = "256"]
 
 mod order;
 
