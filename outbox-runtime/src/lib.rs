@@ -8,22 +8,33 @@
 //!
 //! Without a database feature, this crate provides only [events](macro@DomainEvent), upcasting and
 //! [CloudEvents](event::CloudEvents), and does not depend on SeaORM, sqlx or tokio. No feature is enabled by default.
-//! All features except `schema-lock` and `transport` require a database feature. The broker adapters are in the crate
-//! `outbox-brokers`.
+//! All features except `relay`, `schema-lock` and `transport` require a database feature. The broker adapters are in
+//! the crate `outbox-brokers`, which enables `relay`.
 //!
 //! | Feature | Enables |
 //! | --- | --- |
 //! | `sqlite` | SQLite support |
 //! | `postgres` | PostgreSQL support |
 //! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
+//! | `relay` | Publishing to a broker (`relay`), and replays (`replay`). Has no effect without a database feature |
+//! | `sagas` | Workflows with compensation (`saga` and `admin::sagas`) |
 //! | `transport` | `Publisher` and `Source` without a database, for a crate that implements an adapter |
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
 //! | `catalogue` | Descriptions of the linked event types, for `outbox-dashboard` |
 //! | `schema-lock` | Event schema compatibility checks (`schema`) |
 //! | `testing` | Test utilities (`testing`). Includes `schema-lock` |
+//!
+//! The tables do not depend on features. Erasure, cleanup and diagnostics therefore also cover the data of relays and
+//! sagas that another process or an earlier release has written.
 
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(feature, values("_database", "_schemas")))))]
+// Shared modules contain items that only relays or sagas use or export. rustc generates no code for unused functions,
+// and a build with both features still reports them.
+#![cfg_attr(
+    not(all(feature = "relay", feature = "sagas")),
+    allow(dead_code, unreachable_pub, unused_imports, reason = "used by the disabled modules")
+)]
 
 extern crate self as outbox_runtime;
 
@@ -57,14 +68,31 @@ pub mod prelude;
 mod rate_limiter;
 #[cfg(feature = "_database")]
 mod recurring;
-#[cfg(feature = "_database")]
+#[cfg(all(feature = "_database", feature = "relay"))]
 pub mod relay;
-#[cfg(feature = "_database")]
+// The error and the status of a service contain these types, so they do not depend on the feature.
+#[cfg(all(feature = "_database", not(feature = "relay")))]
+#[allow(rustdoc::broken_intra_doc_links, reason = "refers to the disabled modules")]
+mod relay {
+    mod error;
+    mod status;
+
+    pub(crate) use error::RelayError;
+    pub(crate) use status::RelayStatus;
+}
+#[cfg(all(feature = "_database", feature = "relay"))]
 pub mod replay;
 #[cfg(feature = "_database")]
 pub mod retention;
-#[cfg(feature = "_database")]
+#[cfg(feature = "sagas")]
 pub mod saga;
+// Another process may run sagas on the same database, and an erasure must rewrite their stored instances.
+#[cfg(all(feature = "_database", not(feature = "sagas")))]
+mod saga {
+    mod progress;
+
+    pub(crate) use progress::{Phase, Progress};
+}
 #[cfg(feature = "schema-lock")]
 pub mod schema;
 #[cfg(all(feature = "_database", feature = "testing"))]
@@ -194,7 +222,7 @@ pub use outbox_macros::aggregate_without_database as aggregate;
 pub use outbox_macros::upcaster;
 #[cfg(feature = "_database")]
 pub use recurring::{Missed, Recurring};
-#[cfg(feature = "_database")]
+#[cfg(all(feature = "_database", feature = "relay"))]
 #[doc(inline)]
 pub use relay::Relay;
 #[cfg(feature = "_database")]

@@ -7,10 +7,12 @@ pub use outbox_macros::aggregate_without_database as aggregate;
 pub use schemars::JsonSchema;
 pub use serde::{Deserialize, Serialize};
 
+#[cfg(all(feature = "_database", feature = "relay"))]
+pub use crate::Relay;
 pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, upcaster};
 #[cfg(feature = "_database")]
 pub use crate::{
-    Consumer, Delivery, HandlerError, Missed, Projection, Recurring, Relay, Service, Tx,
+    Consumer, Delivery, HandlerError, Missed, Projection, Recurring, Service, Tx,
     aggregate::{Aggregate, AggregateExt, Append, Child, Generated, ModifyError, TxPolicy, save_all},
     consumer::{
         ConsumerBuilder, ProjectionBuilder,

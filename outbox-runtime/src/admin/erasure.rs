@@ -16,7 +16,11 @@ use crate::{
     db::{ConnectionRef, StoreError, Tx, read_committed},
     event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     store::{
-        inbox::{erasure::progress, registry, saga_buffer, sagas::Sagas},
+        inbox::{
+            erasure::progress,
+            registry,
+            sagas::{self, Sagas},
+        },
         migrations::Schema,
         outbox::{append::intern, erasure, log::is_pending, names, route::Route},
         stats::{self, database::database_name},
@@ -235,7 +239,7 @@ fn examine<'a>(
         }
         // A saga's buffer outlives its consumer, because a payment must be used or refunded. No erasure reaches
         // it then.
-        consumers.extend(saga_buffer::removed_consumers(inbox).await?.into_iter().map(|consumer| ConsumerErasure {
+        consumers.extend(sagas::removed_consumers(inbox).await?.into_iter().map(|consumer| ConsumerErasure {
             database: database_name(inbox),
             consumer,
             state: Some(ErasureState::NotReceived),

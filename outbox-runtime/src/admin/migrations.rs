@@ -57,7 +57,7 @@ pub async fn migrate(db: &DatabaseConnection) -> Result<(), MigrateError> {
     MigrateOptions::default().run(db).await.map(drop)
 }
 
-/// Options for [`migrate`]. The default is both sets of tables and [`DEFAULT_LANES`] lanes.
+/// Options for [`migrate`]. The default is both sets of tables and 64 lanes.
 ///
 /// ```
 /// use outbox_runtime::MigrateOptions;
@@ -124,7 +124,7 @@ impl<'a> MigrateOptions<'a> {
         self
     }
 
-    /// Sets the number of lanes of a new outbox, from 1 to [`MAX_LANES`]. An existing outbox keeps its number.
+    /// Sets the number of lanes of a new outbox, from 1 to 1,024. An existing outbox keeps its number.
     ///
     /// Relays divide the lanes among themselves, so choose more lanes than you will ever run relays.
     pub fn lanes(mut self, lanes: u16) -> Self {
@@ -135,7 +135,7 @@ impl<'a> MigrateOptions<'a> {
     /// Names the outbox that this program expects to save into. Defaults to none.
     ///
     /// A relay publishes every event in its outbox, so [`run`](Self::run) fails if the relays have recorded another
-    /// [name](crate::relay::RelayBuilder::outbox_name) or none, provided that the role can read `outbox_owner`. Nothing
+    /// name (`RelayBuilder::outbox_name`) or none, provided that the role can read `outbox_owner`. Nothing
     /// is checked until a relay has run, so this has no effect on the database transport.
     pub fn outbox_name(mut self, name: &'static str) -> Self {
         self.outbox_name = Some(name);

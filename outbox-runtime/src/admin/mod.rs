@@ -23,6 +23,7 @@ mod producer;
 mod rebuild;
 #[doc(alias("dead letter", "dead letter queue", "DLQ", "error queue"))]
 pub mod repair;
+#[cfg(feature = "sagas")]
 pub mod sagas;
 #[cfg(feature = "metrics")]
 mod sampler;

@@ -1,4 +1,5 @@
-//! Inspection of [saga](crate::saga) instances, in the database of the consumer that runs them.
+//! Inspection of [saga](crate::saga) instances, in the database of the consumer that runs them. Requires the
+//! `sagas` feature.
 //!
 //! ```
 //! use outbox_runtime::admin::{AdminError, sagas};

@@ -43,7 +43,7 @@ pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'
     if is_removed { Ok(backlog) } else { Err(AdminError::subscription_in_use(consumer)) }
 }
 
-/// Stops keeping events for a relay that ran [beside the feed](crate::relay::RelayBuilder::beside_feed), forgets its
+/// Stops keeping events for a relay that ran beside the feed (`RelayBuilder::beside_feed`), forgets its
 /// destination, and records this in the audit log. Returns the number of events that the broker will not receive.
 ///
 /// First deploy a release without the relay, because starting it undoes this call. With `discard_backlog`, its pending
@@ -73,7 +73,7 @@ pub async fn retire_relay(db: &DatabaseConnection, discard_backlog: bool, audit:
         .map_err(|reason| AdminError::not_retired(&reason))
 }
 
-/// Stops adding events to a feed that ran [beside a relay](crate::relay::RelayBuilder::beside_feed), and records this
+/// Stops adding events to a feed that ran beside a relay (`RelayBuilder::beside_feed`), and records this
 /// in the audit log. Relays continue with their backlog, once they have claimed their lanes again.
 ///
 /// First deploy a release without `publish_to` and `beside_feed`, because starting such a relay undoes this call.

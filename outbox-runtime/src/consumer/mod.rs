@@ -15,6 +15,7 @@ mod history;
 pub(crate) mod instance;
 pub(crate) mod lifecycle;
 mod projection;
+#[cfg(feature = "sagas")]
 mod saga;
 pub(crate) mod scheduling;
 #[cfg(feature = "testing")]

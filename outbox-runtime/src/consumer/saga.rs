@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::base::{
-    config::Config,
     error::{ConsumerError, permanent, safe},
+    saga::{AnySaga, AnySagaRunner, SortKeys},
     status::{ConsumerStatus, StatusReporter},
     types::{Failure, Handling},
 };
@@ -33,8 +33,8 @@ use crate::{
     clock,
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
-        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, HeaderBuilder, Headers,
-        MAX_AGGREGATE_ID, TENANT_HEADER, local, with_tenant_prefix,
+        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, ExternalStep,
+        HeaderBuilder, Headers, MAX_AGGREGATE_ID, TENANT_HEADER, local, with_tenant_prefix,
     },
     notify::signal,
     saga::{
@@ -65,7 +65,7 @@ const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 
 /// One saga within one consumer instance.
 #[derive(Debug)]
-pub(crate) struct SagaRunner {
+struct SagaRunner {
     saga: Saga,
     consumer: String,
     store: Sagas,
@@ -77,44 +77,174 @@ pub(crate) struct SagaRunner {
 /// Why an event caused no transition. The value is the label of a metric.
 type Unhandled = &'static str;
 
-pub(crate) type SortKeys<'a> = dyn Fn(&mut [String]) + Sync + 'a;
+impl AnySaga for Saga {
+    fn name(&self) -> &'static str {
+        Saga::name(self)
+    }
 
-impl SagaRunner {
-    pub(crate) fn new(
+    fn event_types(&self) -> Vec<&'static str> {
+        Saga::event_types(self)
+    }
+
+    fn external_steps(&self) -> &[ExternalStep] {
+        Saga::external_steps(self)
+    }
+
+    #[cfg(feature = "testing")]
+    fn readers(&self) -> &[crate::event::Reader] {
+        Saga::readers(self)
+    }
+
+    #[cfg(feature = "testing")]
+    fn emitted_structs(&self) -> &[&'static str] {
+        Saga::emitted_structs(self)
+    }
+
+    fn runner(
+        &self,
         db: &DatabaseConnection,
         consumer: &str,
-        saga: Saga,
-        config: &Config,
-    ) -> Result<Self, StoreError> {
-        Ok(Self {
-            store: Sagas::new(db, saga.name())?,
-            buffer: SagaBuffer::new(db, saga.name())?,
-            saga,
+        skips_older_versions: bool,
+        upgrade_retry_interval: Duration,
+    ) -> Result<Box<dyn AnySagaRunner>, StoreError> {
+        Ok(Box::new(SagaRunner {
+            store: Sagas::new(db, self.name())?,
+            buffer: SagaBuffer::new(db, self.name())?,
+            saga: self.clone(),
             consumer: consumer.to_owned(),
-            skips_older_versions: config.skips_older_versions,
-            upgrade_retry_interval: config.upgrade_retry_interval,
+            skips_older_versions,
+            upgrade_retry_interval,
+        }))
+    }
+}
+
+impl AnySagaRunner for SagaRunner {
+    fn initialize<'a>(
+        &'a self,
+        db: &'a DatabaseConnection,
+    ) -> BoxFuture<'a, Result<Result<(), ConsumerError>, StoreError>> {
+        Box::pin(async move {
+            self.store.check_privileges(db).await?;
+            self.store.create_registration(db).await?;
+            let tx = Tx::open(db, read_committed(db)).await?;
+            let mut registration = self.store.registration(&tx, true).await?;
+            if self.saga.has_waits() && self.can_take_over(db, &tx, &registration).await? {
+                registration.outside_consumer = None;
+                self.buffer.transfer(&tx, &self.consumer).await?;
+            }
+            if let Err(error) = self.update(&mut registration) {
+                tx.abort().await;
+                return Ok(Err(error));
+            }
+            self.store.register(&tx, &registration).await?;
+            tx.finish().await?;
+            Ok(Ok(()))
         })
     }
 
-    /// Registers the saga. The inner error means that it conflicts with the saga of another consumer.
-    pub(crate) async fn initialize(&self, db: &DatabaseConnection) -> Result<Result<(), ConsumerError>, StoreError> {
-        self.store.check_privileges(db).await?;
-        self.store.create_registration(db).await?;
-        let tx = Tx::open(db, read_committed(db)).await?;
-        let mut registration = self.store.registration(&tx, true).await?;
-        if self.saga.has_waits() && self.can_take_over(db, &tx, &registration).await? {
-            registration.outside_consumer = None;
-            self.buffer.transfer(&tx, &self.consumer).await?;
-        }
-        if let Err(error) = self.update(&mut registration) {
-            tx.abort().await;
-            return Ok(Err(error));
-        }
-        self.store.register(&tx, &registration).await?;
-        tx.finish().await?;
-        Ok(Ok(()))
+    fn is_started_by(&self, event: &Envelope) -> bool {
+        matches!(self.saga.trigger(event), Some(Trigger::Start(_)))
     }
 
+    fn handle<'a>(
+        &'a self,
+        event: &'a Envelope,
+        tx: &'a Tx,
+        status: &'a StatusReporter,
+    ) -> BoxFuture<'a, Result<Handling, Failure>> {
+        Box::pin(async move {
+            let result = match self.saga.trigger(event) {
+                None => return Ok(Handling::UnknownType),
+                Some(Trigger::Start(start)) => self.start(tx, start, event).await,
+                Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
+                Some(Trigger::Outside(reply)) => self.receive_outside(tx, reply, event).await,
+            };
+            match result {
+                Ok(None) => Ok(Handling::Accepted),
+                Ok(Some(reason)) => {
+                    let saga = self.saga.name();
+                    let event_id = event.context.event_id;
+                    let consumer = &*self.consumer;
+                    tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
+                    metrics::count(
+                        &status.database(),
+                        metrics::SAGA_UNHANDLED,
+                        &[("saga", saga), ("reason", reason)],
+                        1,
+                    );
+                    Ok(Handling::Skipped)
+                }
+                Err(Failure::Decode(DecodeError::OlderVersion { .. })) if self.skips_older_versions => {
+                    Ok(Handling::Skipped)
+                }
+                Err(failure) => Err(failure),
+            }
+        })
+    }
+
+    fn run_timers<'a>(
+        &'a self,
+        db: &'a DatabaseConnection,
+        quota: &'a PoolShare,
+        status: &'a StatusReporter,
+        stop: &'a CancellationToken,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let status = status.subscribe();
+            let mut catch_up = CatchUp::new(Instant::now());
+            let mut delay = Duration::ZERO;
+            while timeout(delay, stop.cancelled()).await.is_err() {
+                delay = POLL_INTERVAL;
+                let current = *status.borrow();
+                if !catch_up.is_complete(&current, Instant::now()) {
+                    continue;
+                }
+                match self.poll(db, quota, stop, &|_| {}).await {
+                    Ok(handled) if handled >= u64::from(BATCH) => delay = Duration::ZERO,
+                    Ok(_) => {}
+                    Err(error) => {
+                        if let Some(error) = error.database_error() {
+                            db::failover::reconnect_if_read_only(db, error);
+                        }
+                        let consumer = &*self.consumer;
+                        let saga = self.saga.name();
+                        let error = chain(&error);
+                        tracing::warn!(
+                            consumer,
+                            saga,
+                            error,
+                            "failed to process saga deadlines or retention; retrying"
+                        );
+                    }
+                }
+            }
+        })
+    }
+
+    fn poll<'a>(
+        &'a self,
+        db: &'a DatabaseConnection,
+        quota: &'a PoolShare,
+        stop: &'a CancellationToken,
+        sort: &'a SortKeys<'a>,
+    ) -> BoxFuture<'a, Result<u64, StoreError>> {
+        Box::pin(async move {
+            let mut handled = self.poll_deadlines(db, quota, stop, sort, Timer::Instance).await?;
+            if self.saga.has_waits() {
+                handled += self.poll_deadlines(db, quota, stop, sort, Timer::Buffer).await?;
+            }
+            // This comes last, so that a missing privilege cannot stop the deadlines.
+            if let Some(retention) = self.saga.retention()
+                && let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await
+            {
+                handled += quiet(self.store.delete_expired(db, retention, BATCH)).await?;
+            }
+            Ok(handled)
+        })
+    }
+}
+
+impl SagaRunner {
     /// Returns whether the outside events belong to another consumer that is deleted or has dropped their types.
     async fn can_take_over(
         &self,
@@ -176,47 +306,6 @@ impl SagaRunner {
         registration.retention = registration.retention.into_iter().chain(self.saga.retention()).min();
         (registration.start_types, registration.steps) = (start_types, steps);
         Ok(())
-    }
-
-    pub(crate) fn is_started_by(&self, event: &Envelope) -> bool {
-        matches!(self.saga.trigger(event), Some(Trigger::Start(_)))
-    }
-
-    /// Applies an event in the transaction that records it as processed.
-    pub(crate) fn handle<'a>(
-        &'a self,
-        event: &'a Envelope,
-        tx: &'a Tx,
-        status: &'a StatusReporter,
-    ) -> BoxFuture<'a, Result<Handling, Failure>> {
-        Box::pin(async move {
-            let result = match self.saga.trigger(event) {
-                None => return Ok(Handling::UnknownType),
-                Some(Trigger::Start(start)) => self.start(tx, start, event).await,
-                Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
-                Some(Trigger::Outside(reply)) => self.receive_outside(tx, reply, event).await,
-            };
-            match result {
-                Ok(None) => Ok(Handling::Accepted),
-                Ok(Some(reason)) => {
-                    let saga = self.saga.name();
-                    let event_id = event.context.event_id;
-                    let consumer = &*self.consumer;
-                    tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
-                    metrics::count(
-                        &status.database(),
-                        metrics::SAGA_UNHANDLED,
-                        &[("saga", saga), ("reason", reason)],
-                        1,
-                    );
-                    Ok(Handling::Skipped)
-                }
-                Err(Failure::Decode(DecodeError::OlderVersion { .. })) if self.skips_older_versions => {
-                    Ok(Handling::Skipped)
-                }
-                Err(failure) => Err(failure),
-            }
-        })
     }
 
     /// Returns whether an instance that `event` started may have finished and been deleted since.
@@ -437,62 +526,6 @@ impl SagaRunner {
             headers,
             occurred_at: clock::now(),
         }
-    }
-
-    /// Handles due deadlines and deletes expired instances until `stop` is cancelled. Failures are logged and retried.
-    pub(crate) async fn run_timers(
-        &self,
-        db: &DatabaseConnection,
-        quota: &PoolShare,
-        status: &StatusReporter,
-        stop: &CancellationToken,
-    ) {
-        let status = status.subscribe();
-        let mut catch_up = CatchUp::new(Instant::now());
-        let mut delay = Duration::ZERO;
-        while timeout(delay, stop.cancelled()).await.is_err() {
-            delay = POLL_INTERVAL;
-            let current = *status.borrow();
-            if !catch_up.is_complete(&current, Instant::now()) {
-                continue;
-            }
-            match self.poll(db, quota, stop, &|_| {}).await {
-                Ok(handled) if handled >= u64::from(BATCH) => delay = Duration::ZERO,
-                Ok(_) => {}
-                Err(error) => {
-                    if let Some(error) = error.database_error() {
-                        db::failover::reconnect_if_read_only(db, error);
-                    }
-                    let consumer = &*self.consumer;
-                    let saga = self.saga.name();
-                    let error = chain(&error);
-                    tracing::warn!(consumer, saga, error, "failed to process saga deadlines or retention; retrying");
-                }
-            }
-        }
-    }
-
-    /// Processes one batch of deadlines and deletions, and returns the number of changed instances.
-    ///
-    /// `sort` orders the due keys. A test needs the same order in every run, although its deadlines are equal.
-    pub(crate) async fn poll(
-        &self,
-        db: &DatabaseConnection,
-        quota: &PoolShare,
-        stop: &CancellationToken,
-        sort: &SortKeys<'_>,
-    ) -> Result<u64, StoreError> {
-        let mut handled = self.poll_deadlines(db, quota, stop, sort, Timer::Instance).await?;
-        if self.saga.has_waits() {
-            handled += self.poll_deadlines(db, quota, stop, sort, Timer::Buffer).await?;
-        }
-        // This comes last, so that a missing privilege cannot stop the deadlines.
-        if let Some(retention) = self.saga.retention()
-            && let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await
-        {
-            handled += quiet(self.store.delete_expired(db, retention, BATCH)).await?;
-        }
-        Ok(handled)
     }
 
     async fn poll_deadlines(

@@ -24,7 +24,7 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// Use one transport per process and clone it. Its sources then share their queries. A commit in the same process wakes
 /// them immediately.
 ///
-/// As a [`Publisher`], the transport only accepts a [replay](crate::replay) of its own log. Wrapping that publisher has
+/// As a [`Publisher`], the transport only accepts a replay of its own log. Wrapping that publisher has
 /// no effect on other events.
 ///
 /// A [`Service`](crate::Service) uses this transport by default. Create a transport to change its options, or to share
@@ -55,7 +55,7 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 ///
 /// # Adding a broker
 ///
-/// [`publish_to`](crate::ServiceBuilder::publish_to) adds a relay beside the feed, and changes nothing for these
+/// `ServiceBuilder::publish_to` adds a relay beside the feed, and changes nothing for these
 /// consumers. Without it, a relay and a subscription refuse each other, because each would take events from the other.
 #[derive(Clone, derive_more::Debug)]
 #[doc(alias("event bus", "SQL transport", "database queue"))]
@@ -70,7 +70,7 @@ impl DatabaseTransport {
     /// Creates a transport in the outbox's database. Performs no I/O.
     ///
     /// If `db` allows more than three connections to PostgreSQL or MySQL, the transport opens up to three of its own
-    /// with the same options, like a [relay](crate::Relay::builder).
+    /// with the same options, like a relay.
     pub fn new(db: DatabaseConnection) -> Self {
         Self { db, options: Options::default(), reader: Arc::default() }
     }

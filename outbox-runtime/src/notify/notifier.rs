@@ -24,7 +24,7 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 /// Wakes other processes when this process commits events to PostgreSQL.
 ///
 /// A notifier only reduces latency: without one, they find new events at their next poll. They opt in with
-/// [`RelayBuilder::listen`](crate::relay::RelayBuilder::listen) or
+/// `RelayBuilder::listen` or
 /// [`DatabaseTransport::listen`](crate::transport::DatabaseTransport::listen). One notifier covers all saves in the
 /// process.
 ///

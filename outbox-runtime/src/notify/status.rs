@@ -6,7 +6,7 @@ use super::signal::SignalCounters;
 
 /// Whether a relay receives notifications of commits in other processes. The relay keeps polling in every state.
 ///
-/// See [`RelayBuilder::listen`](crate::relay::RelayBuilder).
+/// See `RelayBuilder::listen`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notifications {

@@ -1,4 +1,4 @@
-//! Publishes committed events at least once, in order per aggregate.
+//! Publishes committed events at least once, in order per aggregate. Requires the `relay` feature.
 //!
 //! A [`Relay`] reads the outbox and sends its events to a [`Publisher`](crate::transport::Publisher). No transaction is
 //! open while an event is published.

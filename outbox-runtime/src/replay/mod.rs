@@ -1,5 +1,5 @@
 //! Publishes events from the log again, with their original IDs and sequence numbers, for example to fill a new topic
-//! or to replace messages that a broker has lost.
+//! or to replace messages that a broker has lost. Requires the `relay` feature.
 //!
 //! ```
 //! use outbox_runtime::{

@@ -1,4 +1,5 @@
-//! Workflows that span several services and compensate their completed steps after a failure.
+//! Workflows that span several services and compensate their completed steps after a failure. Requires the `sagas`
+//! feature.
 //!
 //! A [`Saga`] defines a sequence of steps. Each step sends a command and waits for a reply, or
 //! [waits for an outside event](SagaBuilder::wait_for).

@@ -4,6 +4,7 @@ use std::{collections::HashSet, time::Duration};
 
 use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 #[cfg(feature = "testing")]
@@ -22,7 +23,7 @@ use crate::{
     admin::periodic::Target,
     consumer::{ConsumerBuilder, ConsumerError},
     recurring::Declaration,
-    relay::{Relay, RelayBuilder, RelayError},
+    relay::{RelayError, RelayStatus},
     retention::LogRetention,
     store::{
         migrations::{check_outbox, pin_schemas},
@@ -37,10 +38,24 @@ pub(super) struct AddedConsumer {
     source: BoxSource<'static>,
 }
 
+type StartingRelay = BoxFuture<'static, Result<(watch::Receiver<RelayStatus>, Stop), RelayError>>;
+/// Takes the token that lets the relay publish, and the one of the service's shutdown.
+type StartRelay = Box<dyn FnOnce(CancellationToken, CancellationToken) -> StartingRelay + Send>;
+
+/// A relay before it starts, in a form that does not depend on the `relay` feature.
+pub(super) struct AddedRelay {
+    pub(super) db: DatabaseConnection,
+    pub(super) is_beside_feed: bool,
+    pub(super) has_finite_retention: bool,
+    #[cfg(feature = "testing")]
+    pub(super) validation: Result<(), RelayError>,
+    pub(super) start: StartRelay,
+}
+
 /// The components of a service before it starts.
 #[derive(Default)]
 pub(super) struct Components {
-    pub(super) relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
+    pub(super) relays: Vec<StartRelay>,
     /// The databases of the relays without `beside_feed`.
     pub(super) relayed: Vec<DatabaseConnection>,
     /// The logs to which the service or one of its relays applies a finite retention.
@@ -67,18 +82,18 @@ pub(super) struct Components {
 }
 
 impl Components {
-    pub(super) fn add_relay(&mut self, mut relay: RelayBuilder) {
-        if relay.retention_mut().is_finite() {
-            self.expiring.push(relay.database().clone());
+    pub(super) fn add_relay(&mut self, relay: AddedRelay) {
+        if relay.has_finite_retention {
+            self.expiring.push(relay.db.clone());
         }
         #[cfg(feature = "testing")]
-        self.duties.push(relay.validate().map(|()| (relay.database().clone(), Duty::Relay)));
+        self.duties.push(relay.validation.map(|()| (relay.db.clone(), Duty::Relay)));
         #[cfg(feature = "testing")]
-        self.duties.extend(relay.is_beside_feed().then(|| Ok((relay.database().clone(), Duty::Fanout))));
-        if !relay.is_beside_feed() {
-            self.relayed.push(relay.database().clone());
+        self.duties.extend(relay.is_beside_feed.then(|| Ok((relay.db.clone(), Duty::Fanout))));
+        if !relay.is_beside_feed {
+            self.relayed.push(relay.db);
         }
-        self.relays.push(relay.start_after(Some(self.connected.clone())));
+        self.relays.push(relay.start);
     }
 
     pub(super) fn add_timers(&mut self, db: DatabaseConnection) {
@@ -216,11 +231,11 @@ impl Components {
             }
             let mut relays = Vec::new();
             for start in self.relays {
-                let started = spawn(start).await;
+                let started = spawn(start(self.connected.clone(), supervisor.shutdown.clone())).await;
                 match started.map_err(RelayError::Ended).flatten() {
-                    Ok(relay) => {
-                        relays.push(relay.status());
-                        supervisor.add_relay(relay);
+                    Ok((status, stop)) => {
+                        relays.push(status);
+                        supervisor.relays.push(stop);
                     }
                     Err(error) => {
                         supervisor.stop(Vec::new()).await;

@@ -15,17 +15,19 @@ use super::{
     components::Components,
     error::ServiceError,
     helpers::start_feed,
+    relay::RelayOptions,
     status::ServiceStatus,
     supervisor::{SupervisorTask, failure},
 };
 #[cfg(feature = "postgres")]
 use crate::notify::Notifier;
+#[cfg(feature = "relay")]
+use crate::relay::RelayBuilder;
 use crate::{
     aggregate::Append,
     consumer::{Consumer, ConsumerBuilder, ExternalIndex, Index, Projection, ProjectionBuilder, kind::HasTables},
     event::{BoxError, EventOf, local::linked_types},
     recurring::{Declaration, Recurring, Schedule},
-    relay::{Relay, RelayBuilder},
     retention::{CleanupConfig, LogRetention, Retention},
     store::outbox::local_types,
     transport::{BoxPublisher, BoxSource, BoxTransport, DatabaseTransport, Publisher, Source, Transport},
@@ -123,8 +125,8 @@ impl Service {
 
 /// Configures and starts a [`Service`].
 ///
-/// [`relay`](Self::relay) and [`consumer`](Self::consumer) use the service's database and transport. The `add_` methods
-/// accept components with any database, publisher or source.
+/// The service's relay and [`consumer`](Self::consumer) use its database and transport. The `add_` methods accept
+/// components with any database, publisher or source.
 ///
 /// `ServiceBuilder::default()` has no database, transport or relay. It fails to start after a call that needs them.
 #[derive(Default, derive_more::Debug)]
@@ -135,8 +137,7 @@ pub struct ServiceBuilder {
     transport: Option<BoxTransport>,
     /// The broker of `publish_to`.
     beside_feed: Option<Result<BoxPublisher, BoxError>>,
-    /// The options from `relay`. The transport may still change, so the relay gets its publisher at the start.
-    relay: Option<Box<RelayBuilder>>,
+    relay: RelayOptions,
     omits_relay: bool,
     omits_timers: bool,
     /// Unused if there is a relay, which has its own copy.
@@ -151,7 +152,10 @@ impl ServiceBuilder {
     /// to a [`DatabaseTransport`] in the service's database, which needs no relay.
     ///
     /// The transport also applies to the consumers and relay options that precede this call. A later call replaces it.
-    /// To keep the consumers on the database transport, use [`publish_to`](Self::publish_to) instead.
+    /// To keep the consumers on the database transport, use `publish_to` instead.
+    ///
+    /// Publishing to a broker requires the `relay` feature, which `outbox-brokers` enables. Without it,
+    /// [`start`](Self::start) fails unless the service is built [`without_relay`](Self::without_relay).
     ///
     /// ```
     /// # use outbox_runtime::{ServiceBuilder, prelude::*};
@@ -173,7 +177,7 @@ impl ServiceBuilder {
 
     /// Also publishes the events to `broker`, while the service's consumers and projections continue to read its
     /// [`DatabaseTransport`]. [`start`](Self::start) fails if the service already has a broker, or is built
-    /// [`without_relay`](Self::without_relay).
+    /// [`without_relay`](Self::without_relay). Requires the `relay` feature.
     ///
     /// This adds a relay [beside the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. The relay
     /// publishes the events since its first start. If the call is removed again, they wait for a relay until that is
@@ -185,6 +189,7 @@ impl ServiceBuilder {
     /// let service = Service::builder(db).publish_to(kafka).start().await?;
     /// # Ok(service) }
     /// ```
+    #[cfg(feature = "relay")]
     #[doc(alias("fan-out", "bridge", "forward"))]
     #[expect(clippy::needless_pass_by_value, reason = "a service owns its transports")]
     pub fn publish_to(mut self, broker: impl Transport) -> Self {
@@ -198,20 +203,13 @@ impl ServiceBuilder {
     /// Sets the options of the service's relay, as in `.relay(|relay| relay.outbox_name("shop"))`.
     ///
     /// [`start`](Self::start) fails unless [`transport`](Self::transport) or [`publish_to`](Self::publish_to) gives the
-    /// service a broker, because the database transport has no relay.
+    /// service a broker, because the database transport has no relay. Requires the `relay` feature.
+    #[cfg(feature = "relay")]
     pub fn relay(mut self, configure: impl FnOnce(RelayBuilder) -> RelayBuilder) -> Self {
-        self.relay = Some(Box::new(configure(self.take_relay())));
-        self
-    }
-
-    fn take_relay(&mut self) -> RelayBuilder {
-        if let Some(relay) = self.relay.take() {
-            return *relay;
-        }
         let db = self.database("relay");
-        let mut relay = Relay::builder(db.clone(), DatabaseTransport::new(db));
-        relay.retention_mut().clone_from(&self.retention);
-        relay
+        let relay = self.relay.take(db, &self.retention);
+        self.relay.set(configure(relay));
+        self
     }
 
     /// Returns the database that `method` needs. Without one, makes the start fail and returns a disconnected handle.
@@ -232,7 +230,7 @@ impl ServiceBuilder {
     /// fires the timers, unless you call [`without_timers`](Self::without_timers).
     ///
     /// [`start`](Self::start) fails if the database role cannot read those timers, or if the service also calls
-    /// [`publish_to`](Self::publish_to), which needs the relay.
+    /// `publish_to`, which needs the relay.
     pub fn without_relay(mut self) -> Self {
         self.omits_relay = true;
         self
@@ -283,8 +281,8 @@ impl ServiceBuilder {
     fn set_retention(mut self, method: &str, set: impl Fn(&mut LogRetention)) -> Self {
         self.database(method);
         set(&mut self.retention);
-        if let Some(relay) = &mut self.relay {
-            set(relay.retention_mut());
+        if let Some(retention) = self.relay.retention_mut() {
+            set(retention);
         }
         self
     }
@@ -386,9 +384,11 @@ impl ServiceBuilder {
         self
     }
 
-    /// Adds a relay with its own database and publisher. A service needs at most one per outbox.
+    /// Adds a relay with its own database and publisher. A service needs at most one per outbox. Requires the `relay`
+    /// feature.
+    #[cfg(feature = "relay")]
     pub fn add_relay(mut self, relay: RelayBuilder) -> Self {
-        self.components.add_relay(relay);
+        self.components.add_relay(relay.into());
         self
     }
 
@@ -529,12 +529,12 @@ impl ServiceBuilder {
     /// Adds the component that publishes the outbox in `db`, given the publisher of the service's transport.
     fn add_publishing(&mut self, db: DatabaseConnection, publisher: BoxPublisher) -> Result<(), ServiceError> {
         let relay = match (publisher.destination().is_database(), self.beside_feed.take()) {
-            (false, None) => self.take_relay().with_broker(publisher),
+            (false, None) => self.relay.build(db, &self.retention, publisher, false)?,
             (false, Some(_)) => return Err(ServiceError::InvalidConfig(SECOND_BROKER.into())),
             (true, Some(broker)) => {
-                self.take_relay().with_broker(broker.map_err(ServiceError::Transport)?).beside_feed()
+                self.relay.build(db, &self.retention, broker.map_err(ServiceError::Transport)?, true)?
             }
-            (true, None) if self.relay.is_some() => {
+            (true, None) if self.relay.is_set() => {
                 let problem = "the database transport has no relay; select a broker with `transport` or `publish_to`, \
                                or remove `.relay(..)` and set the retention on the service";
                 return Err(ServiceError::InvalidConfig(problem.into()));

@@ -22,6 +22,9 @@ pub struct ServiceStatus {
 
 impl ServiceStatus {
     /// Subscribes to the status of the service's relay, or else of the first added one. Returns `None` without a relay.
+    ///
+    /// Requires the `relay` feature.
+    #[cfg(feature = "relay")]
     pub fn relay(&self) -> Option<watch::Receiver<RelayStatus>> {
         self.relays.first().cloned()
     }

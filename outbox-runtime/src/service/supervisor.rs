@@ -9,7 +9,6 @@ use tokio_util::{
 use super::error::ServiceError;
 use crate::{
     consumer::{ConsumerControl, ConsumerError, ConsumerTask},
-    relay::Relay,
     telemetry::chain,
 };
 
@@ -20,7 +19,7 @@ pub(super) type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 #[derive(Default)]
 pub(super) struct Supervisor {
     pub(super) shutdown: CancellationToken,
-    relays: FuturesUnordered<Stop>,
+    pub(super) relays: FuturesUnordered<Stop>,
     consumers: FuturesUnordered<Stop>,
     /// Polling these futures starts the shutdown of their notifiers, timer tasks and cleanup.
     pub(super) helpers: FuturesUnordered<Stop>,
@@ -30,20 +29,6 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(super) fn add_relay(&mut self, relay: Relay) {
-        let shutdown = self.shutdown.clone();
-        let mut status = relay.status();
-        self.relays.push(Box::pin(async move {
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                _ = status.wait_for(|status| !status.running) => {}
-            }
-            // A relay only ends by itself after an error, which `stop` may take several seconds to return.
-            shutdown.cancel();
-            relay.stop().await.map_err(ServiceError::Relay)
-        }));
-    }
-
     pub(super) fn add_consumer(&mut self, control: ConsumerControl, task: ConsumerTask) {
         let name = control.name().to_owned();
         let shutdown = self.shutdown.clone();

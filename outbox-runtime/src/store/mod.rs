@@ -15,6 +15,7 @@ pub(crate) mod stats;
 pub(crate) mod stepping;
 
 pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};
+#[cfg(feature = "relay")]
 pub use outbox::lanes::lane_of;
 
 /// How long an event that was read from the log may wait in memory. An erasure does not reach such copies.

@@ -8,8 +8,8 @@
 //! | A whole service, with its timers, retries and sagas | [`TestService`] |
 //! | The same under delays, other orders and faults | [`explore`], with [`should_fail`] in fakes |
 //! | That a rebuild reproduces a projection's tables | The final checks of [`explore`] |
-//! | The events that a relay publishes | [`RecordingPublisher`] |
-//! | The transitions of a saga | [`SagaTest`] |
+//! | The events that a relay publishes | `RecordingPublisher`, with the `relay` feature |
+//! | The transitions of a saga | `SagaTest`, with the `sagas` feature |
 //! | That handlers can read the events of their producers | [`Contracts`] |
 //! | A broker adapter | [`conformance`] |
 //!
@@ -24,9 +24,11 @@ mod fakes;
 mod local;
 mod map;
 mod mock;
+#[cfg(feature = "relay")]
 mod recording;
 mod reset;
 mod roots;
+#[cfg(feature = "sagas")]
 mod saga;
 mod service;
 
@@ -38,9 +40,11 @@ pub use fakes::should_fail;
 pub use local::{LocalSource, LocalTransport, LocalTransportError};
 pub use map::EventMap;
 pub use mock::MockOutbox;
+#[cfg(feature = "relay")]
 pub use recording::RecordingPublisher;
 pub use reset::reset;
 pub use roots::{loaded, preview};
+#[cfg(feature = "sagas")]
 pub use saga::SagaTest;
 pub use service::{
     database::database,

@@ -13,7 +13,8 @@ use crate::{
     transport::{Destination, PublishError, Publisher},
 };
 
-/// A publisher that records events in the order it receives them. Clones share the same log.
+/// A publisher that records events in the order it receives them. Clones share the same log. Requires the `relay`
+/// feature.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));

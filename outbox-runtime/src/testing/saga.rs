@@ -20,6 +20,7 @@ use crate::{
 };
 
 /// Tests a [`Saga`] without a database, a broker or real time. It computes the same transitions as a consumer.
+/// Requires the `sagas` feature.
 ///
 /// Retention and tenants are ignored, and only `#[upcaster]` functions supply external steps. The guide's
 /// chapter on sagas has an example.

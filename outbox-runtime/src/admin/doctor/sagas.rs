@@ -1,7 +1,7 @@
 //! Checks for stuck and overdue saga instances.
 
 use super::finding::{Finding, Severity, count, finding};
-use crate::{admin::sagas::SagaProblems, telemetry::shell_word};
+use crate::{store::inbox::sagas::SagaProblems, telemetry::shell_word};
 
 pub(super) fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iterator<Item = Finding> {
     let quoted = shell_word(name);

@@ -17,6 +17,8 @@ use super::{
     settings::ConsumerSettings,
     validation::validate,
 };
+#[cfg(feature = "sagas")]
+use crate::saga::Saga;
 use crate::{
     backoff::RetryPolicy,
     consumer::{
@@ -36,12 +38,10 @@ use crate::{
         effects::Effects,
         instance::{presence::Presence, shared::Instance},
         lifecycle::turns,
-        saga::SagaRunner,
     },
     db::{OutboxConnection, PoolShare, StoreError},
     event::{EventContext, EventSet},
     retention::CleanupConfig,
-    saga::Saga,
     settings::apply_settings,
     store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry, states::Order, tables::Table},
     telemetry::chain,
@@ -467,7 +467,7 @@ impl ConsumerBuilder {
     /// duplicate that arrives after an explicit [`inbox_retention`](Self::inbox_retention) **is applied again**.
     /// Batching is disabled.
     ///
-    /// A participant of a [saga](crate::saga) must stay ordered, because a compensation could otherwise overtake its
+    /// A participant of a saga must stay ordered, because a compensation could otherwise overtake its
     /// command. An unordered consumer therefore quarantines a command for whose type it has a handler or effects.
     ///
     /// If you remove this call, parked events that have been overtaken become sequence conflicts.
@@ -582,7 +582,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Runs [effects](Self::effects) and starts [sagas](Self::saga) for [erased events](Delivery::is_erased) too.
+    /// Runs [effects](Self::effects) and starts sagas for [erased events](Delivery::is_erased) too.
     ///
     /// By default they are omitted and reported, because they would pass blank values to other systems.
     pub fn effects_for_erased_events(mut self) -> Self {
@@ -590,15 +590,17 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Runs a [saga](crate::saga). All events that it reads must arrive through this consumer's source.
+    /// Runs a [saga](crate::saga). All events that it reads must arrive through this consumer's source. Requires the
+    /// `sagas` feature.
     ///
     /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
     /// after all handlers. The database therefore needs the outbox tables too.
     ///
     /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
     /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
+    #[cfg(feature = "sagas")]
     pub fn saga(mut self, saga: Saga) -> Self {
-        self.consumer_options().sagas.push(saga);
+        self.consumer_options().sagas.push(Arc::new(saga));
         self
     }
 }
@@ -1183,7 +1185,8 @@ impl ConsumerBuilder {
         for saga in config.sagas() {
             steps.extend(saga.external_steps());
             types.extend(saga.event_types());
-            sagas.push(SagaRunner::new(&db, &name, saga.clone(), &config).map_err(ConsumerError::Tables)?);
+            let runner = saga.runner(&db, &name, config.skips_older_versions, config.upgrade_retry_interval);
+            sagas.push(runner.map_err(ConsumerError::Tables)?);
         }
         if let Some(name) = types.iter().find(|name| config.dropped_types.contains(**name)) {
             return Err(ConsumerError::InvalidConfig(format!("`{name}` has a handler; remove `drop_event_type`")));

@@ -6,14 +6,13 @@ use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::retention::InboxRetention;
+use super::{retention::InboxRetention, saga::AnySaga};
 use crate::{
     backoff::RetryPolicy,
     event::{
         ANY_EVENT_TYPE, AggregateDescriptor, Envelope, Erased, EventContext, EventDescriptor, FOREIGN_PRODUCER,
         MISSED_HEADER, Payload as _, TENANT_HEADER, emitters, is_shared_sequence,
     },
-    saga::Saga,
     store::inbox::{
         record::Record,
         states::{Kind, Order},
@@ -44,7 +43,7 @@ pub(crate) struct ConsumerOptions {
     /// Only tests set this.
     pub(crate) quarantines_gaps: bool,
     pub(crate) effects_for_erased_events: bool,
-    pub(crate) sagas: Vec<Saga>,
+    pub(crate) sagas: Vec<Arc<dyn AnySaga>>,
 }
 
 #[derive(Clone, Debug)]
@@ -160,7 +159,7 @@ impl Config {
         self.projection().is_some_and(|options| options.has_unmanaged_tables)
     }
 
-    pub(crate) fn sagas(&self) -> &[Saga] {
+    pub(crate) fn sagas(&self) -> &[Arc<dyn AnySaga>] {
         self.consumer().map_or(&[], |options| &options.sagas)
     }
 

@@ -110,7 +110,7 @@ impl Delivery {
         &self.event.context.headers
     }
 
-    /// Returns the ID of the [saga](crate::saga) command that this event is, or results from.
+    /// Returns the ID of the saga command that this event is, or results from.
     ///
     /// Store it to reply from another transaction with [`in_reply_to`](crate::in_reply_to).
     pub fn saga_command(&self) -> Option<Uuid> {

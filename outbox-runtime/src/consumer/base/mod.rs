@@ -12,6 +12,7 @@ pub(crate) mod outcome;
 #[cfg(feature = "testing")]
 pub(crate) mod probe;
 pub(crate) mod retention;
+pub(crate) mod saga;
 #[cfg(feature = "testing")]
 pub(crate) mod sent;
 pub(crate) mod status;

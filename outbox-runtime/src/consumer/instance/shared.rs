@@ -13,18 +13,16 @@ use uuid::Uuid;
 
 use super::presence::Presence;
 use crate::{
-    consumer::{
-        base::{
-            arrival::{ArrivalKind, Joining},
-            calls::Calls,
-            config::Config,
-            default_batches::DefaultBatches,
-            memory::MemoryBudget,
-            status::StatusReporter,
-            suspects::Suspects,
-            types::Abort,
-        },
-        saga::SagaRunner,
+    consumer::base::{
+        arrival::{ArrivalKind, Joining},
+        calls::Calls,
+        config::Config,
+        default_batches::DefaultBatches,
+        memory::MemoryBudget,
+        saga::AnySagaRunner,
+        status::StatusReporter,
+        suspects::Suspects,
+        types::Abort,
     },
     db::{PoolShare, Schemas, StoreError, autocommit, batch, tick},
     event::{Envelope, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER},
@@ -102,7 +100,7 @@ pub(crate) struct Instance {
     pub(crate) presence: Presence,
     #[cfg(feature = "testing")]
     pub(crate) probe: crate::consumer::base::probe::Probe,
-    pub(crate) sagas: Vec<SagaRunner>,
+    pub(crate) sagas: Vec<Box<dyn AnySagaRunner>>,
     pub(crate) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.
     pub(crate) shutdown: CancellationToken,

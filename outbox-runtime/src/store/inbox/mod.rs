@@ -23,6 +23,7 @@ pub(crate) mod record;
 pub(crate) mod registry;
 pub(crate) mod repair;
 pub(crate) mod repeats;
+#[cfg(feature = "sagas")]
 pub(crate) mod saga_buffer;
 pub(crate) mod sagas;
 mod scope;

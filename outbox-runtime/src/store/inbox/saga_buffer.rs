@@ -204,13 +204,3 @@ pub(crate) async fn list(
     let statement = Dialect::of(db)?.statement(sql, params.0);
     autocommit::fetch_all(db, &statement).await
 }
-
-/// Returns the consumers whose inbox is deleted, but whose buffered events no other consumer has taken over.
-pub(crate) async fn removed_consumers(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
-    let sql = format!(
-        "SELECT DISTINCT consumer_name FROM {TABLE}
-         WHERE consumer_name NOT IN (SELECT consumer_name FROM outbox_consumer_registry) ORDER BY consumer_name"
-    );
-    let statement = Dialect::of(db)?.statement(sql, []);
-    autocommit::fetch_all(db, &statement).await
-}

@@ -88,7 +88,7 @@ pub(crate) struct Registration {
     pub(crate) retention: Option<Duration>,
 }
 
-/// Selects the saga instances that [`list`](crate::admin::sagas::list) returns. The default selects all.
+/// Selects the saga instances that `admin::sagas::list` returns. The default selects all.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct SagaFilter<'a> {
@@ -466,6 +466,14 @@ pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems
 /// Returns the value of the `record` column.
 fn encode(progress: &Progress, headers: &Headers) -> Result<String, DbErr> {
     serde_json::to_string(&StoredProgress { progress, headers }).map_err(|error| DbErr::Json(error.to_string()))
+}
+
+/// Returns the consumers whose inbox is deleted, but whose buffered events no other consumer has taken over.
+pub(crate) async fn removed_consumers(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
+    let sql = "SELECT DISTINCT consumer_name FROM outbox_consumer_saga_buffer
+               WHERE consumer_name NOT IN (SELECT consumer_name FROM outbox_consumer_registry) ORDER BY consumer_name";
+    let statement = Dialect::of(db)?.statement(sql, []);
+    autocommit::fetch_all(db, &statement).await
 }
 
 impl Column for Phase {

@@ -21,7 +21,7 @@ use crate::{
     fault::{FaultPoint, reach},
 };
 
-/// Returns the hash from which [`lane_of`] derives a lane.
+/// Returns the hash from which `lane_of` derives a lane.
 ///
 /// The append statement applies the modulo, so a producer cannot use a stale lane count. `outbox_append` computes the
 /// same hash in SQL, so it must be one that PostgreSQL has built in.
@@ -39,6 +39,7 @@ pub(crate) fn lane_hash(aggregate_type: &str, aggregate_id: &str) -> i64 {
 /// ```
 /// assert_eq!(outbox_runtime::relay::lane_of("order", "42", 64), Some(28));
 /// ```
+#[cfg(feature = "relay")]
 #[doc(alias = "shard")]
 pub fn lane_of(aggregate_type: &str, aggregate_id: &str, lanes: u16) -> Option<u16> {
     u16::try_from(lane_hash(aggregate_type, aggregate_id).checked_rem(i64::from(lanes))?).ok()

@@ -17,6 +17,7 @@ pub(crate) mod feed;
 pub(crate) mod feed_writer;
 pub(crate) mod firing;
 pub(crate) mod history;
+#[cfg(feature = "relay")]
 pub(crate) mod holds;
 pub(crate) mod idempotency;
 pub(crate) mod lanes;
@@ -29,6 +30,7 @@ pub(crate) mod pending;
 pub(crate) mod producer;
 pub(crate) mod recurring;
 pub(crate) mod repair;
+#[cfg(feature = "relay")]
 pub(crate) mod replays;
 pub(crate) mod route;
 pub(crate) mod search;

@@ -77,7 +77,8 @@ use crate::{
 /// become one simulated broker, which retains every event of every relay. It has no topics, but a consumer with its own
 /// source receives only the producers that it [accepts](crate::consumer::ConsumerBuilder::accept_producers).
 /// Publishers, sources and their wrappers are never used. An outbox [without a relay](ServiceBuilder::without_relay)
-/// publishes nothing to the broker, unless another service of the test does so.
+/// publishes nothing to the broker, unless another service of the test does so. As in production, a service that
+/// publishes to a broker requires the `relay` feature.
 ///
 /// # Deployments
 ///
