@@ -16,8 +16,10 @@ BROKERS='test(/^brokers::/)'
 CHILD_PROGRAMS='test(/::child_process$/)'
 
 # Every build selects the same profile, packages and features, so that Cargo compiles each dependency once.
-# This enables every feature except `aws`, whose SDK takes minutes to compile.
-EVERYTHING=(--workspace --exclude outbox-aws-tests --features 'outbox-tests/brokers,outbox-bench/brokers'
+# This enables every feature except `aws`, whose SDK takes minutes to compile. `outbox-runtime-minimal` has
+# the runtime's sources, and is only built as a dependency.
+EVERYTHING=(--workspace --exclude outbox-aws-tests --exclude outbox-runtime-minimal
+  --features 'outbox-tests/brokers,outbox-bench/brokers'
   --features 'axum-service/postgres,quickstart/dashboard,quickstart/mysql,quickstart/postgres' --locked)
 # The selection that replaces it for `aws`.
 AWS=(-p outbox-aws-tests -p outbox-brokers --locked)
@@ -57,7 +59,8 @@ stage_lint() {
   tests/scripts/check-runner
   check_areas
   cargo fmt --all --check
-  cargo clippy "${EVERYTHING[@]}" --all-targets -- -D warnings
+  # The `features` stage lints the minimal build, which would check the runtime a second time.
+  cargo clippy "${EVERYTHING[@]}" --exclude outbox-minimal-tests --all-targets -- -D warnings
 }
 
 stage_api() {
@@ -80,7 +83,7 @@ stage_docs() {
 # Usage: stage_build [PROGRAM...]
 # Builds the tests, the programs that the default tier runs, and further programs. An area needs none of those programs.
 stage_build() {
-  local programs=("${SELF_CHECKING_EXAMPLES[@]}" checkout outbox quickstart "$@")
+  local programs=("${SELF_CHECKING_EXAMPLES[@]}" checkout minimal-quickstart outbox quickstart "$@")
   local targets=(--tests "${programs[@]/#/--bin=}")
   [[ -z $area ]] || targets=("--test=area_$area")
   # Selecting outbox-macros would build it, and then its dependents, with other settings than the tests use.
@@ -120,8 +123,9 @@ stage_crash() {
 stage_doctests() {
   cargo_test --quiet "${EVERYTHING[@]}" --doc
   # Selecting any test of `outbox-tests` gives the libraries the same features as in `build`, and adds `lettre`.
-  cargo build --quiet --profile test "${EVERYTHING[@]}" --exclude outbox-macros --test local_events --message-format=json-render-diagnostics |
-    TMPDIR=$SCRATCH tests/scripts/tutorial
+  # `minimal` adds the runtime without `relay` and `sagas`.
+  cargo build --quiet --profile test "${EVERYTHING[@]}" --exclude outbox-macros --test local_events --test minimal \
+    --message-format=json-render-diagnostics | TMPDIR=$SCRATCH tests/scripts/tutorial
 }
 
 # Usage: quickstart sqlite|postgres|mysql BATCH_SIZE [--uninterrupted]
@@ -145,7 +149,7 @@ run_checkout() {
 
 stage_examples() {
   stage_build
-  quickstart sqlite 1 &
+  OUTBOX_TEST_QUICKSTART=minimal-quickstart quickstart sqlite 1 &
   for example in "${SELF_CHECKING_EXAMPLES[@]}"; do
     run_quietly "$CARGO_TARGET_DIR/debug/$example"
   done
@@ -365,7 +369,7 @@ check_missing_database_errors() {
 
 # Checks each feature and each example without the features that the rest of the workspace enables.
 stage_features() {
-  for features in '' schema-lock testing transport; do
+  for features in '' relay,transport schema-lock testing transport; do
     echo "no database${features:+, $features}"
     cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
     RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --features "$features" --no-deps
@@ -381,10 +385,18 @@ stage_features() {
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo_test --quiet -p orders-contracts -p versioning
   # The dashboard and the CLI below check `catalogue`, and each database without the feature that it is paired with here.
+  # Unused code is only reported with both `relay` and `sagas`.
   for features in sqlite postgres,metrics mysql,opentelemetry,schema-lock postgres,testing; do
+    echo "$features,relay,sagas"
+    cargo clippy --quiet -p outbox-runtime --features "$features,relay,sagas" -- -D warnings
+  done
+  for features in sqlite postgres,testing sqlite,relay,testing sqlite,sagas,testing; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
+    RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --features "$features" --no-deps
   done
+  rm -rf "$CARGO_TARGET_DIR/doc"
+  cargo clippy --quiet -p outbox-minimal-tests --all-targets -- -D warnings
   for features in '' kafka kafka-tls nats rabbitmq redis redis-tls http; do
     echo "outbox-brokers:$features"
     cargo clippy --quiet -p outbox-brokers --features "$features" -- -D warnings

@@ -63,6 +63,38 @@ fn quickstart_builds_only_what_it_runs() {
     }
 }
 
+/// Returns the features of the crate `name` in `selection`.
+fn features(selection: &str, name: &str) -> BTreeSet<String> {
+    let crates = crates(&format!("{selection} --edges=normal --format={{p}}:{{f}}"));
+    let found = crates.iter().find(|line| line.starts_with(&format!("{name} "))).unwrap();
+    found.rsplit(':').next().unwrap().split(',').filter(|feature| *feature != "default").map(str::to_owned).collect()
+}
+
+/// The workspace's build enables both features, so the tutorial and the quickstart are tested on a second package.
+#[test]
+fn minimal_runtime_matches_the_tutorial_and_the_quickstart() {
+    let tutorial = "--package=outbox-runtime --features=sqlite,testing";
+    let minimal = features("--package=outbox-runtime-minimal", "outbox-runtime-minimal");
+    assert!(!minimal.contains("relay") && !minimal.contains("sagas"), "{minimal:?}");
+    assert_eq!(minimal, features(tutorial, "outbox-runtime"));
+    for package in ["quickstart", "readme"] {
+        let enabled = features(&format!("--package={package}"), "outbox-runtime");
+        assert!(enabled.contains("sqlite") && enabled.is_subset(&minimal), "{package}: {enabled:?}");
+    }
+
+    let dependencies = |selection: &str| {
+        let mut crates = crates(&format!("{selection} --edges=normal --format={{p}}:{{f}}"));
+        crates.retain(|name| !name.starts_with("outbox-runtime"));
+        crates
+    };
+    assert_eq!(dependencies("--package=outbox-runtime-minimal"), dependencies(tutorial));
+}
+
+#[test]
+fn adapters_enable_the_relay() {
+    assert!(features("--package=outbox-brokers", "outbox-runtime").contains("relay"));
+}
+
 #[test]
 fn adapters_need_no_database() {
     let crates = crates("--package=outbox-brokers --all-features --edges=normal");
