@@ -69,8 +69,8 @@ pub struct DatabaseTransport {
 impl DatabaseTransport {
     /// Creates a transport in the outbox's database. Performs no I/O.
     ///
-    /// If `db` allows more than three connections to PostgreSQL or MySQL, the transport opens up to three of its own
-    /// with the same options, like a relay.
+    /// If `db` allows more than three connections to PostgreSQL or MySQL, the transport and the consumers on that pool
+    /// share dedicated connections with the same options: one while they are idle, and up to four under load.
     pub fn new(db: DatabaseConnection) -> Self {
         Self { db, options: Options::default(), reader: Arc::default() }
     }

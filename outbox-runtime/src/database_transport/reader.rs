@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{RelayPool, StoreError, tick, with_timeout},
+    db::{ServicePool, StoreError, tick, with_timeout},
     fault::{FaultPoint, reach},
     notify::{
         ListenerState,
@@ -55,6 +55,10 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_PACE: u64 = 20;
 /// How often cursors are stored while they change.
 const STORE_INTERVAL: Duration = Duration::from_millis(250);
+/// The reader is idle after this long without events.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// How long the reader keeps its own connections after it has read two pages without becoming idle.
+const BUSY_FOR: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(30);
 /// Keeps an unresponsive connection from stopping the task.
@@ -78,8 +82,7 @@ impl ReaderHandle {
             crate::task::spawn(async move {
                 while let Some(first) = added.recv().await {
                     // Its own connections keep their plans, and do not wait for the application's load.
-                    let pool = RelayPool::new(&db);
-                    Reader::new(pool.db.clone()).run(first, &mut added, &wakeup).await;
+                    Reader::new(ServicePool::of(&db)).run(first, &mut added, &wakeup).await;
                 }
             });
             sender
@@ -89,7 +92,13 @@ impl ReaderHandle {
 }
 
 struct Reader {
+    pool: Arc<ServicePool>,
+    /// The part of `pool` that the current turn uses.
     db: DatabaseConnection,
+    /// When the last page was requested.
+    read_at: Option<Instant>,
+    /// Until this time, the reader stays off the connection of the heartbeats.
+    busy_until: Instant,
     /// The `database` label of metrics.
     label: Arc<str>,
     subscribers: Vec<Subscriber>,
@@ -112,10 +121,13 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(db: DatabaseConnection) -> Self {
+    fn new(pool: Arc<ServicePool>) -> Self {
         let now = Instant::now();
         Self {
-            db,
+            db: pool.idle().clone(),
+            pool,
+            read_at: None,
+            busy_until: now,
             label: Arc::default(),
             subscribers: Vec::new(),
             feed_writer: FeedWriter::default(),
@@ -163,7 +175,7 @@ impl Reader {
         #[cfg(feature = "postgres")]
         if let Some(direct) = subscriber.options.listen.clone().filter(|_| self.remote.has_changed().is_err()) {
             let (state, remote) = watch::channel(ListenerState::default());
-            crate::notify::listener::spawn(self.db.clone(), direct, "feed".into(), STEP_TIMEOUT, state);
+            crate::notify::listener::spawn(self.pool.idle().clone(), direct, "feed".into(), STEP_TIMEOUT, state);
             self.remote = remote;
         }
         self.subscribers.push(subscriber);
@@ -182,6 +194,7 @@ impl Reader {
 
     /// Does all work that is due.
     async fn turn(&mut self) -> Result<(), StoreError> {
+        self.db = if Instant::now() < self.busy_until { self.pool.busy() } else { self.pool.idle() }.clone();
         if self.subscribers.iter().any(|subscriber| subscriber.buffer.is_closed())
             && let Err(error) = step(Box::pin(self.leave())).await
         {
@@ -308,6 +321,10 @@ impl Reader {
     ///
     /// Returns only permanent errors, and a lost connection at the position of an exclusive source.
     async fn read(&mut self, start: i64) -> Result<i64, StoreError> {
+        let now = Instant::now();
+        if self.read_at.replace(now).is_some_and(|at| now - at < IDLE_AFTER) {
+            self.busy_until = now + BUSY_FOR;
+        }
         let error = match step(Box::pin(page::read(&self.db, &self.last, start))).await {
             Ok(Some((entries, end))) => {
                 for subscriber in &mut self.subscribers {

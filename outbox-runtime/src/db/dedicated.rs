@@ -48,6 +48,11 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a statement prefers a dedicated connection to a spare one of the application. sqlx releases connections in
 /// the background, so one is often about to become idle. After a failover, the application's may also be dead.
 const GRACE_PERIOD: Duration = Duration::from_millis(50);
+/// How long a statement waits for the connection of a [single](RelayPool::single) pool. Another statement may be blocked
+/// there, which must not delay a heartbeat. A shorter wait would keep further connections open in an idle process.
+const OVERFLOW_DELAY: Duration = Duration::from_millis(200);
+/// sqlx closes a connection of the larger pool after one to two such periods without use.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits how long a session may stay idle in a transaction or wait for a row lock, in seconds.
 ///
@@ -118,32 +123,38 @@ impl<'a> PoolSelector<'a> {
     ///
     /// Waits while both are busy, and fails after the `acquire_timeout` of the application's pool.
     pub(super) async fn select(&self) -> Result<&DatabaseConnection, DbErr> {
-        let Some(dedicated) = &self.dedicated else { return Ok(self.db) };
+        let Some(first) = &self.dedicated else { return Ok(self.db) };
         loop {
-            let (waited, snapshot) = (self.started_at.elapsed(), dedicated.snapshot());
+            let total = self.started_at.elapsed();
+            let (dedicated, db, waited) = match &first.overflow {
+                Some(next) if total >= OVERFLOW_DELAY && first.is_occupied() => {
+                    (next, &next.pool, total.saturating_sub(OVERFLOW_DELAY))
+                }
+                _ => (first, self.db, total),
+            };
+            let snapshot = dedicated.snapshot();
             if snapshot.own.is_closed {
-                return Ok(self.db);
+                return Ok(db);
             }
             if snapshot.own.idle == 0 {
-                if waited > PoolInfo::of(&dedicated.application).acquire_timeout {
+                if total > PoolInfo::of(&dedicated.application).acquire_timeout {
                     return Err(DbErr::ConnectionAcquire(ConnAcquireErr::Timeout));
                 }
                 dedicated.wanted.notify_one();
             }
             match snapshot.choose(waited) {
-                Some(Choice::Dedicated) => return Ok(self.db),
-                Some(Choice::Application) => return Ok(&dedicated.application),
+                Some(Choice::Dedicated) => return Ok(db),
+                Some(Choice::Application) => return Ok(&first.application),
                 // sqlx does not report when a connection becomes idle.
-                None => sleep((waited / 8).clamp(Duration::from_millis(1), GRACE_PERIOD)).await,
+                None => sleep((total / 8).clamp(Duration::from_millis(1), GRACE_PERIOD)).await,
             }
         }
     }
 
-    /// Returns whether `pool` is the dedicated one and provided no connection, so that the caller must select again.
+    /// Returns whether `pool` is a dedicated one and provided no connection, so that the caller must select again.
     /// No statement was sent in that case.
     pub(super) fn must_repeat(&self, pool: &DatabaseConnection, error: &DbErr) -> bool {
-        self.dedicated.is_some()
-            && ptr::eq(pool, self.db)
+        self.dedicated.as_ref().is_some_and(|dedicated| !ptr::eq(pool, &raw const dedicated.application))
             && matches!(
                 error,
                 DbErr::ConnectionAcquire(ConnAcquireErr::Timeout) | DbErr::Conn(RuntimeErr::SqlxError(_))
@@ -193,6 +204,8 @@ struct Dedicated {
     /// Keeps the pool allocated, so that no other pool can have its address.
     pool: DatabaseConnection,
     application: DatabaseConnection,
+    /// The pool for the statements that have waited for [`OVERFLOW_DELAY`].
+    overflow: Option<Arc<Dedicated>>,
     /// Signals that a statement has found no idle connection.
     wanted: Notify,
     is_opening: AtomicBool,
@@ -209,6 +222,12 @@ impl Dedicated {
             application: Usage::of(&self.application),
             is_refused: self.is_refused.load(Ordering::Acquire),
         }
+    }
+
+    /// Returns whether the pool has a connection, and another statement is using it.
+    fn is_occupied(&self) -> bool {
+        let own = self.snapshot().own;
+        own.size > 0 && own.idle == 0
     }
 
     /// Opens a connection of `pool` whenever one is wanted. Never returns.
@@ -292,11 +311,12 @@ where
 struct Registration(Arc<Dedicated>);
 
 impl Registration {
-    fn new(pool: DatabaseConnection, application: DatabaseConnection) -> Self {
+    fn new(pool: DatabaseConnection, application: DatabaseConnection, overflow: Option<&Self>) -> Self {
         let address = PoolInfo::of(&pool).address;
         let dedicated = Arc::new(Dedicated {
             pool,
             application,
+            overflow: overflow.map(|other| Arc::clone(&other.0)),
             wanted: Notify::new(),
             is_opening: AtomicBool::new(false),
             is_refused: AtomicBool::new(false),
@@ -321,7 +341,8 @@ pub(super) fn open_early(db: &DatabaseConnection) {
 
 pub(crate) struct RelayPool {
     pub(crate) db: DatabaseConnection,
-    /// A dedicated pool of one connection, for an idle relay. `None` if the application's pool is used.
+    /// A dedicated pool of one connection for idle times, which overflows into `db`. `None` if the application's pool is
+    /// used.
     pub(crate) single: Option<DatabaseConnection>,
     /// A dedicated pool closes when all clones of this are dropped, or when the application's pool closes.
     pub(crate) in_use: watch::Receiver<()>,
@@ -409,13 +430,15 @@ impl RelayPool {
                     reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
                 })
             });
-        let pools = [MAX_CONNECTIONS, 1].map(|size| {
-            pool_options.clone().max_connections(size).connect_lazy_with(customize(options.as_ref().clone()))
-        });
+        let usual = pool_options.clone().max_connections(MAX_CONNECTIONS).idle_timeout(IDLE_TIMEOUT);
+        let pools = [usual, pool_options.max_connections(1)]
+            .map(|pool| pool.connect_lazy_with(customize(options.as_ref().clone())));
         let (users, in_use) = watch::channel(());
         let [db, single] = pools.clone().map(wrap);
         let parent = parent.clone();
-        let registrations = pools.clone().map(|pool| Registration::new(wrap(pool), wrap(parent.clone())));
+        let for_usual = Registration::new(db.clone(), wrap(parent.clone()), None);
+        let for_single = Registration::new(single.clone(), wrap(parent.clone()), Some(&for_usual));
+        let registrations = [for_usual, for_single];
         let limit = RoleLimit { application: parent.clone(), query: read_limit, value: OnceCell::new() };
         let closed = crate::task::spawn(async move {
             let ([usual, single], [for_usual, for_single]) = (&pools, &registrations);

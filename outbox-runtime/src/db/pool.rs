@@ -33,6 +33,11 @@ pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
     ptr::from_ref(pool.options()).addr()
 }
 
+/// Returns whether two handles are clones of one pool.
+pub(crate) fn is_same_pool(left: &DatabaseConnection, right: &DatabaseConnection) -> bool {
+    PoolInfo::of(left) == PoolInfo::of(right)
+}
+
 /// The identity and limits of a pool.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PoolInfo {

@@ -204,6 +204,11 @@ impl PoolShare {
         division.permits + 1
     }
 
+    /// Returns whether this consumer holds a permit.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.held.get() > 0
+    }
+
     /// Returns whether other consumers leave this one at most its own permit.
     pub(crate) fn is_crowded_out(&self) -> bool {
         self.held.get() <= 1 && self.quota.division().consumers > 1

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{retry::with_retry, shared::Instance};
 use crate::{
     consumer::base::{status::OutageGuard, types::Abort},
-    db::{HeartbeatPool, StoreError, is_blocked_by_handler, tick},
+    db::{ServicePool, StoreError, is_blocked_by_handler, tick},
     store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
     telemetry::{chain, quiet},
 };
@@ -50,8 +50,8 @@ pub(crate) async fn check_peers(instance: &Instance) -> Result<(), Abort> {
 
 pub(crate) struct Heartbeat<'a> {
     instance: &'a Instance,
-    /// Set once heartbeats are repeated, unless they must use the application's pool.
-    pool: Option<Arc<HeartbeatPool>>,
+    /// Set once heartbeats are repeated.
+    pool: Option<Arc<ServicePool>>,
     progress: Progress,
     outage: Option<OutageGuard<'a>>,
 }
@@ -63,7 +63,7 @@ impl<'a> Heartbeat<'a> {
 
     /// Writes heartbeats until `work` completes.
     pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
-        self.pool = HeartbeatPool::of(&self.instance.db);
+        self.pool = Some(ServicePool::of(&self.instance.db));
         let ended = CancellationToken::new();
         let work = async {
             let _end = ended.clone().drop_guard();
@@ -115,7 +115,7 @@ impl<'a> Heartbeat<'a> {
         let mut due_at = Instant::now() + tick::align_write(interval);
         while timeout_at(due_at.min(Instant::now() + CHECK_INTERVAL), stop.cancelled()).await.is_err() {
             let now = Instant::now();
-            presence.set_pool_wait(self.pool.as_deref().map_or(Duration::ZERO, HeartbeatPool::application_wait));
+            self.check_pool();
             let report = self.report(now);
             let summary =
                 Some((report.state, report.is_withdrawn, report.problem.clone(), report.lag, status.incidents()));
@@ -131,6 +131,22 @@ impl<'a> Heartbeat<'a> {
                 due_at = due_at.min(Instant::now() + LOCKED_DELAY);
             }
         }
+    }
+
+    /// Measures how long the application's pool takes to answer, and returns whether the instance has work.
+    ///
+    /// Pinging the pool of an idle instance would keep all of its connections open.
+    fn check_pool(&self) -> bool {
+        let Instance { quota, status, presence, .. } = self.instance;
+        let has_work =
+            presence.has_work() || quota.is_in_use() || status.current().role == Some(ConsumerState::CatchingUp);
+        if let Some(pool) = &self.pool {
+            if has_work {
+                pool.check_application();
+            }
+            presence.set_pool_wait(pool.application_wait());
+        }
+        has_work
     }
 
     /// Returns `false` if the row is locked, in which case the caller should try again soon.
@@ -185,12 +201,12 @@ impl<'a> Heartbeat<'a> {
 /// is repeated on the other pool.
 async fn store_report(
     instance: &Instance,
-    pool: Option<&HeartbeatPool>,
+    pool: Option<&ServicePool>,
     report: &Report,
     is_shared: bool,
 ) -> Result<bool, StoreError> {
     let Instance { db, store, .. } = instance;
-    let dedicated = pool.and_then(HeartbeatPool::usable);
+    let dedicated = pool.and_then(ServicePool::usable);
     let write = async {
         let target = dedicated.unwrap_or(db);
         if is_shared && let Some(is_written) = store.heartbeat.write_shared(target, report).await {

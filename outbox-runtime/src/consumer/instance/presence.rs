@@ -1,7 +1,10 @@
 //! The state that an instance's loop, its heartbeat and its calls share. Performs no I/O.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -16,6 +19,8 @@ use crate::{
 pub(crate) struct Presence {
     pub(crate) assignment: Arc<Assignment>,
     lease: Duration,
+    /// Whether the loop has running jobs or waiting events.
+    has_events: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -35,7 +40,7 @@ struct State {
 
 impl Presence {
     pub(crate) fn new(lease: Duration) -> Self {
-        Self { assignment: Arc::default(), lease, state: Mutex::default() }
+        Self { assignment: Arc::default(), lease, has_events: AtomicBool::new(false), state: Mutex::default() }
     }
 
     /// Returns whether the instance is stopping, stalled or without connections, and therefore gives up its lease.
@@ -54,6 +59,15 @@ impl Presence {
 
     pub(crate) fn set_withdrawn(&self, is_withdrawn: bool) {
         self.state().is_withdrawn = is_withdrawn;
+    }
+
+    pub(crate) fn set_has_events(&self, has_events: bool) {
+        self.has_events.store(has_events, Ordering::Relaxed);
+    }
+
+    /// Returns whether events are waiting or running, or an index is sending documents.
+    pub(crate) fn has_work(&self) -> bool {
+        self.has_events.load(Ordering::Relaxed) || self.state().is_sending
     }
 
     pub(crate) fn set_pool_wait(&self, wait: Duration) {

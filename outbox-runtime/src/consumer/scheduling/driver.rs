@@ -70,6 +70,7 @@ pub(crate) async fn work(
     }
     drop((state, operations));
     let _ = timeout(ABORT_TIMEOUT, jobs.shutdown()).await;
+    instance.presence.set_has_events(false);
     intake.finish().await;
     fatal.map_or(Ok(()), Err)
 }
@@ -108,6 +109,7 @@ impl Driver<'_, '_, '_> {
             if self.run_commands().is_break() {
                 return;
             }
+            self.instance.presence.set_has_events(!self.state.is_idle());
             let deadline = self.state.next_deadline();
             if let Some(deadline) = deadline.filter(|deadline| *deadline != timer.deadline()) {
                 timer.as_mut().reset(deadline);

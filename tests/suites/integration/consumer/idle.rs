@@ -189,7 +189,7 @@ async fn idle_projections_share_their_commits(db: TestDb) {
 #[databases(extended(postgres))]
 async fn heartbeats_share_one_connection_that_closes_with_the_service(db: TestDb) {
     const SESSIONS: &str = "SELECT count(*) FROM pg_stat_activity
-        WHERE datname = current_database() AND application_name = 'outbox heartbeat'";
+        WHERE datname = current_database() AND application_name = 'outbox service'";
 
     let pool = db.connect_with(10).await;
     let service = start_projections(&db, &pool, 3).await;
