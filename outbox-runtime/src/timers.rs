@@ -8,7 +8,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
-    db::{StoreError, failover::reconnect_if_read_only, is_blocked_by_handler, is_outage, is_transient, with_timeout},
+    db::{
+        Probe, StoreError, failover::reconnect_if_read_only, is_blocked_by_handler, is_outage, is_transient,
+        with_timeout,
+    },
     notify::signal,
     store::{
         outbox::firing::{self, DueTimer, IfLocked, Sequence},
@@ -29,10 +32,12 @@ const MAX_SKIPPED: usize = 10_000;
 
 /// Spawns the task. The returned future stops it, waiting briefly for its transaction. Dropping that aborts it.
 ///
-/// `next_due` calls [`firing::next_due`], for which an idle relay uses another pool than `db`.
+/// `next_due` calls [`firing::next_due`], for which an idle relay uses another pool than `db`. With a `probe` for
+/// [`firing::watch`], the task polls only when a timer is due.
 pub(crate) fn spawn(
     db: DatabaseConnection,
     shutdown: CancellationToken,
+    mut probe: Option<Probe>,
     next_due: impl Fn() -> BoxFuture<'static, Result<Option<Duration>, StoreError>> + Send + 'static,
 ) -> impl Future<Output = ()> {
     let token = shutdown.clone();
@@ -52,10 +57,10 @@ pub(crate) fn spawn(
                 tracing::warn!(error = chain(error), "failed to fire timers; retrying");
             }
             is_failing = failure.is_some();
-            let delay = result.ok().flatten().unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL);
+            let probe = probe.as_mut().filter(|_| result.is_ok());
+            let delay = result.ok().flatten().unwrap_or(Duration::MAX);
             let repaired = async { drop(signals.wait_for(|counters| counters.repairs != repairs).await) };
-            let pause = async { tokio::join!(sleep(MIN_POLL_INTERVAL), timeout(delay, repaired)) };
-            token.run_until_cancelled(pause).await;
+            token.run_until_cancelled(pause(MIN_POLL_INTERVAL, delay, probe, repaired)).await;
         }
     });
     let task = AbortOnDropHandle::new(task);
@@ -63,6 +68,25 @@ pub(crate) fn spawn(
         shutdown.cancel();
         let _ = timeout(STOP_TIMEOUT, task).await;
     }
+}
+
+/// Waits for `minimum`, and until `delay` has passed, `probe` shows work or `repaired` completes. Without a probe, the
+/// delay is at most [`MAX_POLL_INTERVAL`].
+pub(crate) async fn pause(minimum: Duration, delay: Duration, probe: Option<&mut Probe>, repaired: impl Future) {
+    let due_at = Instant::now().checked_add(delay);
+    let is_due = async {
+        match probe {
+            Some(probe) => probe.wait(due_at).await,
+            None => sleep(delay.min(MAX_POLL_INTERVAL)).await,
+        }
+    };
+    let woken = async {
+        tokio::select! {
+            () = is_due => {}
+            _ = repaired => {}
+        }
+    };
+    tokio::join!(sleep(minimum), woken);
 }
 
 /// Fires the due timers, except those whose sequence stays locked.

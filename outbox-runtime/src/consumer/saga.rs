@@ -19,7 +19,7 @@ use std::{
 use chrono::TimeDelta;
 use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbErr};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -192,15 +192,21 @@ impl AnySagaRunner for SagaRunner {
         Box::pin(async move {
             let status = status.subscribe();
             let mut catch_up = CatchUp::new(Instant::now());
-            let mut delay = Duration::ZERO;
-            while timeout(delay, stop.cancelled()).await.is_err() {
-                delay = POLL_INTERVAL;
+            let mut probe = db::Probe::new(db, POLL_INTERVAL);
+            probe.set(self.store.watch(self.saga.has_waits(), self.saga.retention()));
+            let mut has_backlog = false;
+            loop {
+                let mut is_due = std::mem::take(&mut has_backlog) && !stop.is_cancelled();
+                if !is_due {
+                    let Some(reading) = stop.run_until_cancelled(probe.next()).await else { return };
+                    is_due = reading.is_none_or(db::Reading::is_due);
+                }
                 let current = *status.borrow();
-                if !catch_up.is_complete(&current, Instant::now()) {
+                if !catch_up.is_complete(&current, Instant::now()) || !is_due {
                     continue;
                 }
                 match self.poll(db, quota, stop, &|_| {}).await {
-                    Ok(handled) if handled >= u64::from(BATCH) => delay = Duration::ZERO,
+                    Ok(handled) if handled >= u64::from(BATCH) => has_backlog = true,
                     Ok(_) => {}
                     Err(error) => {
                         if let Some(error) = error.database_error() {

@@ -42,6 +42,8 @@ struct State {
     error: Option<SourceError>,
     /// Why the reader currently cannot add events.
     outage: Option<Arc<StoreError>>,
+    /// The lag of the subscription, while the reader knows it without a query.
+    lag: Option<u64>,
     is_closed: bool,
 }
 
@@ -134,6 +136,15 @@ impl Buffer {
         if outage.is_some() {
             self.changed.notify_one();
         }
+    }
+
+    pub(crate) fn set_lag(&self, lag: Option<u64>) {
+        self.state().lag = lag;
+    }
+
+    pub(crate) fn lag(&self) -> Option<u64> {
+        let state = self.state();
+        state.lag.filter(|_| state.outage.is_none())
     }
 
     /// Sets the permanent error that the source returns next.

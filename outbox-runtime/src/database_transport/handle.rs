@@ -86,7 +86,10 @@ impl DatabaseTransport {
     }
 
     /// Sets the longest interval at which idle sources look for events that other processes have saved. Defaults to
-    /// 100 milliseconds, and is limited to between a millisecond and a day.
+    /// one second, and is limited to between a millisecond and a day.
+    ///
+    /// An idle process checks all of its tables with one statement per second. A shorter interval adds a statement for
+    /// each poll, and a longer one saves none. After an event, the polls back off from five milliseconds.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.options.poll_interval = interval.clamp(Duration::from_millis(1), MAX_DURATION);
         self

@@ -14,7 +14,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             lease: Duration::from_secs(10),
-            poll_interval: Duration::from_millis(100),
+            poll_interval: Duration::from_secs(1),
             #[cfg(feature = "postgres")]
             listen: None,
         }

@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{ServicePool, StoreError, tick, with_timeout},
+    db::{Dialect, Probe, Reading, ServicePool, StoreError, tick, with_timeout},
     fault::{FaultPoint, reach},
     notify::{
         ListenerState,
@@ -42,7 +42,7 @@ use crate::{
             cursors::{self, Progress},
             fanout,
             feed::{self, Batch},
-            feed_writer::FeedWriter,
+            feed_writer::{self, FeedWriter},
         },
         stats::database,
     },
@@ -55,6 +55,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_PACE: u64 = 20;
 /// How often cursors are stored while they change.
 const STORE_INTERVAL: Duration = Duration::from_millis(250);
+/// How long after the last event the watch begins to check the feed.
+const WATCH_AFTER: Duration = Duration::from_millis(250);
 /// The reader is idle after this long without events.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// How long the reader keeps its own connections after it has read two pages without becoming idle.
@@ -82,7 +84,7 @@ impl ReaderHandle {
             crate::task::spawn(async move {
                 while let Some(first) = added.recv().await {
                     // Its own connections keep their plans, and do not wait for the application's load.
-                    Reader::new(ServicePool::of(&db)).run(first, &mut added, &wakeup).await;
+                    Reader::new(&db).run(first, &mut added, &wakeup).await;
                 }
             });
             sender
@@ -112,7 +114,15 @@ struct Reader {
     remote: watch::Receiver<ListenerState>,
     seen_hints: (u64, u64),
     poll_delays: Backoff,
-    poll_at: Instant,
+    /// `None` while the reader waits for the watch.
+    poll_at: Option<Instant>,
+    polled_at: Instant,
+    /// When a poll last found events.
+    found_at: Instant,
+    /// Set while the polls find nothing.
+    feed_probe: Probe,
+    /// Whether the watch has shown work since the last poll.
+    expects_events: bool,
     /// Until this time, commits do not cause a poll, so that they share a batch.
     paced_until: Instant,
     store_at: Instant,
@@ -121,8 +131,8 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(pool: Arc<ServicePool>) -> Self {
-        let now = Instant::now();
+    fn new(db: &DatabaseConnection) -> Self {
+        let (pool, now) = (ServicePool::of(db), Instant::now());
         Self {
             db: pool.idle().clone(),
             pool,
@@ -137,7 +147,11 @@ impl Reader {
             remote: watch::channel(ListenerState::default()).1,
             seen_hints: (0, 0),
             poll_delays: Backoff::new(MIN_POLL_INTERVAL, MIN_POLL_INTERVAL),
-            poll_at: now,
+            poll_at: Some(now),
+            polled_at: now,
+            found_at: now,
+            feed_probe: Probe::new(db, tick::PERIOD),
+            expects_events: false,
             paced_until: now,
             store_at: now,
             heartbeat_at: now,
@@ -157,13 +171,15 @@ impl Reader {
             }
             let now = Instant::now();
             let is_paced = now < self.paced_until;
-            let next_turn = if is_paced { self.paced_until } else { self.poll_at }.min(self.store_at);
+            let next_turn = if is_paced { self.paced_until } else { self.poll_at.unwrap_or(self.store_at) };
+            let next_turn = next_turn.min(self.store_at);
             let has_work = next_turn <= now || self.demand(0).is_some();
             tokio::select! {
                 biased;
                 Some(subscriber) = added.recv() => self.add(subscriber),
-                Ok(()) = self.local.changed(), if !is_paced => self.poll_at = now,
-                Ok(()) = self.remote.changed(), if !is_paced => self.poll_at = now,
+                Ok(()) = self.local.changed(), if !is_paced => self.poll_at = Some(now),
+                Ok(()) = self.remote.changed(), if !is_paced => self.poll_at = Some(now),
+                reading = self.feed_probe.next() => self.follow_watch(reading),
                 () = std::future::ready(()), if has_work => {}
                 () = wakeup.notified() => {}
                 () = sleep_until(next_turn) => {}
@@ -179,13 +195,28 @@ impl Reader {
             self.remote = remote;
         }
         self.subscribers.push(subscriber);
-        (self.poll_at, self.paced_until, self.store_at) = (Instant::now(), Instant::now(), Instant::now());
+        self.poll_now();
+        self.store_at = Instant::now();
         self.poll_soon();
     }
 
     /// Returns the shortest value of an option among the sources.
     fn shortest(&self, option: fn(&Options) -> Duration) -> Duration {
         self.subscribers.iter().map(|subscriber| option(&subscriber.options)).min().unwrap_or_default()
+    }
+
+    fn poll_now(&mut self) {
+        (self.poll_at, self.paced_until) = (Some(Instant::now()), Instant::now());
+    }
+
+    /// Schedules a poll, unless the watch has found the feed and the queue unchanged.
+    fn follow_watch(&mut self, reading: Option<Reading>) {
+        if reading.is_none_or(Reading::is_due) {
+            self.expects_events |= reading.is_some();
+            let allowed_at =
+                self.polled_at + self.shortest(|options| options.poll_interval).saturating_sub(tick::PERIOD);
+            self.poll_at = self.poll_at.into_iter().chain([allowed_at]).min();
+        }
     }
 
     fn poll_soon(&mut self) {
@@ -207,7 +238,7 @@ impl Reader {
         if self.maintain_at <= Instant::now() {
             step(Box::pin(self.maintain())).await?;
         }
-        if self.poll_at.max(self.paced_until) <= Instant::now() {
+        if self.poll_at.is_some_and(|at| at.max(self.paced_until) <= Instant::now()) {
             step(Box::pin(self.poll())).await?;
         }
         // Sources at similar positions share a page, and each gets one per turn.
@@ -219,7 +250,10 @@ impl Reader {
             step(Box::pin(self.synchronize())).await?;
         }
         self.failed_reads.retain(|at, _| self.subscribers.iter().any(|one| one.position() == Some(*at)));
+        let is_idle = self.feed_probe.is_idle();
         for subscriber in &self.subscribers {
+            let reached = subscriber.reached.filter(|_| is_idle);
+            subscriber.buffer.set_lag(reached.and_then(|position| (self.last.end - position).try_into().ok()));
             let failure = subscriber.position().and_then(|at| self.failed_reads.get(&at));
             subscriber.buffer.set_outage(failure.map(|(_, error)| error));
         }
@@ -252,6 +286,8 @@ impl Reader {
     /// Reports an error that affects every source.
     async fn fail(&mut self, error: StoreError) {
         let error = Arc::new(error);
+        // Without a poll, nothing would show whether the outage has ended.
+        self.poll_at.get_or_insert_with(Instant::now);
         if is_permanent(&error) {
             for subscriber in self.subscribers.drain(..) {
                 subscriber.buffer.set_error(SourceError::fatal(Arc::clone(&error)));
@@ -261,7 +297,8 @@ impl Reader {
         if error.is_connection_lost() {
             // A crash can change the order at the end of the feed, on which an exclusive source relies.
             self.subscribers.iter_mut().filter(|one| one.consumer.is_exclusive).for_each(Subscriber::reset);
-            (self.poll_at, self.paced_until, self.store_at) = (Instant::now(), Instant::now(), Instant::now());
+            self.poll_now();
+            self.store_at = Instant::now();
         }
         for subscriber in &self.subscribers {
             subscriber.buffer.set_outage(Some(&error));
@@ -290,11 +327,34 @@ impl Reader {
         if poll.published > 0 && !poll.has_fanout {
             metrics::count(&self.label, metrics::PUBLISHED, &[], poll.published as u64);
         }
+        if found > 0 {
+            self.found_at = Instant::now();
+            self.feed_probe.clear();
+        }
         self.last = poll.last;
+        if mem::take(&mut self.expects_events) && found == 0 && !poll.has_more {
+            // The queue's positions may have been reset.
+            self.feed_writer.recheck();
+            self.poll_soon();
+        }
         if !poll.has_more {
-            // The pause grows above 1,000 events per second, and ends below that.
-            self.paced_until = Instant::now() + Duration::from_millis(found.saturating_sub(1).min(MAX_PACE));
-            self.poll_at = Instant::now() + self.poll_delays.next();
+            self.schedule_poll(found)?;
+        }
+        Ok(())
+    }
+
+    /// Backs off after a poll that has emptied the queue, and leaves the polling to the watch once the reader is idle.
+    fn schedule_poll(&mut self, found: u64) -> Result<(), StoreError> {
+        let now = Instant::now();
+        // The pause grows above 1,000 events per second, and ends below that.
+        self.paced_until = now + Duration::from_millis(found.saturating_sub(1).min(MAX_PACE));
+        self.polled_at = now;
+        let delay = self.poll_delays.next();
+        let interval = self.shortest(|options| options.poll_interval);
+        self.poll_at = (interval < tick::PERIOD || delay < tick::PERIOD / 2).then(|| now + delay);
+        // The watch reads the whole queue, in which a long transaction can keep many deleted rows.
+        if self.poll_at.is_none() || now - self.found_at >= WATCH_AFTER {
+            self.feed_probe.set(feed_writer::watch(Dialect::of(&self.db)?, &self.last));
         }
         Ok(())
     }
@@ -346,7 +406,7 @@ impl Reader {
             Err(error) => error,
         };
         if error.is_connection_lost() {
-            (self.poll_at, self.paced_until) = (Instant::now(), Instant::now());
+            self.poll_now();
         }
         self.failed_reads.insert(start, (Instant::now(), Arc::new(error)));
         Ok(start)

@@ -85,6 +85,9 @@ impl Source for DatabaseSource {
     fn lag(&self) -> Option<LagFuture> {
         let db = self.db.clone();
         let subscription = self.subscription.as_ref()?.id;
+        if let Some(events) = self.connection.as_ref().and_then(|(buffer, ..)| buffer.lag()) {
+            return Some(Box::pin(std::future::ready(Ok(Lag::new(events, false)))));
+        }
         Some(Box::pin(async move {
             // The query must not keep its connection if the caller stops polling.
             let query = crate::task::spawn(async move { quiet(subscriptions::lag(&db, subscription)).await });

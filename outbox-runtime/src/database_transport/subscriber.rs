@@ -30,6 +30,8 @@ pub(crate) struct Subscriber {
     /// The next position to read in each of this instance's slots.
     positions: [Option<i64>; SLOTS],
     pub(crate) stored: Option<Cursor>,
+    /// The position that all instances had reached at the last [`rebalance`](Self::rebalance).
+    pub(crate) reached: Option<i64>,
     /// The ID of the assignment to which the positions belong.
     assignment_id: Option<u64>,
     /// Tells the source that the reader has finished with it.
@@ -54,6 +56,7 @@ impl Subscriber {
             buffer,
             positions,
             stored: None,
+            reached: None,
             assignment_id: None,
             _attached: guard,
         }
@@ -97,6 +100,7 @@ impl Subscriber {
             *position = position.or(Some(stored.min(end))).filter(|_| is_own(slot));
         }
         self.buffer.retain_slots(is_own);
+        self.reached = progress.slots.into_iter().min();
     }
 
     /// Starts over if an assignment has begun or ended. Returns the last cursor in that case.
@@ -118,6 +122,6 @@ impl Subscriber {
     /// Returns to the stored cursors at the next [`rebalance`](Self::rebalance).
     pub(crate) fn reset(&mut self) {
         self.buffer.reset(self.assignment_id);
-        (self.positions, self.stored) = ([None; SLOTS], None);
+        (self.positions, self.stored, self.reached) = ([None; SLOTS], None, None);
     }
 }

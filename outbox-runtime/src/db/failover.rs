@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     classify::is_read_only,
     dedicated::{Probe, parent_of},
+    dialect::Dialect,
     pool::address,
 };
 
@@ -44,7 +45,16 @@ pub(crate) fn reconnect_if_read_only(db: &DatabaseConnection, error: &DbErr) {
     }
 }
 
-fn reconnect(db: &DatabaseConnection, max_sweeps: u32) {
+/// Returns the condition that the session cannot write.
+pub(super) fn is_read_only_sql(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Postgres => "current_setting('transaction_read_only') = 'on'",
+        Dialect::MySql => "(CONCAT(@@global.read_only) NOT IN ('0', 'OFF') OR @@global.innodb_read_only)",
+        Dialect::Sqlite => "1 = 0",
+    }
+}
+
+pub(super) fn reconnect(db: &DatabaseConnection, max_sweeps: u32) {
     #[cfg(feature = "postgres")]
     if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
         start_sweep(db.get_postgres_connection_pool(), max_sweeps, |connection| {

@@ -24,6 +24,7 @@ mod service_pool;
 pub(crate) mod tick;
 mod timeout;
 mod transaction;
+mod watch;
 
 pub(crate) use audited::execute_audited;
 pub(crate) use classify::{
@@ -56,3 +57,4 @@ pub(crate) use transaction::{
     unsaved::{CommitBlocker, Unsaved},
 };
 pub use transaction::{connection::ConnectionRef, enclosing::outside_transaction, tx::Tx};
+pub(crate) use watch::{Probe, Reading, Subquery};

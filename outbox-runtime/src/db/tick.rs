@@ -4,12 +4,10 @@ use std::{sync::LazyLock, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::clock;
-
-/// The time between two ticks. It leaves room for the statements of a loop that must run once per second.
-pub(crate) const PERIOD: Duration = Duration::from_millis(900);
-/// How late a loop may wake and still expect to meet others.
-const TOLERANCE: Duration = Duration::from_millis(100);
+/// The time between two ticks. The [watch](super::watch) reads on them.
+pub(crate) const PERIOD: Duration = Duration::from_secs(1);
+/// How often an idle process does the work that no reading can replace, such as renewing its rows.
+pub(crate) const CHORE_INTERVAL: Duration = Duration::from_mins(10);
 /// How long after a tick its reads have usually finished.
 const WRITE_DELAY: Duration = Duration::from_millis(80);
 
@@ -32,12 +30,6 @@ pub(crate) fn until_writes() -> Duration {
     WRITE_DELAY.saturating_sub(remainder(EPOCH.elapsed(), PERIOD))
 }
 
-/// Returns whether a tick has just occurred. At other times, waiting for a batch would only add latency.
-pub(crate) fn is_recent() -> bool {
-    let elapsed = EPOCH.elapsed();
-    clock::simulated().is_none() && elapsed >= PERIOD && remainder(elapsed, PERIOD) < TOLERANCE
-}
-
 fn align_at(elapsed: Duration, limit: Duration) -> Duration {
     let stride = limit.saturating_sub(remainder(limit, PERIOD));
     limit.saturating_sub(remainder(elapsed.saturating_add(limit), stride))
@@ -57,7 +49,7 @@ mod tests {
     fn aligned_delay_ends_on_a_tick_and_is_never_longer() {
         for elapsed in (0..20_000).step_by(50).map(Duration::from_millis) {
             assert_eq!(align_at(elapsed, PERIOD / 2), PERIOD / 2);
-            for (seconds, ticks) in [(1, 1), (2, 2), (10, 11)] {
+            for (seconds, ticks) in [(1, 1), (2, 2), (10, 10)] {
                 let delay = align_at(elapsed, Duration::from_secs(seconds));
                 assert!(!delay.is_zero() && delay <= Duration::from_secs(seconds));
                 assert!(remainder(elapsed + delay, PERIOD * ticks).is_zero());

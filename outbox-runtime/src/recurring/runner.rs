@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, sea_query::ValueTuple};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::schedule::{Missed, Schedule, catch_panic};
 use crate::{
     aggregate::{Append, Appended, SaveError, build_appended, check_timer_name},
-    db::{StoreError, is_blocked_by_handler, with_timeout},
+    db::{Dialect, Probe, StoreError, Subquery, is_blocked_by_handler, with_timeout},
     event::{EventOf, MISSED_HEADER},
     notify::signal,
     store::{
@@ -24,7 +24,7 @@ use crate::{
         stats::verify,
     },
     telemetry::{chain, propagation, quiet},
-    timers::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, OPERATION_TIMEOUT, STOP_TIMEOUT, blame_timer},
+    timers::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, OPERATION_TIMEOUT, STOP_TIMEOUT, blame_timer, pause},
 };
 
 type BuildEvent = dyn Fn(&str, DateTime<Utc>) -> Result<Vec<NewEvent>, SaveError> + Send + Sync;
@@ -111,6 +111,18 @@ enum Mode {
     Fire,
 }
 
+/// When a runner polls next.
+struct Next {
+    delay: Duration,
+    /// Set if the poll had nothing to do. Shows whether that is still so.
+    watch: Option<Subquery>,
+}
+
+impl Next {
+    const NOW: Self = Self { delay: Duration::ZERO, watch: None };
+    const RETRY: Self = Self { delay: MAX_POLL_INTERVAL, watch: None };
+}
+
 pub(crate) struct Runner {
     declaration: Declaration,
     timer: RecurringTimer,
@@ -147,6 +159,7 @@ impl Runner {
     async fn run(self, started: CancellationToken, shutdown: CancellationToken) {
         shutdown.run_until_cancelled(started.cancelled()).await;
         let mut signals = signal::subscribe();
+        let mut probe = Probe::new(&self.declaration.db, MAX_POLL_INTERVAL);
         let mut is_failing = false;
         while !shutdown.is_cancelled() {
             let repairs = signals.borrow().repairs;
@@ -160,24 +173,24 @@ impl Runner {
                 tracing::warn!(timer, error = chain(error), "failed to fire timers; retrying");
             }
             is_failing = failure.is_some();
-            let delay = result.unwrap_or(MAX_POLL_INTERVAL);
+            let Next { delay, watch } = result.unwrap_or(Next::RETRY);
+            let is_watched = watch.map(|subquery| probe.set(subquery)).is_some();
             // A backlog leaves half of the time to saves and deliveries.
             let minimum = polled_at.elapsed().max(delay.min(MIN_POLL_INTERVAL));
             let repaired = async { drop(signals.wait_for(|counters| counters.repairs != repairs).await) };
-            let pause = async { tokio::join!(sleep(minimum), timeout(delay, repaired)) };
-            shutdown.run_until_cancelled(pause).await;
+            shutdown.run_until_cancelled(pause(minimum, delay, is_watched.then_some(&mut probe), repaired)).await;
         }
     }
 
     /// Stores the next occurrence, or moves the stored one to a time of this schedule. Returns whether it has done so.
     pub(crate) async fn store_next(&self) -> Result<bool, StoreError> {
-        Ok(self.poll(Mode::Store).await?.is_zero())
+        Ok(self.poll(Mode::Store).await?.delay.is_zero())
     }
 
     /// Appends all due occurrences.
     #[cfg(feature = "testing")]
     pub(crate) async fn fire_due(&self) -> Result<(), StoreError> {
-        while self.poll(Mode::Fire).await?.is_zero() {}
+        while self.poll(Mode::Fire).await?.delay.is_zero() {}
         Ok(())
     }
 
@@ -194,15 +207,15 @@ impl Runner {
         }))
     }
 
-    /// Takes at most one step, and stores its error on the timer. Returns the time until the next poll.
+    /// Takes at most one step, and stores its error on the timer.
     ///
     /// A stored error does not delay the step, because it may come from another release.
-    async fn poll(&self, mode: Mode) -> Result<Duration, StoreError> {
+    async fn poll(&self, mode: Mode) -> Result<Next, StoreError> {
         let db = &self.declaration.db;
         let stored = self.timer.read(db).await?;
         let now = verify::now(db).await?;
         let problem = match self.try_step(mode, stored.as_ref(), now).await {
-            Ok(delay) => return Ok(delay),
+            Ok(next) => return Ok(next),
             Err(Failure::Declaration(problem)) => problem,
             Err(Failure::Store(error)) if stored.is_none() => return Err(error),
             Err(Failure::Store(error)) => blame_timer(db, error)?,
@@ -215,15 +228,10 @@ impl Runner {
         if let Some(stored) = stored {
             firing::record_failure(db, stored.timer_id, &problem).await?;
         }
-        Ok(MAX_POLL_INTERVAL)
+        Ok(Next::RETRY)
     }
 
-    async fn try_step(
-        &self,
-        mode: Mode,
-        seen: Option<&StoredOccurrence>,
-        now: DateTime<Utc>,
-    ) -> Result<Duration, Failure> {
+    async fn try_step(&self, mode: Mode, seen: Option<&StoredOccurrence>, now: DateTime<Utc>) -> Result<Next, Failure> {
         let Declaration { db, schedule, .. } = &self.declaration;
         let plan = |stored: Option<&StoredOccurrence>, now: DateTime<Utc>| {
             let step = schedule.plan(stored, self.started_at, now);
@@ -235,13 +243,14 @@ impl Runner {
         };
         if plan(seen, now)?.is_none() {
             let remaining = seen.and_then(|seen| (seen.occurrence.due_at - now).to_std().ok());
-            return Ok(remaining.unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL));
+            let watch = Some(self.timer.watch(Dialect::of(db)?, seen));
+            return Ok(Next { delay: remaining.unwrap_or(Duration::MAX), watch });
         }
-        let Some(locked) = self.timer.lock(db).await? else { return Ok(MAX_POLL_INTERVAL) };
+        let Some(locked) = self.timer.lock(db).await? else { return Ok(Next::RETRY) };
         // Another replica may have taken the step in the meantime.
         let Some(step) = plan(locked.stored.as_ref(), locked.now)? else {
             locked.tx.abort().await;
-            return Ok(Duration::ZERO);
+            return Ok(Next::NOW);
         };
         let event = match step.append {
             Some(due_at) => Some(self.declaration.event(due_at).await.map_err(Failure::Declaration)?),
@@ -249,6 +258,6 @@ impl Runner {
         };
         self.timer.commit(locked.tx, event, step.next).await?;
         signal::committed();
-        Ok(Duration::ZERO)
+        Ok(Next::NOW)
     }
 }

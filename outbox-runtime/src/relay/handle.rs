@@ -509,7 +509,7 @@ impl RelayBuilder {
             cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, gate.clone(), shutdown.clone()));
         let signals = Signals::new(shutdown.clone(), notifications, conflicts);
         let stop_timers =
-            timers::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
+            timers::spawn(db, shutdown.child_token(), None, move || Box::pin(Arc::clone(&executor).next_timer()));
         let task = crate::task::spawn(async move {
             let _guards = (in_use, schemas, monitor);
             let result = driver.run(&publisher, publish_timeout, gate, signals).await;

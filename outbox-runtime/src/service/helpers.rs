@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     admin::periodic::{self, Target},
+    db::{Dialect, Probe},
     recurring::{Declaration, Runner, StartError},
     store::{
         migrations::{check_outbox, pin_schemas},
@@ -29,7 +30,9 @@ pub(super) async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceEr
 pub(super) async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
     check_outbox(&db).await?;
     let schemas = pin_schemas(&db).await?;
-    let stop_timers = timers::spawn(db.clone(), CancellationToken::new(), move || {
+    let mut probe = Probe::new(&db, timers::MAX_POLL_INTERVAL);
+    probe.set(firing::watch(Dialect::of(&db)?));
+    let stop_timers = timers::spawn(db.clone(), CancellationToken::new(), Some(probe), move || {
         let db = db.clone();
         Box::pin(async move { firing::next_due(&db).await })
     });

@@ -394,6 +394,11 @@ impl StatusReporter {
         self.observed().clock.map_or(DateTime::UNIX_EPOCH, |(time, read_at)| time + read_at.elapsed())
     }
 
+    /// Returns the first reading of the database clock.
+    pub(crate) fn started_at(&self) -> DateTime<Utc> {
+        self.observed().started_at.unwrap_or_default()
+    }
+
     pub(crate) fn set_clock(&self, time: DateTime<Utc>) {
         self.observed().started_at.get_or_insert(time);
         // SQLite rounds its clock down, and an estimate must not exceed a later reading.

@@ -20,7 +20,7 @@ use crate::{
         effects::EffectError,
         instance::shared::Instance,
     },
-    db::{StoreError, Tx, is_invalid_data, read_committed},
+    db::{Probe, StoreError, Tx, is_invalid_data, read_committed},
     event::{BoxError, DecodeError, Envelope},
     store::parked::handler_error,
     telemetry::{chain, quiet, shell_word},
@@ -120,8 +120,13 @@ pub(crate) fn run_erasure_passes<'a>(instance: &'a Instance, stop: &'a Cancellat
     };
     Box::pin(quiet(async move {
         let mut delay = FIRST_POLL;
+        let mut probe = Probe::new(db, POLL_INTERVAL);
+        probe.set(store.erasures.watch());
         while timeout(delay, stop.cancelled()).await.is_err() {
             delay = POLL_INTERVAL;
+            if probe.is_idle() {
+                continue;
+            }
             let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return };
             let _ = store.attempts.expire(db).await.inspect_err(warn);
             let due = store.erasures.due(db).await.inspect_err(warn).unwrap_or_default();

@@ -29,7 +29,7 @@ use crate::{
         base::{config::MAX_BATCH_SIZE, error::HandlerError, types::Failure},
         instance::{retry::MAX_OUTAGE_DELAY, shared::Instance},
     },
-    db::{StoreError, TransactionGuard, TxError, begin, copy, in_effects, read_committed, without_deadlines},
+    db::{Probe, StoreError, TransactionGuard, TxError, begin, copy, in_effects, read_committed, without_deadlines},
     event::is_sensitive,
     store::{
         inbox::{
@@ -43,8 +43,10 @@ use crate::{
     telemetry::{chain, quiet, span},
 };
 
-/// How often the table is read without a delivery. Only a former holder of the lease can have marked documents then.
+/// How often the table is checked without a delivery. Only a former holder of the lease can have marked documents then.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Keeps the time of a source without work representable.
+const MAX_IDLE_DELAY: Duration = Duration::from_hours(24);
 /// How often a new index checks whether it has received the feed's backlog.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay while another task keeps the sender from working.
@@ -82,7 +84,7 @@ impl Pace {
     fn update(&mut self, step: &Step, max_size: usize, now: Instant) {
         self.due_at = now;
         match *step {
-            Step::Idle(delay) => self.due_at = now + delay.min(IDLE_INTERVAL),
+            Step::Idle(delay) => self.due_at = now + delay.min(MAX_IDLE_DELAY),
             Step::Sent { is_recorded, .. } => {
                 self.size = (self.size + self.size.div_ceil(4)).min(max_size);
                 self.backoff.reset();
@@ -174,7 +176,7 @@ impl Sender {
     /// `feed` is the database of the source, if that is the database transport.
     pub(crate) async fn run(mut self, feed: Option<DatabaseConnection>, stop: CancellationToken) {
         let instance = Arc::clone(&self.instance);
-        let Instance { name, status, presence, .. } = &*instance;
+        let Instance { name, db, store, status, presence, .. } = &*instance;
         if let Err(error) = self.skip_backlog(feed.as_ref(), &stop).await {
             tracing::warn!(
                 consumer = &**name,
@@ -185,18 +187,29 @@ impl Sender {
         let mut changes = status.subscribe();
         let mut applied = changes.borrow().applied;
         let mut paces = self.paces();
+        let mut probe = Probe::new(db, IDLE_INTERVAL);
+        probe.set(store.documents.watch());
+        let mut check_at = Instant::now() + IDLE_INTERVAL;
         while !stop.is_cancelled() {
             let current = *changes.borrow_and_update();
             let now = Instant::now();
             if std::mem::replace(&mut applied, current.applied) != current.applied {
                 make_due(&mut paces, Source::Changes, now);
             }
+            if check_at <= now {
+                check_at = now + IDLE_INTERVAL;
+                if !probe.is_idle() || self.record.index.fill().is_some() {
+                    for pace in &mut paces {
+                        pace.due_at = now;
+                    }
+                }
+            }
             let due = paces.iter_mut().enumerate().find(|(_, pace)| pace.next_at() <= now && !current.paused);
             let Some(((index, pace), _lease)) = due.zip(presence.keep_lease()) else {
                 // The lease must be checked again before the next call.
                 self.unused = None;
                 let next_at = paces.iter().map(Pace::next_at).min().filter(|_| !current.paused);
-                let next_at = next_at.unwrap_or(now + IDLE_INTERVAL).max(now + BLOCKED_DELAY);
+                let next_at = next_at.map_or(check_at, |at| at.min(check_at)).max(now + BLOCKED_DELAY);
                 stop.run_until_cancelled(timeout_at(next_at, changes.changed())).await;
                 continue;
             };

@@ -24,11 +24,10 @@ use crate::{
         suspects::Suspects,
         types::Abort,
     },
-    db::{PoolShare, Schemas, StoreError, autocommit, batch, tick},
+    db::{PoolShare, Schemas, StoreError, autocommit},
     event::{Envelope, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER},
     store::inbox::{
         Inbox,
-        idle::{Summarize, Summary},
         record::{BEGINNING, Record, Stage},
         registry::Entry,
         versions::Mismatch,
@@ -146,16 +145,6 @@ impl Instance {
             ..Mismatch::default()
         };
         Some(mismatch.describe(&self.name))
-    }
-
-    /// Reads the consumer's state together with the others that have woken on this tick. Returns `None` between ticks
-    /// and after an error, in which case the caller runs its own queries.
-    pub(crate) async fn summary(&self) -> Option<Summary> {
-        if !tick::is_recent() {
-            return None;
-        }
-        let request = Summarize { consumer: self.name.to_string(), tables: self.config.tables().to_vec() };
-        batch::submit(&self.db, request).await
     }
 
     /// Records the declared tables that a migration has recreated. Returns the row if it has changed.

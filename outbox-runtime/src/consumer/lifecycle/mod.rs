@@ -2,6 +2,7 @@
 
 pub(crate) mod beginning;
 pub(crate) mod rebuild;
+mod record_poll;
 pub(crate) mod step;
 pub(crate) mod switching;
 pub(crate) mod turns;

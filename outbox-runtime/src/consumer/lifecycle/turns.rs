@@ -11,18 +11,18 @@ use std::{future::pending, mem, ops::ControlFlow, panic::resume_unwind, pin::pin
 use chrono::TimeDelta;
 use futures_util::future::{BoxFuture, OptionFuture, join, join_all, join3};
 use sea_orm::DatabaseConnection;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::Instrument as _;
 
 use super::{
     beginning::Beginning,
     rebuild,
-    step::{Action, Facts, MIN_POLL_INTERVAL, Step, next_step},
+    record_poll::RecordPoll,
+    step::{Action, Facts, Step, next_step},
     switching,
 };
 use crate::{
-    backoff::Backoff,
     consumer::{
         base::{error::ConsumerError, types::Abort},
         delivery::{erasure::run_erasure_passes, isolation, processor::Processor},
@@ -41,7 +41,7 @@ use crate::{
     },
     db::{
         ConnectionRef, StoreError, autocommit, copy, failover::reconnect_if_read_only, is_blocked_by_handler,
-        is_outage, tick, with_deadlines,
+        is_outage, with_deadlines,
     },
     store::{
         inbox::{
@@ -63,9 +63,6 @@ const OVERLAP: TimeDelta = TimeDelta::minutes(10);
 
 /// How often a projection records its progress while it is processing events.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The longest delay between two reads of the record.
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a turn has failed.
 #[derive(Debug, thiserror::Error)]
@@ -181,6 +178,10 @@ async fn run_until_shutdown(
 pub(crate) struct TurnState {
     facts: Facts,
     has_begun: bool,
+    /// The row at the start of the last turn.
+    loaded: Option<Entry>,
+    /// That row, if the watch has just found it unchanged.
+    confirmed: Option<Entry>,
     /// When a reset for this version may be attempted again after a refusal.
     pub(crate) refused_until: Option<Instant>,
     pub(crate) upkeep: Upkeep,
@@ -274,31 +275,9 @@ impl<'a> Lifecycle<'a> {
         Ok(entry)
     }
 
-    /// Returns the delays between two reads of the record.
-    fn poll_delays(&self) -> Backoff {
-        Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL.min(self.instance.config.lease / 3))
-    }
-
-    /// Returns the next of the [`poll_delays`](Self::poll_delays). Once they have stopped growing, they end on a tick.
-    fn next_delay(&self, delays: &mut Backoff) -> Duration {
-        let delay = delays.next();
-        let is_longest = delay >= MAX_POLL_INTERVAL / 2 && self.instance.config.lease / 3 >= MAX_POLL_INTERVAL;
-        if is_longest { tick::align(MAX_POLL_INTERVAL) } else { delay }
-    }
-
-    /// Reads the row at the start of a turn. The standbys of a process share the query.
-    async fn load(&self) -> Result<Entry, StoreError> {
-        let Instance { db, store, status, .. } = self.instance;
-        let is_standby = status.current().is_standby();
-        if is_standby && let Some(summary) = self.instance.summary().await {
-            return Ok(summary.entry);
-        }
-        store.registry.load(db).await
-    }
-
     async fn take_turns(&self, reader: &mut Reader<'_>) -> Result<(), ConsumerError> {
         let Instance { db, config, status, .. } = self.instance;
-        let mut polls = self.poll_delays();
+        let mut polls = RecordPoll::new(self.instance, None);
         let mut retries = outage_backoff();
         let mut outage = None;
         let mut kept = TurnState::default();
@@ -308,6 +287,9 @@ impl<'a> Lifecycle<'a> {
             let result = match prepared.unwrap_or(Ok(Role::IDLE)) {
                 Ok(role) => {
                     drop(outage.take());
+                    if !matches!(role, Role::Wait(_)) {
+                        polls.suspend();
+                    }
                     self.take_turn(reader, role).await
                 }
                 Err(error) => Err(error),
@@ -315,7 +297,11 @@ impl<'a> Lifecycle<'a> {
             let delay = match result {
                 Ok(Next::End) => return Ok(()),
                 Ok(Next::Turn) => Duration::ZERO,
-                Ok(Next::Wait(limit)) => self.next_delay(&mut polls).min(limit),
+                Ok(Next::Wait(limit)) => {
+                    let waited = self.instance.shutdown.run_until_cancelled(polls.wait(kept.loaded.take(), limit));
+                    kept.confirmed = waited.await.flatten().map(|confirmed| confirmed.entry);
+                    Duration::ZERO
+                }
                 Err(TurnError::Fatal(error)) => return Err(error),
                 Err(TurnError::Store(error)) if error.is_closed() => return Err(ConsumerError::Closed(error)),
                 Err(TurnError::Store(error)) => {
@@ -351,7 +337,11 @@ impl<'a> Lifecycle<'a> {
     ) -> BoxFuture<'f, Result<Role, TurnError>> {
         Box::pin(async move {
             let Instance { db, config, store, status, .. } = self.instance;
-            let entry = self.load().await?;
+            let entry = match kept.confirmed.take() {
+                Some(entry) => entry,
+                None => store.registry.load(db).await?,
+            };
+            kept.loaded = Some(entry.clone());
             status.set_paused(entry.is_paused);
             let before = status.current();
             kept.facts.begin_turn(&entry.record);
@@ -669,24 +659,23 @@ impl<'a> Lifecycle<'a> {
     /// Waits until a change of the record ends the turn. Keeps a read model's progress up to date.
     fn watch<'f>(&'f self, turn: &'f Record, log: Option<&'f DatabaseConnection>) -> BoxFuture<'f, ()> {
         Box::pin(async move {
-            let Instance { db, store, status, .. } = self.instance;
-            let mut delays = self.poll_delays();
-            let mut progress = None;
+            let Instance { db, config, store, status, .. } = self.instance;
+            let mut polls = RecordPoll::new(self.instance, turn.is_read_model().then(|| config.tables()));
+            let (mut progress, mut last) = (None, None);
             let mut processed = status.current().processed();
             loop {
                 let is_busy = mem::replace(&mut processed, status.current().processed()) != processed;
-                sleep(if is_busy { delays.next().min(BUSY_INTERVAL) } else { self.next_delay(&mut delays) }).await;
+                let confirmed = polls.wait(last.take(), if is_busy { BUSY_INTERVAL } else { Duration::MAX }).await;
                 let step = async {
-                    let summary = if is_busy { None } else { self.instance.summary().await };
-                    let (mut entry, is_idle) = match summary {
-                        Some(summary) => (summary.entry, summary.is_clear),
-                        None => (store.registry.load(db).await?, false),
+                    let (mut entry, idle_pool) = match confirmed {
+                        Some(confirmed) => (confirmed.entry, confirmed.is_clear.then(|| polls.db())),
+                        None => (store.registry.load(db).await?, None),
                     };
                     if !entry.record.is_same_turn(turn) {
-                        return Ok(false);
+                        return Ok(None);
                     }
                     if !turn.is_read_model() {
-                        return Ok(true);
+                        return Ok(Some(entry));
                     }
                     status.set_state(ConsumerState::Running, &entry);
                     let progress = match &mut progress {
@@ -697,13 +686,13 @@ impl<'a> Lifecycle<'a> {
                             turn,
                         )),
                     };
-                    progress.update(&mut entry, is_idle).await?;
+                    progress.update(&mut entry, idle_pool).await?;
                     status.set_state(ConsumerState::Running, &entry);
-                    Ok(true)
+                    Ok(Some(entry))
                 };
                 match step.await {
-                    Ok(true) => {}
-                    Ok(false) => return,
+                    Ok(None) => return,
+                    Ok(entry) => last = entry,
                     Err(error) => self.report(&error),
                 }
             }

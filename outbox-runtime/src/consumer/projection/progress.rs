@@ -9,10 +9,11 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use chrono::{DateTime, TimeDelta, Utc};
+use sea_orm::DatabaseConnection;
 
 use crate::{
     consumer::{base::config::Config, history::logs::Logs, instance::shared::Instance},
-    db::{StoreError, batch},
+    db::{StoreError, batch, pool::is_same_pool},
     store::{
         inbox::{idle, record::Record, registry::Entry, states::MissingLog},
         outbox::subscriptions,
@@ -93,14 +94,18 @@ impl<'a> Progress<'a> {
 
     /// Stores what the projection has applied or lacks. `entry` must have just been read, and is updated.
     ///
-    /// `is_idle` means that `entry` comes from a clear [summary](Instance::summary). Other projections are then at the
-    /// same step, and share its statements.
-    pub(crate) async fn update(&mut self, entry: &mut Entry, is_idle: bool) -> Result<(), StoreError> {
+    /// `idle_pool` is given if the watch has [confirmed](idle::Confirmed) `entry` and found it clear. Other read models
+    /// are then at the same step, and share its statements on that pool.
+    pub(crate) async fn update(
+        &mut self,
+        entry: &mut Entry,
+        idle_pool: Option<&DatabaseConnection>,
+    ) -> Result<(), StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         if self.logs.is_empty() {
             return Ok(());
         }
-        if let Some(seen) = self.observe(entry, is_idle).await? {
+        if let Some(seen) = self.observe(entry, idle_pool).await? {
             self.received = self.received.max(self.marks.update(entry.now, &seen));
         }
         // If these change the record, nothing is stored until the next call.
@@ -110,7 +115,7 @@ impl<'a> Progress<'a> {
         }
         if entry.record.is_projection() {
             self.check_producers(entry).await?;
-            if !is_idle {
+            if idle_pool.is_none() {
                 self.instance.find_recreated_tables().await?;
             }
             find_unhandled(self.instance, &self.logs, &entry.record).await?;
@@ -118,11 +123,11 @@ impl<'a> Progress<'a> {
         if self.received <= entry.applied_until || entry.record.index.fill().is_some() {
             return Ok(());
         }
-        if is_idle
-            && entry.record.is_projection()
+        if let Some(pool) = idle_pool
             && self.blocked.is_none()
+            && self.unsent.is_none()
             && let Some(time) = self.received
-            && idle::advance(db, entry, time).await
+            && idle::advance(pool, entry, time).await
         {
             return Ok(());
         }
@@ -132,11 +137,16 @@ impl<'a> Progress<'a> {
         Ok(())
     }
 
-    async fn observe(&self, entry: &Entry, is_idle: bool) -> Result<Option<Observation>, StoreError> {
+    async fn observe(
+        &self,
+        entry: &Entry,
+        idle_pool: Option<&DatabaseConnection>,
+    ) -> Result<Option<Observation>, StoreError> {
         let Instance { name, db, status, .. } = self.instance;
+        let pool_of = |other| idle_pool.filter(|_| is_same_pool(db, other)).unwrap_or(other);
         if let Some(log) = self.logs.feed() {
             let Some(id) = entry.record.input().subscription() else { return Ok(None) };
-            let shared = if is_idle { batch::submit(log, FeedProgressOf(id)).await } else { None };
+            let shared = if idle_pool.is_some() { batch::submit(pool_of(log), FeedProgressOf(id)).await } else { None };
             let feed = if shared.is_some() { shared } else { progress::of_feed(log, Some(id)).await? };
             let Some(feed) = feed else { return Ok(None) };
             // A later protection belongs to a rebuild that is about to reset the projection.
@@ -150,10 +160,10 @@ impl<'a> Progress<'a> {
         }
         let mut queues = Vec::new();
         for log in self.logs.by_id().values() {
-            queues.extend(progress::of_publishers(log).await?);
+            queues.extend(progress::of_publishers(pool_of(log)).await?);
         }
         let acknowledged = status.drained_at().or(status.idle_at()).unwrap_or_default().timestamp_micros();
-        Ok(Some(Observation { queues, end: now(db).await?.timestamp_micros() + 1, acknowledged }))
+        Ok(Some(Observation { queues, end: now(pool_of(db)).await?.timestamp_micros() + 1, acknowledged }))
     }
 
     /// Returns a time before which every event has been received, and none is parked.

@@ -143,8 +143,8 @@ impl Driver<'_, '_, '_> {
                 Command::Start(job, permit) => {
                     self.jobs.spawn(jobs::run(Arc::clone(self.context), permit, job).in_current_span());
                 }
-                Command::Poll { running_jobs } => {
-                    self.operations.push(self.poller.poll(running_jobs).map(Input::Polled).boxed());
+                Command::Poll { running_jobs, is_idle } => {
+                    self.operations.push(self.poller.poll(running_jobs, is_idle).map(Input::Polled).boxed());
                 }
                 Command::CheckRecord(events) => {
                     self.operations.push(filtering::check(processor, events).map(Input::Checked).boxed());

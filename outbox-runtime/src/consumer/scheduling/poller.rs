@@ -1,10 +1,15 @@
 //! Finds aggregates whose parked events are due, and notices when the consumer is paused or resumed.
 //!
-//! The poll for due retries also reads the pause, so deliveries do not check it.
+//! The poll for due retries also reads the pause, so deliveries do not check it. While the instance is idle, the
+//! watch answers the polls.
 
 use std::{pin::pin, time::Duration};
 
-use tokio::{sync::Mutex, time::timeout};
+use futures_util::FutureExt as _;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::state::Polled;
@@ -13,7 +18,7 @@ use crate::{
         base::{status::OutageGuard, types::AggregateKey},
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
-    db::{StoreError, is_blocked_by_handler, tick},
+    db::{Probe, StoreError, is_blocked_by_handler, tick},
     telemetry::{chain, quiet},
 };
 
@@ -32,7 +37,7 @@ const POLL_LIMIT: u32 = 64;
 pub(crate) struct Poller<'a> {
     instance: &'a Instance,
     stop: CancellationToken,
-    previous: Mutex<Findings<'a>>,
+    previous: Mutex<(Findings<'a>, Probe)>,
 }
 
 /// The findings of a poll, which hold until the next one.
@@ -41,13 +46,27 @@ struct Findings<'a> {
     has_backlog: bool,
     /// Whether every event that had failed before this instance started has had another attempt.
     has_retried_earlier_failures: bool,
+    /// When the next retry is due. The latest reading of the watch may be too old to show it.
+    retry_at: Option<Instant>,
     outage: Option<OutageGuard<'a>>,
     starvation: Option<OutageGuard<'a>>,
 }
 
+impl Findings<'_> {
+    /// Returns the delay before the next poll if `probe` makes this one unnecessary.
+    fn skip(&self, probe: &Probe, is_paused: bool) -> Option<Duration> {
+        let is_settled = (self.has_retried_earlier_failures || is_paused) && !self.has_backlog;
+        let reading = probe.latest().filter(|_| is_settled && self.outage.is_none() && self.starvation.is_none())?;
+        let now = Instant::now();
+        let remaining = self.retry_at.into_iter().chain(reading.due_at()).min().map_or(INTERVAL, |at| at - now);
+        (!remaining.is_zero()).then(|| remaining.min(tick::align_write(INTERVAL)))
+    }
+}
+
 impl<'a> Poller<'a> {
     pub(crate) fn new(instance: &'a Instance) -> Self {
-        Self { instance, stop: CancellationToken::new(), previous: Mutex::default() }
+        let probe = Probe::new(&instance.db, IDLE_INTERVAL);
+        Self { instance, stop: CancellationToken::new(), previous: Mutex::new((Findings::default(), probe)) }
     }
 
     /// Ends a poll that waits for a connection or for an unresponsive database.
@@ -56,33 +75,34 @@ impl<'a> Poller<'a> {
     }
 
     /// Polls once. Reports a failure, and then returns no aggregates.
-    pub(crate) async fn poll(&self, running_jobs: usize) -> Polled {
+    pub(crate) async fn poll(&self, running_jobs: usize, is_idle: bool) -> Polled {
+        let Instance { store, quota, status, .. } = self.instance;
+        let (findings, probe) = &mut *self.previous.lock().await;
+        if !is_idle {
+            probe.clear();
+        }
         let limit = POLL_LIMIT.saturating_add(u32::try_from(running_jobs).unwrap_or(u32::MAX));
-        let (due, next_in) = self.try_poll(limit).await.unwrap_or((Vec::new(), INTERVAL));
-        Polled { due, is_paused: self.instance.status.is_paused(), next_in }
+        // Only a poll reports that the handlers of other consumers leave this one no connection.
+        let skipped = findings.skip(probe, status.is_paused()).filter(|_| quota.acquire().now_or_never().is_some());
+        let (due, next_in) = match skipped {
+            Some(delay) => (Vec::new(), delay),
+            None => self.try_poll(findings, limit).await.unwrap_or((Vec::new(), INTERVAL)),
+        };
+        if running_jobs == 0 && due.is_empty() {
+            probe.set(store.parked.watch(status.is_paused()));
+        }
+        Polled { due, is_paused: status.is_paused(), next_in }
     }
 
-    async fn try_poll(&self, limit: u32) -> Option<(Vec<AggregateKey>, Duration)> {
+    async fn try_poll(&self, findings: &mut Findings<'a>, limit: u32) -> Option<(Vec<AggregateKey>, Duration)> {
         let Instance { name, quota, status, .. } = self.instance;
-        let mut findings = self.previous.lock().await;
         let connection = self.stop.run_until_cancelled(timeout(MAX_QUOTA_WAIT, quota.acquire())).await?;
         findings.starvation = (connection.is_err() && quota.is_crowded_out()).then(|| status.stall_guard());
-        let findings = &mut *findings;
         let has_backlog = findings.has_backlog;
-        let has_retried = &mut findings.has_retried_earlier_failures;
+        let (has_retried, retry_at) = (&mut findings.has_retried_earlier_failures, &mut findings.retry_at);
         let query = async move {
-            let _connection = if *has_retried && !has_backlog && tick::is_recent() {
-                // The other consumers need a permit to get this far, and SQLite has only one.
-                drop(connection);
-                if let Some(summary) = self.instance.summary().await.filter(|summary| summary.is_clear) {
-                    status.set_paused(summary.entry.is_paused);
-                    return Ok((Vec::new(), tick::align(IDLE_INTERVAL)));
-                }
-                self.stop.run_until_cancelled(timeout(MAX_QUOTA_WAIT, quota.acquire())).await
-            } else {
-                Some(connection)
-            };
-            self.query(limit, has_backlog, has_retried).await
+            let _connection = connection;
+            self.query(limit, has_backlog, has_retried, retry_at).await
         };
         let mut query = pin!(quiet(query));
         let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
@@ -115,6 +135,7 @@ impl<'a> Poller<'a> {
         limit: u32,
         has_backlog: bool,
         has_retried_earlier_failures: &mut bool,
+        retry_at: &mut Option<Instant>,
     ) -> Result<(Vec<AggregateKey>, Duration), StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         // During a backlog, this saves the query for the next due time. No event is due during a pause.
@@ -126,7 +147,8 @@ impl<'a> Poller<'a> {
         }
         let schedule = store.parked.schedule(db).await?;
         status.set_paused(schedule.is_paused);
-        let remaining = schedule.next_due.map_or(tick::align(IDLE_INTERVAL), |remaining| remaining.min(INTERVAL));
+        *retry_at = schedule.next_due.and_then(|remaining| Instant::now().checked_add(remaining));
+        let remaining = schedule.next_due.map_or(tick::align_write(IDLE_INTERVAL), |remaining| remaining.min(INTERVAL));
         if !remaining.is_zero() {
             if !*has_retried_earlier_failures && !schedule.is_paused {
                 let keys = store.parked.due_early(db, limit).await?;

@@ -83,6 +83,8 @@ pub(crate) enum Command {
     /// Reads the due retries and the pause.
     Poll {
         running_jobs: usize,
+        /// Whether no job has run since the last poll, so that the watch can answer this one.
+        is_idle: bool,
     },
     /// Reads the consumer's record before these events are filtered out.
     CheckRecord(Vec<Arc<Envelope>>),
@@ -156,6 +158,8 @@ pub(crate) struct LoopState<'a> {
     /// `None` during a poll.
     poll_at: Option<Instant>,
     needs_poll: bool,
+    /// Whether a job has ended since the last poll began.
+    has_worked: bool,
 }
 
 impl<'a> LoopState<'a> {
@@ -174,6 +178,7 @@ impl<'a> LoopState<'a> {
             expire_at: None,
             poll_at: Some(now),
             needs_poll: false,
+            has_worked: false,
         }
     }
 
@@ -280,6 +285,7 @@ impl<'a> LoopState<'a> {
     fn finish_job(&mut self, end: JobEnd, now: Instant) {
         self.running_jobs = self.running_jobs.saturating_sub(1);
         self.needs_poll |= end.needs_poll;
+        self.has_worked = true;
         self.stall_at = None;
         let may_postpone = match self.origin {
             Origin::Feed => self.is_full(),
@@ -456,7 +462,8 @@ impl<'a> LoopState<'a> {
         let is_needed = !self.scheduler.has_due() && mem::take(&mut self.needs_poll);
         (is_needed || poll_at <= now).then(|| {
             self.poll_at = None;
-            Command::Poll { running_jobs: self.running_jobs }
+            let is_idle = !mem::take(&mut self.has_worked) && !is_needed && self.running_jobs == 0;
+            Command::Poll { running_jobs: self.running_jobs, is_idle }
         })
     }
 

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::scope::ConsumerScope;
 use crate::{
-    db::{Decode as _, Dialect, FromRow, Insert, StoreError, autocommit, dialect::millis},
+    db::{Decode as _, Dialect, FromRow, Insert, StoreError, Subquery, autocommit, dialect::millis},
     event::ERASED_TEXT,
     sort::{self, CollectMap as _},
     store::outbox::feed::random_id,
@@ -149,6 +149,19 @@ impl Documents {
         );
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         autocommit::fetch_all(db, &self.scope.statement(sql, [is_retry.into(), limit.into()])).await
+    }
+
+    /// Reports work if a changed or failed document is due.
+    pub(crate) fn watch(&self) -> Subquery {
+        let dialect = self.scope.dialect();
+        let (any_time, now) = (dialect.any_time("due_at"), dialect.now());
+        let [changed, failed] = [false, true].map(|is_retry| {
+            format!(
+                "(SELECT due_at FROM {TABLE} WHERE consumer_name = $1 AND is_retry = {is_retry} AND {any_time}
+                  ORDER BY due_at LIMIT 1) <= {now}"
+            )
+        });
+        Subquery::when(&format!("{changed} OR {failed}"), [self.scope.consumer().into()])
     }
 
     /// Records that the documents were loaded after `loaded_after`, and then sent. Returns `false` if a delivery has

@@ -15,7 +15,7 @@ use super::{
     scope::{ConsumerScope, aggregate_key_of, parked_for},
 };
 use crate::{
-    db::{Decode as _, FromRow, Row as _, StoreError, Tx, autocommit},
+    db::{Decode as _, FromRow, Row as _, StoreError, Subquery, Tx, autocommit},
     event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy, is_erasure, is_shared_sequence},
     store::parked::error_group,
 };
@@ -218,6 +218,16 @@ impl Erasures {
         let sql =
             format!("SELECT event_id FROM outbox_consumer_erasures WHERE consumer_name = $1 AND next_pass_at <= {now}");
         autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
+    }
+
+    /// Reports work if an erasure pass is due, or a [failed attempt](super::attempts) has expired.
+    pub(crate) fn watch(&self) -> Subquery {
+        let now = self.scope.dialect().stable_now();
+        let condition = format!(
+            "EXISTS (SELECT 1 FROM outbox_consumer_erasures WHERE consumer_name = $1 AND next_pass_at <= {now})
+             OR (SELECT min(expires_at) FROM outbox_consumer_attempts WHERE consumer_name = $1) <= {now}"
+        );
+        Subquery::when(&condition, [self.scope.consumer().into()])
     }
 
     /// Returns a marker if its erasure pass is due.

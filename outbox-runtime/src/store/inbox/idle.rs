@@ -1,22 +1,28 @@
-//! The statements that the idle consumers of a process [share](crate::db::batch).
+//! The statements of an idle consumer: what the watch reads of its row, and the progress that read models
+//! [share](crate::db::batch).
 
-use std::collections::HashMap;
-
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{DatabaseConnection, Statement};
 use serde_json::json;
 use tokio::time::sleep;
+use uuid::Uuid;
 
 use super::{
-    registry::{self, Entry, WITH_LEASE},
+    registry::{Entry, WITH_LEASE},
     tables::Table,
 };
 use crate::db::{
-    Dialect, Params, Row as _, autocommit,
+    Dialect, Params, Reading, Subquery, autocommit,
     batch::{self, Replies, Request},
     dialect::json_list,
     group_commit, tick,
 };
+
+/// The condition that the index `r` has a document to send. Only a role with an index may read that table.
+const HAS_STALE: &str = "((SELECT 1 FROM outbox_consumer_documents s
+    WHERE s.consumer_name = r.consumer_name AND s.stale_since IS NOT NULL LIMIT 1) IS NOT NULL)";
+/// A lease with less time left counts as a change, so that a standby can wait for its exact end.
+const LEASE_MARGIN: TimeDelta = TimeDelta::milliseconds(1_500);
 
 /// Returns the condition that the consumer `r` has a parked event.
 fn has_parked(dialect: Dialect) -> String {
@@ -27,70 +33,65 @@ fn has_parked(dialect: Dialect) -> String {
     )
 }
 
-/// A consumer's row, and whether anything else needs its attention.
-#[derive(Clone, Debug)]
-pub(crate) struct Summary {
+/// A row that the watch has found unchanged.
+#[derive(Debug)]
+pub(crate) struct Confirmed {
     pub(crate) entry: Entry,
-    /// Whether no event is parked and no declared table was recreated.
+    /// Whether no event is parked, no document is stale and no declared table was recreated.
     pub(crate) is_clear: bool,
 }
 
-/// Requests a [`Summary`].
-pub(crate) struct Summarize {
-    pub(crate) consumer: String,
-    pub(crate) tables: Vec<Table>,
+impl Confirmed {
+    /// Applies a reading of [`watch`]. Returns `None` if the row has changed.
+    pub(crate) fn new(mut entry: Entry, reading: Reading) -> Option<Self> {
+        entry.confirm(reading.clock);
+        (!reading.is_due()).then_some(Self { entry, is_clear: reading.value.is_none() })
+    }
 }
 
-impl Summarize {
-    fn statement(dialect: Dialect, requests: &[Self]) -> Statement {
-        let mut params = Params::default();
-        let names = params.bind(dialect.list(requests.iter().map(|request| request.consumer.clone())));
-        let rows =
-            registry::select(dialect, WITH_LEASE, &format!("WHERE {}", dialect.in_list("consumer_name", &names)));
-        let tables: Vec<_> = requests
-            .iter()
-            .flat_map(|request| &request.tables)
-            .map(|table| json!([table.quoted(dialect), table.schema, table.name, table.to_string()]))
-            .collect();
-        let has_recreated = if dialect == Dialect::Postgres && !tables.is_empty() {
+/// Returns a subquery that is zero if the row differs from `entry`. Progress counts once it has passed `started_at`.
+///
+/// With the `tables` of a live read model, it also establishes [`Confirmed::is_clear`].
+pub(crate) fn watch(dialect: Dialect, entry: &Entry, started_at: DateTime<Utc>, tables: Option<&[Table]>) -> Subquery {
+    let mut params = Params::default();
+    let name = params.bind(entry.name.as_str());
+    let mut obstacles = Vec::new();
+    if let Some(tables) = tables {
+        obstacles.push(has_parked(dialect));
+        obstacles.extend(entry.record.is_index().then(|| HAS_STALE.to_owned()));
+        if dialect == Dialect::Postgres && !tables.is_empty() {
+            let rows = tables.iter().map(|one| json!([one.quoted(dialect), one.schema, one.name, one.to_string()]));
             // This is the condition of `Tables::find_recreated`.
-            format!(
-                "r.consumer_name IN (SELECT t.consumer_name
-                 FROM outbox_consumer_tables t, jsonb_array_elements({}::jsonb) d
+            obstacles.push(format!(
+                "EXISTS (SELECT 1 FROM outbox_consumer_tables t, jsonb_array_elements({}::jsonb) d
                    WHERE t.table_name = CASE WHEN d ->> 1 = current_schema()::text THEN d ->> 2 ELSE d ->> 3 END
-                     AND t.table_id <> to_regclass(d ->> 0))",
-                params.bind(json_list(tables))
-            )
-        } else {
-            "false".to_owned()
-        };
-        dialect.statement(
-            format!("SELECT r.*, NOT ({} OR {has_recreated}) AS is_clear FROM ({rows}) r", has_parked(dialect)),
-            params.0,
-        )
+                     AND t.consumer_name = {name} AND t.table_id <> to_regclass(d ->> 0))",
+                params.bind(json_list(rows))
+            ));
+        }
     }
+    let is_obstructed = if obstacles.is_empty() { "1 = 1".to_owned() } else { obstacles.join(" OR ") };
+    let sql = format!(
+        "CASE WHEN NOT EXISTS (SELECT 1 FROM outbox_consumer_registry WHERE consumer_name = {name} AND record = {}
+             AND {} = {} AND (paused_at IS NOT NULL) = {} AND COALESCE(reader_id, {}) = {}
+             AND (({WITH_LEASE} > {}) IS TRUE) = {} AND ((applied_until > {}) IS TRUE) = {}) THEN 0
+         ELSE (SELECT 1 FROM outbox_consumer_registry r WHERE r.consumer_name = {name} AND ({is_obstructed})) END",
+        params.bind(entry.stored_record.as_str()),
+        dialect.server(),
+        params.bind(entry.record.server()),
+        params.bind(entry.is_paused),
+        params.bind(dialect.uuid(Uuid::nil())),
+        params.bind(dialect.uuid(entry.reader.unwrap_or_default())),
+        dialect.after(&LEASE_MARGIN.num_milliseconds().to_string()),
+        params.bind(entry.is_leased()),
+        params.bind(dialect.timestamp(started_at)),
+        params.bind(entry.applied_until > Some(started_at)),
+    );
+    Subquery::new(sql, params.0)
 }
 
-impl Request for Summarize {
-    type Reply = Summary;
-
-    fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, Summary> {
-        Box::pin(async move {
-            let statement = Self::statement(Dialect::of(db)?, requests);
-            let mut found = HashMap::new();
-            for row in autocommit::query_all(db, || statement.clone()).await? {
-                // A consumer with a corrupt record gets the error from its own query.
-                if let Ok(entry) = Entry::decode(&row) {
-                    found.insert(entry.name.clone(), Summary { entry, is_clear: row.get("is_clear")? });
-                }
-            }
-            Ok(requests.iter().map(|request| found.get(&request.consumer).cloned()).collect())
-        })
-    }
-}
-
-/// Like [`Registry::advance`](registry::Registry::advance), but skips a row that is locked or has parked events. One may
-/// have been parked and acknowledged since the [`Summary`] was read.
+/// Like [`Registry::advance`](registry::Registry::advance), but skips a row that is locked, or has parked events or
+/// stale documents. An event may have been processed and acknowledged since the row was [`Confirmed`].
 ///
 /// Returns `false` if the caller must run its own statements. That is always so on MySQL, where an update can neither
 /// skip locked rows nor read the parked events without locking them.
@@ -99,6 +100,7 @@ pub(crate) async fn advance(db: &DatabaseConnection, entry: &mut Entry, time: Da
         consumer: entry.name.clone(),
         record: entry.stored_record.clone(),
         server: entry.record.server(),
+        is_index: entry.record.is_index(),
         time,
     };
     let is_written = match Dialect::of(db).ok() {
@@ -119,6 +121,7 @@ struct Advance {
     consumer: String,
     record: String,
     server: i64,
+    is_index: bool,
     time: DateTime<Utc>,
 }
 
@@ -127,7 +130,7 @@ impl Advance {
         let sql = format!(
             "UPDATE outbox_consumer_registry AS r SET applied_until = $3
              WHERE consumer_name = $1 AND record = $2 AND (applied_until IS NULL OR applied_until < $3)
-               AND NOT {}",
+               AND NOT {} AND NOT {HAS_STALE}",
             has_parked(Dialect::Sqlite)
         );
         Dialect::Sqlite.statement(sql, [self.consumer.into(), self.record.into(), Dialect::Sqlite.timestamp(self.time)])
@@ -139,12 +142,14 @@ impl Request for Advance {
     type Reply = bool;
 
     fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, bool> {
+        let has_stale = if requests.iter().any(|one| one.is_index) { HAS_STALE } else { "false" };
         let sql = format!(
             "UPDATE outbox_consumer_registry u SET applied_until = due.reached
              FROM (SELECT r.consumer_name, (d ->> 3)::timestamptz AS reached, number
                FROM outbox_consumer_registry r, jsonb_array_elements($1::jsonb) WITH ORDINALITY AS j (d, number)
                WHERE r.consumer_name = d ->> 0 AND r.record = d ->> 1 AND {} = (d ->> 2)::bigint
-                 AND (r.applied_until IS NULL OR r.applied_until < (d ->> 3)::timestamptz) AND NOT {}
+                 AND (r.applied_until IS NULL OR r.applied_until < (d ->> 3)::timestamptz)
+                 AND NOT {} AND NOT {has_stale}
                FOR NO KEY UPDATE OF r SKIP LOCKED) due
              WHERE u.consumer_name = due.consumer_name RETURNING due.number",
             Dialect::Postgres.server(),

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     db::{
-        Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql,
-        read_committed,
+        Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, Subquery, TxError, autocommit, begin,
+        dialect::mysql, read_committed,
     },
     event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, MISSED_HEADER, reply_to},
     store::parked::error_group,
@@ -426,6 +426,19 @@ impl ParkedEvents {
         let row = autocommit::fetch_optional::<(Option<Duration>, i64)>(db, &self.scope.statement(sql, [])).await?;
         let (next_due, pauses) = row.unwrap_or_default();
         Ok(RetrySchedule { next_due, is_paused: pauses > 0 })
+    }
+
+    /// Returns the time until the next retry. It is zero if the pause differs from `is_paused`.
+    pub(crate) fn watch(&self, is_paused: bool) -> Subquery {
+        let remaining = self.scope.dialect().millis_until("p.retry_at");
+        let (eligible, declined) = (self.eligible_for_retry(), self.select_declined());
+        let sql = format!(
+            "CASE WHEN (SELECT count(s.paused_at) FROM outbox_consumer_registry s WHERE s.consumer_name = $1) <> $2
+               OR EXISTS ({declined}) THEN 0
+             ELSE (SELECT {remaining} FROM outbox_consumer_parked p
+               WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible} ORDER BY p.retry_at LIMIT 1) END"
+        );
+        self.scope.subquery(sql, [i64::from(is_paused).into()])
     }
 
     fn select_declined(&self) -> String {

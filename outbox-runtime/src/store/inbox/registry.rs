@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use futures_util::future::BoxFuture;
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement};
 use uuid::Uuid;
@@ -45,7 +45,7 @@ pub(crate) struct Entry {
     /// The latest version of an index's writes.
     pub(crate) index_version: i64,
     /// The instance that has claimed the lease last, unless it has released it.
-    reader: Option<Uuid>,
+    pub(super) reader: Option<Uuid>,
     /// When the heartbeat of `reader` expires, unless it has withdrawn. Always `None` with [`WITHOUT_LEASE`].
     leased_until: Option<DateTime<Utc>>,
     /// The database clock.
@@ -73,6 +73,13 @@ impl Entry {
 
     fn encode_record(&self) -> Result<String, DbErr> {
         self.record.encode(&self.stored_record).map_err(|error| DbErr::Json(error.to_string()))
+    }
+
+    /// Records that the row was the same at `now`, and that a valid lease still was.
+    pub(super) fn confirm(&mut self, now: DateTime<Utc>) {
+        let elapsed = (now - self.now).max(TimeDelta::zero());
+        self.leased_until = self.leased_until.map(|until| if until > self.now { until + elapsed } else { until });
+        self.now += elapsed;
     }
 
     /// Returns whether an index may have made a call.
@@ -123,7 +130,7 @@ pub(crate) struct Fence {
     pub(crate) has_failure: bool,
 }
 
-pub(super) fn select(dialect: Dialect, lease: &str, filter: &str) -> String {
+fn select(dialect: Dialect, lease: &str, filter: &str) -> String {
     let now = dialect.now();
     let server = dialect.server();
     format!(

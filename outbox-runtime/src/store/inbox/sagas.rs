@@ -12,7 +12,10 @@ use uuid::Uuid;
 
 use super::{envelope, repair::audit_entry, scope::ConsumerScope};
 use crate::{
-    db::{Column, Decode as _, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit, dialect::millis},
+    db::{
+        Column, Decode as _, Dialect, FromRow, Insert, Params, Row as _, StoreError, Subquery, autocommit,
+        dialect::millis,
+    },
     event::{ERASED_TEXT, Envelope, Headers, TENANT_HEADER},
     saga::{Phase, Progress},
 };
@@ -319,6 +322,29 @@ impl Sagas {
              ORDER BY deadline LIMIT {limit}"
         );
         autocommit::fetch_all(db, &self.scope.statement(sql, [])).await
+    }
+
+    /// Reports work if a deadline is due, or an instance has outlasted the `retention`. With `has_waits`, also reports
+    /// the [due events](super::saga_buffer::SagaBuffer::due) of the buffer.
+    pub(crate) fn watch(&self, has_waits: bool, retention: Option<Duration>) -> Subquery {
+        let dialect = self.scope.dialect();
+        let now = dialect.stable_now();
+        let exists = |table: &str, column: &str, filter: &str| {
+            format!(
+                "(SELECT 1 FROM {table} WHERE {column} {filter} AND {NAME_FILTER} ORDER BY {column} LIMIT 1) IS NOT NULL"
+            )
+        };
+        let mut conditions = vec![exists("outbox_consumer_sagas", "deadline", &format!("<= {now}"))];
+        if has_waits {
+            let is_due = format!("<= {now} AND (retry_at IS NULL OR retry_at <= {now})");
+            conditions.push(exists("outbox_consumer_saga_buffer", "deadline", &is_due));
+        }
+        if retention.is_some() {
+            let is_expired = format!("< {now} - {}", dialect.interval("$2"));
+            conditions.push(exists("outbox_consumer_sagas", "finished_at", &is_expired));
+        }
+        let values = [self.scope.consumer().into()].into_iter().chain(retention.map(|time| millis(time).into()));
+        Subquery::when(&conditions.join(" OR "), values)
     }
 
     /// Reports a due instance as stuck and moves its deadline, without reading or changing its record.

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    db::{Dialect, Insert, StoreError},
+    db::{Dialect, Insert, StoreError, Subquery},
     event::{EventContext, Headers, OrderingKey, TENANT_HEADER, is_shared_sequence},
 };
 
@@ -73,6 +73,11 @@ impl ConsumerScope {
     /// Binds `values` from `$2` onwards.
     pub(super) fn statement(&self, sql: impl Into<String>, values: impl IntoIterator<Item = Value>) -> Statement {
         self.dialect.statement(sql, [Value::from(self.consumer())].into_iter().chain(values))
+    }
+
+    /// Like [`statement`](Self::statement), for the watch.
+    pub(super) fn subquery(&self, sql: String, values: impl IntoIterator<Item = Value>) -> Subquery {
+        Subquery::new(sql, [Value::from(self.consumer())].into_iter().chain(values))
     }
 
     /// Binds the event ID to `$2` and `values` from `$3` onwards.

@@ -17,11 +17,11 @@ use uuid::Uuid;
 
 use super::{
     completion::{delete_by_id_sql, plan_for},
-    feed::{self, Batch, BatchId, COLUMNS, HAS_FANOUT, MAX_EVENTS},
+    feed::{self, Batch, BatchId, COLUMNS, END, HAS_FANOUT, MAX_EVENTS},
     route::Route,
 };
 use crate::{
-    db::{Decode as _, Dialect, FromRow as _, Params, Row as _, StoreError, autocommit, begin},
+    db::{Decode as _, Dialect, FromRow as _, Params, Row as _, StoreError, Subquery, autocommit, begin},
     event::Headers,
     fault::{FaultPoint, reach},
 };
@@ -164,6 +164,15 @@ impl FeedWriter {
     pub(crate) fn recheck(&mut self) {
         (self.has_published, self.floor) = (false, 0);
     }
+}
+
+/// Reports work if `last` is no longer the end of the feed, or an event awaits it.
+///
+/// This reads the queue from its start, unlike a [`FeedWriter`], so it also finds an event after a reset of the positions.
+pub(crate) fn watch(dialect: Dialect, last: &Batch) -> Subquery {
+    let (exists, queue) = (BatchId::exists(dialect), Route::Feed.queue(dialect));
+    let first = format!("(SELECT p.position FROM {queue} ORDER BY 1 LIMIT 1)");
+    Subquery::when(&format!("{END} <> $1 OR NOT {exists} OR {first} IS NOT NULL"), last.id.values(last.end))
 }
 
 /// Deletes or marks pending rows of a batch, unless the database has lost it or `has_fanout` is outdated.

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     clock,
     db::{
-        Decode as _, Dialect, FromRow, StoreError, TransactionGuard, TxError,
+        Decode as _, Dialect, FromRow, StoreError, Subquery, TransactionGuard, TxError,
         autocommit::{self, POSTGRES_SETTINGS, Plan},
         begin,
         dialect::{json_list, millis, mysql::BINARY},
@@ -58,9 +58,17 @@ pub(crate) enum IfLocked {
 /// Returns the time until the next timer is due, which may be zero.
 pub(crate) async fn next_due(db: &DatabaseConnection) -> Result<Option<Duration>, StoreError> {
     let dialect = Dialect::of(db)?;
+    autocommit::fetch_optional(db, &dialect.statement(select_next_due(dialect), [])).await
+}
+
+/// Returns [`next_due`] for the watch.
+pub(crate) fn watch(dialect: Dialect) -> Subquery {
+    Subquery::new(format!("({})", select_next_due(dialect)), [])
+}
+
+fn select_next_due(dialect: Dialect) -> String {
     let remaining = dialect.millis_until("fire_at");
-    let sql = format!("SELECT {remaining} FROM outbox_timers WHERE {NOT_RECURRING} ORDER BY fire_at LIMIT 1");
-    autocommit::fetch_optional(db, &dialect.statement(sql, [])).await
+    format!("SELECT {remaining} FROM outbox_timers WHERE {NOT_RECURRING} ORDER BY fire_at LIMIT 1")
 }
 
 /// An event type that has due timers.

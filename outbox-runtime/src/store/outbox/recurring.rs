@@ -18,7 +18,8 @@ use super::{
 };
 use crate::{
     db::{
-        Decode as _, Dialect, FromRow, Insert, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed,
+        Decode as _, Dialect, FromRow, Insert, StoreError, Subquery, TransactionGuard, TxError, autocommit, begin,
+        read_committed,
     },
     event::{EventContext, MISSED_HEADER},
 };
@@ -111,6 +112,20 @@ impl RecurringTimer {
     pub(crate) async fn read(&self, db: &DatabaseConnection) -> Result<Option<StoredOccurrence>, StoreError> {
         let select = self.statement(Dialect::of(db)?, SELECT, "");
         autocommit::fetch_optional(db, &select).await
+    }
+
+    /// Returns the time until the occurrence is due. It is zero if the timer differs from `seen`, or has an error.
+    pub(crate) fn watch(&self, dialect: Dialect, seen: Option<&StoredOccurrence>) -> Subquery {
+        let row = "FROM outbox_timers WHERE owner = '' AND aggregate_key = $1 AND name = $2";
+        let key = [self.example.sequence_name.into(), self.name.as_str().into()];
+        let Some(seen) = seen else { return Subquery::when(&format!("EXISTS (SELECT 1 {row})"), key) };
+        let sql = format!(
+            "COALESCE((SELECT {} {row} AND recurs_after = $3 AND due_at = $4 AND fire_at = $5
+               AND last_error IS NULL), 0)",
+            dialect.millis_until("due_at")
+        );
+        let times = [seen.occurrence.after, seen.occurrence.due_at, seen.fire_at].map(|time| dialect.timestamp(time));
+        Subquery::new(sql, key.into_iter().chain(times))
     }
 
     /// Begins a change. Returns `None` if another transaction keeps the sequence locked.

@@ -12,11 +12,7 @@ use super::{
     route::Route,
     segments,
 };
-use crate::db::{
-    Dialect, FromRow, Params, StoreError, autocommit,
-    batch::{self, Replies, Request},
-    execute_audited, tick,
-};
+use crate::db::{Dialect, FromRow, Params, StoreError, autocommit, execute_audited};
 
 #[derive(Debug, FromRow)]
 pub(crate) struct Subscription {
@@ -72,36 +68,14 @@ pub(crate) async fn unprotect_log(
 
 /// Counts the events after a subscription's stored position, including up to 100,000 that are not in the feed yet.
 pub(crate) async fn lag(db: &DatabaseConnection, id: i64) -> Result<u64, StoreError> {
-    if tick::is_recent()
-        && let Some(lag) = batch::submit(db, LagOf(id)).await
-    {
-        return Ok(lag);
-    }
-    LagOf::run(db, &[LagOf(id)]).await?.pop().flatten().ok_or(StoreError::RowMissing { table: "outbox_subscriptions" })
-}
-
-/// Requests the [`lag`] of the subscription with this ID.
-struct LagOf(i64);
-
-impl Request for LagOf {
-    type Reply = u64;
-
-    fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, u64> {
-        let ids: Vec<i64> = requests.iter().map(|request| request.0).collect();
-        Box::pin(async move {
-            let dialect = Dialect::of(db)?;
-            let sql = format!(
-                "SELECT s.subscription_id,
-                   {END} - s.next_position + (SELECT count(*) FROM (SELECT 1 AS one FROM {} LIMIT 100000) q)
-                 FROM outbox_subscriptions s WHERE {}",
-                Route::Feed.queue(dialect),
-                dialect.in_list("s.subscription_id", "$1")
-            );
-            let statement = dialect.statement(sql, [dialect.list(ids.clone())]);
-            let rows: Vec<(i64, i64)> = autocommit::fetch_all(db, &statement).await?;
-            Ok(ids.iter().map(|id| rows.iter().find(|row| row.0 == *id).map(|(_, lag)| lag.unsigned_abs())).collect())
-        })
-    }
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT {END} - s.next_position + (SELECT count(*) FROM (SELECT 1 AS one FROM {} LIMIT 100000) q)
+         FROM outbox_subscriptions s WHERE s.subscription_id = $1",
+        Route::Feed.queue(dialect)
+    );
+    let lag: Option<i64> = autocommit::fetch_optional(db, &dialect.statement(sql, [id.into()])).await?;
+    lag.map(i64::unsigned_abs).ok_or(StoreError::RowMissing { table: "outbox_subscriptions" })
 }
 
 /// Assigns the subscription to an inbox, unless it has one.

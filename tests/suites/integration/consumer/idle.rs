@@ -17,7 +17,7 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionTrait as _};
 use tokio::{sync::mpsc, time::sleep};
 
-/// A poll for due retries and a heartbeat each take one statement every two seconds.
+/// The watch and a heartbeat each take one statement every two seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn idle_consumer_runs_one_statement_per_second() {
@@ -34,9 +34,10 @@ async fn idle_consumer_runs_one_statement_per_second() {
     db.run("SELECT pg_sleep(3)").await;
     let statements = tap.take();
     let elapsed = started.elapsed();
-    // These two queries run once a minute.
+    // These two queries run once after the start.
+    let is_pass = |sql: &String| sql.contains("next_pass_at <=") || sql.contains("SELECT expires_at");
     let (passes, statements): (Vec<_>, Vec<_>) =
-        statements.into_iter().partition(|sql| sql.contains("next_pass_at <=") || sql.contains("SELECT expires_at"));
+        statements.into_iter().partition(|sql| is_pass(sql) && !sql.contains("AS watch_0"));
     assert!(passes.len() <= 2, "{passes:#?}");
     let limit = usize::try_from(elapsed.as_secs()).unwrap() + 3;
     assert!((1..=limit).contains(&statements.len()), "{elapsed:?}: {statements:#?}");

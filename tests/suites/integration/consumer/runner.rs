@@ -340,8 +340,9 @@ async fn graceful_stop_waits_for_in_flight_query() {
         lock.execute_unprepared("LOCK TABLE outbox_consumer_parked IN ACCESS EXCLUSIVE MODE").await.unwrap();
         lock
     };
-    let waiting =
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    // The watch waits for the lock too, but not on a connection of the application.
+    let waiting = "SELECT count(*) FROM pg_stat_activity
+        WHERE datname = current_database() AND wait_event_type = 'Lock' AND query NOT LIKE '%watch_0%'";
     let conn = db.connect().await;
     let start = || {
         let (stop, stopped) = oneshot::channel::<()>();
