@@ -13,9 +13,12 @@ use super::{
     options::Options,
 };
 use crate::{
-    store::outbox::{
-        cursors::{Cursor, Progress, SLOTS},
-        feed::random_id,
+    store::{
+        outbox::{
+            cursors::{Cursor, Progress, SLOTS},
+            feed::random_id,
+        },
+        quiet::Quietness,
     },
     transport::ConsumerInfo,
 };
@@ -32,6 +35,7 @@ pub(crate) struct Subscriber {
     pub(crate) stored: Option<Cursor>,
     /// The position that all instances had reached at the last [`rebalance`](Self::rebalance).
     pub(crate) reached: Option<i64>,
+    pub(crate) quietness: Quietness,
     /// The ID of the assignment to which the positions belong.
     assignment_id: Option<u64>,
     /// Tells the source that the reader has finished with it.
@@ -52,6 +56,7 @@ impl Subscriber {
             consumer,
             subscription_id: id,
             instance_id,
+            quietness: Quietness::new(options.lease),
             options,
             buffer,
             positions,
@@ -79,6 +84,14 @@ impl Subscriber {
         let slots = self.positions.iter().rev().fold(0, |slots, own| slots << 1 | i64::from(own.is_some()));
         let next_position = self.position().into_iter().chain(self.buffer.first_unacknowledged()).min().unwrap_or(0);
         Cursor { subscription_id: self.subscription_id, instance_id: self.instance_id, slots, next_position }
+    }
+
+    /// Returns whether the cursor must be stored, given the `end` of the feed. A quiet row needs no heartbeat.
+    pub(crate) fn needs_store(&mut self, is_heartbeat: bool, end: i64, now: Instant) -> bool {
+        let cursor = self.cursor();
+        let is_stored = self.stored == Some(cursor);
+        self.quietness.set_idle(is_stored && (cursor.slots == 0 || cursor.next_position >= end), now);
+        !is_stored || (is_heartbeat && !self.quietness.is_quiet())
     }
 
     /// Takes this instance's part of a page that covers the feed from its position until before `end`.

@@ -65,6 +65,10 @@ pub enum Mutation {
     ClaimIgnoresVersion,
     /// Resets a projection for a higher version while a lower one is running.
     ResetIgnoresLowerVersions,
+    /// Challenges quiet rows at startup, but not later.
+    ChallengeOnlyAtStart,
+    /// Stays quiet after a challenge.
+    IgnoreChallenge,
 }
 
 #[cfg(test)]

@@ -168,7 +168,7 @@ impl Database {
     pub(super) fn progress(&mut self) -> Progress {
         let mut progress = Progress::new(self.floor);
         for (cursor, until) in self.subscribers.values() {
-            progress.add(*cursor, *until - now());
+            progress.add(*cursor, *until - now(), false);
         }
         self.floor = progress.slots.into_iter().min().unwrap();
         self.subscribers.retain(|_, (cursor, until)| *until > now() || cursor.next_position > self.floor);

@@ -9,10 +9,13 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::feed::BatchId;
-use crate::db::{
-    Dialect, FromRow, Row as _, StoreError, autocommit,
-    dialect::{json_list, millis},
-    group_commit,
+use crate::{
+    db::{
+        Dialect, FromRow, Row as _, StoreError, autocommit,
+        dialect::{json_list, millis},
+        group_commit,
+    },
+    store::quiet::Company,
 };
 
 pub(crate) const SLOTS: usize = 64;
@@ -37,15 +40,18 @@ pub(crate) struct Progress {
     pub(crate) instances: Vec<i64>,
     /// The time until the first of their heartbeats expires.
     pub(crate) next_expiry: Duration,
+    /// The instance of each row that has not expired, and whether the row is quiet.
+    live: Vec<(i64, bool)>,
 }
 
 impl Progress {
     pub(crate) fn new(floor: i64) -> Self {
-        Self { floor, slots: [floor; SLOTS], instances: Vec::new(), next_expiry: Duration::MAX }
+        Self { floor, slots: [floor; SLOTS], instances: Vec::new(), next_expiry: Duration::MAX, live: Vec::new() }
     }
 
     /// Adds a stored cursor whose heartbeat lasts for another `ttl`.
-    pub(crate) fn add(&mut self, cursor: Cursor, ttl: Duration) {
+    pub(crate) fn add(&mut self, cursor: Cursor, ttl: Duration, is_quiet: bool) {
+        self.live.extend((!ttl.is_zero()).then_some((cursor.instance_id, is_quiet)));
         if cursor.slots != 0 && !ttl.is_zero() {
             self.instances.push(cursor.instance_id);
             self.next_expiry = self.next_expiry.min(ttl);
@@ -53,6 +59,10 @@ impl Progress {
         for (_, position) in self.slots.iter_mut().enumerate().filter(|(slot, _)| cursor.slots >> slot & 1 == 1) {
             *position = cursor.next_position.max(*position);
         }
+    }
+
+    pub(crate) fn company(&self, instance_id: i64) -> Company {
+        self.live.iter().map(|(id, is_quiet)| Company::of_row(*id == instance_id, *is_quiet)).max().unwrap_or_default()
     }
 }
 
@@ -118,7 +128,7 @@ pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progres
         let floor = row.get("reached")?;
         let progress = all.entry(id).or_insert_with(|| Progress::new(floor));
         if let Some(ttl) = row.get("ttl")? {
-            progress.add(Cursor::from_row(&row)?, ttl);
+            progress.add(Cursor::from_row(&row)?, ttl, false);
         }
     }
     Ok(all)
