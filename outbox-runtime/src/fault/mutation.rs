@@ -69,6 +69,12 @@ pub enum Mutation {
     ChallengeOnlyAtStart,
     /// Stays quiet after a challenge.
     IgnoreChallenge,
+    /// Shortens a quiet row without dating it. Exists only in the simulation's model of the SQL.
+    #[cfg(test)]
+    ChallengeKeepsDate,
+    /// Renews a promise after a challenge or a stop. Exists only in the simulation's model of the SQL.
+    #[cfg(test)]
+    UnconditionalRenewal,
 }
 
 #[cfg(test)]

@@ -36,6 +36,14 @@ pub(super) async fn sleep_until(time: Instant) {
     }
 }
 
+pub(super) async fn timeout<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = future => Some(output),
+        () = sleep(limit) => None,
+    }
+}
+
 struct Woken(AtomicBool);
 
 impl Wake for Woken {

@@ -21,15 +21,18 @@ use crate::{
     },
     database_transport::buffer::Entry,
     event::Envelope,
+    fault::{Mutation, is_mutated},
     store::{
         inbox::{
             Evidence,
+            instances::LIVENESS_PROBE,
             record::{BEGINNING, RebuildRequest, Record, Stage},
             registry::Lease,
             states::Refusal,
             versions::{Fleet, LowerVersions, Member},
         },
         outbox::cursors::{Cursor, Progress, SLOTS},
+        quiet::{Company, PROMISE, Promise},
     },
 };
 
@@ -77,14 +80,56 @@ pub(super) struct Heartbeat {
     version: u32,
     started_at: Instant,
     written_at: Instant,
+    quiet_until: Option<Instant>,
+    /// When a challenge ended the last promise. Only the checks use this.
+    challenged_at: Option<Instant>,
+}
+
+impl Heartbeat {
+    fn is_quiet(&self) -> bool {
+        self.quiet_until > Some(now())
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.expires_at == self.written_at
+    }
+
+    fn last_beat(&self) -> Instant {
+        self.quiet_until.map_or(self.written_at, |until| until.min(now()))
+    }
+
+    /// Turns the row into an ordinary one that expires after `ttl`.
+    fn challenge(&mut self, ttl: Duration) {
+        if self.is_quiet() {
+            self.challenged_at = Some(now());
+        }
+        if !is_mutated(Mutation::ChallengeKeepsDate) {
+            self.written_at = self.last_beat();
+        }
+        (self.expires_at, self.quiet_until) = (now() + ttl, None);
+    }
+}
+
+pub(super) struct CursorRow {
+    cursor: Cursor,
+    until: Instant,
+    is_quiet: bool,
+    /// Whether the owner's last write was a promise. Only the checks use this.
+    pub(super) was_promised: bool,
+}
+
+impl CursorRow {
+    fn is_quiet(&self) -> bool {
+        self.is_quiet && self.until > now()
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Database {
     pub(super) feed: Vec<Event>,
     aggregates: BTreeMap<String, Aggregate>,
-    /// The cursors and the ends of their heartbeats, by instance and slots.
-    subscribers: BTreeMap<(i64, i64), (Cursor, Instant)>,
+    /// The cursors by instance and slots.
+    subscribers: BTreeMap<(i64, i64), CursorRow>,
     pub(super) floor: i64,
     /// The first event of the subscription, once that exists.
     pub(super) feed_start: Option<usize>,
@@ -98,6 +143,8 @@ pub(super) struct Database {
     pub(super) record: Record,
     pub(super) is_paused: bool,
     last_handled: Option<usize>,
+    /// When an instance has written one of its own rows.
+    pub(super) writes: Vec<Instant>,
 }
 
 pub(super) fn record() -> Record {
@@ -161,28 +208,60 @@ impl Database {
             let event = &self.feed[position as usize];
             assert!(event.is_finished || cursor.slots >> event.slot & 1 == 0, "cursor passed unfinished {position}");
         }
-        self.subscribers.insert((cursor.instance_id, cursor.slots), (cursor, now() + ttl));
+        let row = CursorRow { cursor, until: now() + ttl, is_quiet: false, was_promised: false };
+        self.subscribers.insert((cursor.instance_id, cursor.slots), row);
+        self.writes.push(now());
     }
 
     /// Loads the cursors, raises the floor and deletes obsolete rows.
     pub(super) fn progress(&mut self) -> Progress {
         let mut progress = Progress::new(self.floor);
-        for (cursor, until) in self.subscribers.values() {
-            progress.add(*cursor, *until - now(), false);
+        for row in self.subscribers.values() {
+            progress.add(row.cursor, row.until - now(), row.is_quiet);
         }
         self.floor = progress.slots.into_iter().min().unwrap();
-        self.subscribers.retain(|_, (cursor, until)| *until > now() || cursor.next_position > self.floor);
+        self.subscribers.retain(|_, row| row.until > now() || row.cursor.next_position > self.floor);
         progress
     }
 
     pub(super) fn expire_cursors(&mut self, ttl: Duration, filter: impl Fn(&Cursor) -> bool) {
-        for (_, until) in self.subscribers.values_mut().filter(|(cursor, _)| filter(cursor)) {
-            *until = (now() + ttl).min(*until);
+        for row in self.subscribers.values_mut().filter(|row| filter(&row.cursor) && row.until > now() + ttl) {
+            (row.until, row.is_quiet) = (now() + ttl, false);
         }
     }
 
-    pub(super) fn has_slots(&self, id: i64) -> bool {
-        self.subscribers.iter().any(|(&(owner, slots), (_, until))| owner == id && slots != 0 && *until > now())
+    pub(super) fn promise_cursor(&mut self, cursor: Cursor, promise: Promise) {
+        self.writes.push(now());
+        let Some(row) = self.subscribers.get_mut(&(cursor.instance_id, cursor.slots)) else { return };
+        let is_allowed = match promise {
+            Promise::First => row.until > now(),
+            Promise::Renewal => row.is_quiet() || is_mutated(Mutation::UnconditionalRenewal),
+        };
+        if is_allowed {
+            (row.until, row.is_quiet, row.was_promised) = (now() + PROMISE, true, true);
+        }
+    }
+
+    pub(super) fn challenge_cursors(&mut self, own_id: Option<i64>) {
+        for row in self.subscribers.values_mut().filter(|row| Some(row.cursor.instance_id) != own_id && row.is_quiet())
+        {
+            (row.until, row.is_quiet) = (now() + LEASE, false);
+        }
+    }
+
+    pub(super) fn has_quiet_cursor(&self, id: i64) -> bool {
+        self.subscribers.values().any(|row| row.cursor.instance_id == id && row.is_quiet())
+    }
+
+    pub(super) fn rows_with_slots(&self, id: i64) -> impl Iterator<Item = &CursorRow> {
+        let live = self.subscribers.values().filter(|row| row.until > now());
+        live.filter(move |row| row.cursor.instance_id == id && row.cursor.slots != 0)
+    }
+
+    /// Counts the quiet rows of instances, and those of cursors.
+    pub(super) fn quiet_rows(&self) -> (usize, usize) {
+        let instances = self.instances.values().filter(|row| row.is_quiet()).count();
+        (instances, self.subscribers.values().filter(|row| row.is_quiet()).count())
     }
 
     /// Creates the subscription or the broker's queue, which receives only later events.
@@ -210,8 +289,49 @@ impl Database {
     /// A `ttl` of zero records a clean stop.
     pub(super) fn write_heartbeat(&mut self, id: i64, version: u32, ttl: Duration, is_withdrawn: bool) {
         let started_at = self.instances.get(&id).map_or_else(now, |row| row.started_at);
-        self.instances
-            .insert(id, Heartbeat { expires_at: now() + ttl, is_withdrawn, version, started_at, written_at: now() });
+        let row = Heartbeat {
+            expires_at: now() + ttl,
+            is_withdrawn,
+            version,
+            started_at,
+            written_at: now(),
+            quiet_until: None,
+            challenged_at: None,
+        };
+        self.instances.insert(id, row);
+        self.writes.push(now());
+    }
+
+    /// Returns whether the row has become quiet.
+    pub(super) fn promise_instance(&mut self, id: i64, promise: Promise) -> bool {
+        self.writes.push(now());
+        let row = self.instances.get_mut(&id).unwrap();
+        let is_allowed = match promise {
+            Promise::First => !row.is_stopped(),
+            Promise::Renewal => row.is_quiet() || is_mutated(Mutation::UnconditionalRenewal),
+        };
+        if is_allowed {
+            (row.written_at, row.quiet_until, row.expires_at) = (now(), Some(now() + PROMISE), now() + PROMISE + LEASE);
+        }
+        is_allowed
+    }
+
+    pub(super) fn challenge_instances(&mut self, own_id: Option<i64>) {
+        for (_, row) in self.instances.iter_mut().filter(|(id, row)| Some(**id) != own_id && row.is_quiet()) {
+            row.challenge(LEASE);
+        }
+    }
+
+    pub(super) fn probe_liveness(&mut self, own_id: i64) {
+        let deadline = now() + LIVENESS_PROBE;
+        for (_, row) in self.instances.iter_mut().filter(|(id, row)| **id != own_id && row.expires_at > deadline) {
+            row.challenge(LIVENESS_PROBE);
+        }
+    }
+
+    pub(super) fn company(&self, own_id: i64) -> Company {
+        let live = self.instances.iter().filter(|(_, row)| row.expires_at > now());
+        live.map(|(id, row)| Company::of_row(*id == own_id, row.is_quiet())).max().unwrap_or_default()
     }
 
     fn fleet(&self) -> Fleet {
@@ -219,17 +339,25 @@ impl Database {
             instance_id: Uuid::from_u128(*id as u128),
             version: row.version,
             is_running: row.expires_at > now(),
-            has_stopped_cleanly: row.expires_at == row.written_at,
+            has_stopped_cleanly: row.is_stopped(),
             started_at: BEGINNING - (now() - row.started_at),
             heartbeat_at: BEGINNING - (now() - row.written_at),
-            silence: now() - row.written_at,
+            silence: now() - row.last_beat(),
             refusal: None,
         });
         Fleet(members.collect())
     }
 
     pub(super) fn lower_versions(&self, id: i64) -> LowerVersions {
-        self.fleet().lower_versions(Uuid::from_u128(id as u128), self.instances[&id].version, LEASE * 3)
+        let (version, window) = (self.instances[&id].version, LEASE * 3);
+        let verdict = self.fleet().lower_versions(Uuid::from_u128(id as u128), version, window);
+        let challenges =
+            self.instances.values().filter(|row| row.version < version).filter_map(|row| row.challenged_at);
+        assert!(
+            verdict != LowerVersions::Silent || challenges.max().is_none_or(|at| now() - at > window),
+            "silence: a row counts as silent for a time in which it was quiet"
+        );
+        verdict
     }
 
     pub(super) fn claim(&mut self, id: i64) {

@@ -28,7 +28,7 @@ use crate::{
 
 pub(super) async fn take_turns(process: &Process<'_>) {
     let facts = Facts { reads_feed: process.reads_feed, is_registered: true, ..Facts::default() };
-    let mut lifecycle = Lifecycle { process, record: Record::default(), facts, state: ConsumerState::NotReady };
+    let mut lifecycle = Lifecycle { process, record: Record::default(), facts };
     let live = if process.reads_feed { Origin::Feed } else { Origin::Broker };
     while !process.shutdown.is_cancelled() {
         match lifecycle.prepare().await {
@@ -45,7 +45,6 @@ struct Lifecycle<'a> {
     process: &'a Process<'a>,
     record: Record,
     facts: Facts,
-    state: ConsumerState,
 }
 
 impl Lifecycle<'_> {
@@ -53,7 +52,7 @@ impl Lifecycle<'_> {
     async fn prepare(&mut self) -> Option<Step> {
         self.update(|_| {}).await?;
         self.facts.begin_turn(&self.record);
-        self.facts.was_standby = self.state == ConsumerState::Standby;
+        self.facts.was_standby = self.process.role.get() == ConsumerState::Standby;
         loop {
             let step = next_step(&self.process.config, &self.record, &self.facts);
             self.process.trace(step);
@@ -70,12 +69,14 @@ impl Lifecycle<'_> {
             (db.record.clone(), db.lease(self.process.id), db.is_paused)
         };
         (self.record, self.facts.lease, self.facts.is_paused) = self.process.query(transaction).await?;
+        self.process.is_paused.set(self.facts.is_paused);
         Some(())
     }
 
     async fn perform(&mut self, action: Action) -> Option<()> {
         let process @ &Process { id, world, reads_feed, .. } = self.process;
         match action {
+            Action::Register => process.admit().await,
             Action::ClaimTables => self.facts.owns_tables = true,
             Action::FindVersions => {
                 self.facts.lower_versions = process.query(|db| db.lower_versions(id)).await?;
@@ -91,7 +92,7 @@ impl Lifecycle<'_> {
                 process.retry(|db| db.subscribe(reads_feed)).await;
                 self.facts.subscription = reads_feed.then_some(SUBSCRIPTION);
             }
-            Action::Report(state) => self.state = state,
+            Action::Report(state) => process.role.set(state),
             Action::FindFeedReader => self.facts.has_feed_reader = process.query(|db| db.has_feed_reader()).await?,
             Action::LeaveFeed => {
                 let unread = process.query(|db| Segment::Feed { next: db.floor, end: db.end() }).await?;
@@ -123,8 +124,7 @@ impl Lifecycle<'_> {
             }
             Action::PlanCatchUp => self.facts.can_catch_up = self.plan().await?,
             // The model has one set of types, no failing handlers and no cleanup. Each turn has its own connection.
-            Action::Register
-            | Action::Unregister
+            Action::Unregister
             | Action::Disconnect
             | Action::FindHalt
             | Action::MaintainLog

@@ -1,6 +1,6 @@
 //! Deterministic simulation of a consumer's instances on the database transport and on a broker.
 //!
-//! The production `next_step`, `Record`, `LoopState`, `Presence`, `Subscriber`, `Buffer`, `Progress` and
+//! The production `next_step`, `Record`, `LoopState`, `Presence`, `Quietness`, `Subscriber`, `Buffer`, `Progress` and
 //! `arrival::decide` run against models of their I/O. A seed determines the configuration, the workload and every delay
 //! and fault. Each run must end with all events applied and acknowledged.
 //!
@@ -19,28 +19,33 @@
 
 mod clock;
 mod database;
+mod heartbeat;
 mod lifecycle;
 mod origins;
 mod process;
 mod source;
 mod turn;
+mod watch;
 
-use std::{cell::RefCell, panic::catch_unwind, time::Duration};
+use std::{cell::RefCell, future::pending, panic::catch_unwind, time::Duration};
 
 use clock::{block_on, now, sleep, sleep_until};
-use database::{Database, Event, Kind};
+use database::{Database, Event, Kind, LEASE, SUBSCRIPTION};
 use futures_util::{StreamExt as _, future::join, stream::FuturesUnordered};
 use process::{Process, SECOND, World, chance, up_to};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::{
     consumer::base::config::Config,
+    db::tick::CHORE_INTERVAL,
     fault::{Mutation, THREAD_MUTATION},
-    store::inbox::states::Order,
+    store::{inbox::states::Order, outbox::cursors::Cursor, quiet::Promise},
 };
 
 const FAULTY_PERIOD: Duration = Duration::from_mins(1);
 const RECOVERY_PERIOD: Duration = Duration::from_mins(20);
+/// By this time, an instance that has been idle and alone since the start is quiet.
+const QUIET_AT: Duration = Duration::from_secs(10);
 const FAST: Kind = Kind::Handled(Duration::from_millis(2));
 const LONG: Kind = Kind::Handled(Duration::from_secs(28));
 
@@ -49,6 +54,8 @@ enum Fault {
     /// The process restarts after this time.
     Kill(Duration),
     Stop,
+    /// The process stops, and has no successor.
+    Retire,
     Freeze(Duration),
     /// Jobs hang while the heartbeat continues.
     Starve(Duration),
@@ -66,6 +73,10 @@ enum Action {
     },
     SetPaused(bool),
     Rebuild,
+    /// Challenges the quiet rows, like the commands that need a stopped consumer.
+    Challenge,
+    /// Asserts that one instance and one cursor are quiet, or that none is.
+    ExpectQuiet(bool),
     /// Selects the version of the processes that start from now on.
     Release(u32),
     /// Selects the source of the processes that start from now on.
@@ -97,6 +108,10 @@ fn reader(is_projection: bool, order: Order) -> Config {
 
 impl Scenario {
     fn random() -> Self {
+        Self::busy().with_idle_spell()
+    }
+
+    fn busy() -> Self {
         let is_projection = chance(0.25);
         let config = Config {
             kind: reader(is_projection, Order::Feed).kind,
@@ -131,7 +146,7 @@ impl Scenario {
 
     /// Adds a history, rebuilds, versions, and rollouts between the feed and a broker to a random scenario.
     fn changing() -> Self {
-        let mut scenario = Self::random();
+        let mut scenario = Self::busy();
         scenario.add_history(pick([0, 40]));
         if chance(0.4) {
             let concurrency = pick([1, 4]);
@@ -152,7 +167,51 @@ impl Scenario {
                 scenario.release(up_to(FAULTY_PERIOD * 2), version, up_to(SECOND * 10));
             }
         }
+        scenario.with_idle_spell()
+    }
+
+    /// Interrupts half of the scripts with a time without events, for part of which the first replica runs alone.
+    fn with_idle_spell(mut self) -> Self {
+        if chance(0.5) {
+            return self;
+        }
+        let start = up_to(FAULTY_PERIOD * pick([0, 1])) + SECOND;
+        let length = if chance(0.04) { CHORE_INTERVAL } else { SECOND * pick([15, 30]) };
+        self.script.iter_mut().filter(|(at, _)| *at >= start).for_each(|(at, _)| *at += length);
+        let near_end = || start + length.saturating_sub(up_to(SECOND * 10));
+        (1..self.replicas)
+            .for_each(|replica| self.inject(start, replica, Fault::Kill(near_end().saturating_sub(start))));
+        let downtime = up_to(SECOND * pick([3, 45]));
+        match fastrand::u8(..6) {
+            0 => self.inject(near_end(), 0, Fault::Kill(downtime)),
+            1 => self.inject(near_end(), 0, Fault::Freeze(downtime)),
+            2 => self.inject(near_end(), 0, Fault::Stop),
+            3 => self.script.push((near_end(), Action::Challenge)),
+            4 => {
+                self.script.extend([(near_end(), Action::SetPaused(true)), (start + length, Action::SetPaused(false))]);
+            }
+            _ => {}
+        }
+        self
+    }
+
+    /// Lets one instance apply an event, and asserts that it is quiet at `until`.
+    fn quiet(config: Config, until: Duration) -> Self {
+        let mut scenario = Self { config, replicas: 1, ..Self::default() };
+        scenario.append(SECOND / 2, 0, Kind::Handled(Duration::ZERO), 1);
+        scenario.script.push((until, Action::ExpectQuiet(true)));
         scenario
+    }
+
+    /// Adds a replica that first starts at this time.
+    fn add_replica(&mut self, at: Duration) {
+        self.inject(Duration::ZERO, self.replicas, Fault::Kill(at));
+        self.replicas += 1;
+    }
+
+    /// Appends events in neighbouring slots, so that each of two instances has some.
+    fn append_to_all(&mut self, at: Duration, kind: Kind) {
+        (0..2).for_each(|aggregate| self.append(at, aggregate, kind, 1));
     }
 
     /// Restarts one replica with this version after each `interval`.
@@ -212,11 +271,13 @@ impl Scenario {
                     Action::Inject { replica, fault } => senders[replica].send(fault).unwrap(),
                     Action::SetPaused(is_paused) => world.database.borrow_mut().is_paused = is_paused,
                     Action::Rebuild => world.database.borrow_mut().request_rebuild(),
+                    Action::Challenge => challenge(&mut world.database.borrow_mut()),
+                    Action::ExpectQuiet(is_quiet) => assert_quiet(&world.database.borrow(), is_quiet),
                     Action::Release(version) => world.version.set(version),
                     Action::Deploy { reads_feed } => world.reads_feed.set(reads_feed),
                 }
             }
-            let version = world.version.get();
+            let (version, played_at) = (world.version.get(), now());
             let is_done = |db: &Database| {
                 db.is_drained()
                     && db.record.projection.version() == version
@@ -227,7 +288,7 @@ impl Scenario {
                 if world.database.borrow().record.projection.version() > version {
                     world.database.borrow_mut().request_rebuild();
                 }
-                assert!(now() - world.start < RECOVERY_PERIOD, "delay: the feed did not drain");
+                assert!(now() - played_at < RECOVERY_PERIOD, "delay: the feed did not drain");
                 sleep(SECOND).await;
             }
         };
@@ -243,16 +304,28 @@ impl Scenario {
     }
 }
 
+fn challenge(database: &mut Database) {
+    database.challenge_instances(None);
+    database.challenge_cursors(None);
+}
+
+fn assert_quiet(database: &Database, is_quiet: bool) {
+    let (rows, expected) = (database.quiet_rows(), usize::from(is_quiet));
+    assert!(rows == (expected, expected), "quiet: found {rows:?} rows instead of {expected} each");
+}
+
 /// Runs the successive processes of one replica. A kill drops their futures, and a freeze stops polling them.
 async fn supervise(world: &World, mut faults: UnboundedReceiver<Fault>) {
-    loop {
+    let mut is_retired = false;
+    while !is_retired {
         let process = Process::new(world);
         let consumer = async {
             process.register().await;
             tokio::select! {
                 biased;
                 () = lifecycle::take_turns(&process) => {}
-                () = process.keep_alive() => {}
+                () = heartbeat::repeat(&process) => {}
+                () = process.watch() => {}
             }
             process.buffer.close();
             process.write_heartbeat(Duration::ZERO).await;
@@ -268,6 +341,10 @@ async fn supervise(world: &World, mut faults: UnboundedReceiver<Fault>) {
             match fault {
                 Fault::Kill(downtime) => break sleep(downtime).await,
                 Fault::Stop => process.shutdown.cancel(),
+                Fault::Retire => {
+                    is_retired = true;
+                    process.shutdown.cancel();
+                }
                 Fault::Freeze(duration) => {
                     process.obstruct(duration);
                     sleep(duration).await;
@@ -280,6 +357,7 @@ async fn supervise(world: &World, mut faults: UnboundedReceiver<Fault>) {
             }
         }
     }
+    pending::<()>().await;
 }
 
 /// Returns the message of the first seed that fails.
@@ -453,6 +531,165 @@ fn backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_sta
 }
 
 #[test]
+fn idle_instance_that_runs_alone_writes_only_its_renewals() {
+    check(1, || {
+        let mut scenario = Scenario::quiet(Config::default(), QUIET_AT);
+        scenario.script.push((CHORE_INTERVAL * 2 + QUIET_AT, Action::ExpectQuiet(true)));
+        let quiet_at = now() + QUIET_AT;
+        let writes = scenario.run_to_end().writes;
+        assert_eq!(writes.iter().filter(|at| **at > quiet_at).count(), 4, "each of two rows has two renewals");
+    });
+}
+
+#[test]
+fn restart_after_a_kill_while_quiet_delays_events_by_less_than_four_seconds() {
+    check(8, || {
+        let at = QUIET_AT + up_to(SECOND * 2);
+        let mut scenario = Scenario::quiet(reader(chance(0.5), Order::Feed), at);
+        scenario.inject(at, 0, Fault::Kill(Duration::ZERO));
+        scenario.append_to_all(at, FAST);
+        assert_fast_events_within(SECOND * 4, &scenario.run());
+    });
+}
+
+/// The bound is one lease and the time until the next heartbeat, with which the peer challenges.
+#[test]
+fn peer_takes_over_from_an_instance_that_becomes_quiet_after_its_start_and_dies() {
+    check(8, || {
+        let mut scenario = Scenario { config: reader(chance(0.5), Order::Feed), replicas: 1, ..Scenario::default() };
+        // The freeze hides the peer, so the promises arrive after its liveness probes.
+        scenario.inject(SECOND * 9 / 2, 0, Fault::Freeze(SECOND * 7 / 2));
+        scenario.add_replica(SECOND * 61 / 10 + up_to(SECOND * 17 / 10));
+        let at = SECOND * 8 + SECOND / 100;
+        scenario.script.push((at, Action::ExpectQuiet(true)));
+        scenario.inject(at, 0, Fault::Kill(RECOVERY_PERIOD));
+        scenario.append_to_all(at, FAST);
+        assert_fast_events_within(LEASE + SECOND * 5 / 2, &scenario.run());
+    });
+}
+
+#[test]
+fn instance_that_thaws_after_a_challenge_answers_it_although_its_renewal_is_due() {
+    check(1, || {
+        let (frozen_at, thawed_at) = (CHORE_INTERVAL.saturating_sub(SECOND * 2), CHORE_INTERVAL + SECOND * 2);
+        let mut scenario = Scenario::quiet(Config::default(), frozen_at);
+        scenario.inject(frozen_at, 0, Fault::Freeze(SECOND * 4));
+        scenario.script.extend([
+            (CHORE_INTERVAL, Action::Challenge),
+            (thawed_at + SECOND / 10, Action::ExpectQuiet(false)),
+            (thawed_at + QUIET_AT, Action::ExpectQuiet(true)),
+        ]);
+        scenario.run();
+    });
+}
+
+/// The simulated connection never executes a statement after its timeout.
+#[test]
+fn promise_that_arrives_after_a_challenge_or_a_stop_changes_nothing() {
+    let cursor = Cursor { subscription_id: SUBSCRIPTION, instance_id: 1, slots: -1, next_position: 0 };
+    let promise = |database: &mut Database, promise| {
+        database.promise_instance(1, promise);
+        database.promise_cursor(cursor, promise);
+    };
+    let stop: fn(&mut Database) = |database| {
+        database.write_heartbeat(1, 1, Duration::ZERO, true);
+        database.expire_cursors(Duration::ZERO, |_| true);
+    };
+    for (end, late) in [(stop, Promise::Renewal), (stop, Promise::First), (challenge, Promise::Renewal)] {
+        let mut database = Database::default();
+        database.write_heartbeat(1, 1, LEASE, false);
+        database.store_cursor(cursor, LEASE);
+        promise(&mut database, Promise::First);
+        assert_quiet(&database, true);
+        end(&mut database);
+        promise(&mut database, late);
+        assert_quiet(&database, false);
+    }
+}
+
+#[test]
+fn last_of_two_replicas_does_the_work_of_the_other_and_becomes_quiet() {
+    check(8, || {
+        let mut scenario = Scenario { config: reader(chance(0.5), Order::Feed), replicas: 2, ..Scenario::default() };
+        let at = QUIET_AT + up_to(SECOND * 2);
+        let (fault, seconds) = pick([(Fault::Retire, 4), (Fault::Kill(RECOVERY_PERIOD), 12)]);
+        scenario.script.push((at, Action::ExpectQuiet(false)));
+        scenario.inject(at, pick([0, 1]), fault);
+        scenario.append_to_all(at, FAST);
+        scenario.script.push((at + LEASE + SECOND * 2 + QUIET_AT, Action::ExpectQuiet(true)));
+        assert_fast_events_within(SECOND * seconds, &scenario.run());
+    });
+}
+
+#[test]
+fn replica_does_not_repeat_a_long_call_that_began_under_a_quiet_row() {
+    check(4, || {
+        let mut scenario = Scenario::quiet(Config { handler_timeout: SECOND * 90, ..Config::default() }, QUIET_AT);
+        scenario.append_to_all(QUIET_AT, Kind::Handled(SECOND * 60));
+        scenario.add_replica(QUIET_AT + SECOND / 4 + up_to(SECOND * pick([1, 20])));
+        assert!(scenario.run()[1..].iter().all(|event| event.calls == 1), "a call was repeated");
+    });
+}
+
+/// Each delivery checks the lease and the order, so an unfenced write of the thawed instance would fail the run.
+#[test]
+fn quiet_instance_that_freezes_is_replaced_and_fenced() {
+    check(4, || {
+        let mut scenario = Scenario::quiet(Config::for_projection(Order::Feed), QUIET_AT);
+        let length = SECOND * pick([5, 35]) + up_to(SECOND);
+        scenario.inject(QUIET_AT, 0, Fault::Freeze(length));
+        scenario.add_replica(QUIET_AT);
+        for at in [QUIET_AT, QUIET_AT + length, QUIET_AT + length + SECOND * 3] {
+            scenario.append_to_all(at, FAST);
+        }
+        assert_fast_events_within(SECOND * 4, &scenario.run());
+    });
+}
+
+#[test]
+fn successor_on_a_broker_replaces_a_killed_quiet_instance_within_six_seconds() {
+    check(4, || {
+        let at = QUIET_AT + up_to(SECOND * 2);
+        let mut scenario = Scenario::quiet(reader(chance(0.5), Order::Aggregate), at);
+        scenario.script.push((at, Action::Deploy { reads_feed: false }));
+        scenario.inject(at, 0, Fault::Kill(SECOND / 10));
+        scenario.append_to_all(at, FAST);
+        let database = scenario.run_to_end();
+        assert_fast_events_within(SECOND * 6, &database.feed);
+        assert!(!database.record.is_on_feed());
+    });
+}
+
+#[test]
+fn canary_does_not_reset_the_tables_of_a_quiet_version_that_freezes() {
+    check(2, || {
+        // The promise is older than the time for which a lower version must be silent.
+        let at = QUIET_AT + LEASE * 3 + up_to(SECOND * 2);
+        let mut scenario = Scenario::quiet(Config::for_projection(Order::Feed), at);
+        scenario.script.extend([(QUIET_AT, Action::Release(2)), (at + SECOND * 45, Action::Release(1))]);
+        scenario.inject(at, 0, Fault::Freeze(SECOND * 20));
+        scenario.add_replica(at + up_to(SECOND));
+        scenario.inject(at + SECOND * 45, 1, Fault::Retire);
+        assert!(!scenario.run_to_end().record.projection.was_reset(), "reset beside a running version");
+    });
+}
+
+#[test]
+fn new_version_resets_the_tables_of_a_killed_quiet_one_after_30_to_40_seconds() {
+    check(2, || {
+        let at = QUIET_AT + LEASE * 3;
+        let mut scenario = Scenario::quiet(Config::for_projection(Order::Feed), at);
+        let downtime = up_to(SECOND * 60);
+        scenario.script.push((at, Action::Release(2)));
+        scenario.inject(at, 0, Fault::Kill(downtime));
+        let started_at = now() + at + downtime;
+        // The rebuild applies the only event again.
+        let delay = scenario.run()[0].applied_at.unwrap() - started_at;
+        assert!((SECOND * 30..SECOND * 40).contains(&delay), "delay: the reset took {delay:?}");
+    });
+}
+
+#[test]
 fn a_seed_determines_the_whole_run() {
     let delays = |seed| -> Vec<_> {
         fastrand::seed(seed);
@@ -465,6 +702,9 @@ fn a_seed_determines_the_whole_run() {
 fn removing_a_rule_violates_an_invariant() {
     let random: fn() = || drop(Scenario::random().run());
     let backlog = backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_stall;
+    let late_promise = peer_takes_over_from_an_instance_that_becomes_quiet_after_its_start_and_dies;
+    let frozen_beside_canary = canary_does_not_reset_the_tables_of_a_quiet_version_that_freezes;
+    let late_renewal = instance_that_thaws_after_a_challenge_answers_it_although_its_renewal_is_due;
     for (mutation, test, expected) in [
         (Mutation::CursorIgnoresDelivered, random, "cursor"),
         (Mutation::LeaveKeepsAssignment, random, "assignment"),
@@ -481,6 +721,11 @@ fn removing_a_rule_violates_an_invariant() {
         (Mutation::ResetIgnoresLowerVersions, aborted_rollout_clears_nothing, "version"),
         (Mutation::SwitchDropsUnread, switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds, "delay"),
         (Mutation::SwitchIgnoresFeedReaders, canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed, "canary"),
+        (Mutation::ChallengeOnlyAtStart, late_promise, "delay"),
+        (Mutation::IgnoreChallenge, frozen_beside_canary, "reset"),
+        (Mutation::ChallengeKeepsDate, frozen_beside_canary, "silence"),
+        (Mutation::UnconditionalRenewal, late_renewal, "quiet"),
+        (Mutation::UnconditionalRenewal, promise_that_arrives_after_a_challenge_or_a_stop_changes_nothing, "quiet"),
     ] {
         THREAD_MUTATION.set(Some(mutation));
         let message = first_failure(100, test).unwrap_or_default();

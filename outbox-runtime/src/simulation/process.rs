@@ -1,4 +1,4 @@
-//! One process: its unreliable connection, its heartbeat and the reader of its transport.
+//! One process: its unreliable connection, its watch and the reader of its transport.
 
 use std::{
     cell::{Cell, RefCell},
@@ -6,21 +6,28 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    sync::{Notify, watch::Sender},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     clock::{now, sleep, sleep_until},
     database::{Database, LEASE, SUBSCRIPTION},
+    watch::{Probe, Reading},
 };
 use crate::{
     consumer::{base::config::Config, instance::presence::Presence},
     database_transport::{buffer::Buffer, options::Options, subscriber::Subscriber},
-    store::inbox::instances::{HEARTBEAT_INTERVAL, LIVENESS_PROBE},
+    db::tick::{CHORE_INTERVAL, PERIOD},
+    store::{inbox::instances::ConsumerState, quiet::Company},
     transport::ConsumerInfo,
 };
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
+/// How long after a tick the periodic writes begin.
+const WRITE_DELAY: Duration = Duration::from_millis(80);
 
 pub(super) fn chance(probability: f64) -> bool {
     fastrand::f64() < probability
@@ -60,6 +67,15 @@ pub(super) struct Process<'a> {
     pub(super) obstructed_until: Cell<Instant>,
     /// Since when the loop has been paused, stalled or ending. A freeze restarts this time.
     pub(super) resting_since: Cell<Option<Instant>>,
+    /// The state that the lifecycle has reported.
+    pub(super) role: Cell<ConsumerState>,
+    pub(super) is_paused: Cell<bool>,
+    pub(super) ended_jobs: Cell<usize>,
+    /// Whether the liveness probe has run.
+    is_admitted: Cell<bool>,
+    /// The first tick.
+    started_at: Instant,
+    readings: Sender<Option<Reading>>,
 }
 
 impl<'a> Process<'a> {
@@ -82,6 +98,12 @@ impl<'a> Process<'a> {
             starved_until: Cell::new(now()),
             obstructed_until: Cell::new(now()),
             resting_since: Cell::new(None),
+            role: Cell::new(ConsumerState::NotReady),
+            is_paused: Cell::new(false),
+            ended_jobs: Cell::new(0),
+            is_admitted: Cell::new(false),
+            started_at: now(),
+            readings: Sender::new(None),
         }
     }
 
@@ -117,15 +139,18 @@ impl<'a> Process<'a> {
 
     pub(super) async fn register(&self) {
         while self.write_heartbeat(LEASE).await.is_none() {}
-        let probe_liveness = |db: &mut Database| {
-            if !self.config.has_version_of(&db.record) {
-                return;
-            }
-            for (_, peer) in db.instances.iter_mut().filter(|(id, _)| **id != self.id) {
-                peer.expires_at = peer.expires_at.min(now() + LIVENESS_PROBE);
-            }
-        };
-        self.retry(probe_liveness).await;
+        self.admit().await;
+        if !self.is_admitted.get() {
+            self.retry(|db| db.challenge_instances(Some(self.id))).await;
+        }
+    }
+
+    /// Runs the liveness probe when the record first has this version.
+    pub(super) async fn admit(&self) {
+        if !self.is_admitted.get() && self.config.has_version_of(&self.world.database.borrow().record) {
+            self.retry(|db| db.probe_liveness(self.id)).await;
+            self.is_admitted.set(true);
+        }
     }
 
     pub(super) async fn write_heartbeat(&self, ttl: Duration) -> Option<()> {
@@ -135,22 +160,39 @@ impl<'a> Process<'a> {
         Some(())
     }
 
-    pub(super) async fn keep_alive(&self) {
-        // After a lost handover, the slots remain until their heartbeat expires.
-        let limit = if self.world.loss > 0.0 { LEASE * 2 } else { SECOND * 3 / 2 };
+    /// Returns the next multiple of `interval` since the start of the process, shifted by `offset`.
+    fn next_tick(&self, interval: Duration, offset: Duration) -> Instant {
+        let elapsed = now() + interval - (self.started_at + offset);
+        self.started_at + offset + interval * (elapsed.as_nanos() / interval.as_nanos()) as u32
+    }
+
+    pub(super) fn next_write(&self, interval: Duration) -> Instant {
+        self.next_tick(interval, WRITE_DELAY)
+    }
+
+    pub(super) fn probe(&self) -> Probe {
+        Probe::new(self.readings.subscribe())
+    }
+
+    /// Plays `db::watch` until it is dropped.
+    pub(super) async fn watch(&self) {
         loop {
-            sleep(HEARTBEAT_INTERVAL).await;
-            self.write_heartbeat(LEASE).await;
-            let has_rested = self.resting_since.get().is_some_and(|since| now() - since > limit);
-            assert!(
-                !has_rested || !self.world.database.borrow().has_slots(self.id),
-                "assignment kept without taking work"
-            );
+            sleep_until(self.next_tick(PERIOD, Duration::ZERO)).await;
+            let sent_at = now();
+            let read = |db: &mut Database| Reading {
+                company: db.company(self.id),
+                has_quiet_cursor: db.has_quiet_cursor(self.id),
+                sent_at,
+            };
+            self.readings.send_replace(self.query(read).await);
         }
     }
 
     /// Plays `database_transport::reader` until the buffer is closed.
     pub(super) async fn read_feed(&self) {
+        if !self.reads_feed {
+            return;
+        }
         let consumer = ConsumerInfo {
             is_exclusive: self.world.config.is_serial(),
             assignment: Some(Arc::clone(&self.presence.assignment)),
@@ -161,18 +203,28 @@ impl<'a> Process<'a> {
             Subscriber::new(consumer, SUBSCRIPTION, Options::default(), Arc::clone(&self.buffer), guard);
         subscriber.instance_id = self.id;
         let mut heartbeat_at = now();
-        while self.reads_feed && !self.buffer.is_closed() {
+        let mut probe = self.probe();
+        while !self.buffer.is_closed() {
             self.follow_assignment(&mut subscriber).await;
-            if self.synchronize(&mut subscriber, &mut heartbeat_at).await.is_none() {
-                sleep(SECOND / 2).await;
+            match self.synchronize(&mut subscriber, &mut heartbeat_at).await {
+                None => sleep(SECOND / 2).await,
+                Some(()) if subscriber.quietness.is_quiet() => probe.set(),
+                Some(()) => probe.clear(),
             }
             tokio::select! {
                 biased;
+                reading = probe.next() => {
+                    if !reading.is_some_and(|reading| reading.has_quiet_cursor) {
+                        subscriber.quietness.observe(None);
+                        heartbeat_at = now();
+                    }
+                }
                 () = self.wakeup.notified() => {}
                 () = sleep_until(heartbeat_at.min(now() + SECOND / 4)) => {}
             }
         }
         self.follow_assignment(&mut subscriber).await;
+        self.query(|db| db.expire_cursors(Duration::ZERO, |row| row.instance_id == self.id)).await;
     }
 
     async fn follow_assignment(&self, subscriber: &mut Subscriber) -> Option<()> {
@@ -187,22 +239,37 @@ impl<'a> Process<'a> {
         Some(())
     }
 
-    /// Stores the cursor if it is due, divides the slots and fills the buffer.
+    /// Stores the cursor or a promise if one is due, divides the slots and fills the buffer.
     async fn synchronize(&self, subscriber: &mut Subscriber, heartbeat_at: &mut Instant) -> Option<()> {
         let end = self.world.database.borrow().end();
         let cursor = subscriber.cursor();
         let started_at = now();
-        if *heartbeat_at <= started_at || subscriber.stored != Some(cursor) {
+        let is_heartbeat = *heartbeat_at <= started_at;
+        let needs_store = subscriber.needs_store(is_heartbeat, end, started_at);
+        if let Some(promise) = subscriber.quietness.next_promise(started_at) {
+            self.trace((promise, cursor));
+            subscriber.quietness.finish_promise(None);
+            self.query(|db| db.promise_cursor(cursor, promise)).await?;
+            subscriber.quietness.finish_promise(Some(self.next_write(CHORE_INTERVAL)));
+        }
+        let mut next_expiry = LEASE / 5;
+        if needs_store && !subscriber.quietness.is_quiet() {
             self.trace(cursor);
             self.query(|db| db.store_cursor(cursor, LEASE)).await?;
             let progress = self.query(Database::progress).await?;
             subscriber.stored = Some(cursor);
             subscriber.rebalance(&progress, end);
-            if *heartbeat_at <= started_at {
-                *heartbeat_at = started_at + LEASE / 5;
+            let company = Some(progress.company(self.id));
+            let must_answer = subscriber.quietness.observe(company);
+            next_expiry = if must_answer { Duration::ZERO } else { next_expiry.min(progress.next_expiry) };
+            if Company::needs_challenge(company) {
+                self.query(|db| db.challenge_cursors(Some(self.id))).await?;
             }
-            *heartbeat_at = (now() + progress.next_expiry.min(LEASE)).min(*heartbeat_at);
         }
+        if is_heartbeat {
+            *heartbeat_at = started_at + LEASE / 5;
+        }
+        *heartbeat_at = (now() + next_expiry).min(*heartbeat_at);
         while let Some(start) = subscriber.demand().filter(|start| *start < end) {
             let end = end.min(start + 100);
             let page: Vec<_> = self.query(|db| (start..end).map(|position| db.entry(position)).collect()).await?;

@@ -61,6 +61,7 @@ pub(super) async fn run(process: &Process<'_>, record: &Record, origin: Origin) 
     Turn { process, record, origin, source, resources: resources(&process.world.config) }.drive().await;
     process.world.database.borrow_mut().expire_calls(process.id);
     process.presence.assignment.leave();
+    process.presence.set_has_events(false);
     process.presence.set_withdrawn(process.shutdown.is_cancelled());
 }
 
@@ -96,6 +97,7 @@ impl Turn<'_> {
                 }
                 operations.extend(self.execute(command, state.phase(), &mut waiting));
             }
+            self.process.presence.set_has_events(!state.is_idle());
             self.check_rest(state.phase(), &mut waiting);
             let deadline = state.next_deadline();
             assert!(deadline.is_none_or(|at| at > now()), "the driver would spin");
@@ -219,6 +221,7 @@ impl Turn<'_> {
             Command::Poll { .. } => Some(Box::pin(async move {
                 let reply = process.query(|db| (db.due(), db.is_paused)).await;
                 let (due, is_paused) = reply.unwrap_or((Vec::new(), phase == Phase::Paused));
+                process.is_paused.set(is_paused);
                 Input::Polled(Polled { next_in: if due.is_empty() { SECOND * 2 } else { SECOND }, due, is_paused })
             })),
             Command::CheckRecord(_) => Some(process.query(|_| Box::new(record())).map(Input::Checked).boxed_local()),
@@ -265,6 +268,7 @@ impl Turn<'_> {
         };
         let AggregateBatch { key, deliveries } = &end.unprocessed[0];
         end.is_blocked = !is_batch && deliveries.is_empty() && self.head(key).is_some();
+        self.process.ended_jobs.set(self.process.ended_jobs.get() + 1);
         JobEnd { time_per_event: (now() - started_at) / size, ..end }
     }
 
