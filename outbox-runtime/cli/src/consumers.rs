@@ -237,7 +237,10 @@ fn check_applies(command: &ConsumersCommand, name: &str, found: Option<&Consumer
 
     match (command, found) {
         (Pause(_) | Resume(_) | Remove { delete_inbox: false, .. }, None) => Err(AdminError::unknown_consumer(name)),
-        (Remove { .. }, Some(found)) if !found.instances.is_empty() => Err(AdminError::consumer_running(name)),
+        // The removal itself first asks a quiet instance whether it is alive.
+        (Remove { consumer, .. }, Some(found)) if consumer.args.mode.dry_run && !found.instances.is_empty() => {
+            Err(AdminError::consumer_running(name))
+        }
         (Start { .. } | ConsumersCommand::ResetPositions { .. }, Some(found)) if found.is_projection => {
             Err(AdminError::not_for_projection(name))
         }

@@ -53,7 +53,8 @@ async fn remove(
     args.audit().validate()?;
     let dry_run = args.mode.dry_run;
     let backlog = match subscriptions.iter().find(|subscription| subscription.consumer == consumer) {
-        Some(found) if found.instances > 0 => return Err(AdminError::subscription_in_use(consumer).into()),
+        // The removal itself first asks a quiet instance whether it is alive.
+        Some(found) if found.instances > 0 && dry_run => return Err(AdminError::subscription_in_use(consumer).into()),
         Some(found) => found.backlog,
         None => return Err(AdminError::not_subscribed(consumer).into()),
     };

@@ -10,13 +10,14 @@ use crate::{
     store::{
         inbox::{
             documents::{Documents, FailingDocument},
+            instances,
             record::{Record, Stage},
             registry::{self, Entry, Registry},
             repair::{self, audit_statement},
             states::Kind,
         },
         migrations::{Schema, read_inbox_id},
-        outbox::subscriptions,
+        outbox::{cursors, subscriptions},
         stats::consumers::list,
     },
     transport::StartFrom,
@@ -69,6 +70,10 @@ async fn set_paused(
     // The pause of a removed consumer would be invisible.
     if !list(db).await?.iter().any(|consumer| consumer.name == name) {
         return Err(AdminError::unknown_consumer(&name));
+    }
+    if !is_paused {
+        // A quiet instance that has died during the pause would otherwise stay `paused` for the rest of its promise.
+        instances::challenge(db, &name, None).await?;
     }
     let statements = vec![registry::set_paused(Dialect::of(db)?, &name, is_paused)];
     Ok(execute(db, &name, if is_paused { "pause" } else { "resume" }, audit, statements).await?)
@@ -172,6 +177,9 @@ async fn find_index(db: &DatabaseConnection, name: &str) -> Result<String, Admin
 /// A projection's tables keep their rows, but no longer have an owner. The inbox of an external index is always
 /// deleted, because its documents may be gone when it returns.
 ///
+/// An idle instance that runs alone writes no heartbeats, so its crash may not have been noticed. This call then asks
+/// it for one, and succeeds when it is repeated 30 seconds later.
+///
 /// # Errors
 /// Returns [`AdminError::InUse`] until all instances count as stopped,
 /// [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
@@ -185,14 +193,20 @@ pub async fn remove_consumer(
     let entry = find(db, name).await?;
     let is_leased = entry.is_leased();
     let Entry { name, record, .. } = entry;
+    // The subscription may belong to a consumer of the same name in another database.
+    let mut subscription = None;
+    if installed_schemas(db).await?.contains(&Schema::Outbox)
+        && let Some(found) = subscriptions::find(db, &name).await?
+        && (found.inbox_id.is_empty() || found.inbox_id == read_inbox_id(db).await?)
+    {
+        subscription = Some(found.id);
+        cursors::challenge(db, found.id, None, cursors::DEFAULT_LEASE).await?;
+    }
+    instances::challenge(db, &name, None).await?;
     if is_leased || list(db).await?.iter().any(|consumer| consumer.name == name && !consumer.instances.is_empty()) {
         return Err(AdminError::consumer_running(&name));
     }
-    // The subscription may belong to a consumer of the same name in another database.
-    if installed_schemas(db).await?.contains(&Schema::Outbox)
-        && let Some(subscription) = subscriptions::find(db, &name).await?
-        && (subscription.inbox_id.is_empty() || subscription.inbox_id == read_inbox_id(db).await?)
-    {
+    if subscription.is_some() {
         unsubscribe(db, &name, audit).await?;
     }
     // Such a projection has no inbox to keep, and its record would hide one that is renamed to its name.

@@ -21,10 +21,13 @@ pub async fn set_copy(db: &DatabaseConnection, is_copy: bool, audit: Audit<'_>) 
         return Err(StoreError::NotMigrated.into());
     }
     for schema in &schemas {
+        copy::challenge(db, *schema).await?;
+    }
+    for schema in &schemas {
         if copy::is_in_use(db, *schema).await? {
             return Err(AdminError::InUse(
-                "cannot mark the database: a relay or consumer is running; stop it, or wait 30 seconds after a \
-                 restore"
+                "cannot mark the database: a relay or consumer is running; stop it, or after a restore repeat \
+                 this in 30 seconds"
                     .into(),
             ));
         }

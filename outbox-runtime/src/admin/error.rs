@@ -74,7 +74,7 @@ impl AdminError {
     #[doc(hidden)]
     pub fn consumer_running(name: &str) -> Self {
         Self::InUse(format!(
-            "cannot remove consumer `{name}`: it is running; stop it first, and after a crash wait for 30 seconds"
+            "cannot remove consumer `{name}`: it is running; stop it first, and after a crash repeat this in 30 seconds"
         ))
     }
 
@@ -100,7 +100,8 @@ impl AdminError {
     #[doc(hidden)]
     pub fn subscription_in_use(name: &str) -> Self {
         Self::InUse(format!(
-            "cannot remove the subscription of consumer `{name}`: it is running; stop all of its instances first"
+            "cannot remove the subscription of consumer `{name}`: it is running; stop all of its instances first, \
+             and after a crash repeat this in 30 seconds"
         ))
     }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::store::outbox::cursors::DEFAULT_LEASE;
+
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) lease: Duration,
@@ -13,7 +15,7 @@ pub(crate) struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            lease: Duration::from_secs(10),
+            lease: DEFAULT_LEASE,
             poll_interval: Duration::from_secs(1),
             #[cfg(feature = "postgres")]
             listen: None,

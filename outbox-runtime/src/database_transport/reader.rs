@@ -44,6 +44,7 @@ use crate::{
             feed::{self, Batch},
             feed_writer::{self, FeedWriter},
         },
+        quiet::{Company, MIN_LEASE, Promise},
         stats::database,
     },
     telemetry::{chain, metrics, quiet},
@@ -125,6 +126,9 @@ struct Reader {
     expects_events: bool,
     /// Until this time, commits do not cause a poll, so that they share a batch.
     paced_until: Instant,
+    /// The instances whose cursors are quiet, and the probe that is set while there are any.
+    quiet_ids: Vec<i64>,
+    cursor_probe: Probe,
     store_at: Instant,
     heartbeat_at: Instant,
     maintain_at: Instant,
@@ -153,6 +157,8 @@ impl Reader {
             feed_probe: Probe::new(db, tick::PERIOD),
             expects_events: false,
             paced_until: now,
+            quiet_ids: Vec::new(),
+            cursor_probe: Probe::new(db, tick::PERIOD),
             store_at: now,
             heartbeat_at: now,
             maintain_at: now,
@@ -180,6 +186,7 @@ impl Reader {
                 Ok(()) = self.local.changed(), if !is_paced => self.poll_at = Some(now),
                 Ok(()) = self.remote.changed(), if !is_paced => self.poll_at = Some(now),
                 reading = self.feed_probe.next() => self.follow_watch(reading),
+                reading = self.cursor_probe.next() => self.answer_challenge(reading),
                 () = std::future::ready(()), if has_work => {}
                 () = wakeup.notified() => {}
                 () = sleep_until(next_turn) => {}
@@ -216,6 +223,16 @@ impl Reader {
             let allowed_at =
                 self.polled_at + self.shortest(|options| options.poll_interval).saturating_sub(tick::PERIOD);
             self.poll_at = self.poll_at.into_iter().chain([allowed_at]).min();
+        }
+    }
+
+    /// Resumes the heartbeats at once, unless the watch has found every quiet cursor still quiet.
+    fn answer_challenge(&mut self, reading: Option<Reading>) {
+        if reading.is_none_or(Reading::is_due) {
+            for subscriber in &mut self.subscribers {
+                subscriber.quietness.observe(None);
+            }
+            (self.heartbeat_at, self.store_at) = (Instant::now(), Instant::now());
         }
     }
 
@@ -418,29 +435,84 @@ impl Reader {
         let interval = self.shortest(|options| options.lease) / 5;
         let is_heartbeat = self.heartbeat_at <= now;
         let mut next_expiry = interval;
-        let follows_tick = self.db.get_database_backend() == DbBackend::Sqlite && interval >= tick::PERIOD;
+        let is_sqlite = self.db.get_database_backend() == DbBackend::Sqlite;
         // No events are read while this waits for other writes, so only an idle transport does that.
-        let shares_commit = follows_tick && self.subscribers.iter().all(|one| one.stored == Some(one.cursor()));
-        let next_heartbeat = now + if follows_tick { tick::align_write(interval) } else { interval };
-        let due = self.subscribers.iter_mut().filter(|one| is_heartbeat || one.stored != Some(one.cursor()));
-        if let Some(all) = store(&self.db, &self.last, due.collect(), interval * 5, shares_commit).await? {
+        let shares_commit = is_sqlite
+            && interval >= tick::PERIOD
+            && self.subscribers.iter().all(|one| one.stored == Some(one.cursor()));
+        let next_heartbeat = now + if is_sqlite { tick::align_write(interval) } else { interval };
+        let end = self.last.end;
+        let needs_store: Vec<_> =
+            self.subscribers.iter_mut().map(|one| one.needs_store(is_heartbeat, end, now)).collect();
+        self.promise(now).await?;
+        let due =
+            self.subscribers.iter_mut().zip(needs_store).filter(|(one, is_due)| *is_due && !one.quietness.is_quiet());
+        let due = due.map(|(one, _)| one).collect();
+        if let Some(all) = store(&self.db, &self.last, due, interval * 5, shares_commit).await? {
+            let mut challenges = Vec::new();
             self.subscribers.retain_mut(|subscriber| {
                 let Some(progress) = all.get(&subscriber.subscription_id) else {
                     let error = DatabaseTransportError::Unsubscribed(subscriber.consumer.name.clone());
                     subscriber.buffer.set_error(error.into());
                     return false;
                 };
-                subscriber.rebalance(progress, self.last.end);
+                subscriber.rebalance(progress, end);
+                let company = Some(progress.company(subscriber.instance_id));
+                if subscriber.quietness.observe(company) {
+                    next_expiry = Duration::ZERO;
+                }
+                if Company::needs_challenge(company) {
+                    challenges.push((subscriber.subscription_id, subscriber.instance_id));
+                }
                 next_expiry = next_expiry.min(progress.next_expiry);
                 true
             });
+            for (subscription_id, own_id) in challenges {
+                cursors::challenge(&self.db, subscription_id, Some(own_id), MIN_LEASE.max(interval * 5)).await?;
+            }
         }
         if is_heartbeat {
             self.feed_writer.raise_floor(&self.db).await?;
             self.heartbeat_at = next_heartbeat;
         }
         self.heartbeat_at = self.heartbeat_at.min(Instant::now() + next_expiry);
-        self.store_at = self.heartbeat_at.min(now + STORE_INTERVAL);
+        let renewals = self.subscribers.iter().filter_map(|one| one.quietness.renew_at());
+        self.store_at = renewals.fold(self.heartbeat_at.min(now + STORE_INTERVAL), Instant::min);
+        self.watch_cursors()
+    }
+
+    /// Writes the promises that are due.
+    async fn promise(&mut self, now: Instant) -> Result<(), StoreError> {
+        for promise in [Promise::Renewal, Promise::First] {
+            let is_due = |one: &&mut Subscriber| one.quietness.next_promise(now) == Some(promise);
+            let mut due: Vec<_> = self.subscribers.iter_mut().filter(is_due).collect();
+            let cursors: Vec<_> = due.iter().map(|one| one.cursor()).collect();
+            if cursors.is_empty() {
+                continue;
+            }
+            // If the write fails or is cancelled, the heartbeats resume.
+            for one in &mut due {
+                one.quietness.finish_promise(None);
+            }
+            cursors::promise(&self.db, promise, &cursors).await?;
+            let renew_at = Instant::now() + tick::align_write(tick::CHORE_INTERVAL);
+            for one in &mut due {
+                one.quietness.finish_promise(Some(renew_at));
+            }
+        }
+        Ok(())
+    }
+
+    fn watch_cursors(&mut self) -> Result<(), StoreError> {
+        let quiet = self.subscribers.iter().filter(|one| one.quietness.is_quiet());
+        let ids: Vec<_> = quiet.map(|one| one.instance_id).collect();
+        if ids != self.quiet_ids {
+            self.cursor_probe.clear();
+            if !ids.is_empty() {
+                self.cursor_probe.set(cursors::watch(Dialect::of(&self.db)?, ids.clone()));
+            }
+            self.quiet_ids = ids;
+        }
         Ok(())
     }
 

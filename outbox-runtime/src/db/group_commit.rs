@@ -1,8 +1,9 @@
 //! Commits the periodic writes of a process together on SQLite, where every commit waits for the disk.
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
 
 use super::{
+    autocommit,
     batch::{self, Replies, Request},
     error::{StoreError, TxError},
     transaction::guard::{begin, default_options},
@@ -13,6 +14,16 @@ use super::{
 /// The caller must not hold a connection.
 pub(crate) async fn execute(db: &DatabaseConnection, statement: Statement) -> Option<u64> {
     batch::submit(db, Write(statement)).await
+}
+
+/// Runs a periodic write, on SQLite together with the others. Returns the number of affected rows.
+pub(crate) async fn execute_chore(db: &DatabaseConnection, statement: &Statement) -> Result<u64, StoreError> {
+    if statement.db_backend == DbBackend::Sqlite
+        && let Some(rows) = execute(db, statement.clone()).await
+    {
+        return Ok(rows);
+    }
+    autocommit::execute(db, statement).await
 }
 
 struct Write(Statement);

@@ -4,11 +4,31 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;
 
 use super::{
-    inbox::{instances::HEARTBEAT_TIMEOUT, repair},
+    inbox::{
+        instances::{self, HEARTBEAT_TIMEOUT},
+        repair,
+    },
     migrations::Schema,
-    outbox::owner,
+    outbox::{cursors, owner},
 };
 use crate::db::{Dialect, StoreError, TxError, autocommit, begin, read_committed};
+
+/// Challenges every quiet row in `schema`. A copy has the rows of the original's instances, which will never answer.
+pub(crate) async fn challenge(db: &DatabaseConnection, schema: Schema) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    if schema == Schema::Outbox {
+        let select = dialect.statement("SELECT DISTINCT subscription_id FROM outbox_subscribers WHERE is_quiet", []);
+        for id in autocommit::fetch_all(db, &select).await? {
+            cursors::challenge(db, id, None, cursors::DEFAULT_LEASE).await?;
+        }
+    } else {
+        let sql = "SELECT DISTINCT consumer_name FROM outbox_consumer_instances WHERE quiet_until IS NOT NULL";
+        for name in autocommit::fetch_all::<String>(db, &dialect.statement(sql, [])).await? {
+            instances::challenge(db, &name, None).await?;
+        }
+    }
+    Ok(())
+}
 
 /// Returns whether a relay, subscriber or consumer has a current heartbeat in `schema`.
 pub(crate) async fn is_in_use(db: &DatabaseConnection, schema: Schema) -> Result<bool, StoreError> {
@@ -21,7 +41,8 @@ pub(crate) async fn is_in_use(db: &DatabaseConnection, schema: Schema) -> Result
              UNION SELECT 1 FROM outbox_subscribers WHERE heartbeat_until > {now}"
         )
     } else {
-        format!("SELECT 1 FROM outbox_consumer_instances WHERE state <> 'stopped' AND heartbeat_at > {cutoff} LIMIT 1")
+        let last_beat = instances::last_beat(dialect);
+        format!("SELECT 1 FROM outbox_consumer_instances WHERE state <> 'stopped' AND {last_beat} > {cutoff} LIMIT 1")
     };
     Ok(autocommit::query_one(db, &dialect.statement(sql, [])).await?.is_some())
 }

@@ -49,7 +49,11 @@ pub(crate) struct Suspects {
 /// Returns whether a peer's last act may have been a crash, before the liveness probe can show that. A crash loop with
 /// immediate restarts would otherwise go unrecorded for seconds.
 pub(crate) fn may_have_crashed(peer: &Peer) -> bool {
-    peer.has_crashed || peer.lifetime < STARTUP_TIME || peer.isolated_event.is_some() || !peer.running_events.is_empty()
+    peer.has_crashed
+        || peer.is_quiet
+        || peer.lifetime < STARTUP_TIME
+        || peer.isolated_event.is_some()
+        || !peer.running_events.is_empty()
 }
 
 impl Suspects {

@@ -3,27 +3,30 @@
 //! It keeps the instance's lease and its slots of the feed, makes other instances wait for its calls, and reports its
 //! state. A row that expires without a recorded stop is a crash.
 //!
+//! An idle instance that runs alone replaces its heartbeats with a [promise](crate::store::quiet).
+//!
 //! A consumer is expected to run while it has a heartbeat row. A clean stop marks the row instead of deleting it, so
 //! only an operator can end the reports.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{retry::with_retry, shared::Instance};
 use crate::{
     consumer::base::{status::OutageGuard, types::Abort},
-    db::{ServicePool, StoreError, is_blocked_by_handler, tick},
-    store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
+    db::{Probe, Reading, ServicePool, StoreError, is_blocked_by_handler, pool::is_same_pool, tick, with_timeout},
+    store::{
+        inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, InstanceRow, Report},
+        quiet::{Company, Promise, Quietness},
+    },
     telemetry::{chain, quiet},
 };
 
 /// How often the status is checked for a change that is worth an early heartbeat. This needs no query.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits the drift of the clock that dates lag measurements.
-const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay before another attempt to write a row that was locked.
 const LOCKED_DELAY: Duration = Duration::from_millis(200);
 /// How long a write waits for the dedicated connection alone. Exceeds that connection's lock timeout on MySQL.
@@ -39,6 +42,11 @@ pub(crate) async fn register(instance: &Instance) -> Result<(), Abort> {
     with_retry(instance, || store.heartbeat.write(db, &report)).await?;
     presence.record_heartbeat(Instant::now());
     Ok(())
+}
+
+/// Challenges the quiet rows for an instance that does not run the liveness probe.
+pub(crate) async fn challenge_peers(instance: &Instance) -> Result<(), Abort> {
+    with_retry(instance, || Box::pin(instance.store.heartbeat.challenge_peers(&instance.db))).await
 }
 
 /// Runs the liveness probe and deletes old rows. Another version must not, or it could make the owner seem gone.
@@ -100,37 +108,97 @@ impl<'a> Heartbeat<'a> {
                 stop.cancelled().await;
                 sleep(limit).await;
             };
-            let clock = follow_clock(self.instance, stop);
             tokio::select! {
-                ((), ()) = join(self.repeat(stop), clock) => {}
+                () = self.repeat(stop) => {}
                 () = deadline => {}
             }
         })
     }
 
     async fn repeat(&mut self, stop: &CancellationToken) {
-        let Instance { config, status, presence, .. } = self.instance;
+        let Instance { db, config, store, status, presence, feed, .. } = self.instance;
         let interval = HEARTBEAT_INTERVAL.min(config.lease / 5);
-        let mut written = None;
+        // Reports find a dead instance by the events that wait for it, so they must be able to see its feed.
+        let shares_feed = feed.get().is_some_and(|feed| is_same_pool(feed, db));
+        let mut probe = Probe::new(db, if shares_feed { tick::PERIOD } else { HEARTBEAT_INTERVAL });
+        probe.set(store.heartbeat.watch());
+        let mut quietness = Quietness::new(config.lease);
+        let (mut written, mut processed, mut must_challenge) = (None, 0, false);
         let mut due_at = Instant::now() + tick::align_write(interval);
-        while timeout_at(due_at.min(Instant::now() + CHECK_INTERVAL), stop.cancelled()).await.is_err() {
+        loop {
+            let wake_at = due_at.min(Instant::now() + CHECK_INTERVAL).min(quietness.renew_at().unwrap_or(due_at));
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = sleep_until(wake_at) => {}
+                reading = probe.next() => {
+                    must_challenge |= Company::needs_challenge(reading.map(InstanceRow::company));
+                    if self.follow_watch(reading, &mut quietness) {
+                        written = None;
+                    }
+                }
+            }
             let now = Instant::now();
-            self.check_pool();
+            let has_work = self.check_pool();
             let report = self.report(now);
             let summary =
                 Some((report.state, report.is_withdrawn, report.problem.clone(), report.lag, status.incidents()));
-            if summary == written && now < due_at {
+            let has_progressed = mem::replace(&mut processed, self.progress.processed) != processed;
+            let is_at_rest = match report.state {
+                ConsumerState::Running => report.lag.is_none_or(|lag| lag == 0),
+                state => state == ConsumerState::Paused,
+            };
+            let has_news = summary != written || has_progressed || report.is_withdrawn;
+            quietness.set_idle(shares_feed && is_at_rest && !has_work && !has_news, now);
+            if summary == written && now < due_at.min(quietness.renew_at().unwrap_or(due_at)) {
                 continue;
             }
             written = summary;
             let is_shared = now >= due_at && interval >= tick::PERIOD;
             due_at = Instant::now() + tick::align_write(interval);
+            if let Some(promise) = quietness.next_promise(now) {
+                self.promise(promise, &mut quietness, &mut probe).await;
+            }
+            if quietness.is_quiet() {
+                continue;
+            }
             if presence.is_cut_off() {
                 self.outage = Some(status.outage_guard());
             } else if !self.write(&report, is_shared).await {
                 due_at = due_at.min(Instant::now() + LOCKED_DELAY);
+            } else if mem::take(&mut must_challenge) {
+                // After a failure, the watch shows the quiet row again.
+                let _ = with_timeout(interval / 2, quiet(store.heartbeat.challenge_peers(probe.db()))).await;
             }
         }
+    }
+
+    /// Applies a reading of the consumer's rows. Returns whether this instance must answer with a heartbeat.
+    fn follow_watch(&self, reading: Option<Reading>, quietness: &mut Quietness) -> bool {
+        let Instance { status, presence, .. } = self.instance;
+        let must_answer = quietness.observe(reading.map(InstanceRow::company));
+        if let Some(reading) = reading {
+            // This limits the drift of the clock that dates lag measurements.
+            status.set_clock(reading.clock);
+            if quietness.is_quiet() {
+                presence.record_heartbeat(reading.sent_at);
+            }
+        }
+        must_answer
+    }
+
+    /// Tries to make the row quiet. After a failure, the ordinary heartbeat that follows reports the error.
+    async fn promise(&self, promise: Promise, quietness: &mut Quietness, probe: &mut Probe) {
+        let Instance { config, store, presence, .. } = self.instance;
+        let write = quiet(store.heartbeat.promise(probe.db(), promise, config.lease));
+        let is_written = with_timeout(CHECK_INTERVAL, write).await.unwrap_or(false);
+        quietness.finish_promise(is_written.then(|| Instant::now() + tick::align_write(tick::CHORE_INTERVAL)));
+        if is_written {
+            presence.record_heartbeat(Instant::now());
+        }
+        // A reading that is under way could still show the ordinary row.
+        probe.clear();
+        probe.set(store.heartbeat.watch());
     }
 
     /// Measures how long the application's pool takes to answer, and returns whether the instance has work.
@@ -222,18 +290,6 @@ async fn store_report(
     tokio::select! {
         result = write => result,
         result = fallback => result,
-    }
-}
-
-/// Reads the database clock regularly. This waits for the application's pool, so it must not delay a heartbeat.
-async fn follow_clock(instance: &Instance, stop: &CancellationToken) {
-    let Instance { db, store, status, .. } = instance;
-    while timeout(CLOCK_INTERVAL, stop.cancelled()).await.is_err() {
-        if status.drained_at().is_some()
-            && let Some(Ok(entry)) = stop.run_until_cancelled(Box::pin(quiet(store.registry.load(db)))).await
-        {
-            status.set_clock(entry.now);
-        }
     }
 }
 

@@ -252,6 +252,9 @@ impl<'a> Lifecycle<'a> {
             }
             heartbeat::register(instance).await?;
             self.admit(&entry.record).await?;
+            if !self.findings.admitted.is_cancelled() {
+                heartbeat::challenge_peers(instance).await?;
+            }
             startup::warn_if_pool_is_small(instance, has_effects);
 
             Ok(entry)

@@ -7,20 +7,24 @@ use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, S
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::db::{
-    Column, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit,
-    batch::{self, Replies, Request},
-    dialect::millis,
-    group_commit,
+use crate::{
+    db::{
+        Column, Dialect, FromRow, Insert, Params, Reading, Row as _, StoreError, Subquery, autocommit,
+        batch::{self, Replies, Request},
+        dialect::millis,
+        group_commit,
+    },
+    store::quiet::{Company, PROMISE, Promise},
 };
 
 const TABLE: &str = "outbox_consumer_instances";
 const KEY: &str = "consumer_name, instance_id";
 /// The columns that each heartbeat overwrites.
-const UPDATED: [&str; 12] = [
+const UPDATED: [&str; 13] = [
     "state",
     "heartbeat_at",
     "expires_at",
+    "quiet_until",
     "is_withdrawn",
     "problem",
     "refusal",
@@ -39,6 +43,34 @@ pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the other instances have for their next heartbeat after an instance has started.
 pub(crate) const LIVENESS_PROBE: Duration = Duration::from_secs(3);
+
+/// Returns SQL for the time of a row's last heartbeat. A [quiet](crate::store::quiet) row beats until its promise ends.
+pub(crate) fn last_beat(dialect: Dialect) -> String {
+    format!("CASE WHEN quiet_until > {0} THEN {0} ELSE COALESCE(quiet_until, heartbeat_at) END", dialect.now())
+}
+
+/// Turns the consumer's quiet rows into ordinary ones that are dated now, except that of `own_id`.
+///
+/// This reads first, because an update on MySQL would wait for every locked row of the consumer.
+pub(crate) async fn challenge(db: &DatabaseConnection, consumer: &str, own_id: Option<Uuid>) -> Result<(), StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let (dialect, now) = (scope.dialect(), scope.dialect().now());
+    let is_quiet = format!("consumer_name = $1 AND quiet_until > {now}");
+    let select = scope.statement(format!("SELECT instance_id FROM {TABLE} WHERE {is_quiet}"), []);
+    let lease = format!("({} - {})", dialect.millis_until("expires_at"), dialect.millis_until("quiet_until"));
+    // MySQL assigns from left to right.
+    let sql = format!(
+        "UPDATE {TABLE} SET expires_at = {}, heartbeat_at = {now}, quiet_until = NULL
+         WHERE instance_id = $2 AND {is_quiet}",
+        dialect.after(&lease)
+    );
+    for id in autocommit::fetch_all::<Uuid>(db, &select).await? {
+        if Some(id) != own_id {
+            autocommit::execute(db, &scope.statement(&sql, [dialect.uuid(id)])).await?;
+        }
+    }
+    Ok(())
+}
 
 /// The first half of this process's instance IDs. An instance that was dropped here has not crashed the process.
 static PROCESS: LazyLock<u64> = LazyLock::new(|| Uuid::now_v7().as_u64_pair().1);
@@ -149,6 +181,8 @@ pub(crate) struct Peer {
     pub(crate) lifetime: Duration,
     /// Whether its heartbeat has expired.
     pub(crate) has_crashed: bool,
+    /// Whether its row is quiet, and therefore does not show whether it is alive.
+    pub(crate) is_quiet: bool,
     pub(crate) isolated_event: Option<Uuid>,
     #[row(try_with = running_events)]
     pub(crate) running_events: Vec<Uuid>,
@@ -301,7 +335,7 @@ impl InstanceRow {
 
     /// Extends the heartbeat. Creates the row if it does not exist.
     pub(crate) async fn renew(&self, tx: &impl ConnectionTrait, ttl: Duration) -> Result<(), DbErr> {
-        let upsert = self.scope.dialect().upsert(KEY, &["heartbeat_at", "expires_at", "is_withdrawn"]);
+        let upsert = self.scope.dialect().upsert(KEY, &["heartbeat_at", "expires_at", "quiet_until", "is_withdrawn"]);
         let row = self.add_row(Insert::new(self.scope.dialect(), TABLE), ConsumerState::Running, ttl);
         tx.execute_raw(row.value("is_withdrawn", false).build(&upsert)).await.map(drop)
     }
@@ -318,15 +352,55 @@ impl InstanceRow {
             .expr("heartbeat_at", dialect.now())
             .expr("started_at", dialect.now())
             .after("expires_at", Some(ttl))
+            .after("quiet_until", None)
+    }
+
+    /// Makes the row quiet, and returns whether it has done so. It expires `lease` after the end of the promise.
+    pub(crate) async fn promise(
+        &self,
+        db: &DatabaseConnection,
+        promise: Promise,
+        lease: Duration,
+    ) -> Result<bool, StoreError> {
+        let (dialect, now) = (self.scope.dialect(), self.scope.dialect().now());
+        let condition =
+            if promise == Promise::Renewal { &format!("quiet_until > {now}") } else { "state <> 'stopped'" };
+        let sql = format!(
+            "UPDATE {TABLE} SET heartbeat_at = {now}, quiet_until = {}, expires_at = {}
+             WHERE consumer_name = $1 AND instance_id = $2 AND {condition}",
+            dialect.after("$3"),
+            dialect.after("$4")
+        );
+        let values = [dialect.uuid(self.id), millis(PROMISE).into(), millis(PROMISE.saturating_add(lease)).into()];
+        Ok(group_commit::execute_chore(db, &self.scope.statement(sql, values)).await? > 0)
+    }
+
+    /// Returns a subquery for [`company`](Self::company).
+    pub(crate) fn watch(&self) -> Subquery {
+        let (dialect, now) = (self.scope.dialect(), self.scope.dialect().now());
+        let sql = format!(
+            "(SELECT max(CASE WHEN instance_id = $2 THEN 0 ELSE 2 END + CASE WHEN quiet_until > {now} THEN 1 ELSE 0 END)
+              FROM {TABLE} WHERE consumer_name = $1 AND expires_at > {now})"
+        );
+        self.scope.subquery(sql, [dialect.uuid(self.id)])
+    }
+
+    /// Decodes a reading of [`watch`](Self::watch).
+    pub(crate) fn company(reading: Reading) -> Company {
+        reading.value.map_or(Company::Alone, |value| Company::of_row(value < 2, value % 2 == 1))
+    }
+
+    pub(crate) async fn challenge_peers(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        challenge(db, self.scope.consumer(), Some(self.id)).await
     }
 
     /// Makes the heartbeats of other instances expire after [`LIVENESS_PROBE`], unless they are renewed. A process that
-    /// was killed and restarted would otherwise wait for the whole lease of its predecessor.
+    /// was killed and restarted would otherwise wait for the whole lease of its predecessor. This is also a challenge.
     pub(crate) async fn probe_liveness(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let dialect = self.scope.dialect();
-        let deadline = dialect.after("$3");
+        let (deadline, last_beat) = (dialect.after("$3"), last_beat(dialect));
         let sql = format!(
-            "UPDATE outbox_consumer_instances SET expires_at = {deadline}
+            "UPDATE outbox_consumer_instances SET expires_at = {deadline}, heartbeat_at = {last_beat}, quiet_until = NULL
              WHERE consumer_name = $1 AND instance_id <> $2 AND expires_at > {deadline}"
         );
         autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), millis(LIVENESS_PROBE).into()]))
@@ -341,7 +415,7 @@ impl InstanceRow {
             "SELECT state = 'stopped' AS is_stopped, {} AS is_expired, -{} AS silence
              FROM outbox_consumer_instances WHERE consumer_name = $1 AND instance_id = $2",
             self.expiry_condition(),
-            dialect.millis_until("heartbeat_at")
+            dialect.millis_until(&last_beat(dialect))
         );
         autocommit::fetch_optional(db, &self.scope.statement(sql, [dialect.uuid(id)])).await
     }
@@ -381,11 +455,11 @@ impl InstanceRow {
     /// Returns the peers of this version with a heartbeat within [`INCIDENT_RETENTION`].
     pub(crate) async fn peers(&self, db: &DatabaseConnection) -> Result<Vec<Peer>, StoreError> {
         let dialect = self.scope.dialect();
-        let heartbeat = dialect.millis_until("heartbeat_at");
+        let heartbeat = dialect.millis_until(&last_beat(dialect));
         let started = dialect.millis_until("started_at");
         let sql = format!(
             "SELECT instance_id, isolated_event, -{heartbeat} AS silence, {heartbeat} - {started} AS lifetime,
-               running_events, {} AS has_crashed
+               running_events, {} AS has_crashed, quiet_until IS NOT NULL AS is_quiet
              FROM outbox_consumer_instances WHERE consumer_name = $1 AND state <> 'stopped' AND version = $2",
             self.expiry_condition()
         );

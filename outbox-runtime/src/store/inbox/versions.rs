@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DbErr, QueryResult};
 use uuid::Uuid;
 
-use super::instances::is_in_this_process;
+use super::instances::{is_in_this_process, last_beat};
 use crate::{
     db::{Decode as _, Dialect, FromRow, Row as _, StoreError},
     sort,
@@ -24,7 +24,7 @@ pub(crate) struct Member {
     pub(crate) has_stopped_cleanly: bool,
     pub(crate) started_at: DateTime<Utc>,
     pub(crate) heartbeat_at: DateTime<Utc>,
-    /// The time since `heartbeat_at`.
+    /// The time since `heartbeat_at`, or since the end of a promise.
     pub(crate) silence: Duration,
     pub(crate) refusal: Option<String>,
 }
@@ -59,7 +59,7 @@ impl Fleet {
                -{} AS silence, refusal
              FROM outbox_consumer_instances WHERE consumer_name = $1",
             dialect.now(),
-            dialect.millis_until("heartbeat_at")
+            dialect.millis_until(&last_beat(dialect))
         );
         Ok(Self(db.query_all_raw(dialect.statement(sql, [name.into()])).await?.decode::<Member>()?))
     }

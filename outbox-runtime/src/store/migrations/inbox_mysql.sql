@@ -189,6 +189,8 @@ CREATE TABLE outbox_consumer_instances (
   heartbeat_at datetime(6) NOT NULL,
   -- Other instances take over after this time.
   expires_at datetime(6),
+  -- Set while it runs alone and writes no heartbeats. It counts as beating at every moment until this time.
+  quiet_until datetime(6),
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn boolean NOT NULL DEFAULT false,
   reads_feed boolean NOT NULL DEFAULT false,

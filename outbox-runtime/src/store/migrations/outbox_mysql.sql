@@ -248,6 +248,8 @@ CREATE TABLE outbox_subscribers (
   subscription_id bigint NOT NULL,
   next_position bigint NOT NULL,
   heartbeat_until datetime(6) NOT NULL,
+  -- Whether the instance runs alone, and has set heartbeat_until far ahead instead of renewing it.
+  is_quiet boolean NOT NULL DEFAULT false,
   PRIMARY KEY (instance_id, slots)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

@@ -230,6 +230,8 @@ CREATE TABLE outbox_subscribers (
   subscription_id bigint NOT NULL,
   next_position bigint NOT NULL,
   heartbeat_until timestamptz NOT NULL,
+  -- Whether the instance runs alone, and has set heartbeat_until far ahead instead of renewing it.
+  is_quiet boolean NOT NULL DEFAULT false,
   PRIMARY KEY (instance_id, slots)
 );
 

@@ -226,6 +226,8 @@ CREATE TABLE outbox_subscribers (
   subscription_id INTEGER NOT NULL,
   next_position INTEGER NOT NULL,
   heartbeat_until INTEGER NOT NULL,
+  -- Whether the instance runs alone, and has set heartbeat_until far ahead instead of renewing it.
+  is_quiet INTEGER NOT NULL DEFAULT 0,
   PRIMARY KEY (instance_id, slots)
 );
 

@@ -11,14 +11,15 @@ use serde_json::json;
 use super::feed::BatchId;
 use crate::{
     db::{
-        Dialect, FromRow, Row as _, StoreError, autocommit,
+        Dialect, FromRow, Params, Row as _, StoreError, Subquery, autocommit,
         dialect::{json_list, millis},
         group_commit,
     },
-    store::quiet::Company,
+    store::quiet::{Company, PROMISE, Promise},
 };
 
 pub(crate) const SLOTS: usize = 64;
+pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(10);
 
 /// An instance's progress with a set of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromRow)]
@@ -97,12 +98,12 @@ pub(crate) async fn store(
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "INSERT INTO outbox_subscribers (subscription_id, instance_id, slots, next_position, heartbeat_until)
-         SELECT j.id, j.member_id, j.mask, j.reached, {} FROM {} WHERE {} {}",
+        "INSERT INTO outbox_subscribers (subscription_id, instance_id, slots, next_position, heartbeat_until, is_quiet)
+         SELECT j.id, j.member_id, j.mask, j.reached, {}, false FROM {} WHERE {} {}",
         dialect.after("$5"),
         integer_table(dialect, &["id", "member_id", "mask", "reached"]),
         write_condition(dialect),
-        dialect.upsert("instance_id, slots", &["next_position", "heartbeat_until"])
+        dialect.upsert("instance_id, slots", &["next_position", "heartbeat_until", "is_quiet"])
     );
     let rows = cursors.iter().map(|row| json!([row.subscription_id, row.instance_id, row.slots, row.next_position]));
     let statement = dialect.statement(sql, last.values(json_list(rows)).into_iter().chain([millis(ttl).into()]));
@@ -119,7 +120,7 @@ pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progres
     let ttl = dialect.millis_until("m.heartbeat_until");
     let sql = format!(
         "SELECT s.subscription_id, s.next_position AS reached, m.instance_id, m.slots, m.next_position,
-           {ttl} AS ttl
+           {ttl} AS ttl, m.is_quiet
          FROM outbox_subscriptions s LEFT JOIN outbox_subscribers m ON m.subscription_id = s.subscription_id"
     );
     let mut all = HashMap::new();
@@ -128,7 +129,7 @@ pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progres
         let floor = row.get("reached")?;
         let progress = all.entry(id).or_insert_with(|| Progress::new(floor));
         if let Some(ttl) = row.get("ttl")? {
-            progress.add(Cursor::from_row(&row)?, ttl, false);
+            progress.add(Cursor::from_row(&row)?, ttl, row.get("is_quiet")?);
         }
     }
     Ok(all)
@@ -172,16 +173,65 @@ pub(crate) async fn probe_liveness(
     let dialect = Dialect::of(db)?;
     let deadline = dialect.after("$2");
     let sql = format!(
-        "UPDATE outbox_subscribers SET heartbeat_until = {deadline}
+        "UPDATE outbox_subscribers SET heartbeat_until = {deadline}, is_quiet = false
          WHERE subscription_id = $1 AND slots <> 0 AND heartbeat_until > {deadline}"
     );
     autocommit::execute(db, &dialect.statement(sql, [subscription_id.into(), millis(limit).into()])).await.map(drop)
 }
 
+/// Makes the rows of `cursors` [quiet](crate::store::quiet), unless they have expired. [`watch`] shows the result.
+pub(crate) async fn promise(db: &DatabaseConnection, promise: Promise, cursors: &[Cursor]) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut params = Params::default();
+    let until = dialect.after(&params.bind(millis(PROMISE)));
+    let key =
+        |one: &Cursor| format!("instance_id = {} AND slots = {}", params.bind(one.instance_id), params.bind(one.slots));
+    let sql = format!(
+        "UPDATE outbox_subscribers SET heartbeat_until = {until}, is_quiet = true
+         WHERE ({}) AND heartbeat_until > {}{}",
+        cursors.iter().map(key).collect::<Vec<_>>().join(" OR "),
+        dialect.now(),
+        if promise == Promise::Renewal { " AND is_quiet" } else { "" }
+    );
+    group_commit::execute_chore(db, &dialect.statement(sql, params.0)).await.map(drop)
+}
+
+/// Reports work unless each of these instances has a quiet row and a subscription.
+pub(crate) fn watch(dialect: Dialect, instance_ids: Vec<i64>) -> Subquery {
+    let condition = format!(
+        "(SELECT count(DISTINCT m.instance_id) FROM outbox_subscribers m
+            JOIN outbox_subscriptions s ON s.subscription_id = m.subscription_id
+          WHERE m.is_quiet AND m.heartbeat_until > {} AND {}) <> $2",
+        dialect.now(),
+        dialect.in_list("m.instance_id", "$1")
+    );
+    let count = i64::try_from(instance_ids.len()).unwrap_or(i64::MAX);
+    Subquery::when(&condition, [dialect.list(instance_ids), count.into()])
+}
+
+/// Turns a subscription's quiet rows into ordinary ones that expire after `ttl`, except those of `own_id`.
+pub(crate) async fn challenge(
+    db: &DatabaseConnection,
+    subscription_id: i64,
+    own_id: Option<i64>,
+    ttl: Duration,
+) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let deadline = dialect.after("$3");
+    let sql = format!(
+        "UPDATE outbox_subscribers SET heartbeat_until = {deadline}, is_quiet = false
+         WHERE subscription_id = $1 AND instance_id <> $2 AND is_quiet AND heartbeat_until > {}",
+        dialect.now()
+    );
+    let values = [subscription_id.into(), own_id.unwrap_or(-1).into(), millis(ttl).into()];
+    autocommit::execute(db, &dialect.statement(sql, values)).await.map(drop)
+}
+
 /// Ends an instance's heartbeat, so that others take over its slots.
 pub(crate) async fn leave(db: &DatabaseConnection, instance_id: i64) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!("UPDATE outbox_subscribers SET heartbeat_until = {} WHERE instance_id = $1", dialect.now());
+    let now = dialect.now();
+    let sql = format!("UPDATE outbox_subscribers SET heartbeat_until = {now}, is_quiet = false WHERE instance_id = $1");
     autocommit::execute(db, &dialect.statement(sql, [instance_id.into()])).await.map(drop)
 }
 

@@ -5,7 +5,7 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::{
-    debezium,
+    cursors, debezium,
     feed::{self, END, HAS_FANOUT},
     owner,
     repair::audit_entry,
@@ -85,7 +85,7 @@ pub(crate) async fn claim(db: &DatabaseConnection, consumer: &str, inbox_id: &st
 }
 
 /// Deletes a subscription and appends an audit entry. Returns `false` if it does not exist or
-/// has a live instance.
+/// has a live instance, or a quiet one that has not had the time to answer a challenge.
 pub(crate) async fn remove(
     db: &DatabaseConnection,
     consumer: &str,
@@ -93,6 +93,9 @@ pub(crate) async fn remove(
     reason: &str,
 ) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
+    if let Some(subscription) = find(db, consumer).await? {
+        cursors::challenge(db, subscription.id, None, cursors::DEFAULT_LEASE).await?;
+    }
     let delete = format!(
         "DELETE FROM outbox_subscriptions WHERE consumer_name = $1
            AND subscription_id NOT IN (SELECT subscription_id FROM outbox_subscribers WHERE heartbeat_until > {})",

@@ -8,13 +8,13 @@ use std::{
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-use super::{query::millis_since, verify::received_names};
+use super::{query::millis_since, subscriptions, verify::received_names};
 use crate::{
     db::{ConnectionRef, Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
         documents::Documents,
         halts,
-        instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, LIVENESS_PROBE},
+        instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, LIVENESS_PROBE, last_beat},
         record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
         versions::{Fleet, Mismatch},
@@ -24,6 +24,9 @@ use crate::{
 /// A consumer or projection that has run and has not been removed.
 ///
 /// Instances report every two seconds, and within about a second of a change of state. Ages use the database clock.
+///
+/// An idle instance that runs alone on the database transport reports only changes. If it crashes, it counts as stopped
+/// once an event has waited for 30 seconds, or else within 13 minutes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
@@ -138,6 +141,7 @@ struct InstanceRow {
     loss_ms: Option<Duration>,
     paused_ms: Option<Duration>,
     is_expired: bool,
+    is_quiet: bool,
 }
 
 /// Reports the health of the consumers in this database, ordered by name.
@@ -149,20 +153,23 @@ struct InstanceRow {
 #[doc(alias("consumer lag", "heartbeat"))]
 pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let ages = ["started", "heartbeat", "progress", "error", "loss"]
+    let ages = ["started", "progress", "error", "loss"]
         .map(|name| format!("{} AS {name}_ms", millis_since(dialect, &format!("{name}_at"))))
         .join(", ");
     let now = dialect.now();
-    let paused = millis_since(dialect, "p.paused_at");
+    let [paused, heartbeat] = ["p.paused_at", &last_beat(dialect)].map(|time| millis_since(dialect, time));
     let sql = format!(
         "SELECT i.consumer_name, instance_id, instance_label, state, problem, last_error, lag_events,
-           {ages}, {paused} AS paused_ms, (expires_at <= {now}) IS TRUE AS is_expired
+           {ages}, {paused} AS paused_ms, {heartbeat} AS heartbeat_ms,
+           (expires_at <= {now}) IS TRUE AS is_expired, (quiet_until > {now}) IS TRUE AS is_quiet
          FROM outbox_consumer_instances i LEFT JOIN outbox_consumer_registry p ON p.consumer_name = i.consumer_name
          ORDER BY started_at, instance_id"
     );
     let entries = registry::list(db).await?;
     let mut consumers = BTreeMap::new();
-    for row in autocommit::fetch_all::<InstanceRow>(db, &dialect.statement(sql, [])).await? {
+    let mut rows: Vec<InstanceRow> = autocommit::fetch_all(db, &dialect.statement(sql, [])).await?;
+    date_quiet_rows(db, &mut rows).await?;
+    for row in rows {
         let entry = entries.iter().find(|entry| entry.name == row.consumer_name);
         let consumer = consumers.entry(row.consumer_name.clone()).or_insert_with(|| ConsumerHealth {
             name: row.consumer_name.clone(),
@@ -212,6 +219,22 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
         index.has_rejected_documents = failures.has_rejected;
     }
     Ok(consumers.into_values().collect())
+}
+
+/// Counts a quiet instance as silent since an event that it has not received in time, because that event would have made
+/// it resume its heartbeats. A report must not write, so it cannot challenge the row.
+async fn date_quiet_rows(db: &DatabaseConnection, rows: &mut [InstanceRow]) -> Result<(), StoreError> {
+    let is_reading = |row: &InstanceRow| row.is_quiet && row.state == ConsumerState::Running && row.paused_ms.is_none();
+    if !rows.iter().any(is_reading) {
+        return Ok(());
+    }
+    // Only an instance with the feed in this database becomes quiet.
+    let all = StoreError::unless_denied(subscriptions::list(db).await)?.unwrap_or_default();
+    for row in rows.iter_mut().filter(|row| is_reading(row)) {
+        let waited = all.iter().find(|one| one.consumer == row.consumer_name).and_then(|one| one.oldest);
+        row.heartbeat_ms = waited.filter(|waited| *waited >= HEARTBEAT_TIMEOUT).or(row.heartbeat_ms);
+    }
+    Ok(())
 }
 
 /// Where a consumer's events come from, as far as its inbox shows.

@@ -7,7 +7,10 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 use super::query::{fetch, millis_since};
 use crate::{
     db::{Dialect, FromRow, Row as _, StoreError},
-    store::outbox::{feed::END, route::Route},
+    store::{
+        inbox::instances::HEARTBEAT_TIMEOUT,
+        outbox::{feed::END, route::Route},
+    },
 };
 
 /// A consumer's subscription to the [database transport](crate::transport::DatabaseTransport).
@@ -21,7 +24,8 @@ pub struct SubscriptionInfo {
     pub backlog: u64,
     /// The approximate time since the first of those events was recorded or replayed, or `None` without a backlog.
     pub oldest: Option<Duration>,
-    /// The number of instances with a current heartbeat.
+    /// The number of instances with a current heartbeat. An idle one that runs alone writes none, and counts until an
+    /// event has waited for 30 seconds, or for at most twelve minutes after a crash.
     pub instances: u64,
     /// For how long it has kept cleanup from deleting any event, because its consumer is waiting or catching up.
     pub protects_log_for: Option<Duration>,
@@ -31,11 +35,13 @@ impl FromRow for SubscriptionInfo {
     fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
         let backlog = row.get::<Option<u64>>("backlog")?.unwrap_or(0);
         let oldest = (backlog > 0).then_some(row.get::<Option<Duration>>("age_ms")?.unwrap_or_default());
+        // A quiet instance resumes its heartbeats when it receives an event.
+        let is_overdue = oldest >= Some(HEARTBEAT_TIMEOUT);
         Ok(Self {
             consumer: row.get("consumer_name")?,
             backlog,
             oldest,
-            instances: row.get("instances")?,
+            instances: row.get(if is_overdue { "beating" } else { "instances" })?,
             protects_log_for: row.get("protected_ms")?,
         })
     }
@@ -62,11 +68,14 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo
     let protected = millis_since(dialect, "s.protected_at");
     let queue = Route::Feed.queue(dialect);
     let age = backlog_age(dialect);
+    let instances = format!(
+        "SELECT count(DISTINCT m.instance_id) FROM outbox_subscribers m
+         WHERE m.subscription_id = s.subscription_id AND m.heartbeat_until > {now}"
+    );
     let sql = format!(
         "SELECT s.consumer_name, {protected} AS protected_ms, {END} - s.next_position
              + (SELECT count(*) FROM {queue}) AS backlog, {age} AS age_ms,
-           (SELECT count(DISTINCT m.instance_id) FROM outbox_subscribers m
-            WHERE m.subscription_id = s.subscription_id AND m.heartbeat_until > {now}) AS instances
+           ({instances}) AS instances, ({instances} AND (NOT m.is_quiet OR m.slots = 0)) AS beating
          FROM outbox_subscriptions s ORDER BY s.consumer_name"
     );
     fetch(db, &sql, &[]).await

@@ -18,7 +18,11 @@ use crate::{
         dialect::{json_list, millis, mysql},
     },
     store::{
-        inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
+        inbox::{
+            after_name,
+            instances::{HEARTBEAT_TIMEOUT, last_beat},
+            parse_key,
+        },
         outbox::route::Route,
     },
 };
@@ -164,7 +168,8 @@ pub(crate) async fn outlook(db: &DatabaseConnection, consumer: &str, within: Dur
     let limit = dialect.after("$3");
     let active = format!(
         "SELECT 1 FROM outbox_consumer_instances i WHERE i.consumer_name = $1
-           AND i.state NOT IN ('stopped', 'stalled') AND i.heartbeat_at > {cutoff}"
+           AND i.state NOT IN ('stopped', 'stalled') AND {} > {cutoff}",
+        last_beat(dialect)
     );
     let sql = format!(
         "SELECT (r.paused_at IS NULL AND EXISTS ({active})) AS is_active,

@@ -248,6 +248,8 @@ CREATE TABLE outbox_subscribers (
   subscription_id bigint NOT NULL,
   next_position bigint NOT NULL,
   heartbeat_until datetime(6) NOT NULL,
+  -- Whether the instance runs alone, and has set heartbeat_until far ahead instead of renewing it.
+  is_quiet boolean NOT NULL DEFAULT false,
   PRIMARY KEY (instance_id, slots)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -522,6 +524,8 @@ CREATE TABLE outbox_consumer_instances (
   heartbeat_at datetime(6) NOT NULL,
   -- Other instances take over after this time.
   expires_at datetime(6),
+  -- Set while it runs alone and writes no heartbeats. It counts as beating at every moment until this time.
+  quiet_until datetime(6),
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn boolean NOT NULL DEFAULT false,
   reads_feed boolean NOT NULL DEFAULT false,

@@ -230,6 +230,8 @@ CREATE TABLE outbox_subscribers (
   subscription_id bigint NOT NULL,
   next_position bigint NOT NULL,
   heartbeat_until timestamptz NOT NULL,
+  -- Whether the instance runs alone, and has set heartbeat_until far ahead instead of renewing it.
+  is_quiet boolean NOT NULL DEFAULT false,
   PRIMARY KEY (instance_id, slots)
 );
 
@@ -791,6 +793,8 @@ CREATE TABLE outbox_consumer_instances (
   heartbeat_at timestamptz NOT NULL,
   -- Other instances take over after this time.
   expires_at timestamptz,
+  -- Set while it runs alone and writes no heartbeats. It counts as beating at every moment until this time.
+  quiet_until timestamptz,
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn boolean NOT NULL DEFAULT false,
   reads_feed boolean NOT NULL DEFAULT false,

@@ -226,6 +226,8 @@ CREATE TABLE outbox_subscribers (
   subscription_id INTEGER NOT NULL,
   next_position INTEGER NOT NULL,
   heartbeat_until INTEGER NOT NULL,
+  -- Whether the instance runs alone, and has set heartbeat_until far ahead instead of renewing it.
+  is_quiet INTEGER NOT NULL DEFAULT 0,
   PRIMARY KEY (instance_id, slots)
 );
 
@@ -488,6 +490,8 @@ CREATE TABLE outbox_consumer_instances (
   heartbeat_at INTEGER NOT NULL,
   -- Other instances take over after this time.
   expires_at INTEGER,
+  -- Set while it runs alone and writes no heartbeats. It counts as beating at every moment until this time.
+  quiet_until INTEGER,
   -- Whether it is stopping or stalled, and therefore gives up its lease.
   is_withdrawn INTEGER NOT NULL DEFAULT 0,
   reads_feed INTEGER NOT NULL DEFAULT 0,

@@ -4,12 +4,14 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use outbox_runtime::{
-    Consumer, Delivery, Service, Tx,
+    Consumer, Delivery, Service, ServiceBuilder, Tx,
     consumer::{ConsumerState, effects::Effects},
+    transport::DatabaseTransport,
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb,
     consumer::{Added, Broker, add, event, make_ledger, until},
+    database_transport::{create_tables, open},
     fixtures::tally::Opened,
     proxy::Wiretap,
     wait::{eventually, within},
@@ -46,7 +48,15 @@ async fn idle_consumer_runs_one_statement_per_second() {
 
 /// Starts the projections `view_0`, `view_1` and so on, and waits until they have become idle.
 async fn start_projections(db: &TestDb, pool: &DatabaseConnection, count: usize) -> Service {
-    let mut service = Service::builder(pool.clone());
+    start_in(db, Service::builder(pool.clone()), count).await
+}
+
+/// Like [`start_projections`], but the feed is on another pool, so that they keep writing heartbeats.
+async fn start_beating_projections(db: &TestDb, pool: &DatabaseConnection, count: usize) -> Service {
+    start_in(db, Service::builder(pool.clone()).transport(DatabaseTransport::new(db.conn.clone())), count).await
+}
+
+async fn start_in(db: &TestDb, mut service: ServiceBuilder, count: usize) -> Service {
     for index in 0..count {
         let name = format!("view_{index}");
         db.run(&format!("CREATE TABLE IF NOT EXISTS {name} (id bigint PRIMARY KEY)")).await;
@@ -66,7 +76,7 @@ async fn wait_for_writes(db: &TestDb, table: &str, column: &str, rows: usize) {
 
 #[databases(extended(postgres, mariadb))]
 async fn locked_rows_do_not_delay_other_readers(db: TestDb) {
-    let _service = start_projections(&db, &db.connect_with(10).await, 6).await;
+    let _service = start_beating_projections(&db, &db.connect_with(10).await, 6).await;
     let lock = db.begin().await;
     for index in 0..4 {
         let filter = format!("WHERE consumer_name = 'view_{index}'");
@@ -127,6 +137,9 @@ async fn reader_with_an_exhausted_pool_stays_alive_but_gives_up_its_work(db: Tes
     let pool = db.connect_with(4).await;
     let _first = start_projections(&db, &pool, 1).await;
     let held = within(try_join_all((0..4).map(|_| pool.begin()))).await.unwrap();
+    // An instance without work does not check its pool.
+    create_tables(&db).await;
+    let _ = open(&db, 1, 1).await;
     let second = start_projections(&db, &db.connect_with(4).await, 1).await;
     let mut status = second.status().consumer("view_0").unwrap();
     until(&mut status, |status| status.state() == ConsumerState::Running).await;
@@ -204,7 +217,7 @@ async fn lease_survives_an_unresponsive_heartbeat_connection(db: TestDb) {
     const HEARTBEAT: &str = "INTO outbox_consumer_instances";
 
     let tap = Wiretap::start(db.address().to_owned()).await;
-    let _service = start_projections(&db, &tap.pool(&db, 6).await, 1).await;
+    let _service = start_beating_projections(&db, &tap.pool(&db, 6).await, 1).await;
     tap.block(Some(HEARTBEAT));
     tap.take();
     tap.wait_until(|statements| statements.iter().any(|sql| sql.contains(HEARTBEAT))).await;
