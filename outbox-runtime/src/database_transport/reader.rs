@@ -132,6 +132,8 @@ struct Reader {
     store_at: Instant,
     heartbeat_at: Instant,
     maintain_at: Instant,
+    /// When the last maintenance ended, if it has left no work.
+    maintained_at: Option<Instant>,
 }
 
 impl Reader {
@@ -162,6 +164,7 @@ impl Reader {
             store_at: now,
             heartbeat_at: now,
             maintain_at: now,
+            maintained_at: None,
         }
     }
 
@@ -252,7 +255,7 @@ impl Reader {
             return Ok(());
         }
         self.follow_assignments().await;
-        if self.maintain_at <= Instant::now() {
+        if self.is_maintenance_due() {
             step(Box::pin(self.maintain())).await?;
         }
         if self.poll_at.is_some_and(|at| at.max(self.paced_until) <= Instant::now()) {
@@ -527,7 +530,15 @@ impl Reader {
         Ok(())
     }
 
+    /// A quiet reader that has not polled since the last maintenance repeats it only among the chores.
+    fn is_maintenance_due(&self) -> bool {
+        let is_quiet = self.subscribers.iter().all(|one| one.quietness.is_quiet());
+        let idle_since = self.maintained_at.filter(|at| is_quiet && self.polled_at < *at);
+        idle_since.map_or(self.maintain_at, |at| at + tick::CHORE_INTERVAL) <= Instant::now()
+    }
+
     async fn maintain(&mut self) -> Result<(), StoreError> {
+        self.maintained_at = None;
         // A reader that cannot see the events must not look healthy.
         Schema::Outbox.check_settings(&self.db).await?;
         self.label = database::label(&self.db).await?;
@@ -538,8 +549,10 @@ impl Reader {
             let has_discarded = fanout::delete_discarded(&self.db).await?;
             if feed::trim(&self.db, self.last.end).await? || has_discarded {
                 self.maintain_at = Instant::now() + STORE_INTERVAL;
+                return Ok(());
             }
         }
+        self.maintained_at = Some(Instant::now());
         Ok(())
     }
 }

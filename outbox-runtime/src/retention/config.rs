@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::settings::{apply_settings, optional_duration};
+use crate::{
+    db::tick::CHORE_INTERVAL,
+    settings::{apply_settings, optional_duration},
+};
 
 /// Controls how often cleanup runs and how much load it causes. The defaults suit a busy database.
 ///
@@ -31,7 +34,8 @@ impl Default for CleanupConfig {
 impl CleanupConfig {
     /// Sets the time from the end of one pass to the start of the next, across all processes.
     ///
-    /// Defaults to 1 minute. Clamped to between 10 ms and 24 hours.
+    /// Defaults to 1 minute. Clamped to between 10 ms and 24 hours. After a pass that has deleted nothing, the next one
+    /// waits ten times as long, but this extends the interval to at most ten minutes.
     pub fn interval(mut self, interval: Duration) -> Self {
         self.interval = interval.clamp(Duration::from_millis(10), Duration::from_hours(24));
         self
@@ -52,6 +56,11 @@ impl CleanupConfig {
     pub fn pause_factor(mut self, factor: u32) -> Self {
         self.pause_factor = factor;
         self
+    }
+
+    /// Returns the interval after a pass that has deleted nothing.
+    pub(super) fn idle_interval(&self) -> Duration {
+        CHORE_INTERVAL.min(self.interval * 10).max(self.interval)
     }
 
     pub(super) fn pause_after(&self, batch_duration: Duration) -> Duration {

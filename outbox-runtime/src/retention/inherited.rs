@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Seven days. Inbox rows also serve verifications and erasure reports, however short the log's retention is.
-const MIN_RETENTION_MS: i64 = 7 * 24 * 3_600 * 1_000;
+pub(super) const MIN_RETENTION_MS: i64 = 7 * 24 * 3_600 * 1_000;
 
 /// Returns the retention that `consumer` currently inherits, or `None` if it must keep its rows.
 pub(super) async fn retention_ms(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
@@ -12,15 +12,18 @@ use super::{
     runner::CleanupRunner,
 };
 use crate::{
-    db::{StoreError, with_deadlines, with_timeout},
+    db::{Dialect, Probe, StoreError, tick, with_deadlines, with_timeout},
     store::{
-        cleanup::lease::{CleanupTask, DEFAULT_LEASE, advertise_retention},
+        cleanup::lease::{CleanupTask, advertise_retention, watch_retention},
+        quiet::PROMISE,
         stats::database,
     },
     telemetry::{chain, quiet},
 };
 
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the advertisement is checked, because a failover can lose it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings that relays and services share.
@@ -69,16 +72,12 @@ impl LogRetention {
     ) -> Result<impl Future<Output = ()>, StoreError> {
         let runner = self.runner(&db, CleanupTask::log(&db)?).await?;
         advertise(&db, policy).await?;
+        let mut probe = Probe::new(&db, CHECK_INTERVAL);
+        probe.set(watch_retention(Dialect::of(&db)?, policy.retention_ms()));
         let shutdown = CancellationToken::new();
         let token = shutdown.clone();
         let task = crate::task::spawn(async move {
-            let renew = async {
-                while token.run_until_cancelled(sleep(RENEWAL_INTERVAL)).await.is_some() {
-                    if let Err(error) = advertise(&db, policy).await {
-                        tracing::warn!(error = chain(&error), "failed to renew the retention; retrying");
-                    }
-                }
-            };
+            let renew = token.run_until_cancelled(keep_advertised(probe, policy));
             let clean = async {
                 if let Some(runner) = runner
                     && token.run_until_cancelled(subscribed.cancelled()).await.is_some()
@@ -96,7 +95,17 @@ impl LogRetention {
     }
 }
 
+/// Renews the advertisement with the other chores, and whenever the watch cannot find it.
+async fn keep_advertised(mut probe: Probe, policy: Retention) {
+    loop {
+        probe.wait(Some(Instant::now() + tick::align_write(tick::CHORE_INTERVAL))).await;
+        while let Err(error) = advertise(probe.db(), policy).await {
+            tracing::warn!(error = chain(&error), "failed to renew the retention; retrying");
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
 async fn advertise(db: &DatabaseConnection, policy: Retention) -> Result<(), StoreError> {
-    let statement = Box::pin(advertise_retention(db, policy.retention_ms(), DEFAULT_LEASE));
-    with_timeout(DEFAULT_LEASE / 2, quiet(statement)).await
+    with_timeout(WRITE_TIMEOUT, quiet(Box::pin(advertise_retention(db, policy.retention_ms(), PROMISE)))).await
 }

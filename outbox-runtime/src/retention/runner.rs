@@ -13,9 +13,13 @@ use super::{
     status::{CleanupReport, CleanupStatus, StatusReporter},
 };
 use crate::{
-    db::StoreError,
+    db::{ServicePool, StoreError},
     store::{
-        cleanup::lease::{CleanupLease, CleanupTask, TaskState},
+        cleanup::{
+            inbox,
+            lease::{CleanupLease, CleanupTask, TaskState},
+            log,
+        },
         stats::subscriptions,
     },
     telemetry::{chain, metrics, quiet},
@@ -101,8 +105,11 @@ impl CleanupRunner {
         {
             return;
         }
+        let pool = ServicePool::of(self.task.db());
+        let reader = self.task.on(pool.idle());
+        let mut is_first = true;
         loop {
-            let delay = match self.run_if_due(&shutdown, &mut reporter).await {
+            let delay = match self.run_if_due(&reader, &mut is_first, &shutdown, &mut reporter).await {
                 Ok(delay) => delay,
                 Err(error) => {
                     self.report_failure(&mut reporter, "failed to clean up the event log", &error);
@@ -118,26 +125,47 @@ impl CleanupRunner {
         }
     }
 
-    /// Runs a pass if one is due and the lease is free. Returns the delay until the next poll.
+    /// Runs a pass if one is due, a row has expired and the lease is free. Returns the delay until the next poll.
+    ///
+    /// Claiming the lease is a write, so an idle process only reads, through `reader`.
     async fn run_if_due(
         &self,
+        reader: &CleanupTask,
+        is_first: &mut bool,
         shutdown: &CancellationToken,
         reporter: &mut StatusReporter,
     ) -> Result<Duration, StoreError> {
-        let retention_ms = if self.inherits {
-            quiet(Box::pin(inherited::retention_ms(self.task.db(), self.task.name(), self.of_service))).await?
-        } else {
+        let idle_interval = self.config.idle_interval();
+        let retention_ms = if !self.inherits {
             Some(self.retention_ms)
+        } else if quiet(inbox::has_expired(reader, inherited::MIN_RETENTION_MS)).await? {
+            quiet(Box::pin(inherited::retention_ms(reader.db(), reader.name(), self.of_service))).await?
+        } else {
+            None
         };
-        let Some(retention_ms) = retention_ms else { return Ok(self.config.interval) };
-        let state = quiet(self.task.load_or_create()).await?;
+        let Some(retention_ms) = retention_ms else { return Ok(idle_interval) };
+        let state = quiet(reader.load_or_create()).await?;
         let retained_forever = is_forever(state.longest_retention_ms);
         reporter.update(|status| status.retained_forever = retained_forever);
         let available_in = state.due_in.max(state.lease_remaining);
         if !available_in.is_zero() {
             return Ok(available_in);
         }
-        if !retained_forever && let Some(lease) = quiet(self.task.claim(&state)).await? {
+        if retained_forever {
+            return Ok(idle_interval);
+        }
+        // The first pass on the log reports a mistake in the deployment, long before an event expires.
+        let is_needed = if reader.is_log() {
+            *is_first || quiet(log::needs_pass(reader, retention_ms.max(state.longest_retention_ms))).await?
+        } else {
+            quiet(inbox::has_expired(reader, retention_ms)).await?
+        };
+        if !is_needed {
+            reporter.update(|status| (status.passes, status.kept) = (status.passes + 1, 0));
+            return Ok(idle_interval);
+        }
+        if let Some(lease) = quiet(self.task.claim(&state)).await? {
+            *is_first = false;
             self.run_pass(lease, &state, retention_ms, shutdown, reporter).await;
         }
         Ok(self.config.interval)
@@ -174,7 +202,11 @@ impl CleanupRunner {
         }
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             // An interrupted pass stays due, so that another process can continue immediately.
-            let due_in = if matches!(result, Ok(false)) { Duration::ZERO } else { self.config.interval };
+            let due_in = match result {
+                Ok(false) => Duration::ZERO,
+                Ok(true) | Err(CleanupError::KeptForProjection(_)) if counted == 0 => self.config.idle_interval(),
+                _ => self.config.interval,
+            };
             if let Err(error) = quiet(lease.release(due_in)).await {
                 let context = "failed to release the cleanup lease; waiting for it to expire";
                 self.report_failure(reporter, context, &error);

@@ -251,7 +251,7 @@ impl ServiceBuilder {
     /// Cleanup begins once all consumers of the service have subscribed.
     ///
     /// The longest retention of any live service or relay applies. A service without a relay counts as live for up to
-    /// 30 seconds after it has stopped.
+    /// twelve minutes after it has stopped.
     ///
     /// The service's consumers and projections that read this log keep their inbox rows equally long, and for at least
     /// seven days. That excludes those with an [`inbox_retention`](ConsumerBuilder::inbox_retention), and those that

@@ -9,7 +9,7 @@ use sea_orm::{ConnectionTrait as _, Value};
 use uuid::Uuid;
 
 use super::{
-    lease::CleanupLease,
+    lease::{CleanupLease, CleanupTask},
     scan::{Cursor, ExpiredBatch},
 };
 use crate::{
@@ -36,6 +36,19 @@ const NOT_ERASURE: &str =
 
 /// How far a producer's clock may be ahead, so that an event appears to be newer than its inbox row.
 const CLOCK_MARGIN_MS: i64 = 60_000;
+
+/// Returns whether a row has expired, apart from those that are always kept.
+pub(crate) async fn has_expired(task: &CleanupTask, retention_ms: i64) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(task.db())?;
+    let sql = format!(
+        "SELECT 1 FROM outbox_consumer_processed e {}
+         WHERE consumer_name = $1 AND processed_at < {} AND {NOT_ERASURE} ORDER BY processed_at LIMIT 1",
+        dialect.force_index("outbox_consumer_processed_age"),
+        dialect.cutoff("$2")
+    );
+    let statement = dialect.statement(sql, [task.name().into(), retention_ms.into()]);
+    Ok(autocommit::query_one(task.db(), &statement).await?.is_some())
+}
 
 /// Reads up to `limit` expired rows after `cursor`, and records their expiry in the registry. Unhandled events stay
 /// while their type has a handler.

@@ -9,12 +9,12 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 use uuid::Uuid;
 
 use crate::{
-    db::{Dialect, Row as _, StoreError, autocommit, dialect::millis},
+    db::{Dialect, Row as _, StoreError, Subquery, autocommit, dialect::millis, group_commit},
     store::stats::subscriptions,
 };
 
 /// Duration of the cleanup lease. Relays use the duration of their lane leases instead.
-pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 /// The minimum time between two warnings about events that cannot expire, across all processes.
 const WARNING_INTERVAL: Duration = Duration::from_hours(24);
@@ -59,11 +59,19 @@ pub(crate) async fn advertise_retention(
         dialect.upsert("retention_ms", &["heartbeat_until"])
     );
     let values: [Value; 2] = [retention_ms.into(), millis(ttl).into()];
-    autocommit::execute(db, &dialect.statement(sql, values)).await.map(drop)
+    group_commit::execute_chore(db, &dialect.statement(sql, values)).await.map(drop)
+}
+
+/// Reports work if the advertisement of a retention is missing or has expired.
+pub(crate) fn watch_retention(dialect: Dialect, retention_ms: i64) -> Subquery {
+    let now = dialect.now();
+    let condition =
+        format!("NOT EXISTS (SELECT 1 FROM outbox_retentions WHERE retention_ms = $1 AND heartbeat_until > {now})");
+    Subquery::when(&condition, [retention_ms.into()])
 }
 
 /// One process's handle to the row that stores a cleanup lease.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CleanupTask {
     db: DatabaseConnection,
     dialect: Dialect,
@@ -107,6 +115,11 @@ impl CleanupTask {
     /// Makes the task claim leases of `ttl` under the ID of a relay.
     pub(crate) fn for_relay(self, owner: String, ttl: Duration) -> Self {
         Self { owner, ttl, ..self }
+    }
+
+    /// Returns the same task on another pool of its database.
+    pub(crate) fn on(&self, db: &DatabaseConnection) -> Self {
+        Self { db: db.clone(), ..self.clone() }
     }
 
     /// Returns whether this task cleans the event log instead of an inbox.

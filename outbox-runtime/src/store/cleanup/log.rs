@@ -11,7 +11,7 @@ use sea_orm::{
 use uuid::Uuid;
 
 use super::{
-    lease::{CleanupLease, longest_retention},
+    lease::{CleanupLease, CleanupTask, longest_retention},
     scan::{Cursor, ExpiredBatch},
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
         begin, read_committed,
     },
     fault::{Mutation, is_mutated},
-    store::outbox::{completion::delete_by_id, log::oldest_unread},
+    store::outbox::{completion::delete_by_id, debezium, log::oldest_unread},
 };
 
 /// Returns SQL for the effective retention and for half of it, as intervals. On PostgreSQL, the query must join `k`.
@@ -59,6 +59,18 @@ fn deletable_condition(dialect: Dialect) -> String {
           AND NOT EXISTS (SELECT 1 FROM outbox_published u{join} WHERE u.event_id = e.event_id
             AND u.published_at >= {now} - {retention} AND u.published_at > e.recorded_at + {half}{barrier}))"
     )
+}
+
+/// Returns whether an event is older than the retention, or Debezium publishes the log, whose connector a pass checks.
+pub(crate) async fn needs_pass(task: &CleanupTask, retention_ms: i64) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(task.db())?;
+    let sql = format!(
+        "SELECT 1 FROM outbox_events {} WHERE recorded_at < {} ORDER BY recorded_at LIMIT 1",
+        dialect.force_index("outbox_events_recorded"),
+        dialect.cutoff("$1")
+    );
+    let has_expired = autocommit::query_one(task.db(), &dialect.statement(sql, [retention_ms.into()])).await?.is_some();
+    Ok(has_expired || debezium::slot(task.db()).await?.is_some())
 }
 
 /// Reads up to `limit` expired events after `cursor`.

@@ -238,11 +238,15 @@ pub(crate) async fn leave(db: &DatabaseConnection, instance_id: i64) -> Result<(
 /// Deletes the cursors that have no heartbeat and add nothing to their subscription's floor.
 pub(crate) async fn delete_obsolete(db: &DatabaseConnection) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!(
-        "DELETE FROM outbox_subscribers WHERE heartbeat_until < {} AND NOT EXISTS (
+    let rows = format!(
+        "FROM outbox_subscribers WHERE heartbeat_until < {} AND NOT EXISTS (
            SELECT 1 FROM outbox_subscriptions s WHERE s.subscription_id = outbox_subscribers.subscription_id
              AND s.next_position < outbox_subscribers.next_position)",
         dialect.now()
     );
-    autocommit::execute(db, &dialect.statement(sql, [])).await.map(drop)
+    // On SQLite, even a deletion of no rows would wait for the write lock.
+    if autocommit::query_one(db, &dialect.statement(format!("SELECT 1 {rows} LIMIT 1"), [])).await?.is_some() {
+        autocommit::execute(db, &dialect.statement(format!("DELETE {rows}"), [])).await?;
+    }
+    Ok(())
 }

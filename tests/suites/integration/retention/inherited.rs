@@ -20,12 +20,13 @@ use outbox_test_support::{
     wait::within,
 };
 
-/// Waits until a whole pass of `billing` has begun and ended, and returns the number of its inbox rows.
-async fn rows_after_a_pass(db: &TestDb) -> i64 {
-    let row = "FROM outbox_consumer_registry WHERE consumer_name = 'billing'";
-    let fence = db.count(&format!("SELECT fence {row}")).await;
-    db.until(&format!("SELECT count(*) {row} AND fence >= {fence} + 3"), 1).await;
-    db.count("SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name = 'billing'").await
+/// Waits until `billing` has this number of inbox rows, and asserts that further passes keep them.
+async fn assert_cleanup_keeps(db: &TestDb, rows: i64) {
+    let count = "SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name = 'billing'";
+    db.until(count, rows).await;
+    // A pass that finds nothing leaves no trace. This is the time for five of them.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(db.count(count).await, rows);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -60,10 +61,10 @@ async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db:
         builder = builder.add_consumer(added, source);
     }
     let hour = within(builder.start()).await.unwrap();
-    assert_eq!(rows_after_a_pass(&db).await, 2);
+    assert_cleanup_keeps(&db, 2).await;
     month.stop().await.unwrap();
     age(&db, "outbox_retentions", "heartbeat_until", 1, "retention_ms > 3600000").await;
-    assert_eq!(rows_after_a_pass(&db).await, 1);
+    assert_cleanup_keeps(&db, 1).await;
     hour.stop().await.unwrap();
     drop(brokers);
     assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_processed WHERE consumer_name <> 'billing'").await, 12);

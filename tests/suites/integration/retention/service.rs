@@ -140,13 +140,13 @@ async fn warnings(work: impl Future<Output = ()>) -> Vec<String> {
     text.lines().filter(|line| line.contains("WARN") && line.contains("from expiring")).map(str::to_owned).collect()
 }
 
-/// Runs two replicas with a retention of an hour, until they have made several passes.
-async fn clean(db: &TestDb) {
+/// Runs two replicas with a retention of an hour, until they have made this number of passes. Unless an event has
+/// expired, each makes only one.
+async fn clean(db: &TestDb, passes: i64) {
+    let fence = db.count("SELECT COALESCE(max(fence), 0) FROM outbox_cleanup_leases").await;
     let start = async || service(db, Retention::For(HOUR)).start().await.unwrap();
     let replicas = [start().await, start().await];
-    db.until("SELECT count(*) FROM outbox_cleanup_leases", 1).await;
-    let fence = db.count("SELECT fence FROM outbox_cleanup_leases").await;
-    db.until(&format!("SELECT count(*) FROM outbox_cleanup_leases WHERE fence > {fence} + 3"), 1).await;
+    db.until(&format!("SELECT count(*) FROM outbox_cleanup_leases WHERE fence >= {fence} + {passes}"), 1).await;
     for replica in replicas {
         replica.stop().await.unwrap();
     }
@@ -158,13 +158,13 @@ async fn assert_names_a_stopped_subscription_once_a_day(kind: Kind) {
     connect(&new_transport(&db), "mail").await.disconnect().await;
     db.run("DELETE FROM outbox_subscribers").await;
     let _ = open(&db, 1, 2).await;
-    assert_eq!(warnings(clean(&db)).await, [""; 0], "a restart keeps no expired event");
+    assert_eq!(warnings(clean(&db, 2)).await, [""; 0], "a restart keeps no expired event");
 
     // The events are still in the queue on the first day, and in the feed afterwards.
     let mut running = None;
     for hours in [2, 24] {
         advance_clock(&db.conn, hours * HOUR).await.unwrap();
-        let found = warnings(clean(&db)).await;
+        let found = warnings(clean(&db, 4)).await;
         assert!(matches!(&found[..], [line] if line.contains("consumer=\"mail\"")), "{found:?}");
         if running.is_none() {
             // This one is as far behind, but is being read.
@@ -173,7 +173,7 @@ async fn assert_names_a_stopped_subscription_once_a_day(kind: Kind) {
         }
     }
     advance_clock(&db.conn, 23 * HOUR).await.unwrap();
-    assert_eq!(warnings(clean(&db)).await, [""; 0]);
+    assert_eq!(warnings(clean(&db, 4)).await, [""; 0]);
 }
 
 #[tokio::test]
@@ -207,7 +207,7 @@ async fn cleanup_names_a_paused_subscription() {
     db.until(readers, 0).await;
     let _ = open(&db, 1, 2).await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-    let found = warnings(clean(&db)).await;
+    let found = warnings(clean(&db, 4)).await;
     assert!(matches!(&found[..], [line] if line.contains("consumer=\"mail\"")), "{found:?}");
 }
 
@@ -218,6 +218,6 @@ async fn cleanup_names_a_stopped_projection_that_keeps_the_log() {
     let earlier = Service::builder(db.conn.clone())
         .projection("totals", |totals| totals.table("totals").on(async |_: TallyEvent, _: Delivery, _: &Tx| Ok(())));
     earlier.start().await.unwrap().stop().await.unwrap();
-    let found = warnings(clean(&db)).await;
+    let found = warnings(clean(&db, 2)).await;
     assert!(matches!(&found[..], [line] if line.contains("consumer=\"totals\"")), "{found:?}");
 }
