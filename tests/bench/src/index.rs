@@ -177,7 +177,9 @@ fn describe(order: &Model) -> String {
     format!("order {} for {} cents, in a document of an ordinary size", order.id, order.cents)
 }
 
-struct Orders {
+/// By default, this index discards its documents.
+#[derive(Default)]
+pub(crate) struct Orders {
     engine: Option<DatabaseConnection>,
     sent: Arc<AtomicUsize>,
 }

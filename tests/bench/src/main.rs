@@ -135,8 +135,11 @@ enum Suite {
     Verify(verify::VerifyArguments),
     /// Measures the time to sample all gauges with a large backlog.
     Sample(sample::SampleArguments),
-    /// Counts the statements and commits of an idle service.
+    /// Counts the statements, connections and commits of an idle service.
     Idle(idle::IdleArguments),
+    /// Child process of `idle`. Prints the result of one case.
+    #[command(hide = true)]
+    IdleChild(idle::IdleChildArguments),
     /// Measures idle CPU use and the delay caused by a slow aggregate.
     Overhead(overhead::OverheadArguments),
     /// Measures the peak memory use of a relay, a replay and a consumer with a backlog of large events.
@@ -200,6 +203,7 @@ impl Suite {
             Self::Soak(_) => (postgres, false),
             Self::SoakChild(_)
             | Self::ProjectionChild { .. }
+            | Self::IdleChild(_)
             | Self::IndexChild(_)
             | Self::ModifyEachChild { .. }
             | Self::SagaChild { .. }
@@ -279,6 +283,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         Suite::Evolution(arguments) => evolution::run(&arguments).await,
         Suite::Sample(arguments) => sample::run(&arguments).await,
         Suite::Idle(arguments) => idle::run(&arguments).await,
+        Suite::IdleChild(arguments) => idle::run_child(&arguments).await,
         Suite::Overhead(arguments) => overhead::run(&arguments).await,
         Suite::Memory(arguments) => memory::run(&arguments).await,
         Suite::MemoryChild { role, url, events } => memory::run_child(role, &url, events).await,

@@ -61,7 +61,7 @@ enum Variant {
     Handwritten,
 }
 
-fn saga() -> Result<Saga> {
+pub(crate) fn saga() -> Result<Saga> {
     let day = Duration::from_hours(24);
     let work = |state: &State| Work { id: state.id };
     let builder = Saga::builder("job")
