@@ -8,6 +8,7 @@ mod grants;
 mod least_privilege;
 mod operator;
 mod producer;
+mod quiet;
 mod relay;
 mod service;
 

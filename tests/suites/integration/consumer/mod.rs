@@ -2,6 +2,7 @@
 
 mod long_calls;
 pub mod mailer;
+mod quiet;
 
 pub mod added_handler;
 pub mod aggregate_key;
