@@ -11,6 +11,9 @@ use crate::{db::StoreError, store::copy};
 /// then run no effects. The value `offline` allows only the database transport, and `own-broker` also allows brokers.
 /// A process with this variable does not start on an unmarked database. Call this as the owner of the tables.
 ///
+/// A fresh copy has the heartbeats of the original's instances, which last for minutes if they were idle. This call then
+/// shortens them and fails, and succeeds when it is repeated 30 seconds later.
+///
 /// # Errors
 /// Returns [`AdminError::InUse`], [`AdminError::Invalid`] or [`AdminError::Store`].
 #[doc(alias("staging", "OUTBOX_COPY"))]

@@ -9,7 +9,8 @@ use crate::{
     telemetry,
 };
 
-/// An error from a repair, a verification or another administrative operation. A rejected request changes nothing.
+/// An error from a repair, a verification or another administrative operation. A rejected request changes nothing,
+/// except that it may ask idle instances for a heartbeat.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {

@@ -31,6 +31,9 @@ pub async fn subscriptions(db: &DatabaseConnection) -> Result<Vec<SubscriptionIn
 /// The inbox is not changed. If the consumer starts again, it subscribes anew and reads the discarded events from
 /// the log, unless cleanup has deleted them.
 ///
+/// An idle instance that runs alone writes no heartbeats, so its crash may not have been noticed. This call then asks
+/// it for one, and succeeds when it is repeated 30 seconds later.
+///
 /// # Errors
 /// Returns [`AdminError::NotFound`], [`AdminError::InUse`] while an instance has a current heartbeat,
 /// [`AdminError::Invalid`] or [`AdminError::Store`].

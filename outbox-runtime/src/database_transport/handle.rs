@@ -80,6 +80,8 @@ impl DatabaseTransport {
     ///
     /// Instances notice that another has started or stopped within a fifth of this time. A starting instance waits only
     /// a quarter of it for those that may have crashed, so a restart is faster than a takeover.
+    ///
+    /// With less than five seconds, an idle instance keeps writing heartbeats even if it runs alone.
     pub fn lease(mut self, ttl: Duration) -> Self {
         self.options.lease = ttl.clamp(Duration::from_millis(100), MAX_DURATION);
         self

@@ -687,6 +687,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Another instance then takes over its catch-up, its projection without concurrency and its unfinished
     /// [calls](crate::consumer::effects::Effects). A starting instance waits at most three seconds for the heartbeats
     /// of the others, so a restart is faster than a takeover.
+    ///
+    /// With less than five seconds, an idle instance keeps writing heartbeats even if it runs alone.
     pub fn lease(mut self, ttl: Duration) -> Self {
         self.config.lease = ttl.clamp(Duration::from_millis(100), Duration::from_hours(24));
         self

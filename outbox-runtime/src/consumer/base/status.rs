@@ -38,7 +38,8 @@ pub enum Obstacle {
     /// It has not passed its startup checks.
     Starting,
     /// Parked events cannot be queried, or an operation is being retried because the database is unreachable,
-    /// read-only or full. An idle consumer detects the last two once its heartbeats have failed for 30 seconds.
+    /// read-only or full. An idle consumer detects the last two once its heartbeats have failed for 30 seconds. If it
+    /// runs alone on the database transport, it can take ten more minutes to detect a full database.
     DatabaseUnavailable,
     /// A handler has blocked its thread for longer than its timeout, the statement of a timed-out handler is still
     /// running, or slow handlers leave this consumer no connection.

@@ -162,7 +162,13 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     assert!(admin::unstable::drop_event_type(db, "billing", "order.raised", AUDIT).await.unwrap().is_some());
     admin::unstable::reset_positions(db, "billing", std::slice::from_ref(db), AUDIT).await.unwrap();
     assert!(admin::unstable::pause_consumer(db, "billing", AUDIT).await.unwrap());
-    // The last heartbeat is not guaranteed.
+    // A removal challenges a quiet instance, and is refused until that has had the time to answer.
+    let make_quiet = "UPDATE outbox_consumer_instances
+        SET state = 'running', quiet_until = '2100-01-01 00:00:00', expires_at = '2100-01-01 00:00:10'";
+    fixture.db.run(make_quiet).await;
+    let refused = admin::unstable::remove_consumer(db, "billing", admin::unstable::InboxPolicy::Keep, AUDIT).await;
+    assert!(matches!(refused, Err(admin::AdminError::InUse(_))), "{refused:?}");
+    age(&fixture.db, "outbox_consumer_instances", "expires_at", 1, "1 = 1").await;
     age(&fixture.db, "outbox_consumer_instances", "heartbeat_at", 1, "1 = 1").await;
     admin::unstable::remove_consumer(db, "billing", admin::unstable::InboxPolicy::Keep, AUDIT).await.unwrap();
 }

@@ -59,9 +59,9 @@ async fn assert_commands_challenge(db: &TestDb, run: impl AsyncFn(Command) -> Re
 async fn library_challenges_a_dead_instance(db: TestDb) {
     let run = async |command: Command| {
         let result = match command {
-            Command::Unsubscribe => Box::pin(unsubscribe(&db.conn, "audit", AUDIT)).await.map(drop),
-            Command::Remove => Box::pin(remove_consumer(&db.conn, "billing", InboxPolicy::Keep, AUDIT)).await,
-            Command::MarkCopy => Box::pin(set_copy(&db.conn, true, AUDIT)).await,
+            Command::Unsubscribe => unsubscribe(&db.conn, "audit", AUDIT).await.map(drop),
+            Command::Remove => remove_consumer(&db.conn, "billing", InboxPolicy::Keep, AUDIT).await,
+            Command::MarkCopy => set_copy(&db.conn, true, AUDIT).await,
         };
         result.map_err(|error| error.to_string())
     };
@@ -89,7 +89,7 @@ async fn live_instance_answers_the_challenge_of_a_command(db: TestDb) {
     let _service = billing(&db.conn).start().await.unwrap();
     until_quiet(&db, 1).await;
     for _ in 0..2 {
-        let result = Box::pin(remove_consumer(&db.conn, "billing", InboxPolicy::Keep, AUDIT)).await;
+        let result = remove_consumer(&db.conn, "billing", InboxPolicy::Keep, AUDIT).await;
         assert_error!(result, Err(AdminError::InUse), "is running");
         assert_eq!((db.count(QUIET_INSTANCES).await, db.count(QUIET_CURSORS).await), (0, 0));
         until_quiet(&db, 1).await;

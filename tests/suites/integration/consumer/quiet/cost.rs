@@ -103,17 +103,17 @@ async fn quiet_service_commits_nothing(db: TestDb) {
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
-async fn cleanup_claims_no_lease_until_an_event_has_expired(db: TestDb) {
+async fn cleanup_claims_no_further_lease_until_an_event_has_expired(db: TestDb) {
     create_all_tables(&db).await;
     let service = billing(&db.conn).retention(Retention::For(HOUR)).cleanup_config(fast_cleanup());
     let _service = service.start().await.unwrap();
     let _ = open(&db, 1, 1).await;
     until_applied(&db, "billing", 1).await;
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(db.rows("outbox_cleanup_leases WHERE fence > 0").await, 0);
+    assert_eq!(db.count("SELECT fence FROM outbox_cleanup_leases").await, 1);
     age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
     db.until("SELECT count(*) FROM outbox_events", 0).await;
-    assert_ne!(db.rows("outbox_cleanup_leases WHERE fence > 0").await, 0);
+    assert!(db.count("SELECT fence FROM outbox_cleanup_leases").await > 1);
 }
 
 #[databases(extended(postgres))]
