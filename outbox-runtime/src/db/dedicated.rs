@@ -339,6 +339,11 @@ pub(super) fn open_early(db: &DatabaseConnection) {
     }
 }
 
+/// Returns whether `db` is a dedicated pool that has finished opening a connection.
+pub(super) fn has_connection(db: &DatabaseConnection) -> bool {
+    registry().get(&PoolInfo::of(db).address).is_some_and(|dedicated| dedicated.snapshot().own.size > 0)
+}
+
 pub(crate) struct RelayPool {
     pub(crate) db: DatabaseConnection,
     /// A dedicated pool of one connection for idle times, which overflows into `db`. `None` if the application's pool is

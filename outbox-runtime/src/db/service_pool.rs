@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     deadline::{self, with_deadlines},
-    dedicated::{RelayPool, open_early},
+    dedicated::{RelayPool, has_connection, open_early},
     pool::{Usage, is_same_pool},
 };
 use crate::telemetry::quiet;
@@ -84,8 +84,14 @@ impl ServicePool {
     }
 
     /// Returns the pool for a steady flow of statements. Its connections close when the flow ends.
+    ///
+    /// The first events of a burst must not wait for a new connection, so this returns [`idle`](Self::idle) meanwhile.
     pub(crate) fn busy(&self) -> &DatabaseConnection {
-        &self.busy
+        if has_connection(&self.busy) {
+            return &self.busy;
+        }
+        open_early(&self.busy);
+        self.idle()
     }
 
     /// Returns the dedicated pool for a heartbeat, unless there is none or its connection is stuck.
