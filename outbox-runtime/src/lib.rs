@@ -73,11 +73,15 @@ pub mod relay;
 // The error and the status of a service contain these types, so they do not depend on the feature.
 #[cfg(all(feature = "_database", not(feature = "relay")))]
 #[allow(rustdoc::broken_intra_doc_links, reason = "refers to the disabled modules")]
-mod relay {
+#[doc(hidden)]
+pub mod relay {
     mod error;
     mod status;
 
     pub(crate) use error::RelayError;
+    // This is never compiled, but makes the compiler name the feature to an application that imports these items.
+    #[cfg(feature = "relay")]
+    pub use handle::{Relay, RelayBuilder};
     pub(crate) use status::RelayStatus;
 }
 #[cfg(all(feature = "_database", feature = "relay"))]
@@ -88,9 +92,13 @@ pub mod retention;
 pub mod saga;
 // Another process may run sagas on the same database, and an erasure must rewrite their stored instances.
 #[cfg(all(feature = "_database", not(feature = "sagas")))]
-mod saga {
+#[doc(hidden)]
+pub mod saga {
     mod progress;
 
+    // See `relay`.
+    #[cfg(feature = "sagas")]
+    pub use builder::{DefinitionError, Saga, SagaBuilder};
     pub(crate) use progress::{Phase, Progress};
 }
 #[cfg(feature = "schema-lock")]
