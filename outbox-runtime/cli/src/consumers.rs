@@ -359,7 +359,13 @@ fn list(consumers: &[ConsumerHealth]) -> Output {
     for consumer in consumers {
         for instance in &consumer.instances {
             let name = instance_name(instance.id, instance.label.as_deref());
-            rows.push(vec![name, consumer.name.clone(), instance.state.to_string(), format_age(instance.age)]);
+            let quiet = instance.quiet_for.map(|age| format!(", quiet for {}", format_age(age))).unwrap_or_default();
+            rows.push(vec![
+                name,
+                consumer.name.clone(),
+                format!("{}{quiet}", instance.state),
+                format_age(instance.age),
+            ]);
         }
     }
     if !rows.is_empty() {
@@ -459,6 +465,7 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
                 "state": instance.state.to_string(),
                 "problem": instance.problem,
                 "age_seconds": seconds(instance.age),
+                "quiet_seconds": instance.quiet_for.map(seconds),
             })).collect::<Vec<_>>(),
             "stopped_seconds": consumer.stopped_for.map(seconds),
             "paused_seconds": consumer.paused_for.map(seconds),

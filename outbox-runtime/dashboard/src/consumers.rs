@@ -97,7 +97,11 @@ pub(super) async fn show(
         @for instance in &consumer.instances {
             tr {
                 td { (instance_name(instance.id, instance.label.as_deref())) }
-                td { (state_badge(instance.state)) @if let Some(problem) = &instance.problem { " " (problem) } }
+                td {
+                    (state_badge(instance.state))
+                    @if let Some(problem) = &instance.problem { " " (problem) }
+                    @if let Some(age) = instance.quiet_for { " quiet for " (duration(age)) }
+                }
                 td { (duration(instance.age)) " ago" }
             }
         }

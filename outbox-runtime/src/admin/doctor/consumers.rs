@@ -90,7 +90,12 @@ pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     if findings.is_empty() {
         let ready = consumer.ready_instances();
         let total = instances.len();
-        findings.push(passed("consumer health", format!("consumer `{name}` has {ready} of {total} instances ready")));
+        let describe = |age| format!(" as of {} ago; an idle one that runs alone reports rarely", format_age(age));
+        let caveat = instances.iter().find_map(|instance| instance.quiet_for).map(describe).unwrap_or_default();
+        findings.push(passed(
+            "consumer health",
+            format!("consumer `{name}` has {ready} of {total} instances ready{caveat}"),
+        ));
     }
     findings
 }

@@ -60,7 +60,7 @@ pub struct ConsumerHealth {
     /// The instances that have not stopped, oldest first.
     pub instances: Vec<ConsumerInstance>,
     /// The time since the last heartbeat, if all instances have stopped. An instance that stops with an error within 30
-    /// seconds of its start does not reset it.
+    /// seconds of its start does not reset it. A quiet instance may have crashed up to twelve minutes earlier.
     pub stopped_for: Option<Duration>,
     /// The time since the consumer was paused, if it is. A stopped consumer can be paused too.
     pub paused_for: Option<Duration>,
@@ -122,6 +122,9 @@ pub struct ConsumerInstance {
     pub problem: Option<String>,
     /// The time since the instance started.
     pub age: Duration,
+    /// The time since an idle instance that runs alone last wrote its row. It may have crashed since then. `None` while
+    /// it writes regular heartbeats.
+    pub quiet_for: Option<Duration>,
 }
 
 /// An instance's last heartbeat. The durations are ages.
@@ -141,7 +144,8 @@ struct InstanceRow {
     loss_ms: Option<Duration>,
     paused_ms: Option<Duration>,
     is_expired: bool,
-    is_quiet: bool,
+    /// Set while the row is quiet.
+    quiet_ms: Option<Duration>,
 }
 
 /// Reports the health of the consumers in this database, ordered by name.
@@ -157,11 +161,12 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
         .map(|name| format!("{} AS {name}_ms", millis_since(dialect, &format!("{name}_at"))))
         .join(", ");
     let now = dialect.now();
-    let [paused, heartbeat] = ["p.paused_at", &last_beat(dialect)].map(|time| millis_since(dialect, time));
+    let [paused, written, heartbeat] =
+        ["p.paused_at", "heartbeat_at", &last_beat(dialect)].map(|time| millis_since(dialect, time));
     let sql = format!(
         "SELECT i.consumer_name, instance_id, instance_label, state, problem, last_error, lag_events,
            {ages}, {paused} AS paused_ms, {heartbeat} AS heartbeat_ms,
-           (expires_at <= {now}) IS TRUE AS is_expired, (quiet_until > {now}) IS TRUE AS is_quiet
+           (expires_at <= {now}) IS TRUE AS is_expired, CASE WHEN quiet_until > {now} THEN {written} END AS quiet_ms
          FROM outbox_consumer_instances i LEFT JOIN outbox_consumer_registry p ON p.consumer_name = i.consumer_name
          ORDER BY started_at, instance_id"
     );
@@ -224,7 +229,8 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
 /// Counts a quiet instance as silent since an event that it has not received in time, because that event would have made
 /// it resume its heartbeats. A report must not write, so it cannot challenge the row.
 async fn date_quiet_rows(db: &DatabaseConnection, rows: &mut [InstanceRow]) -> Result<(), StoreError> {
-    let is_reading = |row: &InstanceRow| row.is_quiet && row.state == ConsumerState::Running && row.paused_ms.is_none();
+    let is_reading =
+        |row: &InstanceRow| row.quiet_ms.is_some() && row.state == ConsumerState::Running && row.paused_ms.is_none();
     if !rows.iter().any(is_reading) {
         return Ok(());
     }
@@ -290,5 +296,5 @@ fn add_instance(consumer: &mut ConsumerHealth, row: InstanceRow) {
     consumer.stopped_for = None;
     consumer.state = consumer.state.min(state);
     consumer.lag = consumer.lag.max(row.lag_events);
-    consumer.instances.push(ConsumerInstance { id, label, state, problem, age: since_start });
+    consumer.instances.push(ConsumerInstance { id, label, state, problem, age: since_start, quiet_for: row.quiet_ms });
 }

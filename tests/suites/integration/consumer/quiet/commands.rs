@@ -22,6 +22,10 @@ async fn doctor_reports_a_dead_instance_after_its_promise_or_an_overdue_event(db
     start_quiet_child(&db, "billing").await.kill().await;
     age_rows(&db, 600).await;
     assert!(!is_reported_as_stopped(&db).await);
+    let findings = examine(&db.conn).await.unwrap();
+    assert!(findings.iter().any(|one| one.found.contains("1 of 1 instances ready as of 10 ")), "{findings:#?}");
+    let list = outbox(&db, &["consumers", "list"]).await.stdout;
+    assert!(list.contains("running, quiet for 10"), "{list}");
     age_rows(&db, 180).await;
     assert!(is_reported_as_stopped(&db).await);
     age_rows(&db, -180).await;
