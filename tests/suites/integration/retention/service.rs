@@ -140,13 +140,14 @@ async fn warnings(work: impl Future<Output = ()>) -> Vec<String> {
     text.lines().filter(|line| line.contains("WARN") && line.contains("from expiring")).map(str::to_owned).collect()
 }
 
-/// Runs two replicas with a retention of an hour, until they have made this number of passes. Unless an event has
-/// expired, each makes only one.
+/// Runs two replicas with a retention of an hour, until they have finished this number of passes. Unless an event has
+/// expired, there may be only one.
 async fn clean(db: &TestDb, passes: i64) {
     let fence = db.count("SELECT COALESCE(max(fence), 0) FROM outbox_cleanup_leases").await;
     let start = async || service(db, Retention::For(HOUR)).start().await.unwrap();
     let replicas = [start().await, start().await];
-    db.until(&format!("SELECT count(*) FROM outbox_cleanup_leases WHERE fence >= {fence} + {passes}"), 1).await;
+    let has_finished = format!("fence >= {fence} + {passes} AND owner IS NULL");
+    db.until(&format!("SELECT count(*) FROM outbox_cleanup_leases WHERE {has_finished}"), 1).await;
     for replica in replicas {
         replica.stop().await.unwrap();
     }
@@ -158,7 +159,7 @@ async fn assert_names_a_stopped_subscription_once_a_day(kind: Kind) {
     connect(&new_transport(&db), "mail").await.disconnect().await;
     db.run("DELETE FROM outbox_subscribers").await;
     let _ = open(&db, 1, 2).await;
-    assert_eq!(warnings(clean(&db, 2)).await, [""; 0], "a restart keeps no expired event");
+    assert_eq!(warnings(clean(&db, 1)).await, [""; 0], "a restart keeps no expired event");
 
     // The events are still in the queue on the first day, and in the feed afterwards.
     let mut running = None;
@@ -218,6 +219,6 @@ async fn cleanup_names_a_stopped_projection_that_keeps_the_log() {
     let earlier = Service::builder(db.conn.clone())
         .projection("totals", |totals| totals.table("totals").on(async |_: TallyEvent, _: Delivery, _: &Tx| Ok(())));
     earlier.start().await.unwrap().stop().await.unwrap();
-    let found = warnings(clean(&db, 2)).await;
+    let found = warnings(clean(&db, 1)).await;
     assert!(matches!(&found[..], [line] if line.contains("consumer=\"totals\"")), "{found:?}");
 }
