@@ -42,6 +42,7 @@ pub(super) async fn repeat(process: &Process<'_>) {
         }
         let state = if process.is_paused.get() { ConsumerState::Paused } else { process.role.get() };
         let has_work = presence.has_work() || process.role.get() == ConsumerState::CatchingUp;
+        let has_work = quietness.has_lasting_work(has_work, now());
         let summary = Some((state, presence.is_withdrawn()));
         let has_progressed = mem::replace(&mut processed, process.ended_jobs.get()) != processed;
         let is_at_rest = matches!(state, ConsumerState::Running | ConsumerState::Paused);

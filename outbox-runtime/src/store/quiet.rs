@@ -22,6 +22,8 @@ use crate::fault::{Mutation, is_mutated};
 pub(crate) const PROMISE: Duration = Duration::from_mins(12);
 /// How long an instance must be idle before its promise. Frequent events would otherwise add writes.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
+/// How long work must last to end a promise. A chore or a single poll must not cause heartbeats.
+const LASTING_WORK: Duration = Duration::from_secs(2);
 /// With a shorter lease, a challenged instance could not answer in time.
 pub(crate) const MIN_LEASE: Duration = Duration::from_secs(5);
 
@@ -71,13 +73,14 @@ pub(crate) struct Quietness {
     is_allowed: bool,
     is_alone: bool,
     idle_since: Option<Instant>,
+    working_since: Option<Instant>,
     /// Set while the row is quiet.
     renew_at: Option<Instant>,
 }
 
 impl Quietness {
     pub(crate) fn new(lease: Duration) -> Self {
-        Self { is_allowed: lease >= MIN_LEASE, is_alone: false, idle_since: None, renew_at: None }
+        Self { is_allowed: lease >= MIN_LEASE, is_alone: false, idle_since: None, working_since: None, renew_at: None }
     }
 
     pub(crate) fn is_quiet(&self) -> bool {
@@ -86,6 +89,12 @@ impl Quietness {
 
     pub(crate) fn renew_at(&self) -> Option<Instant> {
         self.renew_at
+    }
+
+    /// Records whether the owner has work at this moment, and returns whether that has lasted.
+    pub(crate) fn has_lasting_work(&mut self, has_work: bool, now: Instant) -> bool {
+        self.working_since = self.working_since.or(Some(now)).filter(|_| has_work);
+        self.working_since.is_some_and(|since| now - since >= LASTING_WORK)
     }
 
     /// Records whether the owner has no work and nothing new to report. If it has either, it resumes its heartbeats.
@@ -121,5 +130,19 @@ impl Quietness {
     pub(crate) fn finish_promise(&mut self, renew_at: Option<Instant>) {
         self.renew_at = renew_at;
         self.idle_since = self.idle_since.filter(|_| renew_at.is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_uninterrupted_work_lasts() {
+        let (mut quietness, start) = (Quietness::new(MIN_LEASE), Instant::now());
+        let samples = [(0, true), (1, false), (2, true), (3, true), (4, true), (5, false)];
+        let lasts =
+            samples.map(|(second, has_work)| quietness.has_lasting_work(has_work, start + Duration::from_secs(second)));
+        assert_eq!(lasts, [false, false, false, false, true, false]);
     }
 }

@@ -139,7 +139,7 @@ impl<'a> Heartbeat<'a> {
                 }
             }
             let now = Instant::now();
-            let has_work = self.check_pool();
+            let has_work = quietness.has_lasting_work(self.check_pool(), now);
             let report = self.report(now);
             let summary =
                 Some((report.state, report.is_withdrawn, report.problem.clone(), report.lag, status.incidents()));
