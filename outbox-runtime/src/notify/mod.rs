@@ -1,6 +1,6 @@
 //! Wakes relays and the database transport in other processes after a commit, on PostgreSQL.
 //!
-//! Start a [`Notifier`] in each producer and enable `listen` on each relay or `DatabaseTransport`.
+//! Start a `Notifier` in each producer and enable `listen` on each relay or `DatabaseTransport`.
 //! Notifications only reduce latency: if one is lost, polling finds the event.
 
 #[cfg(feature = "postgres")]
