@@ -324,7 +324,7 @@ impl RelayBuilder {
     /// Sets the range of the poll interval, which doubles with jitter while the outbox is empty. Defaults to 5
     /// milliseconds and 1.5 seconds.
     ///
-    /// Commits in the same process wake the relay immediately, as do notifications if it [listens](Self::listen). With
+    /// Commits in the same process wake the relay immediately, as do notifications if it listens. With
     /// the defaults, an idle relay sends about 1.8 statements per second to PostgreSQL.
     pub fn poll_interval(mut self, min: Duration, max: Duration) -> Self {
         self.config.poll_min = min;
