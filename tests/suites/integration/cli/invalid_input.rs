@@ -1,16 +1,12 @@
 //! Malformed or malicious input must not make the CLI panic or modify data.
 
-use std::{net::Ipv4Addr, process::ExitCode};
+use std::process::ExitCode;
 
 use outbox_cli::{Cli, clap::Parser as _};
 use outbox_test_support::{Kind, TestDb, cli::outbox, fixtures, relay::save_orders};
 use proptest::{prelude::*, test_runner::TestRunner};
 use sea_orm::{ConnectionTrait as _, Statement};
 use serde_json::json;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpListener,
-};
 
 /// Generates known CLI tokens, edge-case values and arbitrary strings.
 fn argument() -> impl Strategy<Value = String> {
@@ -115,6 +111,13 @@ async fn assert_no_sql_injection(db: &TestDb) {
 #[cfg(feature = "brokers")]
 #[tokio::test]
 async fn failed_tls_handshake_is_reported_as_error() {
+    use std::net::Ipv4Addr;
+
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
