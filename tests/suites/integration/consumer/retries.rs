@@ -46,9 +46,11 @@ async fn max_attempts_is_shared_between_instances(db: TestDb) {
     let gate = Gate::new(|delivery| delivery.attempt() > 1);
     let attempts = Arc::new(AtomicU32::new(0));
     let mut brokers = Vec::new();
-    for _ in 0..3 {
-        let (broker, source) = Broker::new();
+    for nth in 0..3 {
+        let (mut broker, source) = Broker::new();
         spawn_failing_consumer(db.connect().await, (gate.clone(), Arc::clone(&attempts)), source);
+        // An instance that started after the first failure could make an extra attempt, which does not count.
+        broker.settle(&event(&format!("started{nth}"), 1)).await;
         brokers.push(broker);
     }
     brokers[0].settle(&event("a", 1)).await;
@@ -58,7 +60,7 @@ async fn max_attempts_is_shared_between_instances(db: TestDb) {
         for (nth, broker) in brokers.iter().enumerate() {
             broker.deliver(&event(&format!("b{nth}"), 1)).await;
         }
-        db.until("SELECT count(*) FROM ledger", 2).await;
+        db.until("SELECT count(*) FROM ledger", 3 + 2).await;
     }
     gate.open();
     db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined'", 1).await;
