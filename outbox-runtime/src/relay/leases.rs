@@ -6,8 +6,8 @@
 //! publishes after four fifths of the lease.
 //!
 //! A relay that has lost a lane may still have publishes in flight for it. If it claimed the lane again at once, new
-//! publishes could overlap them. `Leases::next_claim` therefore waits until they have finished. The simulation fails
-//! without this rule (`Mutation::ClaimWhilePublishing`).
+//! publishes could overlap them. `Leases::next_claim` therefore omits that lane until they have finished. The
+//! simulation fails without this rule (`Mutation::ClaimWhilePublishing`).
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -2,8 +2,8 @@
 //!
 //! A portable statement exists once, with fragments from `Dialect`. Where plans or locks matter, the variants for each
 //! database are side by side. Lists are bound as one parameter. On MySQL, a write locks every row that it examines, so
-//! writes go by primary key. Rows are decoded with `db::FromRow`, because SeaORM's traits do not know how each dialect
-//! stores UUIDs and timestamps.
+//! writes go by primary key or force an index. Rows are decoded with `db::FromRow`, because SeaORM's traits do not know
+//! how each dialect stores UUIDs and timestamps.
 //!
 //! The `outbox` and `inbox` modules list the writers of each table. In those lists, *operators* write through `admin`,
 //! which the command line and the dashboard call.

@@ -1,7 +1,8 @@
 //! The interfaces that broker adapters implement: [`Publisher`] for relays, [`Source`] for consumers, and
 //! [`Transport`] to create both for a service.
 
-// The `transport` feature compiles this module without a database, so its code may import only `event`.
+// The `transport` feature compiles this module without a database, so its code may import only `clock`, `sort` and
+// `event`, unless it requires `_database`.
 
 #[cfg(feature = "_database")]
 pub(crate) mod assignment;

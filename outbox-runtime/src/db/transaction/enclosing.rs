@@ -4,8 +4,9 @@
 //! forever for that transaction's locks, or for a pool whose connections all belong to such transactions.
 //!
 //! A write on the pool inside a handler or `transact` therefore fails. The detection is task-local, so it misses
-//! spawned tasks, as well as plain SeaORM calls and other pools. An effects closure holds no connection, so there
-//! `outside_transaction` allows the write. That is how a consumer calls an existing function.
+//! spawned tasks, as well as plain SeaORM calls and other pools. The write also fails in an effects closure, because a
+//! retry would repeat it. That closure holds no connection, so there `outside_transaction` allows the write. That is
+//! how a consumer calls an existing function.
 
 use std::sync::Arc;
 

@@ -35,7 +35,7 @@
 //! - `outbox_consumer_generations` has each projection's fencing token. Rebuilds, takeovers and releases that read more
 //!   events increment it.
 //! - `outbox_consumer_documents` has the documents that an index has to send. Deliveries mark them. The holder of the
-//!   lease updates and deletes.
+//!   lease updates and deletes, and inserts those that fail in a fill. A starting instance makes failed ones due.
 //! - `outbox_consumer_tables` has the owner of each declared table. Instances write, and rebuilds replace.
 //! - `outbox_consumer_instances` has heartbeats, and the events that run after a crash. Instances write and delete.
 //!   Operators challenge quiet rows, and delete.

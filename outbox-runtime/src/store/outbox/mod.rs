@@ -32,8 +32,8 @@
 //! - `outbox_expired` has the newest deleted event of each type. Cleanup writes it.
 //! - `outbox_cleanup_leases` has the lease that cleanup takes.
 //! - `outbox_retentions` has the retentions of services without a relay. Those services write it.
-//! - `outbox_feed` has batches of event IDs. The database transport appends and trims. Replays and a relay with
-//!   `beside_feed` also append.
+//! - `outbox_feed` has batches of event IDs. The database transport appends and trims. Replays, halted projections and a
+//!   relay with `beside_feed` also append.
 //! - `outbox_feed_starts` has the periods whose events were published without the feed. The first subscription and the
 //!   first relay with `beside_feed` write it.
 //! - `outbox_subscriptions` has the consumers of the database transport. The transport writes, and operators delete.

@@ -1,9 +1,9 @@
 //! Decides which step runs next, and when the clock moves.
 //!
-//! The engine runs one step at a time: a delivery, or else a retry, the due timers or the due saga deadlines.
-//! Deliveries come first, so that a retry never uses an attempt, and a saga never times out, only because the schedule
-//! has reordered the events. The clock moves when no step is left. Only `elapse` lets time pass while deliveries are
-//! waiting, for the readers that the seed makes *late*.
+//! The engine runs one step at a time: a delivery, or else a retry, the due documents of indexes, the due timers or the
+//! due saga deadlines. Deliveries come first, so that a retry never uses an attempt, and a saga never times out, only
+//! because the schedule has reordered the events. The clock moves when no step is left. Only `elapse` lets time pass
+//! while deliveries are waiting, for the readers that the seed makes *late*.
 //!
 //! A reordering can make a correct handler fail until another event has arrived. The engine therefore retries a failed
 //! event *early* after any progress, and rolls that attempt back if it fails again, so that it does not count.
