@@ -74,7 +74,7 @@ pub async fn reset_positions(
     Ok(report)
 }
 
-/// What the logs have under one number of a sequence.
+/// The result of looking up one number of a sequence in the logs.
 #[derive(Clone, Copy)]
 enum Found {
     Event {

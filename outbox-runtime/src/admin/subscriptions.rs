@@ -28,7 +28,7 @@ pub async fn subscriptions(db: &DatabaseConnection) -> Result<Vec<SubscriptionIn
 /// Removes the subscription of a stopped consumer and records this in the audit log. Returns its discarded
 /// [backlog](SubscriptionInfo::backlog).
 ///
-/// The inbox is not changed. If the consumer starts again, it subscribes anew and reads the discarded events from
+/// The inbox is not changed. If the consumer starts again, it resubscribes and reads the discarded events from
 /// the log, unless cleanup has deleted them.
 ///
 /// An idle instance that runs alone writes no heartbeats, so its crash may not have been noticed. This call then asks

@@ -184,7 +184,7 @@ pub struct ConsumerInfo {
     pub(crate) peers_connected: Option<tokio_util::sync::CancellationToken>,
 }
 
-/// What the database transport has found when it subscribed.
+/// The state that the database transport found when it subscribed.
 #[cfg(feature = "_database")]
 #[derive(Clone, Debug)]
 pub(crate) struct Subscription {

@@ -126,7 +126,7 @@ impl<'a> Deployment<'a> {
         Ok(())
     }
 
-    /// Runs the fixed release beside the faulty one, and withdraws it. Checks that version 1 keeps the leaderboard.
+    /// Runs the fixed release while the faulty one runs, and withdraws it. Checks that version 1 keeps the leaderboard.
     async fn abort_rollout(&mut self, purchases: &[Purchase]) -> Result<()> {
         // The oldest replica stays alive. Without it, version 2 would rebuild the leaderboard after three leases.
         let [_, canary] = &mut self.replicas;

@@ -31,9 +31,9 @@
 //! - `outbox_published` has late publications. Relays insert, and cleanup deletes.
 //! - `outbox_expired` has the newest deleted event of each type. Cleanup writes it.
 //! - `outbox_cleanup_leases` has the lease that cleanup takes.
-//! - `outbox_retentions` has the retentions of services without a relay. Those services write it.
-//! - `outbox_feed` has batches of event IDs. The database transport appends and trims. Replays, halted projections and a
-//!   relay with `beside_feed` also append.
+//! - `outbox_retentions` has the retentions of services without a relay. Each such service writes its own.
+//! - `outbox_feed` has batches of event IDs. The database transport appends and trims. Replays, halted projections and
+//!   a relay with `beside_feed` also append.
 //! - `outbox_feed_starts` has the periods whose events were published without the feed. The first subscription and the
 //!   first relay with `beside_feed` write it.
 //! - `outbox_subscriptions` has the consumers of the database transport. The transport writes, and operators delete.

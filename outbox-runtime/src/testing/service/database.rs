@@ -35,7 +35,7 @@ tokio::task_local! {
 ///
 /// On PostgreSQL, MySQL and MariaDB, a query on the pool fails inside a handler or `transact` closure of that pool. The
 /// exploration then fails and names the caller, even if the application ignores the error. The library's own reads,
-/// such as a root's `read`, are exempt. A query in a spawned task, or beside a transaction from `db.begin()`, is not
+/// such as a root's `read`, are exempt. A query in a spawned task, or during a transaction from `db.begin()`, is not
 /// detected. SQLite's pool has one connection, so any query on it inside a transaction times out.
 ///
 /// Except on SQLite, the exploration closes the pool after each seed, even if a spawned server still has a clone of it.

@@ -31,7 +31,7 @@ pub(crate) struct Unrelated {
 /// The events that the consumers after the first one handle.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Others {
-    /// Those of a different aggregate each.
+    /// Each consumer handles the events of a different aggregate.
     Aggregates,
     /// Another of the order's event types.
     Types,

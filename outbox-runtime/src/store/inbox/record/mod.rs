@@ -1,4 +1,4 @@
-//! What the inbox knows about a consumer, and the transitions of that record. Performs no I/O.
+//! A consumer's record in the inbox, and the transitions of that record. Performs no I/O.
 //!
 //! [`Record`] has the state through which every reader begins and changes its input. Each other topic is a *part* with
 //! private fields in its own file. A transition that concerns one part is a method of that part, and one that concerns

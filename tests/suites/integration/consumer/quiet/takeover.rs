@@ -174,7 +174,7 @@ async fn successor_on_a_broker_does_not_wait_for_the_promise(db: TestDb) {
     timeout(LEASE * 2, Box::pin(switch)).await.unwrap();
 }
 
-/// Starts version 2 beside a version 1 that has been quiet for five minutes. A reset deletes the model's only row.
+/// Starts version 2 while version 1 has been quiet for five minutes. A reset deletes the model's only row.
 async fn start_canary(db: &TestDb) -> Consumer {
     db.run("INSERT INTO model VALUES (1)").await;
     age_rows(db, 300).await;

@@ -1,4 +1,4 @@
-//! What lets a service become quiet, and how it then notices work.
+//! The conditions under which a service becomes quiet, and how it then detects work.
 
 use std::time::Duration;
 
