@@ -333,7 +333,7 @@ impl Reader {
         let poll = self.feed_writer.poll(&self.db, self.last.id, may_publish).await?;
         if !poll.is_intact {
             if self.last.end > 0 {
-                tracing::warn!("the database may have lost transactions; returning to the stored cursors");
+                tracing::warn!("the database has restarted or lost transactions; resuming at the stored cursors");
             }
             self.feed_writer = FeedWriter::default();
             self.reset();
