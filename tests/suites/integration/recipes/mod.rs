@@ -1,5 +1,6 @@
 //! Recipes whose code the guide includes from these files.
 
+mod carry_over;
 mod delayed_jobs;
 mod email;
 mod existing_function;
