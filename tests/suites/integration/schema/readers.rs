@@ -176,6 +176,17 @@ fn removal_and_change_of_kind_need_acceptance() {
 }
 
 #[test]
+fn note_names_the_types_that_a_rollback_would_park() {
+    let locks = released(&billing());
+    assert_eq!(
+        add(lock(&locks, &consumer("billing", |consumer| consumer.on(handle::<paid::Event>)))),
+        "consumer `billing` updated; it now handles `read.paid`, which an older release parks after a rollback"
+    );
+    let dropped = consumer("billing", |consumer| consumer.drop_event_type("read.paid"));
+    assert_eq!(add(lock(&locks, &dropped)), "consumer `billing` updated");
+}
+
+#[test]
 fn removed_handler_must_be_dropped() {
     let locks = released(&consumer("billing", |consumer| {
         consumer.effects(async |_: paid::Event, _: Delivery, _: Effects| anyhow::Ok(()))

@@ -9,7 +9,7 @@ use std::{
 use percent_encoding::percent_decode_str;
 
 use super::{
-    entry::{DeclaredReader, LockedReader, Readers},
+    entry::{DeclaredReader, LockedReader, ReaderKind, Readers},
     rules::{Change, acceptance},
 };
 use crate::{
@@ -260,7 +260,7 @@ impl ReaderCheck<'_> {
                 format!("{subject} removed; run `outbox consumers remove NAME --reason TEXT` after the deployment")
             }
             (false, true) => format!("{subject} added"),
-            (false, false) => format!("{subject} updated"),
+            (false, false) => format!("{subject} updated{}", rollback_note(old, new).unwrap_or_default()),
         });
         Ok(())
     }
@@ -282,4 +282,11 @@ impl ReaderCheck<'_> {
         }
         Ok(())
     }
+}
+
+/// Names the types that a consumer has gained. A new variant of an event set is one, even if the handler ignores it.
+fn rollback_note(old: Option<&LockedReader>, new: &LockedReader) -> Option<String> {
+    let gained: Vec<_> = new.shape.handles.difference(&old?.shape.handles).map(|name| format!("`{name}`")).collect();
+    (new.shape.kind == ReaderKind::Consumer && !gained.is_empty())
+        .then(|| format!("; it now handles {}, which an older release parks after a rollback", gained.join(", ")))
 }
