@@ -376,10 +376,15 @@ impl SagaRunner {
         let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
         let instance = self.store.lock(tx, &key).await.map_err(failed)?;
         let Some(SagaInstance { progress, headers, .. }) = instance else { return Ok(Some("unknown_key")) };
+        let was_stuck = progress.stuck_reason().is_some();
         match self.compute(|machine| machine.reply(progress, reply, event, is_foreign(event, &headers)))? {
             Reaction::Changed(mut transition) => {
                 let mut events = self.buffered(tx, &key).await.map_err(failed)?;
                 self.compute(|machine| settle(machine, Some(&mut transition), &headers, &mut events))?;
+                if was_stuck && transition.progress.stuck_reason().is_none() {
+                    let (consumer, saga) = (&*self.consumer, self.saga.name());
+                    tracing::info!(consumer, saga, key, "a late reply has resumed the stuck saga");
+                }
                 let headers = continue_headers(headers, propagation::headers().headers());
                 self.commit(tx, &key, transition, headers, events).await.map_err(failed)?;
                 Ok(None)

@@ -13,7 +13,7 @@ use outbox_runtime::{
     saga::Repair,
 };
 use outbox_test_support::{
-    TestDb,
+    Kind, TestDb,
     saga::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for},
 };
 use serde_json::json;
@@ -52,6 +52,24 @@ async fn webhook_without_the_command_does_not_compensate_a_paid_order(db: TestDb
     assert!(progress.stuck_reason().unwrap().contains(&webhook.context.event_id.to_string()), "{progress:?}");
     shop.send(charged(1)).await;
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
+}
+
+#[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
+async fn log_shows_that_a_late_reply_has_resumed_the_instance() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).init();
+    let db = TestDb::new(Kind::Sqlite).await;
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    shop.send(StockReserved { order: 1 }).await;
+    shop.send(charged(1)).await;
+    advance_clock(&db.conn, 48 * HOUR).await.unwrap();
+    wait_for(&db.conn, 1, "running ship stuck").await;
+    let resumptions = || std::fs::read_to_string(log.path()).unwrap().matches("has resumed the stuck saga").count();
+    assert_eq!(resumptions(), 0);
+    shop.send(Shipped { order: 1 }).await;
+    assert_eq!(resumptions(), 1);
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
