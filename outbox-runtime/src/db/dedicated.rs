@@ -254,7 +254,9 @@ impl Dedicated {
             };
             self.is_refused.store(result.is_err(), Ordering::Release);
             let Err(reason) = result else {
-                backoff = None;
+                if backoff.take().is_some() {
+                    tracing::info!("opened a dedicated connection again");
+                }
                 // The statements that waited for this connection have asked for more, and sqlx is still releasing it.
                 sleep(GRACE_PERIOD).await;
                 self.wanted.notified().now_or_never();

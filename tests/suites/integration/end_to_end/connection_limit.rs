@@ -136,6 +136,13 @@ async fn service_starts_and_delivers_while_others_use_the_spare_connections(db: 
 
 #[databases(postgres, mariadb)]
 async fn relay_publishes_at_the_limit_and_later_opens_its_own_connections(db: TestDb) {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).init();
+    let wait_for_log = async |message: &str| {
+        while !std::fs::read_to_string(log.path()).unwrap().contains(message) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
     let role = Role::create(&db, POOL_SIZE + 4).await;
     let (pool, other) = (role.connect_all(POOL_SIZE).await, role.connect_all(4).await);
     let known = role.sessions().await;
@@ -144,8 +151,10 @@ async fn relay_publishes_at_the_limit_and_later_opens_its_own_connections(db: Te
     save_twenty(&pool).await;
     timeout(PROMPTLY, recorder.wait_for(20)).await.unwrap();
 
+    within(wait_for_log("cannot open a dedicated connection")).await;
     other.close().await.unwrap();
     within(role.wait_for_other_session(&known)).await;
+    within(wait_for_log("opened a dedicated connection again")).await;
     assert_eq!(relay.status().borrow().lost_lanes, 0);
     relay.stop().await.unwrap();
     role.remove().await;
