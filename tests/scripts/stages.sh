@@ -55,9 +55,20 @@ run_quietly() {
   echo "${*##*/}: $((SECONDS - started)) s"
 }
 
+# `cargo test` runs the tests of a binary in one process, where any of them can trigger the fault of another.
+check_armed_faults() {
+  git ls-files -z 'tests/*.rs' | xargs -0 awk '
+    FNR == 1 || /^}/ { is_plain = is_ignored = 0 }
+    /^#\[(tokio::)?test|^#\[databases\([a-z, ]*sqlite/ { is_plain = 1 }
+    /^#\[(ignore|stage)/ { is_ignored = 1 }
+    /[^a-z_]arm\(/ && is_plain && !is_ignored { print FILENAME ":" FNR; found = 1 }
+    END { exit found }' || die 'these tests arm a process-wide fault; mark them with #[ignore]'
+}
+
 stage_lint() {
   tests/scripts/check-runner
   check_areas
+  check_armed_faults
   cargo fmt --all --check
   # The `features` stage lints the minimal build, which would check the runtime a second time.
   cargo clippy "${EVERYTHING[@]}" --exclude outbox-minimal-tests --all-targets -- -D warnings

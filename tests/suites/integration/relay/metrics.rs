@@ -59,6 +59,7 @@ async fn publications_rejections_and_quarantines_are_counted() {
 }
 
 #[tokio::test]
+#[ignore = "arms a process-wide fault"]
 async fn cleanup_deletions_and_failures_are_counted() {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();

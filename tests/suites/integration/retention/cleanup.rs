@@ -16,6 +16,7 @@ use outbox_test_support::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 #[databases(sqlite, postgres, mariadb)]
+#[ignore = "arms a process-wide fault"]
 async fn cleanup_that_lost_its_lease_deletes_nothing(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 4, 1).await;
@@ -185,6 +186,7 @@ async fn randomized_cleanup_deletes_only_expired_published_events(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
+#[ignore = "arms a process-wide fault"]
 async fn crashed_cleanup_is_taken_over_after_lease_expires(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 3, 1).await;
