@@ -4,8 +4,8 @@
 //! types at once:
 //!
 //! - A root becomes `AnyRoot` (`aggregate/root.rs`), and a static `Table` that describes it.
-//! - An entity, its model and its active model become `AnyEntity`, `UntypedRow` and `ActiveRow`
-//!   (`aggregate/entity.rs`).
+//! - An entity and its active model become `AnyEntity` and `ActiveRow` (`aggregate/entity.rs`).
+//! - A model becomes `UntypedRow`.
 //! - A pool or transaction becomes `ConnectionKind` (`db/connection.rs`).
 //! - An event becomes `AnyPayload` and `PayloadInfo` (`event/validate.rs` and `event/payload.rs`).
 

@@ -8,9 +8,9 @@
 //! `SET LOCAL plan_cache_mode = force_custom_plan`, except while the backlog is known to be large.
 //!
 //! Statements that run per event keep their cached plans, because planning them doubles latency and costs a consumer a
-//! third of its throughput. Their tables, except for the queue, are padded with empty pages instead, and each lookup
-//! has only one applicable index (`store/migrations`). The tests in `relay::plans` and `consumer::plans` count the
-//! buffers that each event uses.
+//! third of its throughput. Most of their tables are padded with empty pages instead, and each lookup in those has only
+//! one applicable index (`store/migrations`). The tests in `relay::plans` and `consumer::plans` count the buffers that
+//! each event uses.
 
 use std::pin::pin;
 

@@ -9,7 +9,8 @@
 //! | Unavailable dependency of a handler | The event is parked and retried without a limit |
 //! | Failure of the event or its handler | The event is parked; see [`park_state_after`] |
 //!
-//! Only the last kind uses up an event's attempts.
+//! Only the last kind uses up an event's attempts. A conflict in a handler becomes such a failure after the fast
+//! retries, and so does a handler that repeatedly loses its connection.
 //!
 //! A deployment often fixes a failing handler, so a starting instance gives failing events one extra attempt. If it
 //! stored that they are due, an instance of the old release could take that attempt. It instead compares each event's

@@ -1,6 +1,7 @@
 //! The producer's tables.
 //!
-//! They are written here and in `store/cleanup`. Before you change a table, consider each of its writers below.
+//! They are written here and in `store/cleanup`, `store/migrations` and `store/copy.rs`. `TestService` also writes them
+//! through `store/stepping.rs`. Before you change a table, consider each of its writers below.
 //! *Appends* include saves, fired timers, erasure markers and the SQL function `outbox_append`.
 //!
 //! - `outbox_events` is the log. Appends insert, erasures update, and cleanup deletes.

@@ -7,10 +7,11 @@
 //!
 //! A reordering can make a correct handler fail until another event has arrived. The engine therefore retries a failed
 //! event *early* after any progress, and rolls that attempt back if it fails again, so that it does not count.
+//! Neither applies if an external call has failed, because the number of calls would then depend on the seed.
 //!
 //! A handler can likewise fail only because another reader is late, which must not exhaust its retries. While any
-//! reader is late, failed events are therefore only retried early. Before the test's next call reports a problem, the
-//! engine runs the retries that would have fitted into the lost time.
+//! reader is late, an event that has used an attempt is therefore only retried early. Before the test's next call
+//! reports a problem, the engine runs the retries that would have fitted into the lost time.
 
 use std::{collections::HashSet, mem, sync::Arc};
 

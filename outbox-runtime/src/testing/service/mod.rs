@@ -1,8 +1,8 @@
 //! Runs an application's services step by step, under a test's clock. Start with `engine`.
 //!
-//! A test should run production code, but the relay and `consumer/scheduling` depend on real time. `TestService`
-//! replaces only those loops, with a schedule that a seed determines. Startup, the role of each turn, the feed,
-//! catch-ups, deliveries, timers and saga deadlines are production code.
+//! A test should run production code, but background loops depend on real time. These include the relay, the feed's
+//! reader and `consumer/scheduling`. `TestService` replaces the loops with a schedule that a seed determines. Startup,
+//! the role of each turn, the feed, catch-ups, deliveries, timers and saga deadlines are production code.
 //!
 //! ```text
 //! exploration ──▶ handle ──▶ engine ──▶ outbox    the feed and a simulated broker; timers
