@@ -7,13 +7,17 @@ use crate::db::Dialect;
 pub(crate) fn create(schema: Schema, dialect: Dialect, lanes: u16) -> String {
     let tables = match (schema, dialect) {
         (Schema::Outbox, Dialect::Postgres) => {
-            concat!(include_str!("outbox_postgres.sql"), "\n", include_str!("functions_postgres.sql"))
+            concat!(
+                include_str!("sql/initial/outbox_postgres.sql"),
+                "\n",
+                include_str!("sql/initial/functions_postgres.sql")
+            )
         }
-        (Schema::Outbox, Dialect::MySql) => include_str!("outbox_mysql.sql"),
-        (Schema::Outbox, Dialect::Sqlite) => include_str!("outbox_sqlite.sql"),
-        (Schema::Inbox, Dialect::Postgres) => include_str!("inbox_postgres.sql"),
-        (Schema::Inbox, Dialect::MySql) => include_str!("inbox_mysql.sql"),
-        (Schema::Inbox, Dialect::Sqlite) => include_str!("inbox_sqlite.sql"),
+        (Schema::Outbox, Dialect::MySql) => include_str!("sql/initial/outbox_mysql.sql"),
+        (Schema::Outbox, Dialect::Sqlite) => include_str!("sql/initial/outbox_sqlite.sql"),
+        (Schema::Inbox, Dialect::Postgres) => include_str!("sql/initial/inbox_postgres.sql"),
+        (Schema::Inbox, Dialect::MySql) => include_str!("sql/initial/inbox_mysql.sql"),
+        (Schema::Inbox, Dialect::Sqlite) => include_str!("sql/initial/inbox_sqlite.sql"),
     };
     let rows = if schema == Schema::Outbox { format!("{};\n", lane_rows(lanes)) } else { String::new() };
     format!("{}\n{rows}{};\n", tables.replace('\r', ""), meta_row(schema, dialect, lanes))
