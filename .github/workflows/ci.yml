@@ -73,6 +73,9 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
+        with:
+          # `upgrade` builds an earlier commit, so it needs the whole history.
+          fetch-depth: ${{ matrix.stage == 'upgrade' && '0' || '1' }}
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt

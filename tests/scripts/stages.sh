@@ -2,7 +2,7 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit integration examples)
-FULL_STAGES=(ui doctests extended versions quickstart kafka aws clusters debezium search browser crash-matrix
+FULL_STAGES=(ui doctests extended versions upgrade quickstart kafka aws clusters debezium search browser crash-matrix
   crash-mutations drills randomized simulation fuzz features entities workspace loco asyncapi deploy benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
@@ -202,6 +202,12 @@ stage_versions() {
   nextest "($selected) & $roles" --run-ignored only --test-threads 1 || status=$?
   nextest "($selected) - ($busy) - $roles" --run-ignored only
   return "$status"
+}
+
+stage_upgrade() {
+  stage_build
+  require_databases
+  TMPDIR=$SCRATCH tests/scripts/upgrade
 }
 
 stage_quickstart() {
