@@ -31,12 +31,16 @@ SELF_CHECKING_EXAMPLES=(axum-service bring-your-own-broker external-api readme r
 # Usage: nextest FILTER [OPTION...]
 # Fails if FILTER selects no test. With -E, tests/run instead requires that some part of the stage selects one.
 nextest() {
-  local options=(--no-tests fail "${@:2}") status=0 no_tests=4
+  local options=(--no-tests fail "${@:2}") status=0 no_tests=4 report
   [[ ${options[*]} == *--run-ignored* ]] || options+=(--run-ignored all)
   # The tests spend much of their time waiting for timers and servers.
   TMPDIR=$SCRATCH NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))} \
     cargo nextest run "${EVERYTHING[@]}" ${area:+"--test=area_$area"} "${options[@]}" \
     -E "($1) & (${filter:-all()}) - $CHILD_PROGRAMS" || status=$?
+  # Each profile has a report, which may be left over from an earlier run.
+  for report in target/nextest/*/junit.xml; do
+    [[ ! $report -nt $REPORTS ]] || cp "$report" "$(mktemp -p "$REPORTS")"
+  done
   if [[ $filter ]] && ((status == no_tests)); then return 0; fi
   touch "$SCRATCH/tests-selected"
   return "$status"
