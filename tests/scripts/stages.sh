@@ -2,13 +2,15 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit integration examples)
-FULL_STAGES=(ui doctests extended versions upgrade quickstart kafka aws clusters debezium search browser crash-matrix
-  crash-mutations drills randomized simulation fuzz features entities workspace loco asyncapi deploy benchmarks plain)
+FULL_STAGES=(ui doctests minimal extended versions upgrade quickstart kafka aws clusters debezium search browser
+  crash-matrix crash-mutations drills randomized simulation fuzz features entities workspace loco asyncapi deploy
+  benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
 # nextest filters. A test of the full tier has its stage in its name; see tests/helpers/macros.
 UI='package(outbox-ui-tests)'
-DEFAULT_TIER="(not test(::stage_) - $UI)"
+MINIMAL='package(outbox-minimal-tests)'
+DEFAULT_TIER="(not test(::stage_) - $UI - $MINIMAL)"
 # The tests that other stages repeat on other servers.
 ORDINARY="($DEFAULT_TIER | test(::stage_extended))"
 BROKERS='test(/^brokers::/)'
@@ -21,12 +23,15 @@ CHILD_PROGRAMS='test(/::child_process$/)'
 EVERYTHING=(--workspace --exclude outbox-aws-tests --exclude outbox-runtime-minimal
   --features 'outbox-tests/brokers,outbox-bench/brokers'
   --features 'axum-service/postgres,quickstart/dashboard,quickstart/mysql,quickstart/postgres' --locked)
-# The selection that replaces it for `aws`.
+# The packages that `stage_build` and `nextest` select, unless a stage overrides this. The omitted ones take long to
+# compile, have stages of their own, and change no dependency's features.
+PACKAGES=("${EVERYTHING[@]}" --exclude outbox-minimal-tests --exclude outbox-ui-tests)
+# The selection for `aws`.
 AWS=(-p outbox-aws-tests -p outbox-brokers --locked)
 # For the release checks, which have a build cache of their own.
 ALL_FEATURES=(--workspace --all-features --locked)
 
-SELF_CHECKING_EXAMPLES=(axum-service bring-your-own-broker external-api readme replay search)
+SELF_CHECKING_EXAMPLES=(axum-service bring-your-own-broker external-api readme search)
 
 # Usage: nextest FILTER [OPTION...]
 # Fails if FILTER selects no test. With -E, tests/run instead requires that some part of the stage selects one.
@@ -35,7 +40,7 @@ nextest() {
   [[ ${options[*]} == *--run-ignored* ]] || options+=(--run-ignored all)
   # The tests spend much of their time waiting for timers and servers.
   TMPDIR=$SCRATCH NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))} \
-    cargo nextest run "${EVERYTHING[@]}" ${area:+"--test=area_$area"} "${options[@]}" \
+    cargo nextest run "${PACKAGES[@]}" ${area:+"--test=area_$area"} "${options[@]}" \
     -E "($1) & (${filter:-all()}) - $CHILD_PROGRAMS" || status=$?
   # Each profile has a report, which may be left over from an earlier run.
   for report in target/nextest/*/junit.xml; do
@@ -102,22 +107,32 @@ stage_docs() {
 # Usage: stage_build [PROGRAM...]
 # Builds the tests, the programs that the default tier runs, and further programs. An area needs none of those programs.
 stage_build() {
-  local programs=("${SELF_CHECKING_EXAMPLES[@]}" checkout minimal-quickstart outbox quickstart "$@")
+  local programs=("${SELF_CHECKING_EXAMPLES[@]}" checkout outbox quickstart "$@")
   local targets=(--tests "${programs[@]/#/--bin=}")
   [[ -z $area ]] || targets=("--test=area_$area")
   # Selecting outbox-macros would build it, and then its dependents, with other settings than the tests use.
-  cargo build --profile test "${EVERYTHING[@]}" --exclude outbox-macros "${targets[@]}"
+  cargo build --profile test "${PACKAGES[@]}" --exclude outbox-macros "${targets[@]}"
 }
 
 # The tests of plain `cargo test`. No server is configured, so a test that needs one fails.
 stage_unit() {
   unset OUTBOX_TEST_POSTGRES OUTBOX_TEST_MARIADB OUTBOX_TEST_RABBITMQ
   nextest "$DEFAULT_TIER" --run-ignored default
-  [[ $filter ]] || cargo nextest list "${EVERYTHING[@]}" --run-ignored all --message-format json |
+  [[ $filter ]] || cargo nextest list "${PACKAGES[@]}" --run-ignored all --message-format json |
     tests/scripts/check-filters tests/scripts/stages.sh .config/nextest.toml
 }
 
-stage_ui() { nextest "$UI"; }
+stage_ui() {
+  local PACKAGES=("${EVERYTHING[@]}")
+  nextest "$UI"
+}
+
+stage_minimal() {
+  local PACKAGES=("${EVERYTHING[@]}")
+  stage_build minimal-quickstart
+  nextest "$MINIMAL"
+  [[ $filter ]] || OUTBOX_TEST_QUICKSTART=minimal-quickstart quickstart sqlite 1
+}
 
 stage_integration() {
   require_services
@@ -125,12 +140,13 @@ stage_integration() {
 }
 
 stage_extended() {
-  stage_build orders
+  stage_build orders replay
   require_packages curl:curl
   require_services
   keep_postgres_small
   nextest 'test(::stage_extended)'
   [[ $filter ]] || tests/scripts/orders
+  [[ $filter ]] || TMPDIR=$SCRATCH run_quietly "$CARGO_TARGET_DIR/debug/replay"
 }
 
 # Runs only the crash cases of `integration`, and prints the result of each.
@@ -168,7 +184,7 @@ run_checkout() {
 
 stage_examples() {
   stage_build
-  OUTBOX_TEST_QUICKSTART=minimal-quickstart quickstart sqlite 1 &
+  quickstart sqlite 1 &
   for example in "${SELF_CHECKING_EXAMPLES[@]}"; do
     run_quietly "$CARGO_TARGET_DIR/debug/$example"
   done
@@ -216,7 +232,7 @@ stage_upgrade() {
 
 stage_quickstart() {
   select_recent_versions
-  stage_build deployment
+  stage_build deployment replay
   require_databases
   for database in sqlite postgres mysql; do
     quickstart "$database" 1 --uninterrupted
@@ -247,7 +263,7 @@ stage_kafka() {
 
 # Tests the SNS and SQS adapter and its examples. Each test starts its own emulator.
 stage_aws() {
-  local EVERYTHING=("${AWS[@]}")
+  local PACKAGES=("${AWS[@]}")
   require_moto
   nextest 'all()' --profile full --test-threads 2
   [[ $filter ]] || cargo_test --quiet "${AWS[@]}" --doc
@@ -514,6 +530,7 @@ stage_plain() {
 
 # Used by `-E` and `--area` without a stage. Omits the tests that need the servers of their own stage.
 stage_filtered() {
+  local PACKAGES=("${EVERYTHING[@]}")
   stage_build
   require_services
   nextest 'not (test(::stage_kafka) | test(::stage_clusters) | test(::stage_debezium) | test(::stage_search))'
@@ -523,7 +540,7 @@ stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
   cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" ${area:+"--test=area_$area"} \
-    --run-ignored all -E "(${filter:-all()}) & ($ORDINARY | test(::stage_drills)) - $CHILD_PROGRAMS" 2>&1 |
+    --run-ignored all -E "(${filter:-all()}) & ($ORDINARY | $MINIMAL | test(::stage_drills)) - $CHILD_PROGRAMS" 2>&1 |
     tee "$SCRATCH/output"
   # `--ignore-run-fail` also ignores this error.
   if grep -q 'no tests to run' "$SCRATCH/output"; then die "the coverage stage selected no test"; fi
