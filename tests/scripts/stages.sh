@@ -152,7 +152,7 @@ stage_extended() {
 # Runs only the crash cases of `integration`, and prints the result of each.
 stage_crash() {
   require_services
-  nextest 'test(=crash::fixed_cases)' --no-capture
+  nextest 'test(=crash::default_cases)' --no-capture
 }
 
 stage_doctests() {

@@ -1,7 +1,7 @@
 //! Crash tests. Each case runs writers, relays and consumers as real processes and injects one kind of fault. An
 //! independent checker then counts lost, duplicated and reordered events.
 //!
-//! `tests/run crash` runs [`FIXED_CASES`], `tests/run crash-matrix` runs every case, and `tests/run crash-mutations`
+//! `tests/run crash` runs [`DEFAULT_CASES`], `tests/run crash-matrix` runs every case, and `tests/run crash-mutations`
 //! verifies that the checker detects known bugs.
 
 mod case;
@@ -21,23 +21,27 @@ use outbox_runtime::testing::fault::FaultPoint;
 
 use self::{case::Case, fault::Scenario, stack::Backends};
 
-/// The cases of the default tier. They cover each database, each transport and each commit on an event's path.
-const FIXED_CASES: [Case; 12] = [
+/// The cases of the default tier: a crash of the producer, the relay and a consumer, each on another database.
+const DEFAULT_CASES: [Case; 3] = [
+    Case { backends: Backends::SqliteDatabase, scenario: Scenario::Point(FaultPoint::BeforeCommit), batching: false },
+    Case { backends: Backends::PostgresNats, scenario: Scenario::Point(FaultPoint::BeforePublish), batching: false },
+    Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::AfterInbox), batching: true },
+];
+
+/// Together with [`DEFAULT_CASES`], these cover each transport and each commit on an event's path.
+const EXTENDED_CASES: [Case; 9] = [
     Case { backends: Backends::PostgresRabbit, scenario: Scenario::Kills, batching: true },
     Case {
         backends: Backends::PostgresDatabase,
         scenario: Scenario::Point(FaultPoint::AfterSubscription),
         batching: false,
     },
-    Case { backends: Backends::PostgresNats, scenario: Scenario::Point(FaultPoint::BeforePublish), batching: false },
     Case {
         backends: Backends::MariaRedis,
         scenario: Scenario::Point(FaultPoint::AfterAcknowledgement),
         batching: false,
     },
-    Case { backends: Backends::SqliteDatabase, scenario: Scenario::Point(FaultPoint::BeforeCommit), batching: false },
     Case { backends: Backends::PostgresNats, scenario: Scenario::Point(FaultPoint::AfterCommit), batching: false },
-    Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::AfterInbox), batching: true },
     Case { backends: Backends::PostgresKafka, scenario: Scenario::Point(FaultPoint::AfterApply), batching: true },
     Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::DuringMigration), batching: false },
     Case { backends: Backends::MariaDatabase, scenario: Scenario::Point(FaultPoint::DuringFeedWrite), batching: false },
@@ -88,8 +92,14 @@ async fn run(mut cases: Vec<Case>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn fixed_cases() {
-    run(FIXED_CASES.to_vec()).await;
+async fn default_cases() {
+    run(DEFAULT_CASES.to_vec()).await;
+}
+
+#[stage(extended)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn extended_cases() {
+    run(EXTENDED_CASES.to_vec()).await;
 }
 
 #[stage(crash_matrix)]
