@@ -140,6 +140,7 @@ async fn healthy_service_fires_no_alerts() {
     expect_alerts(&scrapes, &[]);
 }
 
+#[outbox_test_macros::stage(extended)]
 #[tokio::test]
 #[ignore = "requires promtool"]
 async fn stopped_relay_fires_alerts() {

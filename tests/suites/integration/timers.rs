@@ -120,7 +120,7 @@ async fn start_timers(db: &TestDb) -> Service {
     service.without_timers().add_timers(db.conn.clone()).start().await.unwrap()
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn timer_does_not_delay_later_events(db: TestDb) {
     db.create_table(tally::Entity).await;
     let mut tally = Tally::open(1, 0);
@@ -150,7 +150,7 @@ async fn service_with_the_database_transport_fires_timers(db: TestDb) {
     service.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn service_without_a_relay_fires_timers_unless_they_are_turned_off(db: TestDb) {
     let new = || Service::builder(db.conn.clone());
     schedule::<Alarm>(&db, 1, "wake", earlier(), rang(7)).await;
@@ -167,7 +167,7 @@ async fn service_without_a_relay_fires_timers_unless_they_are_turned_off(db: Tes
     assert_eq!(logged(&db, "number").await, [(1, 7)]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn test_service_without_a_relay_fires_timers_but_publishes_nothing(db: TestDb) {
     let new = || Service::builder(db.conn.clone());
     let consuming = || new().transport(LocalTransport::new(["billing"]).unwrap()).without_relay();
@@ -179,7 +179,7 @@ async fn test_service_without_a_relay_fires_timers_but_publishes_nothing(db: Tes
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn service_without_a_relay_starts_with_only_an_inbox(kind: Kind) {
     let db = TestDb::empty(kind).await;
     MigrateOptions::default().inbox_only().run(&db.conn).await.unwrap();
@@ -188,7 +188,7 @@ async fn service_without_a_relay_starts_with_only_an_inbox(kind: Kind) {
     TestService::new(new()).await.unwrap().settle().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn options_that_contradict_a_relay_are_refused(db: TestDb) {
     let new = || Service::builder(db.conn.clone());
     let broker = || LocalTransport::new(["billing"]).unwrap();
@@ -217,7 +217,7 @@ async fn relay_fires_a_timer_once_it_is_due(db: TestDb) {
     assert!(Utc::now() >= due_at, "the timer fired early");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn cancellation_reports_whether_it_won_against_firing(db: TestDb) {
     let mut fired = Vec::new();
     let mut delay = Duration::from_millis(4);
@@ -235,7 +235,7 @@ async fn cancellation_reports_whether_it_won_against_firing(db: TestDb) {
     assert_eq!((logged(&db, "number").await, db.count(WAITING).await), (fired, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn payment_between_firing_and_handling_is_kept(db: TestDb) {
     async fn delete_unpaid(_: Closed, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
         let id: i64 = delivery.aggregate_key()?;
@@ -298,7 +298,7 @@ async fn killed_processes_append_one_event_per_timer_without_gaps(db: TestDb) {
     assert_eq!(events, (0..TIMERS).map(|number| (number / ALARMS + 1, number)).collect::<Vec<_>>());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn timer_from_before_a_rename_and_a_new_version_is_upcast(db: TestDb) {
     schedule::<Alarm>(&db, 1, "wake", earlier(), rang(0)).await;
     db.run(
@@ -314,7 +314,7 @@ async fn timer_from_before_a_rename_and_a_new_version_is_upcast(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn erasure_clears_the_payload_of_a_timer(db: TestDb) {
     for id in [1, 2] {
         schedule::<Alarm>(&db, id, "wake", later(), rang(id)).await;
@@ -333,7 +333,7 @@ async fn erasure_clears_the_payload_of_a_timer(db: TestDb) {
     assert_eq!(db.log().await.iter().filter(|event| event.payload == cleared).count(), 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn deletion_cancels_earlier_timers_and_keeps_its_own(db: TestDb) {
     db.create_table(tally::Entity).await;
     let mut tally = Tally::open(1, 0);
@@ -345,7 +345,7 @@ async fn deletion_cancels_earlier_timers_and_keeps_its_own(db: TestDb) {
     assert_eq!(logged(&db, "total").await, [(1, 0), (2, 3), (1, 2)]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn aggregate_moves_only_without_timers(db: TestDb) {
     let target = TestDb::new(Kind::Sqlite).await;
     schedule::<Alarm>(&db, 1, "wake", later(), rang(1)).await;
@@ -365,7 +365,7 @@ async fn aggregate_moves_only_without_timers(db: TestDb) {
     assert!(matches!(result, Err(SaveError::Moved { .. })), "{result:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn timer_that_cannot_be_appended_is_reported_while_others_fire(db: TestDb) {
     for (id, name, number) in [(1, "broken", 1), (1, "wake", 2), (2, "wake", 3)] {
         schedule::<Alarm>(&db, id, name, later(), rang(number)).await;
@@ -387,7 +387,7 @@ async fn timer_that_cannot_be_appended_is_reported_while_others_fire(db: TestDb)
     assert_eq!(logged(&db, "number").await, [(1, 2), (2, 1), (1, 3)]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn overdue_timers_are_reported_until_they_fire(db: TestDb) {
     for (id, at) in [(1, earlier()), (2, Utc::now()), (3, later())] {
         schedule::<Alarm>(&db, id, "wake", at, rang(id)).await;
@@ -422,7 +422,7 @@ async fn timer_is_replaced_by_name_with_or_without_a_root(db: TestDb) {
     assert_eq!((logged(&db, "total").await, db.count(WAITING).await), (vec![(1, 0), (2, 1), (3, 3)], 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn rollback_undoes_changes_to_timers(db: TestDb) {
     db.create_table(tally::Entity).await;
     for name in ["cancelled", "replaced"] {
@@ -439,7 +439,7 @@ async fn rollback_undoes_changes_to_timers(db: TestDb) {
     assert_eq!(timers_of::<Tally>(&db, 1).await, before);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn aggregates_in_a_shared_sequence_have_their_own_timers(db: TestDb) {
     db.create_table(ledger::Entity).await;
     let mut wallets = [1, 2].map(Wallet::open);
@@ -452,7 +452,7 @@ async fn aggregates_in_a_shared_sequence_have_their_own_timers(db: TestDb) {
     assert_eq!(logged(&db, "cents").await, [(3, 30), (1, 10), (2, 20)]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn renamed_aggregate_in_a_shared_sequence_keeps_its_timers(db: TestDb) {
     for name in ["kept", "replaced", "cancelled"] {
         schedule::<Bell>(&db, 1, name, later(), rang(1)).await;
@@ -466,7 +466,7 @@ async fn renamed_aggregate_in_a_shared_sequence_keeps_its_timers(db: TestDb) {
 }
 
 /// The writers queue for the lock, so it is never free. SQLite has no such queue.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn timer_fires_in_a_shared_sequence_that_is_always_locked(db: TestDb) {
     schedule::<Bell>(&db, 1, "wake", earlier(), rang(1)).await;
     let has_fired = Cell::new(false);
@@ -493,7 +493,7 @@ async fn timer_fires_in_a_shared_sequence_that_is_always_locked(db: TestDb) {
 }
 
 /// The locked aggregate has more than a page of earlier timers. SQLite has only one writer.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn locked_aggregate_does_not_delay_other_timers(db: TestDb) {
     let tx = db.begin().await;
     for number in 0..=300 {
@@ -527,7 +527,7 @@ async fn timers_fire_in_due_order_across_pages(db: TestDb) {
     assert_eq!(logged(&db, "number").await, (0..600).map(|number| (number + 1, number / 100)).collect::<Vec<_>>());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn save_with_events_changes_timers(db: TestDb) {
     db.create_table(tally::Entity).await;
     let mut root = Countdown::new(tally::Model { id: 1, total: 0, paid: false });
@@ -540,7 +540,7 @@ async fn save_with_events_changes_timers(db: TestDb) {
     assert_eq!(logged(&db, "number").await, [(1, 1), (2, 2), (3, 3)]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn tenants_have_separate_timers_and_sequences(db: TestDb) {
     for tenant in ["acme", "a/b~1", "gone"] {
         with_tenant(tenant, schedule::<Alarm>(&db, 1, "wake", later(), rang(1))).await;
@@ -554,7 +554,7 @@ async fn tenants_have_separate_timers_and_sequences(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn header_belongs_to_the_last_event_or_timer(db: TestDb) {
     db.create_table(tally::Entity).await;
     let mut tally = Tally::open(1, 0);

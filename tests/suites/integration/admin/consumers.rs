@@ -50,7 +50,7 @@ async fn lose_events_after(db: &TestDb, sequence: i64) {
     db.run(&format!("UPDATE outbox_sequences SET last_sequence = {sequence}")).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn saga_consumer_applies_reused_numbers_after_a_reset(db: TestDb) {
     let producer = TestDb::new(db.kind).await;
     let (ids, mut events) = shop(&producer, 1, 1).await;
@@ -128,7 +128,7 @@ async fn severity_of(db: &TestDb, text: &str) -> Option<Severity> {
     findings.iter().find(|finding| finding.found.contains(text)).map(|finding| finding.severity)
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn waiting_consumer_is_reported_until_it_gets_its_start(db: TestDb) {
     let (ids, _) = shop(&db, 1, 2).await;
     let (_broker, source) = Broker::new();
@@ -151,7 +151,7 @@ async fn waiting_consumer_is_reported_until_it_gets_its_start(db: TestDb) {
     assert_eq!(severity_of(&db, "no instance is reading").await, Some(Severity::Problem));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn dropping_a_type_releases_its_parked_events(db: TestDb) {
     let (ids, events) = shop(&db, 1, 2).await;
     run_and_stop(billing(&db), &events[..1]).await;

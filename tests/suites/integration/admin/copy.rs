@@ -144,7 +144,7 @@ async fn copy_runs_handlers_and_timers_without_effects(db: TestDb) {
     assert_eq!(db.rows("applied").await, 6);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn mismatch_of_mark_and_variable_is_refused_and_loses_no_effect(db: TestDb) {
     let all = ["billing", "source", "relay", "replay"];
     save_work(&db).await;
@@ -172,7 +172,7 @@ async fn assert_in_use(db: &TestDb) {
     assert_error!(result, Err(AdminError::InUse), "cannot mark the database");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn database_with_a_running_relay_or_consumer_cannot_be_marked(db: TestDb) {
     let relay = long_lease_relay(&db.conn, Recorder::new()).start().await.unwrap();
     assert_in_use(&db).await;

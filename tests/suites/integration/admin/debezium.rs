@@ -125,6 +125,7 @@ async fn disabling_queues_the_whole_log_in_its_lanes() {
     assert_eq!(debezium::disable(&db.conn).await.unwrap(), 0);
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn changing_the_publication_pauses_cleanup_and_forces_a_new_snapshot() {

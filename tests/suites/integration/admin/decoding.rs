@@ -112,7 +112,7 @@ async fn every_page_of_events_timers_and_parked_copies_is_counted(db: TestDb) {
     assert_eq!((progress.first(), progress.last()), (Some(&(0, 601)), Some(&(601, 601))));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn failures_name_their_place_and_cause_without_redacted_values(db: TestDb) {
     fixtures::create_tables(&db).await;
     let (order, timer_id) = save_timer(&db, "renewal", 1).await;
@@ -140,7 +140,7 @@ async fn failures_name_their_place_and_cause_without_redacted_values(db: TestDb)
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn upcasters_receive_the_context_and_erased_events_are_marked(db: TestDb) {
     fixtures::create_tables(&db).await;
     let (order, _) = save_timer(&db, "renewal", 1).await;
@@ -157,7 +157,7 @@ async fn upcasters_receive_the_context_and_erased_events_are_marked(db: TestDb) 
     assert_eq!(messages(count_of(&check(&db).await, "kiosk.unlocked", 1)), expected);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn unknown_types_fail_unless_parked_and_corrupt_rows_always_fail(db: TestDb) {
     fixtures::create_tables(&db).await;
     let (order, _) = save_timer(&db, "renewal", 1).await;
@@ -175,7 +175,7 @@ async fn unknown_types_fail_unless_parked_and_corrupt_rows_always_fail(db: TestD
     assert_eq!(messages(count_of(&check(&db).await, "outbox.unreadable", 1)), expected);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn repairs_apply_and_only_three_failures_are_listed(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 6).await;
@@ -194,7 +194,7 @@ async fn repairs_apply_and_only_three_failures_are_listed(db: TestDb) {
     assert_eq!((newer.failed, newer.failures.len()), (4, 3));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn inbox_is_checked_without_an_outbox(kind: Kind) {
     let db = TestDb::empty(kind).await;
     let result = admin::check_events(&db.conn, |_, _| {}).await;

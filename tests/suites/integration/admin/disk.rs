@@ -49,7 +49,7 @@ async fn largest_table_is_listed_first(db: TestDb) {
     assert!(notes[0].found.contains("the largest are outbox_events ("), "{notes:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn disk_notes_name_only_installed_tables(kind: Kind) {
     let db = TestDb::empty(kind).await;
     assert!(findings(&db, "disk").await.is_empty());
@@ -59,7 +59,7 @@ async fn disk_notes_name_only_installed_tables(kind: Kind) {
     assert!(notes.iter().all(|note| !note.found.replace("outbox_consumer_", "").contains("outbox_")), "{notes:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn doctor_warns_about_a_marked_copy(db: TestDb) {
     assert!(findings(&db, "copy").await.is_empty());
     admin::unstable::set_copy(&db.conn, true, Audit::new("ada", "staging")).await.unwrap();

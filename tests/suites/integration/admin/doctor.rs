@@ -53,7 +53,7 @@ async fn invalid_index_is_reported(db: TestDb) {
     restore_indexes(&db, 1, "invalid").await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn sequences_behind_the_log_are_reported(db: TestDb) {
     for id in 1..=3 {
         admit(&db, id, &[1, 2]).await;

@@ -318,7 +318,7 @@ async fn version_before_a_json_step_is_refused_with_a_remedy(db: TestDb) {
     assert!(error.contains("use `with`") && error.contains("use `from`"), "{error}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn keys_of_a_flattened_map_are_removed(db: TestDb) {
     let saved = transact(&db.conn, async |tx: &Tx| {
         let findings = BTreeMap::from([(SECRET.to_owned(), SECRET.to_owned())]);
@@ -331,7 +331,7 @@ async fn keys_of_a_flattened_map_are_removed(db: TestDb) {
     assert_eq!(leaks(&db).await, NOWHERE);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
     admit(&db, 1, &[1, 1]).await;
     let cases = [
@@ -367,7 +367,7 @@ async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
     let decide = |event: &Envelope| {
         let is_rejected = event.event_type == Admitted::TYPE;
@@ -406,7 +406,7 @@ async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
     assert_eq!(serde_json::from_str::<Value>(&db.texts(sql).await[0]).unwrap(), erased_payload(2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
     subscribe(&db, "clinic").await.unwrap();
     admit(&db, 1, &[1]).await;
@@ -426,7 +426,7 @@ async fn feed_delivers_the_erased_original_of_a_skipped_event(db: TestDb) {
     assert_eq!([&*published[0].event_type, &*published[1].event_type], ["outbox.skipped", Erased::TYPE]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn replacement_does_not_hide_that_the_original_is_undecodable(db: TestDb) {
     admit(&db, 1, &[1]).await;
     db.run(&format!("UPDATE outbox_events SET payload = '{}'", json!({ "ward": SECRET }))).await;
@@ -436,7 +436,7 @@ async fn replacement_does_not_hide_that_the_original_is_undecodable(db: TestDb) 
     assert_eq!(db.log().await[1].payload["undecodable"], json!([id]));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays_readable(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;
@@ -493,7 +493,7 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     assert!(!json!(recorder.log()).to_string().contains(SECRET));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;
@@ -522,7 +522,7 @@ async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
     assert_eq!(clinic.db.count("SELECT count(*) FROM outbox_consumer_repairs WHERE reason = 'requested'").await, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;
@@ -561,7 +561,7 @@ impl outbox_runtime::transport::Publisher for Quoting {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: Kind) {
     let quarantined = "SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'";
     let db = TestDb::new(kind).await;
@@ -585,7 +585,7 @@ async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: 
 }
 
 /// SQLite allows one writer at a time.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(kind: Kind) {
     let db = TestDb::new(kind).await;
     let gate = Gated::new();
@@ -608,7 +608,7 @@ async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(k
 }
 
 /// SQLite allows one writer at a time.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn rejection_that_is_newer_than_the_snapshot_of_an_erasure_is_not_missed(kind: Kind) {
     let db = TestDb::new(kind).await;
     admit(&db, 1, &[1]).await;
@@ -782,7 +782,7 @@ async fn undeclared_keys_are_cleared_even_if_the_payload_does_not_decode(db: Tes
     assert_eq!(log[1].payload["ward"], Value::Null);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;
@@ -865,7 +865,7 @@ async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kin
     assert_eq!(clinic.parked_payloads().await[0]["ward"], 2);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(kind: Kind) {
     for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1", "2 behind_parked 0"][..])] {
         let db = TestDb::new(kind).await;
@@ -896,7 +896,7 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
     }
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn attempt_that_an_erasure_overtakes_is_cleared(kind: Kind) {
     for ward in [1, 2] {
         let clinic = Clinic::new(kind).await;
@@ -966,7 +966,7 @@ async fn step_that_starts_after_an_erasure_is_cleared(kind: Kind) {
 }
 
 /// The stalled instance repeats the step `bill`, and is the first to reach `mail`.
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: Kind) {
     for step in ["bill", "mail"] {
         let clinic = Clinic::new(kind).await;
@@ -1023,7 +1023,7 @@ async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_mark
 }
 
 /// In ward 1, a step fails. In ward 2, the handler does.
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_after_its_marker(kind: Kind) {
     for (ward, attempts) in [(1, 1), (1, 3), (2, 3)] {
         let clinic = Clinic::new(kind).await;
@@ -1097,13 +1097,13 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
     tokio::join!(clinic.run(consumer(), original, expected), overtaking);
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn step_that_starts_while_the_marker_is_uncommitted_is_cleared(kind: Kind) {
     // SQLite allows one writer at a time.
     overtake_a_step(kind, |consumer| consumer, &[]).await;
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn step_that_a_joining_marker_overtakes_is_cleared(kind: Kind) {
     let joining = |consumer: ConsumerBuilder| {
         let ordered = serde_json::from_value(serde_json::json!({ "unordered": false })).unwrap();
@@ -1260,7 +1260,7 @@ async fn only_the_current_shard_appends_the_marker(kind: Kind) {
     assert_eq!(erasure::list(&old.conn).await.unwrap()[0].aggregate_id, "1");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn unread_event_of_the_feed_is_delivered_erased(db: TestDb) {
     admit(&db, 1, &[1]).await;
     subscribe(&db, "stopped").await.unwrap();
@@ -1373,7 +1373,7 @@ async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
     assert!(output.stderr.contains("another tenant"), "{output:?}");
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn skipped_marker_leaves_no_response(kind: Kind) {
     let clinic = Clinic::new(kind).await;
     let events = original_and_marker(kind, 1).await;
@@ -1408,7 +1408,7 @@ async fn delete_contacts(tx: &Tx) -> Result<(), HandlerError> {
     Ok(())
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;
@@ -1442,7 +1442,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
     assert_eq!(clinic.db.rows("contacts").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;
@@ -1470,7 +1470,7 @@ async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: K
     assert_report(&report, admin::verify::Verdict::Lost, &["1 unhandled"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;

@@ -84,7 +84,7 @@ async fn enrol(db: &TestDb) {
     outbox_runtime::with_headers([("request", "7")], saved).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn only_events_that_lose_a_value_are_marked_and_reported(db: TestDb) {
     enrol(&db).await;
     for dry_run in [true, false, false] {
@@ -132,7 +132,7 @@ async fn unknown_id_is_reported_and_fails_only_an_unforced_command(db: TestDb) {
     outbox_ok(&db, &erase_command(&["patient", "42"])).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn saga_is_erased_unless_it_is_running(db: TestDb) {
     let saga = Saga::builder::<Enrolled, i64>("letters")
         .starts_on(|event: Enrolled| (event.id, event))
@@ -219,7 +219,7 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     assert_eq!(outbox_unfinished(&db, &command).await.json()["is_finished"], false);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     let old = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));
     let new = || old().on(async |_: Erased, _: Delivery, _: &Tx| Ok(()));
@@ -248,7 +248,7 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     assert_eq!(states().await, ["unconfirmed", "erasing"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn verification_finds_erasures_whose_handler_has_not_run(db: TestDb) {
     db.run("CREATE TABLE forgotten (id bigint)").await;
     let old = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));

@@ -77,7 +77,7 @@ pub async fn switch_to_broker(db: &TestDb) {
     billing.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_of_a_stopped_relay_is_reported_and_kept_for_the_broker_only(db: TestDb) {
     roll_back_relay(&db).await;
     age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
@@ -98,7 +98,7 @@ async fn backlog_of_a_stopped_relay_is_reported_and_kept_for_the_broker_only(db:
     assert_eq!(run_relay(&db).await.len(), 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn published_events_are_kept_until_the_feed_has_delivered_them(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
@@ -113,7 +113,7 @@ async fn published_events_are_kept_until_the_feed_has_delivered_them(db: TestDb)
     assert_eq!(within(cleanup.run(&db.conn)).await.unwrap().deleted, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn each_consumer_is_verified_and_repaired_by_its_own_side(db: TestDb) {
     create_tables(&db).await;
     run_and_stop(on_broker(&db, "remote"), &[]).await;
@@ -136,7 +136,7 @@ async fn each_consumer_is_verified_and_repaired_by_its_own_side(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM applied WHERE consumer = 'remote'").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn replay_to_the_feed_ignores_holds_and_repairs(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
@@ -159,7 +159,7 @@ async fn replay_to_the_feed_ignores_holds_and_repairs(db: TestDb) {
     assert_eq!(checked.counts.values().map(|count| count.events).sum::<u64>(), 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn events_before_the_relay_are_explained_and_replayed(db: TestDb) {
     create_tables(&db).await;
     run_and_stop(on_broker(&db, "billing"), &[]).await;
@@ -181,7 +181,7 @@ async fn events_before_the_relay_are_explained_and_replayed(db: TestDb) {
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn relay_is_not_retired_until_a_switched_consumer_has_returned(db: TestDb) {
     roll_back_relay(&db).await;
     switch_to_broker(&db).await;
@@ -196,7 +196,7 @@ async fn relay_is_not_retired_until_a_switched_consumer_has_returned(db: TestDb)
     assert!(!finding(&db, "has not been verified").await.unwrap().remedy.contains("--outbox"));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_that_switched_during_the_retirement_is_a_problem(db: TestDb) {
     roll_back_relay(&db).await;
     switch_to_broker(&db).await;
@@ -206,7 +206,7 @@ async fn consumer_that_switched_during_the_retirement_is_a_problem(db: TestDb) {
     assert_eq!(finding(&db, "still has a subscription").await, None);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_of_another_producer_needs_no_relay(db: TestDb) {
     create_tables(&db).await;
     db.run("UPDATE outbox_meta SET producer_id = 'finance'").await;

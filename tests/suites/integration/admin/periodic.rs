@@ -27,7 +27,7 @@ async fn until_verdict(db: &TestDb, verdict: Verdict) {
     until_health(db, |health| health.verification.as_ref().is_some_and(|last| last.verdict == verdict)).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn service_verifies_repeatedly_against_the_log_of_its_transport(db: TestDb) {
     let producer = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&producer).await;

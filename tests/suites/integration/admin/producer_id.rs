@@ -29,7 +29,7 @@ async fn each_outbox_gets_its_own_id(db: TestDb) {
     assert_ne!(id, producer_id(&other.conn).await.unwrap());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn id_is_published_and_stays_with_its_sequence(db: TestDb) {
     fixtures::create_tables(&db).await;
     for id in ["", "a/b", "a b", "é", &"a".repeat(65)] {

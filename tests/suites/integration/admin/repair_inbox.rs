@@ -92,7 +92,7 @@ async fn quarantined_event_is_listed_and_retried(db: TestDb) {
     assert_error!(result, Err(AdminError::NotFound), "has not parked it");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn retry_all_retries_matching_quarantined_events(db: TestDb) {
     let Fixture { is_fixed, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
     is_fixed.store(true, Ordering::SeqCst);
@@ -111,7 +111,7 @@ async fn retry_all_retries_matching_quarantined_events(db: TestDb) {
     until(&mut status, |status| status.applied == 2).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn replace_keeps_event_id_and_records_original(db: TestDb) {
     let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
     let result = Replacement::from_json("ledger.added", 1, &json!({ "amount": "x" }));
@@ -141,7 +141,7 @@ async fn replace_keeps_event_id_and_records_original(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
     let Fixture { first, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
     EventRepair::new(BILLING, first, Change::Skip).apply(&db.conn, AUDIT).await.unwrap();
@@ -152,7 +152,7 @@ async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
     assert_eq!(count_repairs(&db, "skip").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn accept_gap_unblocks_later_events(db: TestDb) {
     let Fixture { first, is_fixed, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
     let result = EventRepair::new(Target::Consumer("billing"), first, Change::AcceptGap).apply(&db.conn, AUDIT).await;
@@ -194,7 +194,7 @@ async fn accept_gap_unblocks_later_events(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await, [1, 2, 5, 6]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
     db.run(&format!("UPDATE outbox_consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
@@ -222,7 +222,7 @@ async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
     assert_error!(result, Err(AdminError::Invalid), "but the replacement is");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
@@ -248,7 +248,7 @@ async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await, [7, 9, 10]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn either_event_of_a_sequence_conflict_can_be_skipped(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);

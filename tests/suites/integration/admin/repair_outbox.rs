@@ -88,7 +88,7 @@ async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn audit_rows_outlive_the_event(db: TestDb) {
     fixtures::create_tables(&db).await;
     let id = save_orders(&db, 1, 16).await[0].to_string();
@@ -117,7 +117,7 @@ async fn audit_rows_outlive_the_event(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 16).await;
@@ -146,7 +146,7 @@ async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn event_missing_from_log_can_be_skipped(db: TestDb) {
     fixtures::create_tables(&db).await;
     let id = save_orders(&db, 1, 16).await[0].to_string();
@@ -170,7 +170,7 @@ async fn event_missing_from_log_can_be_skipped(db: TestDb) {
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut order = fixtures::order::Order::place(0);
@@ -238,7 +238,7 @@ async fn retry_all_publishes_quarantined_events_in_order(db: TestDb) {
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn repair_does_not_affect_another_database(db_a: TestDb) {
     let db_b = TestDb::new(db_a.kind).await;
     let publisher = rejecting_publisher();

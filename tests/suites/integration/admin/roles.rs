@@ -106,6 +106,7 @@ async fn errors_report_missing_privileges() {
     .await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn doctor_reports_what_a_role_cannot_do() {

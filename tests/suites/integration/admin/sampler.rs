@@ -58,7 +58,7 @@ async fn lanes_need_no_relay_until_one_is_added_to_the_feed(db: TestDb) {
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 0.0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn unused_outbox_needs_no_relay_until_it_has_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let sampler = Sampler::new(db.conn.clone());
@@ -70,7 +70,7 @@ async fn unused_outbox_needs_no_relay_until_it_has_events(db: TestDb) {
     assert_eq!(gauges(&recorder.snapshotter())["outbox_unclaimed_lanes{}"], 64.0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn gauges_reflect_table_contents(db: TestDb) {
     fixtures::create_tables(&db).await;
     let recorder = DebuggingRecorder::new();
@@ -117,7 +117,7 @@ fn by_database(recorder: &DebuggingRecorder, name: &str) -> BTreeMap<String, f64
     values
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn copies_with_one_producer_id_have_separate_series(kind: Kind) {
     let stalled = TestDb::new(kind).await;
     let healthy = TestDb::new(kind).await;

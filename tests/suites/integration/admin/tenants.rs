@@ -45,7 +45,7 @@ async fn erase(db: &TestDb, tenant: Option<&str>, name: &str) {
     as_tenant(tenant, erasure::erase(&db.conn, name, "1", AUDIT, options)).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn erasure_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
     let tenants = [Some("a"), None, Some("ab"), Some("a "), Some("")];
     let decide = |event: &Envelope| {
@@ -123,7 +123,7 @@ async fn id_that_starts_with_a_tenant_selects_none_of_its_events(db: TestDb) {
     assert_eq!([of_tenant, counts().await], [(1, 0), (0, 1)]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn search_distinguishes_a_tenant_with_a_trailing_space(db: TestDb) {
     let tenants = ["café", "café "];
     for tenant in tenants {

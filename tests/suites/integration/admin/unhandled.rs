@@ -83,7 +83,7 @@ async fn events_that_preceded_their_handler_run_once_with_their_effects(db: Test
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn events_before_the_start_time_are_reported_until_dismissed(db: TestDb) {
     let (ids, mut live) = shop(&db, 1, 3).await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
@@ -120,7 +120,7 @@ async fn release_without_a_handler_hides_no_event(db: TestDb) {
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2, 3]);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn old_replica_leaves_a_late_event_to_a_new_one(db: TestDb) {
     let (ids, live) = shop(&db, 1, 2).await;
     run_and_stop(old_release(&db), &live).await;
@@ -142,7 +142,7 @@ async fn reject(_: OrderRaised, _: Delivery, _: &Tx) -> Result<(), HandlerError>
     anyhow::bail!("unlucky")
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn skipped_event_is_counted_and_can_run_out_of_order(db: TestDb) {
     let (ids, live) = shop(&db, 1, 3).await;
     run_and_stop(old_release(&db).on(reject).retries(RetryPolicy::default().max_attempts(1)), &live).await;

@@ -94,7 +94,7 @@ async fn lost_last_events_are_reported_and_repaired_once(db: TestDb) {
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn repair_does_not_affect_other_consumers(db: TestDb) {
     let (ids, live) = shop(&db, 1, 3).await;
     let calls = Arc::new(AtomicUsize::new(0));
@@ -119,7 +119,7 @@ async fn repair_does_not_affect_other_consumers(db: TestDb) {
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2, 3]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn parked_and_unpublished_events_are_not_missing(db: TestDb) {
     let (ids, live) = shop(&db, 1, 4).await;
     run_and_stop(billing(&db), &numbered(&live, &[1, 3])).await;
@@ -157,7 +157,7 @@ async fn consumer_is_ahead_of_restored_producer(db: TestDb) {
     assert_report(&verify(&db).await, Verdict::Lost, &["6 unrecoverable"]);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     fixtures::create_tables(&db).await;
     let transport = DatabaseTransport::new(db.conn.clone());
@@ -193,7 +193,7 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     within(service.stop()).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn dead_consumer_of_the_feed_does_not_pass(db: TestDb) {
     fixtures::create_tables(&db).await;
     let source = DatabaseTransport::new(db.conn.clone()).source();
@@ -281,7 +281,7 @@ async fn joined_consumer_is_verified_after_its_inbox_has_expired(db: TestDb) {
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn expiry_of_the_log_keeps_a_joined_consumer_complete_but_clears_no_loss(db: TestDb) {
     // One aggregate continues after the start, and the other has no further event.
     let (ids, _) = shop(&db, 2, 2).await;
@@ -336,7 +336,7 @@ async fn expired_loss_cannot_be_accepted_while_another_is_still_in_the_log(db: T
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn verification_does_not_wait_for_a_due_event_behind_a_gap(db: TestDb) {
     let (_, events) = shop(&db, 1, 3).await;
     let (mut broker, source) = Broker::new();
@@ -350,7 +350,7 @@ async fn verification_does_not_wait_for_a_due_event_behind_a_gap(db: TestDb) {
     assert_eq!(report.count(EventState::Pending), 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn resolved_loss_does_not_make_expired_history_unknown(db: TestDb) {
     let (ids, _) = shop(&db, 2, 2).await;
     let start = Utc::now() - TimeDelta::hours(24);
@@ -372,7 +372,7 @@ async fn resolved_loss_does_not_make_expired_history_unknown(db: TestDb) {
     assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn handler_added_after_its_events_have_expired_is_unknown_until_accepted(db: TestDb) {
     let (_, live) = shop(&db, 2, 11).await;
     let old = || Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()));
@@ -437,7 +437,7 @@ async fn shared_sequence_is_verified_and_repaired_as_a_whole(db: TestDb) {
     assert_eq!((report.verdict(), report.events.len()), (Verdict::Complete, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn expired_events_are_unrecoverable_until_accepted(db: TestDb) {
     let (_, live) = shop(&db, 1, 4).await;
     run_and_stop(billing(&db), &numbered(&live, &[1])).await;

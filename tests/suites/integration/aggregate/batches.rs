@@ -20,7 +20,7 @@ fn reads(db: &TestDb, writes: usize) -> usize {
     if db.kind == Kind::MariaDb { 1 + writes } else { 1 }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn two_thousand_children_of_many_parents_take_three_inserts(db: TestDb) {
     board::create_tables(&db).await;
     for has_keys in [false, true] {

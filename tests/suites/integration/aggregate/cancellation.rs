@@ -27,7 +27,7 @@ use sea_orm::{
 };
 use tokio::time::timeout;
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn cancelled_save_leaves_no_open_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     let pool = db.connect_with(1).await;
@@ -197,6 +197,7 @@ async fn cancel_in_caller_transaction(db: &TestDb, id: i64, polls: usize, next: 
 }
 
 /// MariaDB refuses a plain transaction.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn caller_transaction_never_commits_part_of_cancelled_save() {
@@ -216,7 +217,7 @@ async fn caller_transaction_never_commits_part_of_cancelled_save() {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn commit_after_timed_out_save_is_atomic(db: TestDb) {
     fixtures::create_tables(&db).await;
     let pool = db.connect_with(1).await;

@@ -112,6 +112,7 @@ async fn sdk_parses_kafka_message() {
     assert_matches_event(&event, &parsed.await.unwrap());
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires the CloudEvents SDK"]
 async fn sdk_parses_rabbitmq_message() {

@@ -41,7 +41,8 @@ macro_rules! each_case {
         }
         mod kafka_subscribe {
             use super::*;
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[stage(extended)]
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "requires a broker"]
             async fn $name() {
                 check(&kafka_for(Case::$case).await.subscribing(), Case::$case).await.unwrap();
@@ -76,7 +77,7 @@ macro_rules! each_case {
         }
         mod database_transport {
             use super::*;
-            $(#[databases(sqlite, postgres, mariadb)]
+            $(#[databases(sqlite, postgres, extended(mariadb))]
             async fn $name(db: TestDb) {
                 check_database_transport(&db, Case::$case).await;
             })*

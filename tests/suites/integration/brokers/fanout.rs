@@ -71,6 +71,7 @@ async fn feed_and_redis_both_deliver() {
     assert_both_deliver(&broker).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn feed_and_rabbitmq_both_deliver() {

@@ -42,7 +42,7 @@ async fn foreign_message_is_quarantined_without_blocking_others(db: TestDb) {
     assert!(events.iter().all(|event| event.reason == Reason::Quarantined && event.event_type == UNREADABLE_EVENT));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "requires a broker"]
 async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
     let redis = crate::brokers::adapters::Redis::start().await;

@@ -74,6 +74,7 @@ async fn second_consumer_is_refused_on_rabbitmq() {
     rabbit.clean().await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn second_consumer_is_refused_on_kafka() {

@@ -133,6 +133,7 @@ async fn nats_rebalance_keeps_the_subscriptions_of_retained_partitions() {
 }
 
 /// A slow consumer would otherwise spend its time on redeliveries, which delays it further.
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn nats_source_returns_a_redelivery_only_if_the_first_delivery_was_dropped() {

@@ -166,6 +166,7 @@ async fn errors_and_debug_output_omit_credentials() {
     assert!(!text.contains("secret") && !text.contains("password"), "{text}");
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_is_honoured() {
     let db = TestDb::new(Kind::Sqlite).await;

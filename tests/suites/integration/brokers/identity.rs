@@ -263,6 +263,7 @@ async fn webhook_may_change_its_token_but_not_its_receiver(db: TestDb) {
     assert!(unchecked.contains("not to `Destination::unchecked()`"), "{unchecked}");
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn relay_with_a_changed_webhook_path_stands_by_until_the_owner_is_reset() {
     let db = outbox().await;

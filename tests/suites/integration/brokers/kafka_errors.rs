@@ -104,6 +104,7 @@ async fn publisher_works_without_permission_to_read_the_policy() {
 }
 
 /// A new cluster answers `NotCoordinator` until it has created its offsets topic.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn source_recovers_when_the_group_coordinator_is_not_ready() {

@@ -36,6 +36,7 @@ async fn assert_readiness(source: impl Source + 'static, is_reachable: bool) {
     within(service.stop()).await.unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn source_that_never_connected_is_not_ready() {
     assert_readiness(RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:1")), false).await;
@@ -101,6 +102,7 @@ async fn nats_transport(port: u16) -> NatsTransport {
     nats.create_stream(Config { num_replicas: 1, ..Config::default() })
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn service_starts_while_its_broker_is_down() {
     assert_starts_and_stops(nats_transport(1).await).await;

@@ -94,6 +94,7 @@ async fn three_instances_share_nats() {
     check(&Nats::start().await).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn three_instances_share_redis() {

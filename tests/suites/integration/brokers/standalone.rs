@@ -244,6 +244,7 @@ async fn assert_waits_for_broker(broker: &impl Broker, url: &str, destination: &
     relay.stop().await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Kafka"]
 async fn waits_for_kafka() {

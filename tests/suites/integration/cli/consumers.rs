@@ -64,7 +64,7 @@ async fn quarantined_consumer_event_is_listed_and_replaced(db: TestDb) {
     assert_eq!(db.count(audit_sql).await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn gap_is_reported_and_accepted(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);

@@ -80,7 +80,7 @@ async fn inbox_only_database_suggests_consumer_flag(kind: Kind) {
     assert_fails(&db, "events list", USAGE, "connect to the producer's database").await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn outbox_only_database_rejects_consumer_flag(kind: Kind) {
     let db = TestDb::empty(kind).await;
     run_json(&db, "migrate --part outbox").await;

@@ -148,7 +148,7 @@ async fn search_survives_a_crash_and_a_rollback_and_counts_no_backlog(db: TestDb
     assert_eq!(reported(&db).await, [""; 0]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn commands_select_exactly_the_reported_events(db: TestDb) {
     prepare(&db).await;
     let old = start(&db, old_release(&db.conn)).await;
@@ -208,7 +208,7 @@ async fn event_of_an_aggregate_that_does_not_declare_its_type_is_found_and_run(d
     new.stop().await.unwrap();
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn consumer_of_a_broker_reports_its_inbox_with_or_without_the_log(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
     let remote = TestDb::new(Kind::Sqlite).await;

@@ -99,7 +99,7 @@ async fn poison_event_is_reported_and_skipped(db: TestDb) {
 }
 
 /// An operator who retried an event too early can still skip it.
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn event_awaiting_retry_can_be_skipped(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 2).await;
@@ -130,7 +130,7 @@ async fn outbox_without_a_transport_does_not_require_a_relay(db: TestDb) {
     assert!(status.stdout.contains("transport  none") && !status.stdout.contains("No relay"), "{status:?}");
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn missing_relay_is_reported(db: TestDb) {
     fixtures::create_tables(&db).await;
     db.run("INSERT INTO outbox_owner (only_row, profile) VALUES (true, '{}')").await;
@@ -158,7 +158,7 @@ async fn missing_relay_is_reported(db: TestDb) {
     assert!(lines[1]["pending_change_per_second"].is_number());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn migrate_is_incremental_and_idempotent(migrated: TestDb) {
     let db = TestDb::empty(migrated.kind).await;
     let missing = outbox(&db, &["status"]).await;

@@ -105,7 +105,7 @@ async fn dismissed_skip_is_not_reported_after_a_rebuild(db: TestDb) {
     assert_eq!(verify(&db, "").await.code, ExitCode::SUCCESS);
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn skip_is_not_reported_after_a_rebuild_that_forgets_repairs(db: TestDb) {
     assert!(skip_as_suggested(&db).await.contains("--forget-repairs"));
     let forget = |request: Rebuild| request.forget_repairs(true);

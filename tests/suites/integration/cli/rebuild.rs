@@ -64,7 +64,7 @@ async fn doctor_names_both_remedies_after_a_rollback(db: TestDb) {
     assert_eq!(model(&db).await, (2, 2));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn version_that_cannot_rebuild_keeps_the_tables_as_suggested(db: TestDb) {
     seed(&db, 2).await;
     catch_up(&db, totals(&db.conn)).await;

@@ -16,7 +16,7 @@ async fn retire(db: &TestDb, arguments: &str) -> CliOutput {
     outbox(db, &line.split(' ').collect::<Vec<_>>()).await
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_of_a_relay_is_discarded_only_on_request(db: TestDb) {
     roll_back_relay(&db).await;
     let prompt = retire(&db, "relay --discard-backlog").await;
@@ -36,7 +36,7 @@ async fn backlog_of_a_relay_is_discarded_only_on_request(db: TestDb) {
     assert_eq!(finding(&db, "no relay is running").await, None);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn feed_is_retired_after_its_last_consumer_has_switched(db: TestDb) {
     roll_back_relay(&db).await;
     assert_eq!(finding(&db, "has switched to a broker").await, None);

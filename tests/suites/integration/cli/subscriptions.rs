@@ -38,7 +38,7 @@ fn remove<'a>(consumer: &'a str, flag: &'a str) -> [&'a str; 9] {
     ["subscriptions", "remove", consumer, "--actor", "ada", "--reason", "obsolete", "--json", flag]
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn stopped_subscription_is_listed_and_removed(db: TestDb) {
     assert_eq!(outbox_ok(&db, &["subscriptions", "list"]).await.stdout.trim(), "No subscriptions.");
     let service = start_billing(&db).await;
@@ -86,7 +86,7 @@ async fn replay_publishes_to_the_database_transport() {
     assert_eq!(backlogs, [3, 6]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn replay_checks_its_recipient(db: TestDb) {
     within(start_billing(&db).await.stop()).await.unwrap();
     let replay = |to: &'static str, name: &'static str| ["replay", "--to", to, "--consumer", name, "--yes"];

@@ -72,7 +72,7 @@ async fn run_binary(db: &TestDb, command: &str) -> Output {
     process.current_dir(directory.path()).stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap()
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn every_suggested_command_has_valid_arguments(db: TestDb) {
     let mut code = String::new();
     for source in SOURCES {
@@ -157,7 +157,7 @@ async fn suggestions_quote_names_for_the_shell(db: TestDb) {
     follow(&db, &report, "consumers resume").await;
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn suggested_command_accepts_a_gap(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);

@@ -48,7 +48,7 @@ async fn admit_patients(db: &TestDb) {
     admit(db, 2, &[1]).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn events_are_listed_and_replayed_by_tenant(db: TestDb) {
     admit_patients(&db).await;
     publish(&db, 5).await;
@@ -93,7 +93,7 @@ async fn id_without_a_tenant_is_refused_if_its_type_requires_one(db: TestDb) {
     assert_eq!(listed(&db, &format!("events list {one} --no-tenant"), "sequence_id").await, json!(["1"]));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn list_of_a_tenants_aggregate_warns_of_events_without_a_tenant(db: TestDb) {
     let append = || {
         Box::pin(transact(&db.conn, async |tx: &Tx| {
@@ -191,7 +191,7 @@ async fn repair_by_tenant(db: &TestDb, target: &str, cause: &str) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn quarantined_events_of_a_consumer_are_repaired_by_tenant(db: TestDb) {
     admit_patients(&db).await;
     quarantine_in_billing(&db, &publish(&db, 5).await).await;

@@ -75,7 +75,7 @@ async fn old_instance_parks_events_for_an_added_handler(db: TestDb) {
     assert_eq!(effects(&db.conn, "b").await, [1]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn stored_type_is_parked_after_a_rollback_until_it_is_dropped(db: TestDb) {
     make_ledger(&db.conn).await;
     for aggregate in ["operator", "release"] {
@@ -140,7 +140,7 @@ async fn unhandled_types(db: &TestDb) -> Vec<String> {
     .await
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn unhandled_event_is_recorded_and_outlives_retention_once_its_type_has_a_handler(db: TestDb) {
     make_ledger(&db.conn).await;
     for (aggregate, batch_size) in [("single", 1), ("batched", 50)] {
@@ -167,7 +167,7 @@ async fn unhandled_event_is_recorded_and_outlives_retention_once_its_type_has_a_
     assert_eq!(unhandled_types(&db).await, ["ledger.returned"; 2]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn skipped_failure_is_unhandled_but_a_skipped_conflict_is_not(db: TestDb) {
     make_ledger(&db.conn).await;
     for (aggregate, builder) in [("ordered", billing(&db)), ("unordered", billing(&db).unordered())] {

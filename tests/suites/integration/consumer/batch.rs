@@ -104,7 +104,7 @@ async fn batch_commits_in_one_transaction_before_acknowledging(db: TestDb) {
     assert_eq!(log.len(), 25);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn failed_batch_falls_back_to_individual_deliveries(db: TestDb) {
     let db = with_patient_batches(db).await;
     make_ledger(&db.conn).await;
@@ -133,7 +133,7 @@ async fn failed_batch_falls_back_to_individual_deliveries(db: TestDb) {
     assert!(events.iter().all(|event| counts[&format!("ack {}", name(event))] == 1));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn permanent_error_in_batch_quarantines_only_its_event(db: TestDb) {
     make_ledger(&db.conn).await;
     let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
@@ -187,7 +187,7 @@ async fn batch_handles_duplicates_and_gaps_individually(db: TestDb) {
     assert_eq!(effects(&db.conn, "gap").await, [1, 2, 3, 4, 5]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn batch_without_a_next_event_drops_only_its_duplicates(db: TestDb) {
     let db = with_patient_batches(db).await;
     make_ledger(&db.conn).await;
@@ -635,7 +635,7 @@ async fn consume_without_writes(pool: sea_orm::DatabaseConnection, events: &[Env
     within(consumer.on(async |_: Added, _: Delivery, _: &Tx| Ok(())).run(source)).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn row_of_an_unhandled_event_is_written_once(db: TestDb) {
     db.run("CREATE TABLE updates (one integer)").await;
     let body = "BEGIN INSERT INTO updates VALUES (1);";

@@ -65,7 +65,7 @@ async fn slow_burst_is_parked_in_bulk(db: TestDb) {
     assert_ordered_and_parked_in_bulk(&db, 600).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn burst_behind_a_failed_event_is_parked_in_bulk(db: TestDb) {
     create_tables(&db).await;
     let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 1);

@@ -74,6 +74,7 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
     }
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() {

@@ -106,7 +106,7 @@ async fn next_retry_time_is_queried_only_when_nothing_is_due() {
 
 /// The delivery starts before another instance parks the next event, and gets the lock afterwards.
 /// SQLite serializes write transactions, so this race cannot occur.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn successor_parked_during_lock_wait_is_applied(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
@@ -126,7 +126,7 @@ async fn successor_parked_during_lock_wait_is_applied(db: TestDb) {
 }
 
 /// Another instance handles the aggregate's first event, fails and parks it.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn first_event_parked_during_lock_wait_blocks_successor(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);

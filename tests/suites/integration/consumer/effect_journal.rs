@@ -55,7 +55,7 @@ async fn oversized_response_is_not_stored_and_call_is_not_repeated(db: TestDb) {
     assert_eq!(states(&db).await, ["succeeded", "succeeded"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn response_rejected_by_database_does_not_repeat_call(db: TestDb) {
     db.run(match db.kind {
         Kind::Sqlite => {

@@ -154,7 +154,7 @@ async fn release_that_adds_the_handler_uses_the_call_of_the_old_release(db: Test
     probe.assert(1, &[FIRST_TICKET]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn erased_event_has_a_value_only_if_its_effects_are_enabled(db: TestDb) {
     admit(&db, 1, &[1, 1]).await;
     erase(&db.conn, 1).await.unwrap();
@@ -192,7 +192,7 @@ async fn erasure_of_the_event_before_its_handler_withholds_the_value(kind: Kind)
     assert_withheld::<Admitted>(kind, &events, ConsumerBuilder::effects_for_erased_events).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_of_only_the_response_before_the_handler_withholds_the_value(db: TestDb) {
     examine(&db).await;
     erase(&db.conn, 1).await.unwrap();

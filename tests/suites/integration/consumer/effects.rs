@@ -150,7 +150,7 @@ async fn lost_response_is_retried_with_same_key(db: TestDb) {
     assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM outbox_consumer_effects").await, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn rejected_call_quarantines_event_without_charging(db: TestDb) {
     make_ledger(&db.conn).await;
     let gateway = Gateway::start().await;
@@ -168,7 +168,7 @@ async fn rejected_call_quarantines_event_without_charging(db: TestDb) {
     assert!(states(&db).await.contains(&"failed".to_owned()));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn duplicates_and_events_after_gap_make_no_calls(db: TestDb) {
     make_ledger(&db.conn).await;
     let gateway = Gateway::start().await;
@@ -205,7 +205,7 @@ fn reconciling_billing(
         .run(source)
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
     make_ledger(&db.conn).await;
     let gateway = Gateway::start().await;
@@ -234,7 +234,7 @@ async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn competing_instances_charge_once(db: TestDb) {
     make_ledger(&db.conn).await;
     let gateway = Gateway::start().await;
@@ -289,7 +289,7 @@ async fn idempotent_step_waits_for_the_call_of_another_instance(db: TestDb) {
     assert_eq!(gateway.request_counts(), (1, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
     make_ledger(&db.conn).await;
     let gateway = Gateway::start().await;

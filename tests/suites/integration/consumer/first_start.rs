@@ -75,7 +75,7 @@ async fn old_pending_events_of_other_aggregates_need_no_start(db: TestDb) {
     assert!(!waits_for_start(&db).await);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn events_pending_for_over_a_day_need_a_start(db: TestDb) {
     seed_tallies(&db).await;
     age_events(&db).await;
@@ -122,7 +122,7 @@ async fn unhandled_events_need_a_start_on_a_broker_without_the_log(db: TestDb) {
     assert!(waits_on_broker(&db, false).await);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn new_type_of_an_existing_aggregate_needs_no_start(db: TestDb) {
     seed_tallies(&db).await;
     expire_events(&db).await;
@@ -141,7 +141,7 @@ async fn new_type_of_an_existing_aggregate_needs_no_start(db: TestDb) {
     within(consumer.stop()).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn first_owed_event_is_applied_although_a_later_one_overtakes_it(db: TestDb) {
     let (ids, _) = shop(&db, 1, 2).await;
     let builder = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).outbox(db.conn.clone());

@@ -116,7 +116,7 @@ async fn foreign_events_are_independent_while_others_stay_ordered(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_positions").await, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn concurrent_instances_apply_a_foreign_event_once(db: TestDb) {
     make_ledger(&db.conn).await;
     let (mut first, _) = start(&db, |consumer| consumer.quarantine_gaps(true));

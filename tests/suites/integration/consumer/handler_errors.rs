@@ -58,7 +58,7 @@ async fn failed_event_is_retried_while_later_events_wait(db: TestDb) {
     assert!(parked(&db.conn, "a").await.is_empty());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn exhausted_retries_quarantine_event_until_repaired(db: TestDb) {
     make_ledger(&db.conn).await;
     let repaired = Arc::new(AtomicU32::new(0));
@@ -91,7 +91,7 @@ async fn exhausted_retries_quarantine_event_until_repaired(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn handler_panic_fails_only_its_event(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(
@@ -108,7 +108,7 @@ async fn handler_panic_fails_only_its_event(db: TestDb) {
     assert!(last_errors(&db.conn, "a").await[0].contains("injected panic"));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn newer_version_is_parked_until_upgrade(db: TestDb) {
     make_ledger(&db.conn).await;
     let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
@@ -138,7 +138,7 @@ async fn newer_version_is_parked_until_upgrade(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
     make_ledger(&db.conn).await;
     // The upgraded instance must not wait for this interval.
@@ -161,7 +161,7 @@ async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
     assert_eq!((old_status.borrow().parked_for_upgrade, old_status.borrow().failures), (1, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn unknown_type_can_be_parked_until_upgrade(db: TestDb) {
     make_ledger(&db.conn).await;
     let strict = || Consumer::builder(db.conn.clone(), "billing").park_unknown_types(true);
@@ -194,7 +194,7 @@ async fn unknown_type_can_be_parked_until_upgrade(db: TestDb) {
     assert_eq!(last_sequence(&db.conn, "a").await, Some(3));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn undecodable_event_is_quarantined_immediately(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
@@ -210,7 +210,7 @@ async fn undecodable_event_is_quarantined_immediately(db: TestDb) {
     assert!(last_errors(&db.conn, "a").await[0].contains("amount"));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn ignored_statement_error_fails_delivery(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(
@@ -229,7 +229,7 @@ async fn ignored_statement_error_fails_delivery(db: TestDb) {
     assert_eq!(inbox_rows(&db.conn).await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn statement_error_rolled_back_to_savepoint_does_not_fail_delivery(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer =
@@ -308,7 +308,7 @@ async fn serialization_failure_does_not_count_as_attempt() {
 const SERIALIZATION_FAILURE: &str = "DO $$ BEGIN RAISE EXCEPTION 'as if' USING ERRCODE = '40001'; END $$";
 
 /// The database cannot add `Duration::MAX` to its clock.
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn maximum_retry_delay_can_be_stored(db: TestDb) {
     make_ledger(&db.conn).await;
     let forever = outbox_runtime::RetryPolicy::default().backoff(std::time::Duration::MAX, std::time::Duration::MAX);
@@ -324,7 +324,7 @@ async fn maximum_retry_delay_can_be_stored(db: TestDb) {
 }
 
 /// A retry must not wait for the aggregate's queue to drain, which may never happen.
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn continuous_deliveries_do_not_starve_retry(db: TestDb) {
     make_ledger(&db.conn).await;
     let attempts = Arc::new(AtomicU32::new(0));

@@ -48,7 +48,7 @@ fn repair_validates_event_that_is_in_no_enum() {
     assert!(matches!(result, Err(outbox_runtime::admin::AdminError::Undecodable(_))), "{result:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn raw_handler_receives_everything_except_skip_markers(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer =

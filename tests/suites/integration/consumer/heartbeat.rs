@@ -30,7 +30,7 @@ async fn start(db: &TestDb) -> (Broker, Consumer) {
     (broker, within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap())
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
     let (_first, old) = start(&db).await;
     let (_second, new) = start(&db).await;
@@ -58,7 +58,7 @@ async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
     assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["remove"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
     make_ledger(&db.conn).await;
     let (mut broker, source) = Broker::new();
@@ -78,7 +78,7 @@ async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
     assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["consumers"][0]["lag"], 2_000);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn heartbeat_shows_a_drained_broker_only_if_its_partitions_are_acknowledged(db: TestDb) {
     let cases = [
         ("estimated", Lag::default(), "IS NULL"),

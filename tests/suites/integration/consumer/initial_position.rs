@@ -47,12 +47,12 @@ async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn initial_position_precedes_parked_events(db: TestDb) {
     assert_resumes_from_parked_event(db, 1).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn initial_position_in_batch_precedes_parked_events(db: TestDb) {
     assert_resumes_from_parked_event(db, 50).await;
 }

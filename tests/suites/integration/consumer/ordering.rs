@@ -116,7 +116,7 @@ async fn ignore_policy_applies_each_event_once_on_arrival(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await.len(), 7);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn competing_instances_apply_reordered_events_once(db: TestDb) {
     make_ledger(&db.conn).await;
     let events: Vec<_> = (1..=12).map(|sequence| event("a", sequence)).collect();
@@ -154,7 +154,7 @@ async fn competing_instances_apply_reordered_events_once(db: TestDb) {
     assert_eq!(db.texts(sql).await, (1..=12).map(|nth| nth.to_string()).collect::<Vec<_>>());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn gap_ends_when_the_consumer_becomes_unordered(db: TestDb) {
     use outbox_runtime::transport::Publisher as _;
 

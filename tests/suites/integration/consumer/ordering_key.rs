@@ -72,7 +72,7 @@ async fn producers_with_equal_aggregates_are_independent(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn order_is_kept_during_a_rolling_rename(db: TestDb) {
     make_ledger(&db.conn).await;
     let (mut broker, mut status) = start(&db, 1);
@@ -103,7 +103,7 @@ async fn aggregates_can_share_a_sequence(db: TestDb) {
     assert_eq!(db.texts("SELECT aggregate FROM ledger ORDER BY id").await, ["a", "b", "a"]);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn skipping_a_corrupt_envelope_keeps_its_key(db: TestDb) {
     make_ledger(&db.conn).await;
     let (mut broker, mut status) = start(&db, 1);

@@ -30,7 +30,7 @@ async fn missing_table_error_mentions_migrate(db: TestDb) {
     assert!(matches!(&result, Err(error @ ConsumerError::Tables(_)) if error.to_string().contains("::migrate")));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn closed_pool_stops_consumer_without_acknowledging(db: TestDb) {
     make_ledger(&db.conn).await;
     let pool = db.connect().await;

@@ -129,6 +129,7 @@ async fn polling_after_vacuum_of_empty_table_reads_only_scheduled_retries() {
     assert!(entries < PARKED, "{entries} index entries were read for 10 scheduled retries");
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn polling_does_not_scan_future_retries() {

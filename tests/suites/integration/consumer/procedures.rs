@@ -60,7 +60,7 @@ async fn refused_call_fails_its_event_with_the_remedy(db: TestDb) {
     assert_eq!((db.rows("notes").await, db.rows("outbox_consumer_processed").await), (0, 0));
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn explicit_call_returns_rows_and_shares_the_transaction(db: TestDb) {
     db.run("CREATE TABLE notes (id integer)").await;
     let body = "INSERT INTO notes VALUES (1); SELECT n + 1";

@@ -16,7 +16,7 @@ fn event_from(producer: &str, aggregate: &str, sequence: i64) -> Envelope {
     event
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db: TestDb) {
     make_ledger(&db.conn).await;
     let billing = || Consumer::builder(db.conn.clone(), "billing").batch_size(8).on(add::<1>);

@@ -44,7 +44,7 @@ async fn assert_not_ready_between(db: &TestDb, block: &str, unblock: &str) {
     within(run).await.unwrap().unwrap();
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn consumer_is_not_ready_while_database_is_read_only(db: TestDb) {
     let (block, unblock) = match db.kind {
         Kind::Sqlite => ("PRAGMA query_only = ON", "PRAGMA query_only = OFF"),

@@ -113,7 +113,7 @@ async fn ordered_consumer_with_listed_delays_retries_at_startup(db: TestDb) {
     assert_eq!(db.rows("outbox_consumer_processed").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn fix_applies_failing_events_at_once_although_the_old_release_is_running(db: TestDb) {
     make_ledger(&db.conn).await;
     for (name, is_unordered) in [("ordered", false), ("unordered", true)] {
@@ -144,7 +144,7 @@ async fn fix_applies_failing_events_at_once_although_the_old_release_is_running(
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn failed_attempt_of_a_starting_instance_keeps_the_count_and_the_retry_time(db: TestDb) {
     let release = || {
         mail(&db).retries(hourly()).unordered().effects(async |_: Added, _: Delivery, effects: Effects| {

@@ -19,7 +19,7 @@ use sea_orm::{
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// First attempts fail, so that retries compete for connections too.
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn consumers_sharing_a_pool_leave_a_connection_free(db: TestDb) {
     let pool = db.connect_with(4).await;
     let mut running = Vec::new();
@@ -65,7 +65,7 @@ async fn take_write_lock(pool: sea_orm::DatabaseConnection) -> Result<(), SaveEr
 }
 
 /// Either the heartbeats or the application's transactions would be enough to fill the pool.
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn writers_waiting_for_a_handler_leave_a_connection_free(db: TestDb) {
     let pool = patient_sqlite_pool(&db, Duration::from_secs(15)).await;
     let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
@@ -98,7 +98,7 @@ async fn writers_waiting_for_a_handler_leave_a_connection_free(db: TestDb) {
     assert_eq!(until(status, |status| status.applied == 2).await.failures, 0);
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn writer_without_a_connection_fails_after_the_acquire_timeout(db: TestDb) {
     let pool = patient_sqlite_pool(&db, Duration::from_secs(3)).await;
     let holder = pool.begin().await.unwrap();
@@ -113,7 +113,7 @@ async fn writer_without_a_connection_fails_after_the_acquire_timeout(db: TestDb)
 }
 
 /// Either the handler timeout or the pool's timeout can expire first.
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn error_with_pool_of_one_tells_handler_to_use_tx(db: TestDb) {
     let mut options = ConnectOptions::new(db.url.as_str());
     options.max_connections(1).acquire_timeout(Duration::from_secs(2)).connect_lazy(true).sqlx_logging(false);
@@ -158,7 +158,7 @@ async fn failure_is_recorded_before_queued_handlers_run(db: TestDb) {
 }
 
 /// On SQLite, a single hanging handler holds the write lock.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn hanging_consumer_leaves_connections_to_others(db: TestDb) {
     make_ledger(&db.conn).await;
     let pool = db.connect_with(10).await;

@@ -69,7 +69,7 @@ async fn max_attempts_is_shared_between_instances(db: TestDb) {
 }
 
 /// SQLite allows only one writer at a time.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn retry_on_other_instance_does_not_block_batch(db: TestDb) {
     make_ledger(&db.conn).await;
     let gate = Gate::new(|delivery| delivery.attempt() > 1);
@@ -94,7 +94,7 @@ async fn retry_on_other_instance_does_not_block_batch(db: TestDb) {
 }
 
 /// The completed effects belong to the old payload.
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn payload_replaced_during_effects_reruns_them(db: TestDb) {
     make_ledger(&db.conn).await;
     let gate = Gate::new(|delivery| delivery.attempt() > 1);

@@ -49,13 +49,13 @@ async fn assert_new_release_applies(db: &TestDb, old: ConsumerBuilder, new: Cons
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn event_parked_for_an_added_handler_is_due_at_once(db: TestDb) {
     let declined = event_of("ledger.credited", 1, "a", 1);
     assert_new_release_applies(&db, billing(&db), billing(&db).on(credit), &declined).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn event_parked_for_a_new_version_is_due_at_once(db: TestDb) {
     let mut declined = event_of("ledger.credited", 2, "a", 1);
     declined.payload = serde_json::json!({ "cents": 1 });

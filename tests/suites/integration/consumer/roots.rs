@@ -44,7 +44,7 @@ async fn modify_is_rolled_back_with_a_failed_attempt(db: TestDb) {
     assert_eq!(balance_and_events(&db).await, (110, 1));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn concurrent_handlers_wait_for_a_versioned_root_instead_of_retrying(db: TestDb) {
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
@@ -139,12 +139,12 @@ async fn assert_handler_fails(db: &TestDb, mistake: Mistake) {
     mistake.assert_quarantined(db, consumer).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn write_on_the_pool_fails_its_event(db: TestDb) {
     assert_handler_fails(&db, Mistake::WriteOnPool).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn forgotten_save_fails_its_event(db: TestDb) {
     assert_handler_fails(&db, Mistake::ForgottenSave).await;
 }

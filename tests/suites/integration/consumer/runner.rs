@@ -72,7 +72,7 @@ async fn competing_instances_apply_each_event_once_in_order(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn aggregates_run_concurrently_and_keep_their_order(db: TestDb) {
     make_ledger(&db.conn).await;
     let gate = Arc::new(Semaphore::new(0));
@@ -330,6 +330,7 @@ async fn parked_backlog_does_not_starve_other_aggregates() {
 }
 
 /// A cancelled statement would keep its connection after the shutdown.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn graceful_stop_waits_for_in_flight_query() {

@@ -51,7 +51,7 @@ async fn handler_timeout_counts_for_deliveries_and_retries(db: TestDb) {
     assert!(effects(&db.conn, "slow").await.is_empty());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn timeout_in_batch_charges_only_the_slow_event(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = billing(&db, 1).batch_size(8).on(hang_if_slow);

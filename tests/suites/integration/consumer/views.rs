@@ -125,7 +125,7 @@ async fn only_compatible_newer_versions_are_applied(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn older_event_is_quarantined_until_replaced_by_compatible_version(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(add_recent);

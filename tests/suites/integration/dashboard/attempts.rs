@@ -137,7 +137,7 @@ async fn attempts_are_deleted_with_their_inbox_row(db: TestDb) {
     assert_eq!(db.rows("outbox_consumer_attempts").await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn last_five_attempts_survive_manual_retries(db: TestDb) {
     let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;

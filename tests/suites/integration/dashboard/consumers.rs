@@ -72,6 +72,7 @@ async fn renamed_projection_is_shown_with_its_remaining_time() {
     }
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn halted_projection_links_to_its_event_and_continues_after_a_skip() {
     let db = TestDb::new(Kind::Sqlite).await;

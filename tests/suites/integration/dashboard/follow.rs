@@ -77,7 +77,7 @@ async fn event_links_to_its_consumers_its_cause_and_what_it_caused(db: TestDb) {
     assert_eq!(listed.as_array().unwrap().len(), 2, "{listed}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn gap_offers_the_replay_of_exactly_the_missing_events(db: TestDb) {
     for sequence in 1..=4 {
         append(&db, "a", sequence).await;

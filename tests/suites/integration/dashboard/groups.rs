@@ -129,7 +129,7 @@ async fn failures_of_a_bulk_skip_stay_on_the_parked_page() {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
     let mut billing = Billing::start(&db);
     let mut large = charge("a", 1, -1);

@@ -47,7 +47,7 @@ async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(
     site.get("reader", "parked").await.assert(200, "Nothing to repair");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn double_click_and_stale_form_respond_with_409(db: TestDb) {
     let site = Site::start(&db.conn).await;
     let mut billing = Billing::start(&db);

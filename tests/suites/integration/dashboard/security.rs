@@ -90,7 +90,7 @@ async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db:
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn pages_render_without_data_and_reject_invalid_input(db: TestDb) {
     let site = Site::start(&db.conn).await;
     for path in PAGES {
@@ -172,6 +172,7 @@ async fn standalone_command_is_local_secret_and_read_only_by_default() {
     assert_eq!(audit_log(&db).await, ["ada skip ticket 7"]);
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn publisher_errors_are_hidden_until_a_permitted_user_reveals_them() {
     let db = TestDb::new(Kind::Sqlite).await;

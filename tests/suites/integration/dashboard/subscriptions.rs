@@ -40,7 +40,7 @@ async fn stopped_subscription_is_listed_and_removed() {
     service.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn relay_and_feed_are_shown_with_their_own_backlogs(db: TestDb) {
     roll_back_relay(&db).await;
     let site = Site::start(&db.conn).await;

@@ -28,7 +28,7 @@ use outbox_test_support::{
 };
 use tokio::sync::{Notify, Semaphore};
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn old_replica_publishes_events_for_a_consumer_that_it_does_not_know(db: TestDb) {
     create_tables(&db).await;
     let old = Service::builder(db.conn.clone()).transport(new_transport(&db)).consumer("billing", |c| c.on(record));
@@ -67,7 +67,7 @@ async fn consumers_that_start_after_their_producer_run_all_effects(db: TestDb) {
     producer.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn late_consumer_runs_the_effects_of_events_before_its_first_start(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
@@ -80,7 +80,7 @@ async fn late_consumer_runs_the_effects_of_events_before_its_first_start(db: Tes
     mail.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: TestDb) {
     create_tables(&db).await;
     register(&db, "stopped").await;
@@ -121,7 +121,7 @@ async fn events_that_are_published_twice_are_applied_once(db: TestDb) {
     assert_eq!((db.rows("applied").await, db.rows("outbox_consumer_parked").await), (4, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(kind: Kind) {
     // A handler on SQLite blocks all writes to its database, so the inbox is in another.
     let db = TestDb::new(kind).await;
@@ -187,7 +187,7 @@ async fn instances_divide_the_aggregates_and_take_over_after_a_stop(db: TestDb) 
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn envelopes_arrive_unchanged_and_dropped_ones_are_delivered_again(db: TestDb) {
     let transport = new_transport(&db);
     let mut source = connect(&transport, "billing").await;

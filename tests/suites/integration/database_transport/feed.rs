@@ -92,7 +92,7 @@ async fn open_saves_delay_nothing_and_arrive_only_if_they_commit(db: TestDb) {
     until_read(&db).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn contending_writers_and_feed_writers_keep_one_order_without_duplicates(db: TestDb) {
     let mut sources = Vec::new();
     for name in ["billing", "mail", "search"] {
@@ -236,7 +236,7 @@ async fn dump_with_transaction_ids_of_another_server_skips_nothing(db: TestDb) {
     assert_eq!(receive(&mut connect(&new_transport(&db), "billing").await, 12).await, [1, 1, 2, 3, 4, 1].repeat(2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn reset_of_queue_positions_skips_nothing(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
@@ -278,7 +278,7 @@ async fn lose_tail(db: &TestDb) -> (DatabaseSource, Incoming) {
     (source, lost)
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn cursor_within_a_lost_tail_is_not_stored(db: TestDb) {
     let (mut source, lost) = lose_tail(&db).await;
     lost.acknowledge().await.unwrap();
@@ -286,7 +286,7 @@ async fn cursor_within_a_lost_tail_is_not_stored(db: TestDb) {
     assert_eq!(receive(&mut connect(&new_transport(&db), "billing").await, 2).await, [1, 2]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn reader_drops_a_lost_tail_and_ignores_its_late_acknowledgement(db: TestDb) {
     let (mut source, lost) = lose_tail(&db).await;
     // The second batch proves that the reader has finished a poll since the loss.
@@ -302,7 +302,7 @@ async fn reader_drops_a_lost_tail_and_ignores_its_late_acknowledgement(db: TestD
     assert_eq!(receive(&mut connect(&new_transport(&db), "billing").await, 1).await, [1]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "arms a process-wide fault"]
 async fn instance_takes_over_from_one_that_freezes_during_a_feed_write(db: TestDb) {
     create_tables(&db).await;
@@ -318,7 +318,7 @@ async fn instance_takes_over_from_one_that_freezes_during_a_feed_write(db: TestD
     assert_eq!(instances(&db).await, 1, "the frozen instance has resumed");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn processes_divide_the_slots_and_each_slot_keeps_its_cursor(db: TestDb) {
     let transport = || new_transport(&db).lease(Duration::from_secs(5));
     let mut fast = connect(&transport(), "billing").await;
@@ -395,7 +395,7 @@ async fn feed_works_through_a_pooler_in_transaction_mode(db: TestDb) {
     assert_eq!(pooled.texts("SELECT current_setting('synchronous_commit')").await, ["on"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn trimming_keeps_batches_that_are_recent_unread_in_the_log_or_last(db: TestDb) {
     let transport = new_transport(&db).lease(SHORT_LEASE);
     let mut fast = connect(&transport, "fast").await;
@@ -442,7 +442,7 @@ async fn listening_transport_polls_after_each_notification(db: TestDb) {
     assert_eq!(receive(&mut source, 1).await, [1]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn replay_takes_effect_only_in_its_recipient(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;

@@ -90,7 +90,7 @@ async fn filtered_aggregate_leaves_no_inbox_rows_and_is_not_missing(db: TestDb) 
     assert_eq!(consumption(&db, "event_type = 'user.visited'").await, Consumption::TimedOut);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn rollout_and_rollback_miss_no_event_of_an_added_aggregate(db: TestDb) {
     const USERS: i64 = 16;
     let old = start_and_seed(&db, old_release(&db), USERS).await;
@@ -117,7 +117,7 @@ async fn rollout_and_rollback_miss_no_event_of_an_added_aggregate(db: TestDb) {
     assert_verifies(&db, Verdict::Lost, &[(EventState::Unhandled, USERS.unsigned_abs())]).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn filtered_and_lost_events_of_an_added_aggregate_are_reported_and_run(db: TestDb) {
     start_and_seed(&db, old_release(&db), 2).await.stop().await.unwrap();
     catch_up(&db, new_release(&db)).await;
@@ -264,7 +264,7 @@ async fn erase_twice(db: &TestDb) -> [Uuid; 2] {
     [first, second]
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn erasures_of_a_filtered_aggregate_are_applied_without_its_other_events(db: TestDb) {
     seed_for_erasures(&db, old_release(&db).on(forget)).await;
     assert_eq!(inbox(&db).await, [3, 3, 0]);
@@ -289,7 +289,7 @@ async fn erasures_of_a_filtered_aggregate_are_applied_without_its_other_events(d
     assert_eq!((model(&db).await, inbox(&db).await), ((3, 4), [17, 12, 0]));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn release_without_the_handler_parks_filtered_erasures(db: TestDb) {
     seed_for_erasures(&db, old_release(&db).on(forget)).await;
     erase_twice(&db).await;
@@ -307,7 +307,7 @@ async fn release_without_the_handler_parks_filtered_erasures(db: TestDb) {
     assert_eq!(model(&db).await, (3, 1));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn filtered_erasure_halts_a_projection_and_its_skip_survives_rebuilds(db: TestDb) {
     let users = || Projection::builder(db.conn.clone(), "totals").table("totals").table("forgotten").on(add_user);
     seed_for_erasures(&db, users().on(forget)).await;
@@ -363,7 +363,7 @@ async fn overtaken_erasures_of_an_added_aggregate_are_applied_once(db: TestDb) {
     assert_eq!((model(&db).await, db.rows("outbox_consumer_parked").await), ((4, 2), 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn originals_that_arrive_after_a_filtered_erasure_are_dropped(db: TestDb) {
     switch_with_erasure_handler(&db).await;
     order(&db, 4..=4).await;

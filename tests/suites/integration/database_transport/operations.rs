@@ -59,7 +59,7 @@ async fn old_backlog_is_reported_before_and_after_it_reaches_the_feed(db: TestDb
     assert!(finding.found.contains("`legacy` has a backlog") && finding.remedy.contains("retention"), "{finding:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestDb) {
     create_tables(&db).await;
     let mut source = connect(&new_transport(&db), "legacy").await;
@@ -89,7 +89,7 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
     assert_eq!(entries[0].consumer.as_deref(), Some("legacy"));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn source_fails_if_its_subscription_was_replaced(db: TestDb) {
     let mut source = connect(&new_transport(&db), "billing").await;
     db.run("DELETE FROM outbox_subscriptions").await;

@@ -69,7 +69,7 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn event_skipped_in_the_outbox_counts_as_applied_only_in_the_feed(db: TestDb) {
     enable_fanout(&db).await;
     create_tables(&db).await;

@@ -94,7 +94,7 @@ async fn handler_selects_a_schema_without_an_outbox(db: TestDb) {
     assert_only_application_rows_follow_the_handler(&shared, "acme", "SET search_path = acme".into()).await;
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn application_selects_a_schema_on_the_pool(db: TestDb) {
     create_tables(&db).await;
     let (tenant, _, select) = create_tenant(&db).await;

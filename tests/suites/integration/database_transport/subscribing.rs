@@ -84,7 +84,7 @@ async fn reconnected_source_repeats_unacknowledged_deliveries(db: TestDb) {
     assert_eq!(receive(&mut source, 2).await, [2, 3]);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: TestDb) {
     const HOUR: Duration = Duration::from_hours(1);
     let mut tally = history(&db, 2).await;

@@ -49,7 +49,7 @@ async fn schedule(db: &TestDb, id: i64, due_at: DateTime<Utc>) {
     Tally::open(id, 0).schedule_timer("close", due_at, Closed { total: 0 }).save(&db.conn).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn short_lived_job_applies_its_backlog_and_due_timers(db: TestDb) {
     create_tables(&db).await;
     run_job(&db, billing(&db), "billing").await;
@@ -61,7 +61,7 @@ async fn short_lived_job_applies_its_backlog_and_due_timers(db: TestDb) {
     assert_eq!(db.rows("applied").await, 320);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn wait_covers_the_catch_up_of_a_consumer_that_starts_later(db: TestDb) {
     create_tables(&db).await;
     drop(open(&db, 1, 40).await);
@@ -73,7 +73,7 @@ async fn wait_covers_the_catch_up_of_a_consumer_that_starts_later(db: TestDb) {
     service.unwrap().stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn wait_covers_all_replicas_despite_traffic_and_the_backlog_of_a_relay(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
@@ -97,7 +97,7 @@ async fn wait_covers_all_replicas_despite_traffic_and_the_backlog_of_a_relay(db:
 }
 
 /// The open transaction would hold SQLite's only write lock.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn wait_covers_a_late_commit_but_not_an_open_transaction(db: TestDb) {
     create_tables(&db).await;
     let service = billing(&db).start().await.unwrap();
@@ -113,7 +113,7 @@ async fn wait_covers_a_late_commit_but_not_an_open_transaction(db: TestDb) {
     assert_eq!(db.rows("applied").await, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn wait_reports_parked_events(db: TestDb) {
     create_tables(&db).await;
     let reject_second = async |_: TallyEvent, delivery: Delivery, _: &Tx| {
@@ -131,7 +131,7 @@ async fn wait_reports_parked_events(db: TestDb) {
     assert_eq!((count, event_id, reason), (2, second, Reason::Quarantined));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn wait_continues_until_a_retry_succeeds(db: TestDb) {
     create_tables(&db).await;
     drop(open(&db, 1, 1).await);
@@ -157,7 +157,7 @@ async fn wait_continues_until_a_retry_succeeds(db: TestDb) {
     tokio::join!(waiting, recovery);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn wait_reports_a_consumer_that_is_stopped_paused_or_waiting(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
@@ -178,7 +178,7 @@ async fn wait_reports_a_consumer_that_is_stopped_paused_or_waiting(db: TestDb) {
     assert!(matches!(&error, WaitError::Waiting { reason, .. } if reason.contains("start_from")), "{error:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn wait_needs_only_due_timers_including_failed_ones(db: TestDb) {
     create_tables(&db).await;
     schedule(&db, 1, Utc::now() + Duration::from_secs(45)).await;
@@ -197,7 +197,7 @@ async fn wait_needs_only_due_timers_including_failed_ones(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM applied WHERE consumer = 'totals'").await, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn overdue_recurring_events_delay_only_their_readers(db: TestDb) {
     let chores = || {
         Service::builder(db.conn.clone())
@@ -219,7 +219,7 @@ async fn overdue_recurring_events_delay_only_their_readers(db: TestDb) {
     assert_eq!(db.rows("outbox_consumer_processed").await, 3);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn wait_for_an_inbox_in_another_database_needs_the_outbox(db: TestDb) {
     let remote = TestDb::empty(Kind::Sqlite).await;
     MigrateOptions::default().inbox_only().run(&remote.conn).await.unwrap();

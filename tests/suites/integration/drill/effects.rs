@@ -82,12 +82,14 @@ async fn killed_consumer_charges_once_on_postgres() {
     assert_charged_once(Kind::Postgres).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn killed_consumer_charges_once_on_mariadb() {
     assert_charged_once(Kind::MariaDb).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_consumer_charges_once_on_sqlite() {
     assert_charged_once(Kind::Sqlite).await;

@@ -101,12 +101,14 @@ async fn assert_published_after_long_transaction(kind: Kind) {
     assert_eq!(pending(&db).await, 0);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn long_transaction_is_published_after_commit_on_postgres() {
     assert_published_after_long_transaction(Kind::Postgres).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn long_transaction_is_published_after_commit_on_mariadb() {

@@ -122,7 +122,7 @@ async fn pool_can_use_every_connection_of_its_role(db: TestDb) {
     role.remove().await;
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn service_starts_and_delivers_while_others_use_the_spare_connections(db: TestDb) {
     let role = Role::create(&db, POOL_SIZE + 4).await;
     let (pool, _other) = (role.connect_all(POOL_SIZE).await, role.connect_all(4).await);
@@ -134,7 +134,7 @@ async fn service_starts_and_delivers_while_others_use_the_spare_connections(db: 
     role.remove().await;
 }
 
-#[databases(postgres, mariadb)]
+#[databases(extended(postgres, mariadb))]
 async fn relay_publishes_at_the_limit_and_later_opens_its_own_connections(db: TestDb) {
     let log = tempfile::NamedTempFile::new().unwrap();
     tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).init();

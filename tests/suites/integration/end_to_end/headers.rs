@@ -53,7 +53,7 @@ async fn headers_reach_handler_and_are_forwarded_only_explicitly(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn invalid_header_fails_save_and_keeps_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut order = Order::place(1);

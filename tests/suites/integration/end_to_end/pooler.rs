@@ -104,7 +104,7 @@ async fn pooler_of_any_size_is_detected() {
 
 /// A pooler fails only some of the statements that are prepared outside a transaction, and background work retries
 /// those. This therefore inspects the protocol instead.
-#[databases(postgres)]
+#[databases(extended(postgres))]
 async fn every_statement_is_prepared_in_a_transaction(db: TestDb) {
     fixtures::create_tables(&db).await;
     db.run("CREATE TABLE totals (id bigint PRIMARY KEY)").await;

@@ -256,7 +256,7 @@ impl Source for LateSource {
     async fn disconnect(&mut self) {}
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn relay_waits_until_every_source_has_connected(db: TestDb) {
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();

@@ -165,7 +165,7 @@ async fn batch_keeps_the_producer_of_each_sequence(kind: Kind) {
     assert_eq!(b.texts("SELECT producer_id FROM outbox_events ORDER BY sequence_id").await, ["a", "b"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
     let a = shard(kind, "a").await;
     let b = shard(kind, "b").await;
@@ -186,7 +186,7 @@ async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
     assert_error!(shared, Err(AdminError::Refused), "cannot copy the sequence");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
     let a = shard(kind, "a").await;
     let b = shard(kind, "b").await;
@@ -208,7 +208,7 @@ async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
     assert!(error.to_string().contains("already moved"), "{error}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn root_that_has_left_without_events_can_move_back(kind: Kind) {
     let a = shard(kind, "a").await;
     let b = shard(kind, "b").await;
@@ -219,7 +219,7 @@ async fn root_that_has_left_without_events_can_move_back(kind: Kind) {
     assert_eq!(a.texts("SELECT producer_id FROM outbox_sequences WHERE last_sequence = 2").await, ["b"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
     let a = shard(kind, "a").await;
     let b = shard(kind, "b").await;
@@ -231,7 +231,7 @@ async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
     assert_eq!(a.texts("SELECT aggregate_id FROM outbox_audit WHERE kind = 'erase'").await, ["1"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn aggregate_cannot_move_while_it_has_a_timer(kind: Kind) {
     let a = shard(kind, "a").await;
     let b = shard(kind, "b").await;

@@ -155,7 +155,7 @@ fn check(kind: Kind, transport: Transport) {
     check_seeds(|seed| run_seed(kind, Reference::new(transport, seed % 2 == 1), seed, true));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 fn default_projection_applies_a_prefix_of_the_feed(kind: Kind) {
     check_seeds(|seed| run_journal_seed(kind, seed));
 }
@@ -165,12 +165,12 @@ fn pipeline_with_broker_matches_reference_model(kind: Kind) {
     check(kind, Transport::Broker);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 fn pipeline_with_database_transport_matches_reference_model(kind: Kind) {
     check(kind, Transport::Database);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 fn pipeline_with_fanout_matches_reference_model(kind: Kind) {
     check(kind, Transport::Fanout);
 }
@@ -191,7 +191,7 @@ fn bill_waits_for_the_row_of_a_lost_order(kind: Kind) {
 }
 
 /// The old release also attempts the event, which must not postpone the retries of the new one.
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn failing_event_of_a_new_type_is_retried_while_the_old_release_runs(kind: Kind) {
     use journal_reference::{EventType, Reference, Step};
 

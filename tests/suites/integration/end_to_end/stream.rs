@@ -104,7 +104,7 @@ async fn searches_and_replays_see_the_real_aggregates(db: TestDb) {
     assert!(matches!(partial, Err(ReplayError::InvalidConfig(_))), "{partial:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
     fill(&db).await;
     let recorder = Recorder::new();

@@ -96,7 +96,7 @@ async fn random_finite_floats_round_trip_exactly(db: TestDb) {
     tokio::task::spawn_blocking(runner).await.unwrap().unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn negative_zero_loses_sign_only_on_postgres(db: TestDb) {
     fixtures::create_tables(&db).await;
     let read = round_trip(&db, &[(-0.0, -0.0)]).await[0];

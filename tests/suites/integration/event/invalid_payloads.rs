@@ -123,7 +123,7 @@ async fn invalid_payload_sends_no_statement() {
     assert_eq!(tap.take().len(), 4);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn nesting_beyond_limit_is_rejected(db: TestDb) {
     fixtures::create_tables(&db).await;
     for deep in [nest(MAX_PAYLOAD_DEPTH), nest(MAX_PAYLOAD_DEPTH + 1), json!([nest(MAX_PAYLOAD_DEPTH + 20), 1])] {

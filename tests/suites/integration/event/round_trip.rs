@@ -84,7 +84,7 @@ async fn payloads_round_trip_through_database(db: TestDb) {
     assert!(matches!(round_trip(&db, Empty {}).await, ParcelEvent::Empty(Empty {})));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn timestamp_offset_is_preserved(db: TestDb) {
     fixtures::create_tables(&db).await;
     let local = Some("2023-01-01T00:00:00+07:00".parse().unwrap());

@@ -109,7 +109,7 @@ async fn missing_or_duplicate_step_fails_at_startup() {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn higher_version_without_an_upcaster_fails_before_the_reset(db: TestDb) {
     shop(&db, 1, 1).await;
     rewrite_log(&db, "meter.read", json!({ "value": 7 })).await;

@@ -276,6 +276,7 @@ async fn commit_before_notifier_is_first_polled_is_notified() {
 }
 
 /// Listening on another database simulates a pooler that drops notifications.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_reports_missing_notifications_and_polls() {

@@ -35,7 +35,7 @@ async fn commit_in_same_process_wakes_relay(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn save_in_caller_transaction_triggers_fast_polling(db: TestDb) {
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();

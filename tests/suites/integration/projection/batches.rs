@@ -77,7 +77,7 @@ async fn backlog_is_batched_with_one_connection_and_an_ordinary_foreign_key(db: 
     assert_batched(&db).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_that_a_rebuild_has_applied_is_dropped_in_batches(db: TestDb) {
     backlog(&db).await;
     catch_up(&db, seen(&db.conn).on(note)).await;
@@ -136,7 +136,7 @@ async fn view_prevents_batches(db: TestDb) {
     assert_runs_singly(&db, seen(&db.conn).table("shown").on(note), "is a view").await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn setting_ends_batches_even_if_its_refusal_is_ignored(db: TestDb) {
     backlog(&db).await;
     let sql = db.by_kind("PRAGMA defer_foreign_keys = ON", "SELECT set_config('app.a', 'b', true)", "SET @a = 1");
@@ -160,7 +160,7 @@ async fn savepoint_ends_batches_even_if_its_refusal_causes_a_panic(db: TestDb) {
     assert_runs_singly(&db, projection, "savepoint").await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn trigger_prevents_batches_until_it_is_dropped(db: TestDb) {
     backlog(&db).await;
     let action =
@@ -195,7 +195,7 @@ async fn explicit_size_overrides_the_rules(db: TestDb) {
     assert_batched(&db).await;
 }
 
-#[databases(sqlite, postgres)]
+#[databases(extended(sqlite, postgres))]
 async fn deferred_constraint_halts_at_the_same_event_live_and_rebuilt(db: TestDb) {
     backlog(&db).await;
     db.run("CREATE TABLE children (id bigint REFERENCES seen (id) DEFERRABLE INITIALLY DEFERRED)").await;
@@ -215,7 +215,7 @@ async fn deferred_constraint_halts_at_the_same_event_live_and_rebuilt(db: TestDb
     assert_eq!(db.rows("seen").await, 44);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn failure_in_a_batch_halts_at_exactly_its_event(db: TestDb) {
     backlog(&db).await;
     let projection = seen(&db.conn).on(async |event: Joined, delivery: Delivery, tx: &Tx| {
@@ -282,6 +282,7 @@ async fn slow_handler_gets_single_events_and_keeps_its_connection(db: TestDb) {
 }
 
 /// Uses one thread, so that the subscriber sees every task.
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn slow_handler_causes_no_warnings() {

@@ -51,7 +51,7 @@ async fn assert_counts_every_order(db: &TestDb, count: i64) {
     assert!(largest.load(Ordering::SeqCst) > 1, "the rebuild did not batch");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn orders_follow_all_users(db: TestDb) {
     seed(&db, 200).await;
     assert_counts_every_order(&db, 200).await;
@@ -69,7 +69,7 @@ async fn each_order_directly_follows_its_user_across_pages(db: TestDb) {
     assert_counts_every_order(&db, 600).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn batch_does_not_group_events_by_aggregate(db: TestDb) {
     create_model(&db).await;
     // Each first order precedes its user and is not counted. Grouping would count both or neither.
@@ -82,7 +82,7 @@ async fn batch_does_not_group_events_by_aggregate(db: TestDb) {
     assert_counts_every_order(&db, 10).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn two_logs_are_merged_by_time(db: TestDb) {
     let other = TestDb::new(db.kind).await;
     create_model(&db).await;
@@ -176,7 +176,7 @@ async fn aborted_catch_up_by_time_has_no_total_and_resumes_at_its_checkpoint(db:
 }
 
 /// The blocked handler would hold SQLite's only write lock.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn other_consumers_continue_during_a_catch_up(db: TestDb) {
     seed(&db, 3).await;
     let audit = Projection::builder(db.conn.clone(), "audit")
@@ -205,7 +205,7 @@ async fn subscribing_does_not_scan_the_aggregates(db: TestDb) {
     assert_eq!(statements.iter().find(|sql| sql.contains("FROM outbox_sequences")), None);
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn deadlock_is_retried_before_later_events(db: TestDb) {
     seed(&db, 1).await;
     let deadlock = db.by_kind(
@@ -227,7 +227,7 @@ async fn deadlock_is_retried_before_later_events(db: TestDb) {
     assert_eq!(model(&db).await, (1, 1));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: TestDb) {
     seed(&db, 1).await;
     order(&db, 2..=2).await;
@@ -245,7 +245,7 @@ async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: Tes
     assert_eq!(model(&db).await, (2, 2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn recreated_subscription_reads_the_events_that_it_missed(db: TestDb) {
     seed(&db, 3).await;
     catch_up(&db, totals(&db.conn)).await;

@@ -23,7 +23,7 @@ use outbox_test_support::{
     wait::within,
 };
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn expired_events_make_a_projection_wait_while_its_service_runs(db: TestDb) {
     seed(&db, 2).await;
     assert_eq!(expire(&db).await, 4);
@@ -48,7 +48,7 @@ async fn expired_events_make_a_projection_wait_while_its_service_runs(db: TestDb
     assert_eq!(model(&db).await, (1, 1));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn expired_unrelated_event_prevents_no_catch_up_or_rebuild(db: TestDb) {
     visit(&db, 1..=1).await;
     published_long_ago(&db).await;
@@ -98,7 +98,7 @@ async fn unrelated_events_that_expire_during_a_catch_up_do_not_stop_it(db: TestD
     assert_eq!(model(&db).await, (2, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn projection_with_only_a_broker_has_unknown_completeness(db: TestDb) {
     seed(&db, 1).await;
     // The broker retains only the user's second event.
@@ -129,7 +129,7 @@ async fn event_of_a_producer_without_a_log_makes_completeness_unknown(db: TestDb
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::Unknown { .. })).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn added_handler_with_earlier_events_needs_a_rebuild(db: TestDb) {
     seed(&db, 2).await;
     let users = async |event: Joined, delivery: Delivery, tx: &Tx| apply(Activity::Joined(event), delivery, tx).await;

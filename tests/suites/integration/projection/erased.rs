@@ -26,7 +26,7 @@ fn addresses(db: &TestDb, checks_erasure: bool) -> ProjectionBuilder {
     })
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn rebuild_halts_at_an_erased_event_that_violates_a_constraint(db: TestDb) {
     db.run("CREATE TABLE addresses (street varchar(50) UNIQUE)").await;
     house_renters(&db).await;

@@ -223,7 +223,7 @@ async fn setups_without_one_order_must_order_by_aggregate(db: TestDb) {
     caught_up(&within(local).await.unwrap()).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn undoing_order_by_aggregate_needs_a_rebuild(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=3).await;

@@ -107,7 +107,7 @@ async fn disabling_debezium_queues_the_log_in_its_order(db: TestDb) {
     assert_eq!(applied(&db).await, "2 2 1 2 3 1");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn only_a_prefix_of_deleted_events_is_trimmed(db: TestDb) {
     let mut source = connect(&new_transport(&db).lease(LEASE), "other").await;
     for user in 1..=5 {
@@ -148,7 +148,7 @@ async fn abandoned_catch_up_protects_the_log(db: TestDb) {
     assert_protected_until_read(&db).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn halted_rebuild_protects_the_log_unlike_a_finished_or_refused_one(db: TestDb) {
     seed_old_log(&db).await;
     let instance = start(&db, journal(&db)).await;

@@ -353,7 +353,7 @@ async fn unpublished_events_add_no_calls_to_the_first_fill(db: TestDb) {
     assert_eq!(search.call_sizes(), [100]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn fill_resumes_after_kills_while_rows_change(db: TestDb) {
     create_people(&db, 1..=60).await;
     let search = Search::without_versions(Mode::Gated(2));
@@ -394,7 +394,7 @@ async fn live_change_waits_for_one_page_of_the_fill(db: TestDb) {
 }
 
 /// SQLite has one writer, so an index cannot subscribe during a save.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn save_that_commits_after_its_page_arrives(db: TestDb) {
     create_people(&db, 1..=3).await;
     let search = Search::new(Mode::Up);
@@ -435,7 +435,7 @@ async fn change_during_a_call_is_sent_again(db: TestDb) {
     assert_eq!(search.names(), ["Grace", "person 2"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn late_calls_undo_no_change_delete_or_erasure(db: TestDb) {
     create_people(&db, 1..=4).await;
     let search = Search::new(Mode::Up);
@@ -450,7 +450,7 @@ async fn late_calls_undo_no_change_delete_or_erasure(db: TestDb) {
     assert_eq!(search.names(), ["Ada", "person 4"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_is_sent_again_after_five_minutes(db: TestDb) {
     create_people(&db, 1..=2).await;
     join(&db, 1..=2).await;
@@ -518,7 +518,7 @@ async fn stopping_instance_keeps_the_lease_until_its_call_ends(db: TestDb) {
     search.assert_equals_table(&db).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn no_connection_is_held_during_a_call(db: TestDb) {
     create_people(&db, 1..=3).await;
     let pool = db.connect_with(1).await;
@@ -591,7 +591,7 @@ async fn reported_failure(db: &TestDb) -> Option<Severity> {
     findings.iter().find(|finding| finding.found.contains("failed to send")).map(|finding| finding.severity)
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn doctor_reports_an_outage_or_a_failing_document_after_two_minutes(db: TestDb) {
     create_people(&db, 1..=3).await;
     let search = Search::new(Mode::Up);
@@ -616,7 +616,7 @@ async fn doctor_reports_an_outage_or_a_failing_document_after_two_minutes(db: Te
     assert_eq!(reported_failure(&db).await, Some(Severity::Problem));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn doctor_reports_an_outage_before_any_document_has_failed_alone(db: TestDb) {
     create_people(&db, 1..=50).await;
     let search = Search::new(Mode::Throttled);
@@ -631,7 +631,7 @@ async fn doctor_reports_an_outage_before_any_document_has_failed_alone(db: TestD
     assert_eq!(reported_failure(&db).await, None);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn rejected_document_delays_nothing_and_is_reported_until_its_correction(db: TestDb) {
     create_people(&db, 1..=50).await;
     let search = Search::new(Mode::Up);
@@ -653,7 +653,7 @@ async fn rejected_document_delays_nothing_and_is_reported_until_its_correction(d
     assert!(failing_ids(&db).await.is_empty());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn fill_passes_rejected_documents_whose_reports_end_by_themselves(db: TestDb) {
     create_people(&db, 1..=9).await;
     join(&db, 1..=1).await;
@@ -688,7 +688,7 @@ async fn document_that_fails_with_a_plain_error_delays_no_other(db: TestDb) {
     search.assert_equals_table(&db).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_deletes_a_rejected_document_until_it_is_accepted(db: TestDb) {
     create_people(&db, 1..=9).await;
     join(&db, 9..=9).await;
@@ -767,7 +767,7 @@ async fn calls_shrink_after_a_failure_and_grow_again(db: TestDb) {
     assert!(failing_ids(&db).await.is_empty());
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn call_that_times_out_is_repeated_with_fewer_documents(db: TestDb) {
     create_people(&db, 1..=8).await;
     let search = Search::new(Mode::HangingAbove(4));
@@ -785,7 +785,7 @@ async fn failure_to_list_the_ids_is_reported_and_retried(db: TestDb) {
     search.assert_equals_table(&db).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn requested_fill_sends_changes_that_had_no_event(db: TestDb) {
     create_people(&db, 1..=3).await;
     let search = Search::new(Mode::Up);
@@ -839,7 +839,7 @@ async fn rollback_and_second_release_each_fill_the_index(db: TestDb) {
     assert_eq!(search.names(), ["ADA", "PERSON 2"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn new_revision_fills_the_index_although_the_old_replica_has_served_a_request(db: TestDb) {
     create_people(&db, 1..=20).await;
     let search = Search::new(Mode::Up);
@@ -926,7 +926,7 @@ async fn lost_subscription_needs_no_operator_although_events_have_expired(db: Te
     let _instance = search.fill(&db).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn index_on_a_broker_needs_no_options_and_no_order(db: TestDb) {
     create_people(&db, 1..=2).await;
     let search = Search::new(Mode::Up);
@@ -988,7 +988,7 @@ async fn unsupported_combinations_are_refused(db: TestDb) {
     assert_error!(admin::fill_index(&db.conn, "journal", AUDIT).await, Err(AdminError::Refused), "is not an index");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn erasure_reaches_the_index_from_an_aggregate_outside_its_set(db: TestDb) {
     create_people(&db, 1..=3).await;
     db.create_table(tally::Entity).await;

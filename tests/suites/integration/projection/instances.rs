@@ -39,7 +39,7 @@ async fn standby_is_ready_and_takes_over_after_a_stop(db: TestDb) {
     assert_eq!(model(&db).await, (10, 30));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
     seed(&db, 1).await;
     let pool = db.connect_with(1).await;
@@ -61,7 +61,7 @@ async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
     assert_eq!(model(&db).await, (1, 2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn concurrent_projection_runs_on_every_instance(db: TestDb) {
     seed(&db, 20).await;
     let retries = fast_retries().max_attempts(1_000);

@@ -52,7 +52,7 @@ async fn assert_reports(db: &TestDb, canary: Consumer, phrase: &str) {
     assert!(!findings.iter().any(|finding| finding.found.contains("`totals`: version 2")), "{findings:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn foreign_key_is_reported_until_it_is_dropped(db: TestDb) {
     db.run("CREATE TABLE totals (id bigint PRIMARY KEY, orders bigint NOT NULL)").await;
     db.run("CREATE TABLE notes (parent bigint, FOREIGN KEY (parent) REFERENCES totals (id))").await;
@@ -91,7 +91,7 @@ async fn obstacles_in_the_configuration_are_reported(db: TestDb) {
     assert_eq!((model(&db).await, db.rows("seeded").await), ((2, 2), 1));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn obstacles_in_the_log_are_reported(db: TestDb) {
     seed(&db, 2).await;
     let _old = start_first_version(&db).await;
@@ -140,7 +140,7 @@ async fn table_that_disappears_beside_a_canary_is_reported(db: TestDb) {
     assert_reports(&db, canary, "added").await;
 }
 
-#[databases(postgres)]
+#[databases(extended(postgres))]
 async fn row_level_security_and_missing_privileges_are_reported(db: TestDb) {
     seed(&db, 2).await;
     let _old = start_first_version(&db).await;

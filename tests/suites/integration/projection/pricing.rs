@@ -126,7 +126,7 @@ async fn projection_with_a_new_name_waits_and_names_the_owner_of_its_table(db: T
     assert!(["`journal`", "`revenue`"].iter().all(|name| progress.to_string().contains(name)), "{progress}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn retention_that_is_deployed_with_a_consumer_deletes_nothing_before_its_catch_up(db: TestDb) {
     db.run("CREATE TABLE archived_sales (id bigint PRIMARY KEY)").await;
     sell(&db, 1..=4_000).await;
@@ -150,7 +150,7 @@ async fn retention_that_is_deployed_with_a_consumer_deletes_nothing_before_its_c
     db.until("SELECT count(*) FROM outbox_events", 0).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn projection_that_returns_after_a_rollback_is_caught_up_only_within_the_tolerance(db: TestDb) {
     let journal = Journal::create(&db).await;
     let projection = || journal.projection(&db, Release::Old).batch_size(64);
@@ -171,7 +171,7 @@ async fn projection_that_returns_after_a_rollback_is_caught_up_only_within_the_t
     assert_eq!(db.rows("journal").await, 2_020);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn rebuild_whose_handler_fails_on_old_events_names_the_first(db: TestDb) {
     let journal = Journal::create(&db).await;
     let projection = || journal.projection(&db, Release::Old).batch_size(64);
@@ -193,7 +193,7 @@ async fn rebuild_whose_handler_fails_on_old_events_names_the_first(db: TestDb) {
     assert_eq!(journal::rows(&db).await, live);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn advised_dismissal_of_a_rejected_erased_event_outlasts_rebuilds(db: TestDb) {
     let journal = Journal::create(&db).await;
     begin_price(&db, 100).await.0.commit().await.unwrap();

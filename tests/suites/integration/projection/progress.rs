@@ -57,7 +57,7 @@ async fn progress_advances_while_idle_and_is_compared_with_the_tolerance(db: Tes
     assert!(is_within(&db, HOUR).await);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn gap_holds_back_the_progress_but_not_later_events(db: TestDb) {
     make_ledger(&db.conn).await;
     catch_up(&db, journal(&db)).await;
@@ -77,7 +77,7 @@ async fn gap_holds_back_the_progress_but_not_later_events(db: TestDb) {
     assert_eq!(applied(&db).await, "2 1 1");
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn progress_does_not_pass_an_event_that_cannot_be_published(db: TestDb) {
     let _instance = start_live(&db, journal(&db)).await;
     let trigger = "CREATE TRIGGER frozen BEFORE INSERT ON outbox_feed BEGIN SELECT RAISE(IGNORE); END";
@@ -103,7 +103,7 @@ async fn progress_passes_the_backlog_of_a_relay(db: TestDb) {
     assert_eq!(shop::publish(&db).await.len(), 1);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn progress_does_not_pass_a_parked_event_that_others_have_overtaken(db: TestDb) {
     let instance = start_live(&db, failing(&db).order_by_aggregate().into()).await;
     join(&db, 1..=3).await;
@@ -127,7 +127,7 @@ async fn event_counts_from_its_commit(db: TestDb) {
     assert_eq!(applied(&db).await, "2 1");
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn projection_without_a_log_is_never_caught_up(db: TestDb) {
     make_ledger(&db.conn).await;
     let (instance, _broker) = start_on_broker(journal(&db)).await;
@@ -137,7 +137,7 @@ async fn projection_without_a_log_is_never_caught_up(db: TestDb) {
     assert!(!instance.status().borrow().caught_up);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn messages_that_a_broker_has_dropped_need_a_verification(db: TestDb) {
     make_ledger(&db.conn).await;
     let (_broker, source) = Broker::new();

@@ -57,7 +57,7 @@ async fn start_live(db: &TestDb, projection: ProjectionBuilder) -> Consumer {
     instance
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
     seed(&db, 10).await;
     let mut replicas = Vec::new();
@@ -84,7 +84,7 @@ async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
 }
 
 /// The blocked handler would hold SQLite's only write lock.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: TestDb) {
     seed(&db, 1).await;
     let pool = db.connect_with(1).await;
@@ -110,7 +110,7 @@ async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: T
     assert_eq!(model(&db).await, (2, 1));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn rebuild_interrupts_an_earlier_one(db: TestDb) {
     seed(&db, 30).await;
     catch_up(&db, totals(&db.conn)).await;
@@ -139,7 +139,7 @@ async fn instance_finishes_an_aborted_rebuild(db: TestDb) {
     assert_eq!(model(&db).await, (3, 3));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn event_that_times_out_halts_a_rebuild_and_the_next_one_applies_it(db: TestDb) {
     seed(&db, 1).await;
     catch_up(&db, totals(&db.conn)).await;
@@ -154,7 +154,7 @@ async fn event_that_times_out_halts_a_rebuild_and_the_next_one_applies_it(db: Te
     assert_eq!((model(&db).await, db.rows("outbox_consumer_parked").await), ((1, 1), 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn refused_rebuild_changes_nothing(db: TestDb) {
     seed(&db, 2).await;
     catch_up(&db, Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).on(apply)).await;
@@ -193,7 +193,7 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
     assert_eq!(contents(&db).await, before);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn failed_reset_changes_nothing_and_the_projection_continues(db: TestDb) {
     seed(&db, 2).await;
     for (mistake, orders) in [("error", 4), ("ignored error", 6), ("event", 8)] {

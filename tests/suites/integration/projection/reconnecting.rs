@@ -32,7 +32,7 @@ async fn events_are_read_again_after_a_lost_connection(db: TestDb) {
     assert_reads_again(db, |projection| projection.batch_size(1)).await;
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn default_batch_is_read_again_after_a_lost_connection(db: TestDb) {
     assert_reads_again(db, |projection| projection).await;
 }
@@ -51,7 +51,7 @@ async fn assert_reads_again(db: TestDb, configure: fn(ProjectionBuilder) -> Proj
     assert_eq!(applied(&db).await, "1 2 3");
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn handler_that_always_breaks_its_connection_halts_the_projection(db: TestDb) {
     make_ledger(&db.conn).await;
     let instance = start(&db, disconnecting(&db, &Gate::new(|_| false)).batch_size(64)).await;

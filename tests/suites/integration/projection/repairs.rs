@@ -89,7 +89,7 @@ async fn erasure_of(db: &TestDb, id: &str) -> ConsumerErasure {
     reports.remove(0).consumers.into_iter().find(|found| found.consumer == "journal").unwrap()
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_repeats_repairs_and_keeps_dismissals_until_it_forgets_them(db: TestDb) {
     let (skipped, replaced) = skip_and_replace(&db).await;
     let fixed = || streets(&db, |_| None);
@@ -126,7 +126,7 @@ async fn repeated_replacement_restores_no_erased_data(db: TestDb) {
     assert_eq!(db.rows("ledger").await, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn running_instance_finishes_a_halted_rebuild_after_the_repair(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=3).await;
@@ -145,7 +145,7 @@ async fn running_instance_finishes_a_halted_rebuild_after_the_repair(db: TestDb)
     assert_eq!(applied(&db).await, "1 2 3 4");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn halted_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
     house_renters(&db).await;
     let broken = streets(&db, |street| (street != "Ash").then(|| std::io::Error::other("reset").into()));
@@ -169,7 +169,7 @@ async fn halted_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
     assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Erasing));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn erasure_follows_the_skip_of_the_event_that_it_erases(db: TestDb) {
     house_renters(&db).await;
     let strict = streets(&db, |street| (!matches!(street, "Ash" | "Cedar")).then(|| permanent("unknown street")));
@@ -187,7 +187,7 @@ async fn erasure_follows_the_skip_of_the_event_that_it_erases(db: TestDb) {
     assert!(progress.omissions.is_empty());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn late_erasure_handler_keeps_the_rows_of_expired_events(db: TestDb) {
     let old = || streets(&db, |_| None);
     let new = || {

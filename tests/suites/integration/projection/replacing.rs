@@ -73,7 +73,7 @@ async fn replacement_survives_a_rollback_and_the_removal_of_the_old_table(db: Te
     db.until("SELECT count(*) FROM totals_v2", 6).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn replicas_wait_only_for_the_first_catch_up(db: TestDb) {
     seed(&db, 2).await;
     db.run("CREATE TABLE totals_v2 (id bigint NOT NULL)").await;

@@ -19,7 +19,7 @@ async fn refusal(db: &TestDb) -> RebuildError {
     within(Rebuild::new("totals").run(&db.conn, AUDIT)).await.unwrap_err()
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn request_needs_exactly_one_running_version(db: TestDb) {
     assert_error!(refusal(&db).await, RebuildError::Refused, "no projection with this name");
     run_first_version(&db).await;
@@ -45,7 +45,7 @@ async fn request_needs_exactly_one_running_version(db: TestDb) {
     until_model(&db, (2, 2)).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn lower_version_rebuilds_on_request_without_the_handlers_of_the_higher_one(db: TestDb) {
     run_first_version(&db).await;
     catch_up(&db, release(&db.conn, 2).on(async |_: Visited, _: Delivery, _: &Tx| Ok(()))).await;
@@ -57,7 +57,7 @@ async fn lower_version_rebuilds_on_request_without_the_handlers_of_the_higher_on
     until_model(&db, (2, 3)).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn consent_to_a_partial_history_covers_one_start_or_rebuild(db: TestDb) {
     let projection = || totals(&db.conn).allow_log_expiry().accept_partial_history(true);
     seed(&db, 2).await;

@@ -43,7 +43,7 @@ async fn service_refuses_a_retention_unless_its_projection_gives_up_rebuilds(db:
     db.until("SELECT count(*) FROM outbox_events", 0).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn inbox_retention_of_a_service_keeps_the_log(db: TestDb) {
     seed(&db, 1).await;
     catch_up(&db, totals(&db.conn)).await;
@@ -56,7 +56,7 @@ async fn inbox_retention_of_a_service_keeps_the_log(db: TestDb) {
     assert_eq!(db.rows("outbox_events").await, 2);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn other_processes_keep_the_log_until_the_projection_is_removed(db: TestDb) {
     seed(&db, 1).await;
     let instance = start(&db, totals(&db.conn)).await;

@@ -72,7 +72,7 @@ async fn projection_waits_only_at_a_new_variant(db: TestDb) {
     assert_eq!(db.rows("ledger").await, 11);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_is_refused_if_it_would_halt_at_a_newer_version(db: TestDb) {
     make_ledger(&db.conn).await;
     let projection = || without_handlers(&db).on(record::<PalletSent>);

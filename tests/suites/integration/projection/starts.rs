@@ -44,7 +44,7 @@ async fn order_long_ago(db: &TestDb) {
     age(db, "outbox_events", "occurred_at", 2, "1 = 1").await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn late_consumer_waits_until_it_is_given_a_start(db: TestDb) {
     order_long_ago(&db).await;
     let instance = start(&db, worker(&db, "billing")).await;
@@ -57,7 +57,7 @@ async fn late_consumer_waits_until_it_is_given_a_start(db: TestDb) {
     assert_billed(&db, 3).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn unpublished_events_need_no_start(db: TestDb) {
     order(&db, 1..=2).await;
     let instance = start(&db, worker(&db, "billing")).await;
@@ -84,12 +84,12 @@ async fn start_at_the_beginning_processes_old_events_completely(db: TestDb) {
     assert_start(&db, StartFrom::Beginning, StartFrom::Now, 4).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn start_now_never_processes_old_events(db: TestDb) {
     assert_start(&db, StartFrom::Now, StartFrom::Beginning, 0).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn start_at_a_time_processes_only_later_events(db: TestDb) {
     assert_start(&db, StartFrom::At(Utc::now() - 3 * HOUR), StartFrom::Beginning, 2).await;
 }
@@ -105,7 +105,7 @@ async fn consumer_whose_events_have_expired_accepts_a_later_start(db: TestDb) {
     assert_billed(&db, 1).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn renamed_consumer_bills_each_order_once_through_a_rollout_and_a_rollback(db: TestDb) {
     let old = start(&db, worker(&db, "billing")).await;
     caught_up(&old).await;

@@ -102,7 +102,7 @@ async fn consumer_switches_with_a_backlog_and_returns_to_its_subscription(db: Te
     assert_applied_once(&db, 6).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn instances_on_the_broker_stand_by_while_one_reads_the_feed(db: TestDb) {
     let old = start_on_feed(&db, &db, billing(&db)).await;
     publish(&db).await;
@@ -127,7 +127,7 @@ async fn instances_on_the_broker_stand_by_while_one_reads_the_feed(db: TestDb) {
     assert_applied_once(&db, 5).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_with_its_own_database_needs_the_log_and_returns_without_its_subscription(db: TestDb) {
     let inbox = TestDb::new(Kind::Sqlite).await;
     inbox.run("UPDATE outbox_meta SET producer_id = 'billing'").await;
@@ -151,7 +151,7 @@ async fn consumer_with_its_own_database_needs_the_log_and_returns_without_its_su
     assert_applied_once(&inbox, 4).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn switch_waits_for_a_relay_and_keeps_its_start(db: TestDb) {
     let release = || billing(&db).start_from(StartFrom::Now);
     start_on_feed(&db, &db, release()).await.stop().await.unwrap();
@@ -172,7 +172,7 @@ async fn switch_waits_for_a_relay_and_keeps_its_start(db: TestDb) {
     assert_applied_once(&db, 2).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn switch_without_a_subscription_waits_if_events_have_expired(db: TestDb) {
     start_on_feed(&db, &db, billing(&db)).await.stop().await.unwrap();
     admin::unstable::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
@@ -188,7 +188,7 @@ async fn switch_without_a_subscription_waits_if_events_have_expired(db: TestDb) 
     assert_applied_once(&db, 2).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn broker_does_not_run_an_added_handler_on_filtered_events(db: TestDb) {
     let old = start_on_feed(&db, &db, billing(&db)).await;
     publish(&db).await;
@@ -204,7 +204,7 @@ async fn broker_does_not_run_an_added_handler_on_filtered_events(db: TestDb) {
     assert_eq!(model(&db).await, (1, 1));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn projection_keeps_its_progress_and_can_be_rebuilt(db: TestDb) {
     const IS_CURRENT: &str = "SELECT count(*) FROM outbox_consumer_registry \
                               WHERE applied_until > (SELECT max(recorded_at) FROM outbox_events)";
@@ -232,7 +232,7 @@ async fn projection_keeps_its_progress_and_can_be_rebuilt(db: TestDb) {
     assert_applied_once(&db, 4).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn local_readers_do_not_wait_for_a_source_that_cannot_connect(db: TestDb) {
     create_model(&db).await;
     let (_is_reachable, source) = IdleSource::new(false);
@@ -247,7 +247,7 @@ async fn local_readers_do_not_wait_for_a_source_that_cannot_connect(db: TestDb) 
     service.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn projection_that_returns_to_the_order_of_the_feed_reports_no_loss(db: TestDb) {
     start_on_feed(&db, &db, totals(&db.conn).order_by_aggregate()).await.stop().await.unwrap();
     let returned = start(&db, totals(&db.conn)).await;

@@ -33,7 +33,7 @@ async fn create_child(db: &TestDb, name: &str, parent: &str, on_delete: &str) {
     db.run(&format!("CREATE TABLE {name} (id bigint PRIMARY KEY, parent bigint, {key})")).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn projection_must_declare_tables_that_exist(db: TestDb) {
     create_model(&db).await;
     for (builder, hint) in [(undeclared(&db, "totals"), "unmanaged_tables"), (totals(&db.conn).table("typo"), "typo")] {
@@ -43,7 +43,7 @@ async fn projection_must_declare_tables_that_exist(db: TestDb) {
     assert_eq!(db.rows("outbox_consumer_tables").await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn first_start_waits_until_its_table_is_empty(db: TestDb) {
     seed(&db, 2).await;
     db.run("INSERT INTO totals VALUES (1, 7)").await;
@@ -59,7 +59,7 @@ async fn first_start_waits_until_its_table_is_empty(db: TestDb) {
     assert_eq!(model(&db).await, (2, 3));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn empty_table_stays_owned_until_its_projection_is_removed(db: TestDb) {
     create_model(&db).await;
     catch_up(&db, undeclared(&db, "first").table("totals")).await;
@@ -122,7 +122,7 @@ async fn default_reset_clears_entities_and_tables_in_foreign_key_order(db: TestD
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn default_reset_never_cascades_into_an_undeclared_table(db: TestDb) {
     db.run("CREATE TABLE totals (id bigint PRIMARY KEY, orders bigint NOT NULL)").await;
     join(&db, 1..=1).await;

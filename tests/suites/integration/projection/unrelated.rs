@@ -121,7 +121,7 @@ async fn count_and_listing_by_aggregate_type_cover_every_page(db: TestDb) {
     assert_eq!(events::list(&db.conn, &filter, 5).await.unwrap().len(), 3);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn first_catch_up_finds_its_first_event_on_a_later_page(db: TestDb) {
     make_ledger(&db.conn).await;
     order(&db, 1..=3).await;

@@ -70,7 +70,7 @@ pub(super) async fn run_first_version(db: &TestDb) {
     catch_up(db, release(&db.conn, 1)).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn rollback_writes_nothing_and_the_second_rollout_continues(db: TestDb) {
     seed(&db, 10).await;
     catch_up(&db, release(&db.conn, 1)).await;
@@ -115,7 +115,7 @@ async fn table_that_is_added_with_an_event_type_is_filled_by_a_higher_version(db
     assert_eq!(db.rows("buyers").await, 12);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn higher_version_waits_until_the_lower_one_has_stopped(db: TestDb) {
     seed(&db, 2).await;
     let old = start(&db, release(&db.conn, 1)).await;
@@ -132,7 +132,7 @@ async fn higher_version_waits_until_the_lower_one_has_stopped(db: TestDb) {
     until_model(&db, (2, 6)).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn restart_of_the_lower_version_beside_a_canary_clears_nothing(db: TestDb) {
     seed(&db, 2).await;
     let old = start(&db, release(&db.conn, 1)).await;
@@ -210,7 +210,7 @@ async fn frozen_lower_version_commits_nothing_after_the_reset(db: TestDb) {
     assert_eq!(model(&db).await, (1, 2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_resumes_after_a_crash_without_a_second_reset(db: TestDb) {
     run_first_version(&db).await;
     let gate = Gate::new(|delivery| delivery.aggregate_type() == "buy");
@@ -222,7 +222,7 @@ async fn rebuild_resumes_after_a_crash_without_a_second_reset(db: TestDb) {
     assert_eq!(model(&db).await, (2, 4));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn fix_continues_at_the_failed_event_and_a_higher_version_starts_again(db: TestDb) {
     async fn reject_second(Ordered { user }: Ordered, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
         anyhow::ensure!(user != 2, "injected failure");
@@ -252,7 +252,7 @@ async fn paused_projection_is_reset_only_after_it_is_resumed(db: TestDb) {
     until_model(&db, (2, 4)).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn higher_version_clears_nothing_after_expiry_until_the_loss_is_accepted(db: TestDb) {
     run_first_version(&db).await;
     assert_eq!(expire(&db).await, 4);
@@ -266,7 +266,7 @@ async fn higher_version_clears_nothing_after_expiry_until_the_loss_is_accepted(d
     until_model(&db, (1, 0)).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn higher_version_of_unmanaged_tables_needs_a_reset(db: TestDb) {
     let unmanaged = || Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(apply);
     seed(&db, 2).await;
@@ -280,7 +280,7 @@ async fn higher_version_of_unmanaged_tables_needs_a_reset(db: TestDb) {
     assert_eq!(model(&db).await, (2, 2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn higher_version_without_a_log_can_keep_the_tables(db: TestDb) {
     seed(&db, 1).await;
     let (old, mut broker) = start_on_broker(release(&db.conn, 1)).await;
@@ -297,7 +297,7 @@ async fn higher_version_without_a_log_can_keep_the_tables(db: TestDb) {
     assert_eq!(model(&db).await, (1, 2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn higher_version_keeps_rows_that_the_projection_never_owned(db: TestDb) {
     seed(&db, 2).await;
     db.run("INSERT INTO totals VALUES (0, 7)").await;
@@ -311,7 +311,7 @@ async fn higher_version_keeps_rows_that_the_projection_never_owned(db: TestDb) {
     until_model(&db, (2, 4)).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn higher_version_keeps_the_rows_of_a_newly_declared_table(db: TestDb) {
     run_first_version(&db).await;
     db.run("CREATE TABLE seeded (id bigint NOT NULL)").await;

@@ -127,7 +127,7 @@ async fn change_password(db: &TestDb) {
     transact(&db.conn, async |tx| anyhow::Ok(Member::append(tx, 1, event.clone()).await?)).await.unwrap();
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     let server = Server::start().await;
     let app = server.deploy(&db).await;
@@ -145,7 +145,7 @@ async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     assert_eq!(server.received("Message-ID")[0], format!("<{key}@shop.example>"));
 }
 
-#[databases(postgres)]
+#[databases(extended(postgres))]
 async fn refused_email_delays_no_other_email_of_its_member(db: TestDb) {
     let server = Server::start().await;
     let app = server.deploy(&db).await;

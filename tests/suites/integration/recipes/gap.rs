@@ -131,7 +131,7 @@ impl Scenario {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn parked_events_and_concurrent_saves_count_once(db: TestDb) {
     let mut scenario = Scenario::start(db, &[2, 3]).await;
     scenario.expire_log().await;
@@ -148,7 +148,7 @@ async fn parked_events_and_concurrent_saves_count_once(db: TestDb) {
     scenario.assert_both_totals(2047).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn lost_creation_and_second_gap_are_closed(db: TestDb) {
     let mut scenario = Scenario::start(db, &[1, 4]).await;
     scenario.expire_log().await;
@@ -179,7 +179,7 @@ async fn idle_order_is_corrected_even_if_its_loss_was_accepted_first(db: TestDb)
     scenario.assert_both_totals(63).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn gap_of_an_unhandled_aggregate_needs_no_snapshot(db: TestDb) {
     let mut scenario = Scenario::start(db, &[2]).await;
     create_tables(&scenario.producer).await;

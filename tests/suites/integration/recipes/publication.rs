@@ -58,7 +58,7 @@ async fn only_a_published_event_is_confirmed(db: TestDb) {
     assert!(!confirm_publication(&db.conn, Uuid::now_v7(), Duration::from_millis(100)).await);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn event_that_only_reached_the_feed_is_not_confirmed(db: TestDb) {
     use outbox_runtime::__private::test_hooks::advance_clock;
 

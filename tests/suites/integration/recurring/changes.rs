@@ -62,7 +62,7 @@ async fn rollbacks_before_the_due_time_restore_the_day(db: TestDb) {
     assert_eq!(monthly(&db, &deployments).await, [(1, 10), (2, 10)]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn any_release_fires_a_postponed_occurrence(db: TestDb) {
     // The rollback has no time left in January, and the third release would postpone February's run again.
     let deployments: [(&[u32], _); 5] =
@@ -141,7 +141,7 @@ fn mopper(consumer: ConsumerBuilder) -> ConsumerBuilder {
     consumer.on(ignore::<MopDue>)
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn second_job_needs_no_start(db: TestDb) {
     assert_second_job_runs(add_second_job(|| service(&db)).await.consumer("mopper", mopper)).await;
     let verify = outbox_runtime::admin::verify::Verify::new(db.conn.clone(), "mopper").outbox(db.conn.clone());

@@ -79,7 +79,7 @@ async fn aborted_replicas_append_each_occurrence_once(db: TestDb) {
     assert_eq!(timer(&db).await.due_at, first + 40 * HOUR);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn restarts_neither_postpone_nor_overwrite_an_occurrence(db: TestDb) {
     for (start, end) in [(0, 1), (2, 4), (10, 12)] {
         drop(run(vec![release(&db, interval(3))], start, end).await);
@@ -87,7 +87,7 @@ async fn restarts_neither_postpone_nor_overwrite_an_occurrence(db: TestDb) {
     assert_eq!(appended(&db).await, [3, 6, 9, 12].map(at));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn downtime_can_yield_only_the_last_occurrence(db: TestDb) {
     for (start, end) in [(0, 4), (5_001, 5_002)] {
         drop(
@@ -108,7 +108,7 @@ async fn downtime_can_yield_only_the_last_occurrence(db: TestDb) {
     assert_eq!(appended(&db).await, [2, 4, 5_000, 5_002].map(at));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn changed_schedule_counts_from_its_deployment(db: TestDb) {
     drop(run(vec![release(&db, interval(8_760))], 0, 1).await);
     drop(run(vec![release(&db, multiples_of(2))], 101, 104).await);
@@ -119,14 +119,14 @@ async fn changed_schedule_counts_from_its_deployment(db: TestDb) {
     assert_eq!(appended(&db).await, [102, 104, 120, 144, 145, 146, 147, 148].map(at));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn two_releases_append_the_times_of_both_once(db: TestDb) {
     drop(run(vec![release(&db, multiples_of(2)), release(&db, multiples_of(3)), service(&db)], 0, 6).await);
     drop(run(vec![service(&db), release(&db, multiples_of(3)), release(&db, multiples_of(2))], 7, 14).await);
     assert_eq!(appended(&db).await, [2, 3, 4, 6, 8, 9, 10, 12, 14].map(at));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn removed_schedule_stops_and_a_rollback_resumes_it(db: TestDb) {
     drop(run(vec![release(&db, interval(2))], 0, 2).await);
     drop(run(vec![service(&db)], 3, 6).await);
@@ -148,7 +148,7 @@ async fn removed_schedule_is_reported_until_it_is_cancelled(db: TestDb) {
     assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["overdue_timers"], 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn firing_adds_an_occurrence_and_cancelling_restarts_the_schedule(db: TestDb) {
     let app = run(vec![release(&db, interval(4))], 0, 1).await;
     timers::fire(&db.conn, timer(&db).await.timer_id, AUDIT).await.unwrap();
@@ -167,7 +167,7 @@ async fn ended_schedule_leaves_no_timer_and_does_not_restart(db: TestDb) {
     assert_eq!(db.rows("outbox_timers").await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn failed_occurrence_is_visible_and_a_corrected_release_appends_it(db: TestDb) {
     let broken = service(&db).recurring(Recurring {
         aggregate: Chore,

@@ -108,7 +108,7 @@ async fn assert_runs_once(db: &TestDb, error: fn() -> HandlerError, configure: f
     assert_eq!((db.count(SUPERSEDED).await, db.rows("outbox_consumer_parked").await), (48, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn job_continues_after_failing_for_ten_minutes(db: TestDb) {
     let runs = Runs::default();
     // These attempts end within the ten minutes, so the first occurrence is quarantined.
@@ -118,7 +118,7 @@ async fn job_continues_after_failing_for_ten_minutes(db: TestDb) {
     assert_eq!(runs.hours(), [2, 3]);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn job_runs_once_after_failing_for_two_days(db: TestDb) {
     let runs = Runs::default();
     let release = sweep(&db, |consumer| runs.failing(consumer, at(49) + Duration::from_mins(1), plain));
@@ -126,7 +126,7 @@ async fn job_runs_once_after_failing_for_two_days(db: TestDb) {
     assert_eq!(runs.hours(), [49, 50]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn quarantined_occurrence_is_superseded_and_is_no_loss(db: TestDb) {
     assert_runs_once(&db, || permanent("no broom"), |consumer| consumer).await;
     let report = Verify::new(db.conn.clone(), "sweeper").outbox(db.conn.clone()).run().await.unwrap();
@@ -141,12 +141,12 @@ async fn quarantined_occurrence_is_superseded_and_is_no_loss(db: TestDb) {
     assert!(shown.stdout.contains("superseded  by a newer occurrence in sweeper"), "{}", shown.stdout);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn unordered_consumer_supersedes_a_quarantined_occurrence(db: TestDb) {
     assert_runs_once(&db, || permanent("no broom"), ConsumerBuilder::unordered).await;
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn occurrence_that_awaits_a_dependency_is_superseded(db: TestDb) {
     let runs = Runs::default();
     let release = sweep(&db, |consumer| runs.failing(consumer, at(3) + Duration::from_mins(1), || unavailable("down")));
@@ -188,7 +188,7 @@ async fn assert_is_reported(
     assert_eq!(problems(db).await.len(), 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn doctor_reports_a_frequent_job_that_keeps_failing(db: TestDb) {
     assert_is_reported(&db, plain, |consumer| consumer).await;
 }
@@ -198,7 +198,7 @@ async fn doctor_reports_an_unordered_job_whose_dependency_stays_down(db: TestDb)
     assert_is_reported(&db, || unavailable("down"), ConsumerBuilder::unordered).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_after_a_pause_runs_once_even_in_batches(db: TestDb) {
     let (single, batched) = (Runs::default(), Runs::default());
     let runs = batched.clone();
@@ -394,7 +394,7 @@ impl Export {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn running_attempt_is_completed(db: TestDb) {
     let (export, _instance) = Export::begin(&db, Stop::InCall).await;
     export.released.add_permits(1);
@@ -403,7 +403,7 @@ async fn running_attempt_is_completed(db: TestDb) {
     assert_eq!(db.count(SUPERSEDED).await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn attempt_that_fails_after_the_next_occurrence_is_superseded(db: TestDb) {
     let (export, _instance) = Export::begin(&db, Stop::InFailingCall).await;
     export.released.add_permits(1);
@@ -421,7 +421,7 @@ async fn until_checked_twice(statements: mpsc::Receiver<Statement>) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn another_instance_waits_for_a_running_call(db: TestDb) {
     let (export, old) = Export::begin(&db, Stop::InFailingCall).await;
     let stopping = tokio::spawn(old.stop());
@@ -435,7 +435,7 @@ async fn another_instance_waits_for_a_running_call(db: TestDb) {
     assert_eq!(export.calls(), [(1, "dump"), (2, "dump"), (2, "upload")]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn superseded_attempt_makes_no_further_call(db: TestDb) {
     let (export, old) = Export::begin(&db, Stop::BetweenCalls).await;
     let stopping = tokio::spawn(old.stop());
@@ -447,7 +447,7 @@ async fn superseded_attempt_makes_no_further_call(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_effects WHERE state = 'started'").await, 0);
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn consumer_that_stays_behind_still_runs_the_job(db: TestDb) {
     let (applied, mut sequences) = tokio::sync::mpsc::unbounded_channel();
     let released = Arc::new(Semaphore::new(0));

@@ -64,7 +64,7 @@ async fn due_holds_stay_within_budget(db: TestDb) {
     assert_drains_within_budget(&db, 30).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn events_above_the_budget_are_published_in_order(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 3, 5).await;

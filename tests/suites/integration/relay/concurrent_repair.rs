@@ -104,7 +104,7 @@ async fn replacement_is_published_after_original_is_acknowledged(db: TestDb) {
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
     let event_id = save_poison_event(&db).await;
     let (publisher, responder) = ScriptedPublisher::new();
@@ -202,7 +202,7 @@ async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
 }
 
 /// The hold commits but the operation times out, so the relay writes it again.
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 #[ignore = "arms a process-wide fault; requires nextest"]
 async fn repeated_hold_write_does_not_undo_repair(db: TestDb) {
     let event_id = save_poison_event(&db).await;

@@ -33,7 +33,7 @@ async fn exhausted_application_pool_does_not_block_relay(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn relay_stops_when_application_pool_closes(db: TestDb) {
     let pool = db.connect_with(4).await;
     let relay = fast_relay(&pool, Recorder::new()).start().await.unwrap();

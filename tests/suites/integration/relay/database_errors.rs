@@ -63,7 +63,7 @@ async fn failed_completions_and_reads_are_retried(db: TestDb) {
     assert_eq!(pending(&db).await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn failing_hold_write_does_not_block_other_holds(db: TestDb) {
     fixtures::create_tables(&db).await;
     let bad = save_orders(&db, 1, 1).await[0];

@@ -20,6 +20,7 @@ use sea_orm::ConnectionTrait as _;
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs four relays, a consumer and concurrent writers, with localized server errors if available.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn serializable_default_isolation_causes_no_errors() {
@@ -89,7 +90,7 @@ async fn isolation(db: &sea_orm::DatabaseConnection) -> String {
 }
 
 /// No component holds a connection while acquiring another.
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn one_connection_per_component_is_enough(db: TestDb) {
     fixtures::create_tables(&db).await;
     db.run("CREATE TABLE effects (event_id char(36) PRIMARY KEY)").await;

@@ -96,7 +96,7 @@ async fn other_successes_do_not_reset_backoff_of_unavailable_event(db: TestDb) {
     drop(relay);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn many_rejected_events_do_not_starve_healthy_event(db: TestDb) {
     fixtures::create_tables(&db).await;
     let failing = FailingAggregates::new(&save_orders(&db, 30, 1).await);

@@ -123,7 +123,7 @@ async fn attempt_count_survives_relay_restarts(db: TestDb) {
     drop(relays);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut hot = Order::place(0);
@@ -165,7 +165,7 @@ async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn rejection_after_lane_takeover_creates_no_hold(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 2).await;
@@ -194,7 +194,7 @@ impl Publisher for RejectAfterGate {
     }
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn successor_resumes_holds_of_dropped_relay(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 20, 5).await;
@@ -246,7 +246,7 @@ async fn successor_resumes_holds_of_dropped_relay(db: TestDb) {
     assert_eq!(db.rows("outbox_holds").await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn held_rows_without_hold_are_released(kind: Kind) {
     let db = TestDb::new(kind).await;
     fixtures::create_tables(&db).await;

@@ -38,7 +38,7 @@ async fn concurrently_started_relays_share_lanes_evenly(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn each_claim_increments_fence(db: TestDb) {
     fixtures::create_tables(&db).await;
     for round in 1..=3 {
@@ -85,7 +85,7 @@ async fn failed_claim_does_not_discard_renewal_of_other_lanes(db: TestDb) {
 }
 
 /// Expiry is measured by the database clock.
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn lanes_of_dropped_relay_are_claimable_after_lease_expires(db: TestDb) {
     fixtures::create_tables(&db).await;
     let relay = fast_relay(&db.conn, Recorder::new()).lease(Duration::from_mins(1)).start().await.unwrap();

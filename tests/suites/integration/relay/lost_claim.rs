@@ -22,7 +22,7 @@ async fn claim_retried_after_a_lost_connection_keeps_its_lanes() {
     relay.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "arms a process-wide fault; requires nextest"]
 async fn lanes_of_a_failed_claim_are_recovered_before_they_expire(db: TestDb) {
     // A lease without an end never expires.

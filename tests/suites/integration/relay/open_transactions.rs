@@ -45,7 +45,7 @@ async fn save_uncommitted(db: &TestDb, existing: Uuid) -> DatabaseTransaction {
 }
 
 /// SQLite allows only one writer at a time.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 6, 4).await;
@@ -114,7 +114,7 @@ async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
     assert_eq!(pending(&db).await, 0);
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn open_transaction_does_not_block_cleanup(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 20, 5).await;

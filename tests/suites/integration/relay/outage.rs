@@ -57,7 +57,7 @@ impl Publisher for Outage {
     }
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn outage_creates_no_holds_and_recovers_automatically(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 300, 3).await;
@@ -144,7 +144,7 @@ impl Publisher for ProbeCounter {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn consecutive_rejections_across_aggregates_count_as_outage(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 60, 2).await;

@@ -101,7 +101,7 @@ async fn stop_hands_over_idle_lanes_while_a_publish_is_in_flight(db: TestDb) {
     next.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn shutdown_timeout_cancels_publishes_and_releases_lanes(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 10, 1).await;
@@ -150,7 +150,7 @@ async fn lone_unavailable_event_shows_its_error_and_can_be_skipped(db: TestDb) {
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn nine_unavailable_events_show_their_errors_and_can_be_skipped(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 9, 1).await;

@@ -34,7 +34,7 @@ async fn committed_events_are_published_in_sequence_order(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM outbox_relays").await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_of_many_aggregates_is_published_once_in_order(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 300, 10).await;
@@ -143,7 +143,7 @@ async fn late_commit_with_lower_position_is_published() {
     relay.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn concurrent_writers_and_relays_preserve_aggregate_order(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 8, 1).await;

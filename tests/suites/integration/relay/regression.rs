@@ -26,7 +26,7 @@ use uuid::Uuid;
 const NEVER: Duration = Duration::from_hours(1);
 
 /// The second commit of each pair races with the read that the first one triggered.
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn commit_during_read_triggers_another_read(db: TestDb) {
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
@@ -52,7 +52,7 @@ async fn save_all_wakes_relay_when_one_root_has_no_events(db: TestDb) {
 }
 
 /// A restarted scan encounters rows that are already buffered.
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn restarted_scan_publishes_no_duplicates(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut hot = Order::place(0);
@@ -66,7 +66,7 @@ async fn restarted_scan_publishes_no_duplicates(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn successes_in_same_lane_do_not_shorten_backoff(kind: Kind) {
     let db = TestDb::with_one_lane(kind).await;
     fixtures::create_tables(&db).await;

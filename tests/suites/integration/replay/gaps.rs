@@ -78,7 +78,7 @@ async fn resume_detects_deleted_start_of_later_aggregate(db: TestDb) {
     assert_eq!(rest.sequences(&ids[3].to_string()), [3, 4, 5, 6]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn resume_detects_fully_deleted_aggregate(db: TestDb) {
     let ids = published_orders(&db).await;
     let (replay, _) = fail_replay_at(&db, ids[1], 3).await;

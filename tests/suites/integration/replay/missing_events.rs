@@ -51,7 +51,7 @@ async fn replay_applies_only_missing_events(db: TestDb) {
     assert_eq!(inbox_rows(&db.conn).await, 20);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn events_cleaned_from_inbox_are_dropped(db: TestDb) {
     let (ids, live) = shop(&db, 1, 4).await;
     let (mut broker, source) = Broker::new();

@@ -113,7 +113,7 @@ async fn replay_preserves_ids_sequences_and_payloads(db: TestDb) {
     assert!(matches!(invalid, Err(ReplayError::InvalidConfig(_))), "{invalid:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn replay_sends_only_selected_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 3, 9).await;
@@ -134,7 +134,7 @@ async fn replay_sends_only_selected_events(db: TestDb) {
     assert_eq!(replayed(Selection::all().recorded(now - hour * 2, now - hour)).await.log().len(), 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 60, 10).await;
@@ -299,7 +299,7 @@ async fn held_aggregate_stays_excluded_after_release_until_resume(db: TestDb) {
 }
 
 /// SQLite allows only one writer at a time.
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn open_save_transaction_does_not_block_replay(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 2, 3).await;

@@ -34,7 +34,7 @@ async fn replay_keeps_order_across_rename(db: TestDb) {
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn missing_first_event_is_detected_after_rename(db: TestDb) {
     let ids = published_orders(&db, 4).await;
     rename(&db, ids[0], 1).await;

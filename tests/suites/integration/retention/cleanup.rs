@@ -15,7 +15,7 @@ use outbox_test_support::{
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 #[ignore = "arms a process-wide fault"]
 async fn cleanup_that_lost_its_lease_deletes_nothing(db: TestDb) {
     fixtures::create_tables(&db).await;

@@ -29,7 +29,7 @@ async fn assert_cleanup_keeps(db: &TestDb, rows: i64) {
     assert_eq!(db.count(count).await, rows);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn ordered_consumer_inherits_the_longest_retention_and_at_least_a_week(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
     let service = |retention| {
@@ -104,7 +104,7 @@ async fn assert_only_reuse_conflicts(db: &TestDb, batch_size: usize) {
     assert_eq!(effects(&db.conn, &order).await, [1, 2, 3, 3]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn expired_inbox_distinguishes_a_duplicate_from_a_reused_number(db: TestDb) {
     assert_only_reuse_conflicts(&db, 1).await;
 }
@@ -130,7 +130,7 @@ async fn consumer_that_becomes_unordered_does_not_repeat_an_expired_event(db: Te
     assert_eq!(effects(&db.conn, &order).await, [1, 2]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn wait_ends_if_the_position_has_passed_an_expired_event(db: TestDb) {
     let (_, live) = shop(&db, 1, 2).await;
     let billing = || Consumer::builder(db.conn.clone(), "billing").on(book);

@@ -99,7 +99,7 @@ async fn retention_of_late_event_starts_at_publication(db: TestDb) {
     assert_eq!((db.rows("outbox_events").await, db.rows("outbox_published").await), (2, 0));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn longest_retention_of_running_relays_applies(db: TestDb) {
     fixtures::create_tables(&db).await;
     // A relay's retention applies only while its lease is valid.

@@ -32,7 +32,7 @@ async fn until_read(db: &TestDb, subscriptions: i64) {
     db.until(&format!("SELECT count(*) FROM outbox_subscriptions WHERE next_position = {end}"), subscriptions).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
     create_tables(&db).await;
     let transport = new_transport(&db);
@@ -177,23 +177,27 @@ async fn assert_names_a_stopped_subscription_once_a_day(kind: Kind) {
     assert_eq!(warnings(clean(&db, 4)).await, [""; 0]);
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn cleanup_names_a_stopped_subscription_once_a_day_on_sqlite() {
     assert_names_a_stopped_subscription_once_a_day(Kind::Sqlite).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn cleanup_names_a_stopped_subscription_once_a_day_on_postgres() {
     assert_names_a_stopped_subscription_once_a_day(Kind::Postgres).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn cleanup_names_a_stopped_subscription_once_a_day_on_mariadb() {
     assert_names_a_stopped_subscription_once_a_day(Kind::MariaDb).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn cleanup_names_a_paused_subscription() {
     let db = TestDb::new(Kind::Sqlite).await;

@@ -81,7 +81,7 @@ async fn first_payment_is_used_whenever_it_arrives_and_the_second_is_refunded(db
     assert_eq!(db.count(BUFFERED).await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn buffered_payment_is_refunded_once_no_instance_can_use_it(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     for order in 0..=4 {
@@ -142,11 +142,12 @@ async fn race(db: &TestDb) {
     assert_eq!(db.count(BUFFERED).await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn payments_race_with_the_start_and_the_previous_reply(db: TestDb) {
     race(&db).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn payments_race_under_repeatable_read() {
@@ -180,7 +181,7 @@ async fn payment_that_races_with_a_deadline_is_either_used_or_refunded(db: TestD
     assert_eq!(db.count(BUFFERED).await, 0);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn other_tenant_can_neither_pay_nor_fill_the_buffer(db: TestDb) {
     let of = |tenant: &str, mut event: Envelope| {
         event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
@@ -202,7 +203,7 @@ async fn other_tenant_can_neither_pay_nor_fill_the_buffer(db: TestDb) {
     assert_eq!(headers[0][CAUSATION_HEADER], excess.context.event_id.to_string());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn buffered_payment_is_erased_with_its_aggregate_and_still_used(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, ship(pay(start(), "pay"))).await;
     let erased = payment(1, "a");
@@ -294,7 +295,7 @@ async fn second_consumer_cannot_run_a_saga_that_waits() {
     within(other("renamed").stored_as("shop").run(closed)).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn saga_moves_once_its_consumer_has_dropped_the_types_or_is_removed(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.send(paid(1, "a")).await;
@@ -335,6 +336,7 @@ async fn payment_is_used_if_only_it_or_its_instance_has_a_tenant() {
     }
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn parked_payments_with_unknown_keys_hold_the_deadline() {
     for (count, version, reason) in [(1, 3, "is parked"), (257, 2, "too many events")] {
@@ -353,7 +355,7 @@ async fn parked_payments_with_unknown_keys_hold_the_deadline() {
     }
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn parked_start_event_keeps_its_payment_in_the_buffer(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, ship(pay(start(), "pay"))).await;
     let mut parked = envelope(&placed(1));
@@ -376,7 +378,7 @@ async fn parked_start_event_keeps_its_payment_in_the_buffer(db: TestDb) {
     assert_eq!(refunds(&db, 1).await, ["c not_needed"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn key_cannot_be_erased_while_it_has_buffered_events(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.send(paid(1, "a")).await;

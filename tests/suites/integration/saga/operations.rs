@@ -96,7 +96,7 @@ async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
     assert!(progress.history().iter().any(|entry| entry.description() == "resolve discarded"));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.send(placed(1)).await;

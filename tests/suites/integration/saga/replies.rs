@@ -39,7 +39,7 @@ async fn unrelated_event_with_the_key_is_not_the_reply(db: TestDb) {
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn webhook_without_the_command_does_not_compensate_a_paid_order(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
     shop.send(placed(1)).await;
@@ -54,6 +54,7 @@ async fn webhook_without_the_command_does_not_compensate_a_paid_order(db: TestDb
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "installs a tracing subscriber; requires nextest"]
 async fn log_shows_that_a_late_reply_has_resumed_the_instance() {
@@ -142,7 +143,7 @@ async fn start_event_that_was_delayed_beyond_the_retention_starts_one_instance(d
     assert_eq!(sent(&db, 1).await[2..], [ReserveStock::TYPE]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn operator_can_start_a_used_key_with_a_delayed_event(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR).build().unwrap()).await;
     shop.send(placed(1)).await;

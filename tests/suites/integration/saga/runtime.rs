@@ -52,7 +52,7 @@ async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
     assert_eq!(statuses[0].unhandled + statuses[1].unhandled, 40);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
     const ORDERS: i32 = 60;
     let mut first = Orchestrator::start(&db.conn, saga()).await;
@@ -109,7 +109,7 @@ async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
     assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn events_before_the_start_create_no_instance_even_in_a_replay(db: TestDb) {
     let define = |name: &str, start| Consumer::builder(db.conn.clone(), name).saga(saga()).start_from(start);
     shop::place(&db.conn, 1, 1, 100).await.unwrap();
@@ -341,6 +341,7 @@ async fn another_consumer_can_run_a_saga_but_not_reuse_its_name(db: TestDb) {
     run("shop", saga()).await.unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn failing_retention_does_not_stop_timeouts() {
     let db = TestDb::new(Kind::Sqlite).await;
@@ -354,6 +355,7 @@ async fn failing_retention_does_not_stop_timeouts() {
     wait_for(&db.conn, 1, "compensating reserve").await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn correlation_id_continues_across_replies_and_timeouts() {
     let db = TestDb::new(Kind::Sqlite).await;

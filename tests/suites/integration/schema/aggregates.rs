@@ -44,6 +44,7 @@ mod after {
     pub struct Invoice;
 }
 
+#[stage(extended)]
 #[test]
 fn shared_aggregate_name_is_reported_unless_listed_twice() {
     let locks = LockDir::new();

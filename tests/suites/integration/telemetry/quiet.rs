@@ -74,12 +74,13 @@ async fn assert_quiet(db: DatabaseConnection) {
     }
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 #[ignore = "installs a global subscriber"]
 async fn idle_service_logs_only_the_applications_statements(db: TestDb) {
     assert_quiet(Database::connect(db.url.as_str()).await.unwrap()).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "installs a global subscriber"]
 async fn idle_service_is_quiet_on_in_memory_sqlite() {

@@ -47,24 +47,24 @@ fn assert_refused(result: Result<(), String>, table: &str) {
     assert!(failure.starts_with(&format!("projection `sizes` reads the aggregate table `{table}`")), "{failure}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn reading_a_root_fails_until_its_tables_are_excluded(db: TestDb) {
     assert_refused(check_after(&["cart_lines"], add_lines(&db, "root")).await, "carts");
     assert_refused(check_after(&["carts"], start(&db)).await, "cart_lines");
     check_after(&["carts", "cart_lines"], start(&db)).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn streaming_children_fails(db: TestDb) {
     assert_refused(check_after(&[], add_lines(&db, "stream")).await, "cart_lines");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn reading_a_declared_table_passes(db: TestDb) {
     check_after(&[], add_lines(&db, "accounts")).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn mismatch_takes_precedence(db: TestDb) {
     assert_refused(check_after(&[], add_lines(&db, "cart_lines")).await, "cart_lines");
     db.run("DELETE FROM cart_lines").await;

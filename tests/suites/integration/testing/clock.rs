@@ -32,7 +32,7 @@ async fn open_until(db: &TestDb, id: i64, due_at: DateTime<Utc>) {
     tally.save(&db.conn).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn daily_timer_fires_on_each_of_thirty_days(kind: Kind) {
     async fn repeat(event: Closed, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
         Ok(Tally::schedule_timer_for(tx, 1, "expiry", now() + DAY, event).await?)
@@ -48,7 +48,7 @@ async fn daily_timer_fires_on_each_of_thirty_days(kind: Kind) {
     assert_eq!(now(), start + 30 * DAY);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn timer_is_delivered_when_due_and_delays_no_event(kind: Kind) {
     let db = database(kind).await;
     let app = deploy(&db, [consumer(&db, "expiry").on(note_id::<Closed>)]).await.unwrap();
@@ -76,7 +76,7 @@ async fn firing_a_timer_delivers_only_the_earlier_events(kind: Kind) {
     assert!(matches!(app.fire_next_timer().await, Err(TestError::Invalid(_))));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn retries_follow_their_backoff_until_the_quarantine(kind: Kind) {
     let db = database(kind).await;
     let billing = consumer(&db, "billing")
@@ -91,7 +91,7 @@ async fn retries_follow_their_backoff_until_the_quarantine(kind: Kind) {
     assert_eq!((times.len(), (times[26] - start).num_minutes()), (27, 11 * 60 + 38));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn long_outage_needs_few_attempts_and_is_no_problem_once_it_has_ended(kind: Kind) {
     let db = database(kind).await;
     let billing = consumer(&db, "billing").on(async |event: Opened, delivery: Delivery, tx: &Tx| {
@@ -107,7 +107,7 @@ async fn long_outage_needs_few_attempts_and_is_no_problem_once_it_has_ended(kind
     assert_eq!(notes(&db).await, ["1"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn saga_compensates_at_its_deadline_and_is_stuck_at_the_next(db: TestDb) {
     let app = deploy(&db, [consumer(&db, "shop").saga(saga())]).await.unwrap();
     shop::place(&db.conn, 1, 1, 100).await.unwrap();
@@ -117,7 +117,7 @@ async fn saga_compensates_at_its_deadline_and_is_stuck_at_the_next(db: TestDb) {
     app.expect_problem("checkout").advance(365 * DAY).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn events_have_the_time_of_the_test_in_the_past_and_in_the_future(kind: Kind) {
     async fn note_time(_: Opened, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
         write_note(tx, delivery.occurred_at().to_string()).await
@@ -137,7 +137,7 @@ async fn events_have_the_time_of_the_test_in_the_past_and_in_the_future(kind: Ki
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn clock_reaches_spawned_tasks_but_no_parallel_test(kind: Kind) {
     async fn start_in(db: &TestDb, year: i32) -> TestService {
         let app = TestService::builder().service(service(db)).start_at(time_in(year)).start().await.unwrap();

@@ -35,7 +35,7 @@ async fn events_emitted_by_handlers_are_delivered_too(kind: Kind) {
     assert!(settle(&db, [payments(&db), accounts(&db)]).await.unwrap().is_empty());
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn transcript_lists_events_causes_deliveries_and_calls(kind: Kind) {
     async fn charge(_: OrderPlaced, _: Delivery, effects: Effects) -> anyhow::Result<String> {
         Ok(effects.idempotent("charge", async |key| Ok(key.to_string())).await?)
@@ -72,7 +72,7 @@ async fn transcript_lists_events_causes_deliveries_and_calls(kind: Kind) {
     assert_eq!(notes(&db).await, [Uuid::new_v5(&placed, b"charge/billing").to_string()]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn services_with_their_own_databases_share_the_broker(kind: Kind) {
     let shop = database(kind).await;
     let bank = database(kind).await;

@@ -50,7 +50,7 @@ async fn database_must_be_migrated() {
     assert!(matches!(result, Err(TestError::Service(ServiceError::Store(_)))), "{result:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn new_projection_waits_until_its_table_is_empty(kind: Kind) {
     let db = database(kind).await;
     db.run("INSERT INTO notes VALUES (0, 'old')").await;
@@ -84,7 +84,7 @@ async fn assert_continues(db: &TestDb, start: impl AsyncFn() -> Result<TestServi
     assert_eq!(db.rows("outbox_consumer_instances").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn next_deployment_takes_over_the_feed_the_lease_and_the_time(kind: Kind) {
     let db = database(kind).await;
     assert_continues(&db, || deploy(&db, [report(&db).on(note_id::<Closed>)])).await;
@@ -108,7 +108,7 @@ async fn deployment_of_an_earlier_process_is_not_a_crash(kind: Kind) {
     assert_eq!(db.rows("accounts").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn added_consumer_needs_a_start_and_follows_it(kind: Kind) {
     let db = database(kind).await;
     let app = deploy(&db, [accounts(&db)]).await.unwrap();
@@ -131,7 +131,7 @@ async fn added_consumer_needs_a_start_and_follows_it(kind: Kind) {
     assert_eq!(applied, ["all 1", "all 2", "new 2"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn added_projection_catches_up_and_an_added_handler_needs_a_rebuild(kind: Kind) {
     let db = database(kind).await;
     let app = deploy(&db, [accounts(&db)]).await.unwrap();

@@ -77,7 +77,7 @@ async fn faults_repeat_no_effect_and_use_neither_attempts_nor_time(kind: Kind) {
     .unwrap();
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn each_kind_of_step_takes_effect_once_under_every_seed(kind: Kind) {
     explore(|| assert_fulfilled_once(kind)).seeds(seeds(kind)).await.unwrap();
 }

@@ -65,18 +65,18 @@ async fn consumer_keeps_only_the_order_of_each_aggregate(kind: Kind) {
     assert!(count_orders(kind, |db| consumer(db, "audit").on(note_sequence)).await > 1);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn batch_handler_keeps_only_the_order_of_each_aggregate(kind: Kind) {
     // This consumer would accept an event that has overtaken its predecessor.
     assert!(count_orders(kind, |db| consumer(db, "audit").join_mid_stream(true).on_batch(note_batch)).await > 1);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn default_projection_keeps_the_order_of_the_feed(kind: Kind) {
     assert_eq!(count_orders(kind, |db| report(db).on_batch(note_batch).into()).await, 1);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn shared_sequence_keeps_its_order(kind: Kind) {
     explore(async || {
         let db = database(kind).await;
@@ -94,7 +94,7 @@ async fn shared_sequence_keeps_its_order(kind: Kind) {
     .unwrap();
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn waiting_for_other_aggregates_never_exhausts_the_retries(kind: Kind) {
     async fn follow(event: Opened, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
         let id: i64 = delivery.aggregate_key()?;
@@ -119,7 +119,7 @@ async fn waiting_for_other_aggregates_never_exhausts_the_retries(kind: Kind) {
     .unwrap();
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn random_seeds_differ_and_repeat_their_steps_despite_random_ids(kind: Kind) {
     let mut all = BTreeSet::new();
     for seed in [100, 101, u64::MAX] {
@@ -147,6 +147,7 @@ async fn random_seeds_differ_and_repeat_their_steps_despite_random_ids(kind: Kin
     assert_eq!(all.len(), 3);
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn projection_that_orders_by_aggregate_must_exclude_columns_that_depend_on_the_order() {
     async fn test() -> anyhow::Result<TestDb> {

@@ -55,6 +55,7 @@ async fn assert_notified(db: &TestDb, ignored: Ignored) -> anyhow::Result<()> {
     Ok(())
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn ignored_error_of_any_step_or_fake_is_found() {
     for (seed, ignored) in [
@@ -101,6 +102,7 @@ async fn ignored_error_of_either_concurrent_step_is_found() {
     }
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn best_effort_step_and_its_fake_never_fail() {
     explore(async || {
@@ -113,6 +115,7 @@ async fn best_effort_step_and_its_fake_never_fail() {
     .unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn fake_fails_a_request_but_not_its_repeat() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -127,6 +130,7 @@ async fn fake_fails_a_request_but_not_its_repeat() {
     assert!(!should_fail("remote"));
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn batch_handler_ignores_the_error_of_a_fake() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {

@@ -32,7 +32,7 @@ async fn with_audit(
     TestService::builder().service(shop).service(audit).start().await.unwrap()
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn broker_is_added_rolled_back_and_added_again(kind: Kind) {
     let shop = database(kind).await;
     let bank = database(Kind::Sqlite).await;
@@ -48,7 +48,7 @@ async fn broker_is_added_rolled_back_and_added_again(kind: Kind) {
     assert_eq!(notes(&shop).await, ["1", "2", "3", "4"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn new_consumer_reports_the_events_from_before_the_relay(kind: Kind) {
     let shop = database(kind).await;
     let bank = database(Kind::Sqlite).await;
@@ -69,7 +69,7 @@ async fn new_consumer_reports_the_events_from_before_the_relay(kind: Kind) {
     assert_eq!(notes(&other).await, ["1"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_switches_to_the_broker_and_back(kind: Kind) {
     let db = database(kind).await;
     let audit = || consumer(&db, "audit").on(note_id::<Opened>);

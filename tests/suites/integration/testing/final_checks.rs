@@ -27,7 +27,7 @@ fn assert_fails(result: Result<(), TestError>, part: &str) {
     assert!(matches!(&error, TestError::Seed { failure, .. } if failure.contains(part)), "{error:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn reset_must_clear_each_unmanaged_table(kind: Kind) {
     async fn apply(event: Opened, delivery: Delivery, tx: &Tx) -> Result<()> {
         // Repeating this changes nothing, so the rebuilt rows are equal even without a reset.
@@ -110,7 +110,7 @@ impl ExternalIndex for Search {
     }
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn index_must_equal_a_fresh_load_apart_from_times_and_random_values(kind: Kind) {
     const UPDATE: &str = "UPDATE tallies SET total = 9 WHERE id = 1";
     async fn test(kind: Kind, change: &str) -> Result<TestDb> {
@@ -130,7 +130,7 @@ async fn index_must_equal_a_fresh_load_apart_from_times_and_random_values(kind: 
     explore(|| test(kind, UPDATE)).exclude("search.total").seeds(1).await.unwrap();
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn rebuild_must_survive_the_erasure_of_every_tenant(kind: Kind) {
     async fn add(event: Enrolled, _: Delivery, tx: &Tx) -> Result<()> {
         tx.execute_unprepared(&format!("INSERT INTO emails VALUES ('{}')", event.email)).await?;

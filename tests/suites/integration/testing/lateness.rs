@@ -12,6 +12,7 @@ use outbox_test_support::{
 
 use super::{fixture::*, mistakes::assert_found};
 
+#[stage(extended)]
 #[tokio::test]
 async fn request_checks_stock_that_consumers_add_and_take() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -32,6 +33,7 @@ async fn request_checks_stock_that_consumers_add_and_take() {
     assert!(text.contains("late: accounts"), "{text}");
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn request_assumes_that_two_readers_are_equally_far() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -68,6 +70,7 @@ async fn close_after_deadline(db: &TestDb, is_correct: bool, is_punctual: bool) 
     Ok(())
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn backlog_crosses_a_deadline_in_elapse_but_not_in_advance() {
     let test = async |db: &TestDb, is_correct: bool| close_after_deadline(db, is_correct, false).await;
@@ -102,7 +105,7 @@ async fn readers_are_late_in_seed_3_and_the_transcript_starts_with_elapse() {
     }
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn waiting_for_a_late_reader_uses_no_attempts(kind: Kind) {
     async fn follow(_: Opened, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
         drop(Account::load(tx, 1_i64).await?);

@@ -85,6 +85,7 @@ async fn assert_one_request(
     Ok(())
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn handler_sends_an_email_directly() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -104,6 +105,7 @@ async fn handler_sends_an_email_directly() {
     assert!(text.contains("fault: shop rolled back #1"), "{text}");
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn effects_closure_sends_an_email_outside_a_step() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -115,6 +117,7 @@ async fn effects_closure_sends_an_email_outside_a_step() {
     assert_found(2, "2 requests", test).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn effect_omits_its_idempotency_key() {
     async fn charge(effects: Effects, gateway: Requests, is_correct: bool) -> anyhow::Result<()> {
@@ -157,6 +160,7 @@ async fn consumer_assumes_that_the_customer_precedes_the_order() {
     assert!(text.contains("totals applied #2 buy.ordered\n  totals applied #1 user.joined"), "{text}");
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn timer_cancels_an_order_that_was_paid_after_it_fired() {
     async fn expire(tx: &Tx, is_correct: bool) -> anyhow::Result<()> {
@@ -185,6 +189,7 @@ async fn timer_cancels_an_order_that_was_paid_after_it_fired() {
 
 const CHANGED_NOTE: &str = r#"a rebuild has changed the columns ["note"] of `notes`"#;
 
+#[stage(extended)]
 #[tokio::test]
 async fn projection_reads_the_clock() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -200,6 +205,7 @@ async fn projection_reads_the_clock() {
     assert_found(0, CHANGED_NOTE, test).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn projection_reads_the_current_row() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -219,6 +225,7 @@ async fn projection_reads_the_current_row() {
     assert!(text.contains("note = '5'") && text.contains("note = '7'"), "{text}");
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn batch_handler_uses_only_its_first_event() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {

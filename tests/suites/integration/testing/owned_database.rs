@@ -91,7 +91,7 @@ async fn route_runs_its_reader_and_the_server_keeps_no_connections(kind: Kind) {
     }
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn failing_test_leaves_no_database_despite_an_open_transaction(server: TestDb) {
     let names = Requests::default();
     let mut transactions = Vec::new();
@@ -111,7 +111,7 @@ async fn failing_test_leaves_no_database_despite_an_open_transaction(server: Tes
     assert!(matches!(testing::database(&server.url).await, Err(TestError::Invalid(_))));
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn cancelled_test_leaves_no_database(server: TestDb) {
     let (names, started) = (Requests::default(), Notify::new());
     let exploration = explore(async || {
@@ -126,7 +126,7 @@ async fn cancelled_test_leaves_no_database(server: TestDb) {
     assert_dropped(&server, &names, 1).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn wait_runs_only_its_reader_and_only_up_to_its_event(kind: Kind) {
     let db = database(kind).await;
     let app = deploy(&db, [accounts(&db), report(&db).on(note_id::<Opened>).into()]).await.unwrap();

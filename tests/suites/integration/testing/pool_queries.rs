@@ -44,7 +44,7 @@ fn assert_names_helper(result: Result<(), TestError>) {
     assert!(failure.starts_with("a query used the pool inside") && failure.contains("careless_helper"), "{failure}");
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn query_inside_transact_fails_the_test_although_its_error_is_ignored(server: TestDb) {
     for (query, has_idle) in [(Query::Read, true), (Query::Write, true), (Query::Write, false), (Query::Begin, true)] {
         let outcomes = Requests::default();
@@ -75,7 +75,7 @@ async fn query_inside_transact_fails_the_test_although_its_error_is_ignored(serv
     }
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn query_inside_a_handler_fails_the_test(server: TestDb) {
     let result = explore(async || {
         let db = create(&server).await?;
@@ -92,7 +92,7 @@ async fn query_inside_a_handler_fails_the_test(server: TestDb) {
     assert_names_helper(result.await);
 }
 
-#[databases(postgres, mariadb)]
+#[databases(postgres, extended(mariadb))]
 async fn reads_of_the_library_and_other_databases_are_allowed(server: TestDb) {
     explore(async || {
         let (db, other) = (create(&server).await?, create(&server).await?);

@@ -56,7 +56,7 @@ async fn quarantine_must_be_expected_by_every_call_until_it_is_repaired(kind: Ki
     assert_eq!(result.unwrap_err().to_string(), "expected `billing` to have a problem, but it has none");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn halted_projection_continues_after_a_skip_that_its_rebuild_repeats(kind: Kind) {
     let db = database(kind).await;
     let scenario = async {
@@ -172,7 +172,7 @@ async fn cycle_that_ends_passes(kind: Kind) {
     assert_eq!(count_down(&db, 20, 1).await.unwrap().events::<Credited>().len(), 20);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn endless_chain_that_branches_fails_with_its_cycle(kind: Kind) {
     let db = database(kind).await;
     // This reaches the limit after a few deliveries.
@@ -182,7 +182,7 @@ async fn endless_chain_that_branches_fails_with_its_cycle(kind: Kind) {
     assert_eq!(cycle, "account.credited -> (pong) -> tally.opened -> (ping) -> account.credited");
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn timer_that_is_always_due_fails_with_a_hint(kind: Kind) {
     async fn schedule<E: Send>(_: E, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
         Ok(Tally::schedule_timer_for(tx, 1, "expiry", now(), Closed { total: 5 }).await?)
@@ -199,7 +199,7 @@ async fn timer_that_is_always_due_fails_with_a_hint(kind: Kind) {
     );
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn recurring_timer_on_the_system_clock_fails(kind: Kind) {
     async fn renew<E: Send>(_: E, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
         Ok(Tally::schedule_timer_for(tx, 1, "renew", Utc::now() + 30 * DAY, Closed { total: 5 }).await?)
@@ -212,7 +212,7 @@ async fn recurring_timer_on_the_system_clock_fails(kind: Kind) {
     assert!(text.starts_with("endless chain of events") && text.contains("Utc::now()"), "{text}");
 }
 
-#[databases(sqlite)]
+#[databases(extended(sqlite))]
 async fn recurring_timer_may_catch_up_even_with_a_short_period(kind: Kind) {
     for period in [DAY + Duration::from_micros(1), Duration::from_millis(1)] {
         let db = database(kind).await;

@@ -42,7 +42,7 @@ async fn check_again(db: &TestDb, projection: ProjectionBuilder, excluded: &[&st
     check_after(excluded, async { deploy(db, [projection]).await.unwrap() }).await
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn deterministic_projection_passes_and_continues_at_the_same_time(kind: Kind) {
     let db = database(kind).await;
     let projection = || report(&db).on(note_id::<Opened>);
@@ -104,7 +104,7 @@ async fn halted_rebuild_fails_the_check_although_the_rows_are_equal(kind: Kind) 
     assert_eq!((db.rows("outbox_consumer_parked").await, now()), (1, start));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn change_is_detected_in_each_column_type(kind: Kind) {
     let binary = if kind == Kind::Postgres { ("bytea", r"'\xfe'", r"'\xff'") } else { ("blob", "x'fe'", "x'ff'") };
     let cases = [
@@ -189,7 +189,7 @@ async fn enrol_and_erase(db: &TestDb, app: &TestService) {
     assert_eq!(app.advance(DAY).await.unwrap().events::<Erased>().len(), 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn projection_that_handles_an_erasure_equals_its_rebuild(kind: Kind) {
     async fn forget(_: Erased, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
         tx.execute_unprepared("UPDATE notes SET note = 'erased'").await?;
@@ -215,7 +215,7 @@ async fn projection_that_keeps_erased_data_is_detected(kind: Kind) {
     assert_eq!([live, rebuilt], [["note = 'ana@example.com'"], ["note = ''"]]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn writing_an_undeclared_table_fails_unless_it_is_excluded(kind: Kind) {
     async fn count(_: Opened, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
         tx.execute_unprepared("INSERT INTO consumer_counts VALUES (1)").await?;
@@ -239,7 +239,7 @@ async fn exchanged_values_are_reported_with_their_columns(kind: Kind) {
     assert!(failure.starts_with(r#"a rebuild has changed the columns ["place", "note"]"#), "{failure}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn erasure_at_the_start_of_a_test_is_confirmed(kind: Kind) {
     let db = database(kind).await;
     let shop = service(&db).consumer("mail", |mail| mail.on(note_email).on(note_id::<Erased>));

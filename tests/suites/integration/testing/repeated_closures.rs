@@ -49,6 +49,7 @@ async fn raise_and_mail(db: &TestDb, call: Call, is_correct: bool) -> Result<()>
     Ok(())
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn closure_sends_an_email() {
     for call in [Call::Transact, Call::TransactOnce, Call::Modify, Call::ModifyEach] {

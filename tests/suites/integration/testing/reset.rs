@@ -29,7 +29,7 @@ async fn reset_restarts_sequences_and_keeps_application_tables(db: TestDb) {
     assert_eq!(db.count("SELECT max(aggregate_sequence) FROM outbox_events").await, 1);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn errors_after_a_truncate_name_the_reset_that_repairs_it(db: TestDb) {
     db.create_table(account::Entity).await;
     // All other tables are still empty.

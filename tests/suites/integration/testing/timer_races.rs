@@ -48,7 +48,7 @@ async fn event_of_a_lost_race_precedes_the_save_unless_the_timer_is_harmless(kin
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn rollback_does_not_undo_a_lost_race(kind: Kind) {
     explore(async || {
         let (db, app, _) = start(kind).await?;
@@ -65,6 +65,7 @@ async fn rollback_does_not_undo_a_lost_race(kind: Kind) {
     .unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn races_that_production_cannot_cause_fail_no_test() {
     explore(async || {
@@ -88,6 +89,7 @@ async fn races_that_production_cannot_cause_fail_no_test() {
     .unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn timer_handler_requires_a_deleted_root() {
     async fn test(db: &TestDb, is_correct: bool) -> anyhow::Result<()> {
@@ -104,7 +106,7 @@ async fn timer_handler_requires_a_deleted_root() {
     assert!(text.contains("fired before it was cancelled") && !text.contains("harmless_timer"), "{text}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn event_of_a_lost_race_precedes_the_whole_transaction(kind: Kind) {
     explore(async || {
         let (db, app, _) = start(kind).await?;

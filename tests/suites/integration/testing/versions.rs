@@ -10,7 +10,7 @@ use outbox_test_support::{
 
 use super::fixture::*;
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn higher_version_rebuilds_and_a_lower_one_waits(kind: Kind) {
     let db = database(kind).await;
     let release = |version| [report(&db).version(version).on(note_id::<Opened>)];
@@ -27,7 +27,7 @@ async fn higher_version_rebuilds_and_a_lower_one_waits(kind: Kind) {
     assert_eq!(notes(&db).await, ["1", "2"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn requested_rebuild_runs_when_the_service_settles(kind: Kind) {
     let db = database(kind).await;
     let app = deploy(&db, [report(&db).on(note_id::<Opened>)]).await.unwrap();

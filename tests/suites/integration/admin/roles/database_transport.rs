@@ -70,6 +70,7 @@ async fn database_transport_privileges_are_sufficient() {
     .await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn privileges_are_sufficient_to_add_and_retire_either_side() {

@@ -30,7 +30,7 @@ use super::{
     until_quiet, with_read_models,
 };
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "saves of other tests in the same process would wake the service"]
 async fn idle_service_becomes_quiet_and_notices_remote_work(db: TestDb) {
     create_all_tables(&db).await;

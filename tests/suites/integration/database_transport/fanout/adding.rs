@@ -69,7 +69,7 @@ async fn assert_published(db: &TestDb, broker: &Broker, filter: &str) {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn feed_is_added_under_load_with_a_hold_and_an_open_save(db: TestDb) {
     make_ledger(&db.conn).await;
     let broker = Broker::new(State::Rejects(1));
@@ -132,7 +132,7 @@ async fn relay_that_is_added_in_a_rolling_deployment_publishes_from_its_stated_p
     assert_eq!(feed_length(&db).await, db.rows("outbox_events").await);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn rollback_keeps_and_reports_the_backlog_of_the_relay(db: TestDb) {
     make_ledger(&db.conn).await;
     let broker = Broker::new(State::Up);

@@ -46,7 +46,7 @@ async fn feed_starts_and_continues_while_the_broker_is_down(db: TestDb) {
     assert_eq!((broker.users(), feed_length(&db).await), (vec![1, 2, 3], 3));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 #[ignore = "arms a process-wide fault"]
 async fn feed_continues_while_a_relay_is_frozen_in_a_hold(db: TestDb) {
     subscribe(&db, "billing").await.unwrap();
@@ -124,7 +124,7 @@ async fn feed_writes_do_not_scan_the_backlog_of_the_relay(db: TestDb) {
     assert_eq!((pending(&db).await, feed_length(&db).await), (100_002, 2));
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn relay_continues_and_the_feed_stays_complete_while_every_reader_is_stopped(db: TestDb) {
     enable_fanout(&db).await;
     subscribe(&db, "billing").await.unwrap();

@@ -78,7 +78,7 @@ async fn assert_reads_originals(db: &TestDb, original: usize, replacement: usize
     assert_eq!(applied(db).await, "Ash Birch Cedar Elm");
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn readers_get_the_originals_of_skipped_and_replaced_events(db: TestDb) {
     assert_reads_originals(&db, 0, 0).await;
 }
@@ -93,7 +93,7 @@ async fn readers_ignore_large_replacements(db: TestDb) {
     assert_reads_originals(&db, 0, LARGE).await;
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_applies_to_both_sides(db: TestDb) {
     make_ledger(&db.conn).await;
     enable_fanout(&db).await;

@@ -68,7 +68,7 @@ async fn relay_is_retired_once_it_has_stopped_without_a_backlog_and_can_return(d
     assert_eq!(db.texts(stated).await, ["3"]);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn discarding_the_backlog_is_audited_and_takes_nothing_from_the_feed(db: TestDb) {
     enable_fanout(&db).await;
     subscribe(&db, "billing").await.unwrap();
@@ -108,7 +108,7 @@ async fn reader_finishes_an_interrupted_discard(db: TestDb) {
     assert_eq!(feed_length(&db).await, 3);
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn feed_is_retired_once_it_has_no_subscription_and_can_return(db: TestDb) {
     make_ledger(&db.conn).await;
     let broker = Broker::new(State::Down);
