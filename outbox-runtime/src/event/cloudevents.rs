@@ -8,7 +8,7 @@ use serde::de::Error as _;
 use serde_json::{Map, Value, json};
 
 use super::{
-    envelope::{Envelope, EventContext},
+    envelope::{Envelope, EventContext, upgrade_headers},
     foreign,
 };
 use crate::sort::CollectMap as _;
@@ -302,7 +302,7 @@ fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> R
         sequence_name,
         sequence_id,
         occurred_at,
-        headers,
+        headers: upgrade_headers(headers),
     };
     Ok(Envelope { context, event_type, schema_version, payload })
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use chrono::{DateTime, Utc};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
 /// The event type of the marker that is published in place of a skipped event.
@@ -71,6 +71,18 @@ pub const COMPATIBLE_VERSION_HEADER: &str = "compatibleversion";
 #[doc(alias = "metadata")]
 pub type Headers = BTreeMap<String, String>;
 
+/// Gives the headers of a stored event or message their current names. Format 0 has another [`REPLAY_HEADER`].
+pub(crate) fn upgrade_headers(mut headers: Headers) -> Headers {
+    if let Some(replay) = headers.remove("outbox-redelivery") {
+        headers.entry(REPLAY_HEADER.to_owned()).or_insert(replay);
+    }
+    headers
+}
+
+fn deserialize_headers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Headers, D::Error> {
+    Headers::deserialize(deserializer).map(upgrade_headers)
+}
+
 /// The metadata of an event. Part of every [`Envelope`], and passed to upcasters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -99,7 +111,7 @@ pub struct EventContext {
     /// The time the event was emitted, by the producer's clock, with microsecond precision.
     pub occurred_at: DateTime<Utc>,
     /// The headers stored with the event.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "deserialize_headers")]
     pub headers: Headers,
 }
 

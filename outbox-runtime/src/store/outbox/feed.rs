@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::{
     db::{Dialect, FromRow, Insert, Row as _, StoreError, autocommit},
-    event::Headers,
+    event::{Headers, upgrade_headers},
 };
 
 /// The maximum number of events in a batch, and in a read.
@@ -59,12 +59,13 @@ impl FromRow for Batch {
     fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
         let number = |column| row.get::<i64>(column);
         let headers = row.get::<Option<String>>("headers")?.map(|text| serde_json::from_str(&text));
+        let headers = headers.transpose().map_err(|error| DbErr::Json(error.to_string()))?;
         let event_ids: Vec<u8> = row.get("event_ids")?;
         Ok(Self {
             id: BatchId { position: number("first_position")?, stamp: number("stamp")?, server: number("server")? },
             end: number("next_position")?,
             event_ids: event_ids.as_chunks().0.iter().copied().map(Uuid::from_bytes).collect(),
-            headers: headers.transpose().map_err(|error| DbErr::Json(error.to_string()))?.unwrap_or_default(),
+            headers: headers.map(upgrade_headers).unwrap_or_default(),
         })
     }
 }
