@@ -269,7 +269,8 @@ impl Sagas {
         let update = "UPDATE outbox_consumer_repairs SET reason = $2 WHERE repair_id = $1";
         let rows = tx.query_all_raw(self.scope.event_statement(select, Uuid::nil(), [])).await?;
         for (repair_id, original) in rows.decode::<(Uuid, serde_json::Value)>()? {
-            if original == subject {
+            // Format 0 recorded no tenant.
+            if original == subject || original == serde_json::json!([key]) {
                 tx.execute_raw(dialect.statement(update, [dialect.uuid(repair_id), ERASED_TEXT.into()])).await?;
             }
         }

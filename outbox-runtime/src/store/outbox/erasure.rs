@@ -211,7 +211,7 @@ impl AggregateErasure<'_> {
                 break;
             }
         }
-        self.erase_audit_reasons(&names).await?;
+        self.erase_audit_reasons(&names, last_without_tenant).await?;
         let Some(sequence) = sequence else { return Ok(Cleared { marker: None, last_without_tenant }) };
         self.erase_timers(&mut payloads).await?;
         let marker = (sequence.moved_after != Some(sequence.last_sequence)).then_some(payloads.marker);
@@ -391,10 +391,15 @@ impl AggregateErasure<'_> {
     }
 
     /// Clears the reasons of repairs, which may quote an error. The entries outlive their events.
-    async fn erase_audit_reasons(&self, aggregate_types: &BTreeSet<String>) -> Result<(), DbErr> {
+    async fn erase_audit_reasons(&self, aggregate_types: &BTreeSet<String>, last_shared: i64) -> Result<(), DbErr> {
         // MySQL locks every row that it examines.
         let hint = self.dialect.force_index("outbox_audit_aggregate");
-        let tenant = if self.tenant.is_some() { "tenant = $4" } else { "tenant IS NULL" };
+        let tenant = match self.tenant {
+            None => "tenant IS NULL",
+            Some(_) if self.has_events_without_tenant(&[self.aggregate_type], last_shared).await? => "tenant = $4",
+            // Format 0 recorded no tenant for the repair of an event.
+            Some(_) => "(tenant = $4 OR tenant IS NULL AND kind NOT LIKE '%timer')",
+        };
         let sql = format!(
             "UPDATE outbox_audit {hint} SET reason = $3
              WHERE aggregate_id = $1 AND aggregate_type = $2 AND {tenant} AND kind <> 'erase'"
