@@ -130,8 +130,7 @@ fn is_library_error(error: &str) -> bool {
     let problem = after_version.and_then(|rest| rest.split_once(' ')).map_or("", |(_, problem)| problem);
     STARTS.iter().any(|start| error.starts_with(*start))
         || DECODING.iter().any(|start| problem.starts_with(*start))
-        || (error.starts_with("event ")
-            && error.ends_with(" is parked and may belong to this saga instance; see `outbox parked list`"))
+        || (error.starts_with("event ") && error.ends_with(" instance; see `outbox parked list`"))
 }
 
 /// SQL for [`ParkedEvent::aggregate_type`] in the outbox.
