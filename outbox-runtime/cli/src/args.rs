@@ -170,6 +170,9 @@ pub(super) enum DatabaseCommand {
         /// Print the SQL that creates the tables, without connecting to a database
         #[arg(long, value_enum, value_name = "DIALECT", conflicts_with = "dry_run")]
         sql: Option<SqlDialect>,
+        /// With --sql, print the upgrade from this format instead
+        #[arg(long, value_name = "FORMAT", requires = "sql", conflicts_with = "lanes")]
+        from: Option<u16>,
         #[command(flatten)]
         mode: ModeArgs,
     },

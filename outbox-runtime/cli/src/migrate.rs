@@ -47,12 +47,20 @@ pub(super) async fn run(
     Ok(Output::new(text, json!({ "migrations": names, "dry_run": dry_run })))
 }
 
-pub(super) fn sql(part: Part, schema: Option<&str>, lanes: u16, dialect: SqlDialect) -> Result<Output, CliError> {
-    let sql = options(part, schema, lanes)?.sql(match dialect {
+pub(super) fn sql(
+    part: Part,
+    schema: Option<&str>,
+    lanes: u16,
+    dialect: SqlDialect,
+    from: Option<u16>,
+) -> Result<Output, CliError> {
+    let options = options(part, schema, lanes)?;
+    let backend = match dialect {
         SqlDialect::Postgres => DbBackend::Postgres,
         SqlDialect::Mysql => DbBackend::MySql,
         SqlDialect::Sqlite => DbBackend::Sqlite,
-    })?;
+    };
+    let sql = from.map_or_else(|| options.sql(backend), |from| options.upgrade_sql(backend, from))?;
     Ok(Output::new(sql.trim_end(), json!({ "sql": sql })))
 }
 

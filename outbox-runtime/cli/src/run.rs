@@ -173,8 +173,8 @@ async fn execute(
     err: &mut (dyn Write + Send),
 ) -> Result<Option<Output>, CliError> {
     match &cli.command {
-        Command::Database(DatabaseCommand::Migrate { part, schema, lanes, sql: Some(dialect), .. }) => {
-            migrate::sql(*part, schema.as_deref(), *lanes, *dialect).map(Some)
+        Command::Database(DatabaseCommand::Migrate { part, schema, lanes, sql: Some(dialect), from, .. }) => {
+            migrate::sql(*part, schema.as_deref(), *lanes, *dialect, *from).map(Some)
         }
         Command::Database(command) => {
             let urls = cli.database_urls();

@@ -1,4 +1,4 @@
-//! Creates, checks and drops the outbox and inbox tables.
+//! Creates, upgrades, checks and drops the outbox and inbox tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,22 +10,25 @@ use crate::{
     event::{AggregateDescriptor, check_emitted_events},
     store::{
         migrations::{
-            DEFAULT_LANES, MAX_LANES, Schema,
-            apply::{self, Action, MigrateError},
-            placement, script,
+            DEFAULT_LANES, MAX_LANES, MigrateError, Schema,
+            apply::{self, Action},
+            check_tables, placement,
+            script::{self, REVISION},
         },
         outbox::{local_types, names, owner},
         stats::overview,
     },
 };
 
-/// Creates the outbox and inbox tables, unless they are up to date. Call it at every startup.
+/// Creates the outbox and inbox tables, or upgrades those of an earlier release. Call it at every startup.
 ///
 /// It is independent of your application's migrator, and shares its ledger with `outbox migrate`. If the tables are up
 /// to date, it needs no privilege to change them. Otherwise it takes a lock, so any number of instances can
 /// start together. It waits five minutes for the lock, or on SQLite for the connection's busy timeout.
 ///
-/// It never downgrades. Tables of a newer release are left unchanged, and are accepted if they are compatible.
+/// An upgrade waits two seconds for a table that is in use, so that it does not stall the application for longer. It
+/// then pauses and retries, for up to five minutes. It never downgrades. Tables of a newer release are left unchanged,
+/// and are accepted if they are compatible.
 ///
 /// It also declares the program's aggregates in `outbox_aggregates`, so that the SQL function `outbox_append` accepts
 /// their names and enforces `tenant`. It skips this step if the role lacks the privileges.
@@ -43,10 +46,10 @@ use crate::{
 /// ```
 ///
 /// # Errors
-/// Returns [`MigrateError`] if an unrelated table has one of the names, if the schema has an incompatible revision, if
-/// two structs emit the same event, if an aggregate is declared with another original name, if the outbox belongs to
-/// [another service](MigrateOptions::outbox_name), or if a statement fails. After an error or a crash, it is safe to
-/// call again.
+/// Returns [`MigrateError`] if an unrelated table has one of the names, if the tables have an incompatible revision or
+/// match no released format, if two structs emit the same event, if an aggregate is declared with another original
+/// name, if the outbox belongs to [another service](MigrateOptions::outbox_name), or if a statement fails. After an
+/// error or a crash, it is safe to call again.
 ///
 /// On PostgreSQL, it refuses to create tables in `public` if another schema has an outbox or inbox. See
 /// [`MigrateOptions::schema`].
@@ -152,7 +155,7 @@ impl<'a> MigrateOptions<'a> {
 
     fn run_boxed(self, db: &'a DatabaseConnection) -> BoxFuture<'a, Result<Vec<Schema>, MigrateError>> {
         Box::pin(async move {
-            let changed = self.perform(db, Action::Create { lanes: self.lanes }).await?;
+            let changed = self.perform(db, Action::Migrate { lanes: self.lanes }).await?;
             if self.schemas.contains(&Schema::Outbox) {
                 if let Some(name) = self.outbox_name
                     && let Some(problem) = StoreError::unless_denied(owner::compare_name(db, name).await)?.flatten()
@@ -191,6 +194,34 @@ impl<'a> MigrateOptions<'a> {
     /// supported.
     pub fn sql(self, backend: DbBackend) -> Result<String, MigrateError> {
         self.check_lanes()?;
+        self.print(backend, &|schema, dialect| script::create(schema, dialect, self.lanes))
+    }
+
+    /// Returns a script that upgrades the tables from the format `from`, for use with another migration tool.
+    ///
+    /// The changelog gives the format of each release. The script is empty if that format is the current one.
+    /// Otherwise run it like that of [`sql`](Self::sql). Unlike [`run`](Self::run), it does not check the tables first,
+    /// and does not limit its wait for a table that is in use.
+    ///
+    /// # Errors
+    /// Returns [`MigrateError`] if `from` is newer than this build, the schema is invalid or `backend` is not supported.
+    pub fn upgrade_sql(self, backend: DbBackend, from: u16) -> Result<String, MigrateError> {
+        if from > REVISION {
+            let problem = format!("cannot upgrade from format {from}: this build uses format {REVISION}");
+            return Err(MigrateError::InvalidConfig(problem));
+        }
+        let sql = self.print(backend, &|schema, dialect| {
+            let sql = script::upgrade(schema, dialect, from);
+            if dialect == Dialect::Postgres && self.namespace.is_none() {
+                script::in_existing_namespace(schema, from, &sql, false)
+            } else {
+                sql
+            }
+        })?;
+        Ok(if from == REVISION { String::new() } else { sql })
+    }
+
+    fn print(self, backend: DbBackend, script: &dyn Fn(Schema, Dialect) -> String) -> Result<String, MigrateError> {
         let dialect = match backend {
             DbBackend::Postgres => Dialect::Postgres,
             DbBackend::MySql => Dialect::MySql,
@@ -198,7 +229,7 @@ impl<'a> MigrateOptions<'a> {
             other => return Err(StoreError::Backend(other).into()),
         };
         self.check_schema_name(dialect)?;
-        let scripts: Vec<_> = self.schemas.iter().map(|&schema| script::create(schema, dialect, self.lanes)).collect();
+        let scripts: Vec<_> = self.schemas.iter().map(|&schema| script(schema, dialect)).collect();
         let sql = scripts.join("\n");
         Ok(match self.namespace {
             Some(name) => script::in_namespace(name, &sql),
@@ -231,20 +262,20 @@ impl<'a> MigrateOptions<'a> {
         self.check_schema_name(Dialect::of(db)?)?;
         let mut pending = Vec::new();
         for &schema in self.schemas {
-            // Boxed to keep the caller's future small.
-            match schema.check(db).await {
+            match check_tables(db, schema).await {
                 Ok(()) => {}
                 Err(StoreError::Db(error)) if is_outage(&error) || is_permission_denied(&error) => {
                     return Err(StoreError::Db(error).into());
                 }
                 // The query also fails if the table is unrelated or is being created. Check again under the lock.
-                Err(StoreError::NotMigrated | StoreError::Db(_)) => pending.push(schema),
+                Err(StoreError::NotMigrated | StoreError::Tables { .. } | StoreError::Db(_)) => pending.push(schema),
+                Err(StoreError::SchemaVersion { found, expected, .. }) if found < expected => pending.push(schema),
                 Err(error) => return Err(error.into()),
             }
         }
         // This must follow the checks above, which also accept tables that another process has just created elsewhere.
         if let Some(namespace) = self.namespace {
-            apply::check_namespace(db, self.schemas, namespace).await?;
+            placement::check_namespace(db, self.schemas, namespace).await?;
         }
         if pending.is_empty() { Ok(pending) } else { apply::run(db, pending, self.namespace, action).await }
     }
@@ -301,10 +332,10 @@ fn undeclared_aggregates(
 /// Checks that `schema` is fully migrated and that this build can use its revision.
 ///
 /// # Errors
-/// Returns [`StoreError::NotMigrated`] or [`StoreError::SchemaVersion`] if it is not, [`StoreError::Setting`] if
-/// autocommit is off, or another variant if the query fails.
+/// Returns [`StoreError::NotMigrated`], [`StoreError::SchemaVersion`] or [`StoreError::Tables`] if it is not,
+/// [`StoreError::Setting`] if autocommit is off, or another variant if a query fails.
 pub async fn check_schema(db: &DatabaseConnection, schema: Schema) -> Result<(), StoreError> {
-    schema.check(db).await
+    check_tables(db, schema).await
 }
 
 /// Returns the schemas that exist in the database and that the role can access, regardless of their revisions.

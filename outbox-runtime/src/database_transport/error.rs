@@ -53,5 +53,11 @@ impl From<DatabaseTransportError> for SourceError {
 
 pub(super) fn is_permanent(error: &StoreError) -> bool {
     error.is_closed()
-        || matches!(error, StoreError::NotMigrated | StoreError::SchemaVersion { .. } | StoreError::Backend(_))
+        || matches!(
+            error,
+            StoreError::NotMigrated
+                | StoreError::SchemaVersion { .. }
+                | StoreError::Tables { .. }
+                | StoreError::Backend(_)
+        )
 }

@@ -132,6 +132,14 @@ pub(crate) fn may_be_missing_table(error: &DbErr) -> bool {
     matches!(code(error).as_deref(), Some("42P01" | "42S02" | "1"))
 }
 
+/// Returns whether DDL failed because its change has already been made. PostgreSQL would abort the transaction.
+pub(crate) fn is_already_applied(error: &DbErr) -> bool {
+    // An added table, column or index exists, or a dropped or renamed one does not. SQLite's code is generic, but it
+    // does not localize messages.
+    matches!(mysql_number(error), Some(1050 | 1060 | 1061 | 1051 | 1091 | 1176))
+        || database_error(error).is_some_and(|details| details.message().starts_with("duplicate column name: "))
+}
+
 /// Returns whether the statement has supplied a value for a `GENERATED ALWAYS` column.
 pub(crate) fn is_write_to_generated_column(error: &DbErr) -> bool {
     // MySQL and MariaDB have different numbers. SQLite's code is generic, but it does not localize messages.

@@ -64,6 +64,15 @@ pub enum StoreError {
         /// The revision that this build uses.
         expected: i32,
     },
+    /// The tables differ from those of their recorded revision, for example because a column is missing.
+    #[error("the {schema} tables do not match this build: {problem}; run `outbox migrate`")]
+    #[non_exhaustive]
+    Tables {
+        /// The affected schema: `outbox` or `inbox`.
+        schema: &'static str,
+        /// The first differences.
+        problem: String,
+    },
     /// The Cargo feature for this database is disabled.
     #[error("database backend {0:?} is not enabled; enable its Cargo feature in outbox-runtime")]
     Backend(DbBackend),

@@ -28,8 +28,9 @@ mod watch;
 
 pub(crate) use audited::execute_audited;
 pub(crate) use classify::{
-    database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_raised_by_trigger,
-    is_read_only, is_statement_timeout, is_transient, is_write_to_generated_column, may_be_missing_table, mysql_number,
+    database_error, is_already_applied, is_connection_lost, is_invalid_data, is_outage, is_permission_denied,
+    is_raised_by_trigger, is_read_only, is_statement_timeout, is_transient, is_write_to_generated_column,
+    may_be_missing_table, mysql_number,
 };
 pub(crate) use connection::ConnectionKind;
 pub use connection::{IsTx, NotCancelSafe, OutboxConnection, OutboxTransaction};

@@ -12,7 +12,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         cleanup::{inbox, lease::CleanupLease, log, projections, scan::Cursor},
-        migrations::Schema,
+        migrations::{Schema, check_revision},
         outbox::debezium,
     },
     telemetry::quiet,
@@ -39,7 +39,7 @@ pub(super) async fn run(
     let is_log = lease.task.is_log();
     let mut horizon = None;
     if is_log {
-        quiet(Schema::Outbox.check(lease.db())).await?;
+        quiet(check_revision(lease.db(), Schema::Outbox)).await?;
         // If the queue's rows were hidden, every event would appear to be published.
         quiet(Schema::Outbox.check_settings(lease.db())).await?;
         horizon = await_connector(lease, shutdown).await?;

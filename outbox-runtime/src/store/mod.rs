@@ -23,7 +23,7 @@ pub(crate) mod stats;
 #[cfg(feature = "testing")]
 pub(crate) mod stepping;
 
-pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};
+pub use migrations::{DEFAULT_LANES, MAX_LANES, MigrateError};
 #[cfg(feature = "relay")]
 pub use outbox::lanes::lane_of;
 

@@ -25,7 +25,7 @@ use crate::{
     db::StoreError,
     store::{
         inbox::registry,
-        migrations::Schema,
+        migrations::{self, Schema},
         outbox::debezium,
         stats::{consumers, doctor, overview, subscriptions},
     },
@@ -59,7 +59,9 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     let mut schemas = Vec::new();
     for schema in Schema::ALL {
         // Another revision may have other indexes and columns, and is already a finding.
-        if tables.contains(schema.main_table()) && StoreError::unless_denied(schema.check(db).await).is_ok() {
+        if tables.contains(schema.main_table())
+            && StoreError::unless_denied(migrations::check_revision(db, schema).await).is_ok()
+        {
             schemas.push(schema);
         }
     }
@@ -98,8 +100,7 @@ type BoundedChecks = (Vec<Finding>, BTreeSet<String>);
 fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedChecks, StoreError>> {
     Box::pin(async move {
         let mut tables = doctor::table_names(db).await?;
-        let schemas: Vec<Schema> =
-            Schema::ALL.into_iter().filter(|schema| tables.contains(schema.main_table())).collect();
+        let schemas: Vec<Schema> = Schema::ALL.into_iter().filter(|schema| schema.is_among(&tables)).collect();
         if schemas.is_empty() {
             let found = "no outbox or inbox tables exist, or this role cannot access them";
             let remedy = "run `outbox migrate` to create them. If they are in another schema, add it to the URL: \
@@ -114,7 +115,7 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
         for schema in schemas {
             findings.extend(check_revision(db, schema).await?);
             // `check_revision` has reported why the meta table cannot be read.
-            is_copy |= schema.is_copy(db).await.unwrap_or(false);
+            is_copy |= migrations::is_copy(db, schema).await.unwrap_or(false);
             match schema.check_settings(db).await {
                 Err(StoreError::Setting { problem, remedy }) => {
                     blocking.push(finding("settings", Severity::Problem, problem, remedy));

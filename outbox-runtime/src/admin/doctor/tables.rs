@@ -1,4 +1,4 @@
-//! Checks the revision, indexes and size of the tables.
+//! Checks the revision, columns, indexes and size of the tables.
 
 use std::cmp::Reverse;
 
@@ -10,7 +10,7 @@ use crate::{
     sort,
     store::{
         migrations::{
-            Schema,
+            Schema, check_tables,
             indexes::{self, Defect, Index},
         },
         stats::overview,
@@ -28,11 +28,11 @@ const PERMANENT_TABLES: [&str; 7] = [
     "outbox_consumer_saga_keys",
 ];
 
-/// Returns `None` if this build can use the revision of `schema`.
+/// Returns `None` if this build can use the revision and the columns of `schema`.
 pub(super) async fn check_revision(db: &DatabaseConnection, schema: Schema) -> Result<Option<Finding>, StoreError> {
     let name = schema.name();
     let migrate = "run `outbox migrate` with this version of the library";
-    Ok(Some(match StoreError::unless_denied(schema.check(db).await) {
+    Ok(Some(match StoreError::unless_denied(check_tables(db, schema).await) {
         Ok(Some(())) => return Ok(None),
         Ok(None) => {
             let found = format!("this role cannot read the {name} schema revision");
@@ -51,6 +51,12 @@ pub(super) async fn check_revision(db: &DatabaseConnection, schema: Schema) -> R
             let remedy = if found < expected { migrate } else { "upgrade to the release that migrated this database" };
             finding("tables", Severity::Problem, error.to_string(), remedy)
         }
+        Err(StoreError::Tables { problem, .. }) => finding(
+            "tables",
+            Severity::Problem,
+            format!("the {name} tables do not match this build: {problem}"),
+            migrate,
+        ),
         Err(error) => return Err(error),
     }))
 }

@@ -16,7 +16,7 @@ use crate::{
             record::{BEGINNING, ConsumerProgress, Record, Stage, covers_type},
             registry::{self, Entry, Registry},
         },
-        migrations::Schema,
+        migrations::{Schema, check_revision},
         outbox::{history::MAX_CLOCK_SKEW, names, producer, subscriptions::feed_state},
         stats::verify as store,
     },
@@ -42,7 +42,7 @@ impl Subject {
         since: Option<DateTime<Utc>>,
         event_types: &BTreeSet<String>,
     ) -> Result<Self, AdminError> {
-        Schema::Inbox.check(db).await?;
+        check_revision(db, Schema::Inbox).await?;
         Schema::Inbox.check_settings(db).await?;
         let found = registry::find(db, consumer).await?;
         let Entry { name, record, now, .. } = found.ok_or_else(|| AdminError::unknown_consumer(consumer))?;
@@ -124,7 +124,7 @@ pub(super) struct Origin {
 
 impl Origin {
     pub(super) async fn load(db: &DatabaseConnection) -> Result<Self, StoreError> {
-        Schema::Outbox.check(db).await?;
+        check_revision(db, Schema::Outbox).await?;
         Schema::Outbox.check_settings(db).await?;
         let producer_id = producer::id(db).await?;
         let clock = store::now(db).await?;

@@ -57,7 +57,7 @@ impl ConsumerError {
 
 /// Suggests migrating unless the cause names its own remedy.
 fn remedy(error: &StoreError) -> &'static str {
-    if matches!(error, StoreError::SchemaVersion { .. } | StoreError::Setting { .. })
+    if matches!(error, StoreError::SchemaVersion { .. } | StoreError::Tables { .. } | StoreError::Setting { .. })
         || error.database_error().is_some_and(is_permission_denied)
     {
         ""

@@ -17,7 +17,7 @@ use crate::{
             record::{BEGINNING, Record},
             states::{ExpiryRemedy, RebuildReason, WaitReason},
         },
-        migrations::Schema,
+        migrations::{Schema, check_revision},
         outbox::{
             history::{self, MAX_CLOCK_SKEW, Range, Selection},
             local_types, producer,
@@ -49,7 +49,7 @@ impl Logs {
     ) -> Result<Self, StoreError> {
         let mut logs = BTreeMap::new();
         for db in &instance.config.logs {
-            Schema::Outbox.check(db).await?;
+            check_revision(db, Schema::Outbox).await?;
             Schema::Outbox.check_settings(db).await?;
             if transport.is_none() && instance.feed.get().is_none() {
                 refuse_local_types(&instance.config, &local_types::list(db).await?)?;

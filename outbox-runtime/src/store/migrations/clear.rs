@@ -2,7 +2,10 @@
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
-use super::{DEFAULT_LANES, Schema, script};
+use super::{
+    schema::{DEFAULT_LANES, Schema},
+    script,
+};
 use crate::db::{Decode as _, Dialect, StoreError, TxError, begin, read_committed};
 
 pub(crate) async fn clear_tables(db: &DatabaseConnection, schemas: &[Schema]) -> Result<(), StoreError> {
@@ -24,7 +27,7 @@ pub(crate) async fn clear_tables(db: &DatabaseConnection, schemas: &[Schema]) ->
         }
         let row = tx.query_one_raw(dialect.statement(format!("SELECT 1 FROM {meta}"), [])).await?;
         if row.is_none() {
-            tx.execute_unprepared(&script::meta_row(schema, dialect, lanes)).await?;
+            tx.execute_unprepared(&script::current_meta_row(schema, dialect, lanes)).await?;
         }
     }
     tx.commit().await.map_err(|error| StoreError::Tx(TxError::from_commit(error)))

@@ -2,7 +2,10 @@
 
 use sea_orm::DatabaseConnection;
 
-use super::{DEFAULT_LANES, Schema, script};
+use super::{
+    schema::{DEFAULT_LANES, Schema},
+    script,
+};
 use crate::db::{Dialect, StoreError, autocommit};
 
 /// MySQL's name for every primary key. The catalog query gives it to those of PostgreSQL too.

@@ -1,26 +1,98 @@
-//! The SQL that creates each schema. Printed and applied migrations use the same text.
+//! The SQL that creates and upgrades each schema. Printed and applied migrations use the same text.
+//!
+//! The scripts in `sql/initial` create revision 1, and every later change is an entry of [`MIGRATIONS`]. A new database
+//! runs those too, so it cannot differ from an upgraded one. `RELEASING.md` has the rules for adding a migration.
 
-use super::Schema;
+use super::schema::Schema;
 use crate::db::Dialect;
 
-/// Returns a script that creates `schema` and records its revision in the last statement.
-pub(crate) fn create(schema: Schema, dialect: Dialect, lanes: u16) -> String {
-    let tables = match (schema, dialect) {
-        (Schema::Outbox, Dialect::Postgres) => {
-            concat!(
-                include_str!("sql/initial/outbox_postgres.sql"),
-                "\n",
-                include_str!("sql/initial/functions_postgres.sql")
-            )
-        }
-        (Schema::Outbox, Dialect::MySql) => include_str!("sql/initial/outbox_mysql.sql"),
-        (Schema::Outbox, Dialect::Sqlite) => include_str!("sql/initial/outbox_sqlite.sql"),
-        (Schema::Inbox, Dialect::Postgres) => include_str!("sql/initial/inbox_postgres.sql"),
-        (Schema::Inbox, Dialect::MySql) => include_str!("sql/initial/inbox_mysql.sql"),
-        (Schema::Inbox, Dialect::Sqlite) => include_str!("sql/initial/inbox_sqlite.sql"),
+/// The revision that the scripts in `sql/initial` create.
+pub(super) const INITIAL_REVISION: u16 = 1;
+
+/// The revision that this build uses.
+pub(crate) const REVISION: u16 = LATEST.revision;
+const LATEST: &Migration = &MIGRATIONS[MIGRATIONS.len() - 1];
+
+/// Includes the scripts of a directory. The scripts of a schema that does not change are empty.
+macro_rules! scripts {
+    ($directory:literal) => {
+        [scripts!($directory, "outbox"), scripts!($directory, "inbox")]
     };
-    let rows = if schema == Schema::Outbox { format!("{};\n", lane_rows(lanes)) } else { String::new() };
-    format!("{}\n{rows}{};\n", tables.replace('\r', ""), meta_row(schema, dialect, lanes))
+    ($directory:literal, $schema:literal) => {
+        [
+            include_str!(concat!("sql/", $directory, "/", $schema, "_postgres.sql")),
+            include_str!(concat!("sql/", $directory, "/", $schema, "_mysql.sql")),
+            include_str!(concat!("sql/", $directory, "/", $schema, "_sqlite.sql")),
+        ]
+    };
+}
+
+static MIGRATIONS: [Migration; 1] = [Migration { revision: 1, compatible: 1, scripts: scripts!("0_to_1") }];
+
+/// The scripts of the outbox and the inbox, each for PostgreSQL, MySQL and SQLite.
+type Scripts = [[&'static str; 3]; 2];
+
+/// The change from the previous revision to `revision`, which both schemas record.
+pub(super) struct Migration {
+    pub(super) revision: u16,
+    /// The oldest revision whose builds can use the tables afterwards.
+    compatible: u16,
+    scripts: Scripts,
+}
+
+impl Migration {
+    pub(super) fn script(&self, schema: Schema, dialect: Dialect) -> &'static str {
+        select(self.scripts, schema, dialect)
+    }
+}
+
+fn select([outbox, inbox]: Scripts, schema: Schema, dialect: Dialect) -> &'static str {
+    let [postgres, mysql, sqlite] = if schema == Schema::Outbox { outbox } else { inbox };
+    match dialect {
+        Dialect::Postgres => postgres,
+        Dialect::MySql => mysql,
+        Dialect::Sqlite => sqlite,
+    }
+}
+
+/// Returns the migrations that follow the revision `from`, in order.
+pub(super) fn migrations(from: u16) -> impl Iterator<Item = &'static Migration> {
+    MIGRATIONS.iter().filter(move |migration| migration.revision > from)
+}
+
+pub(super) fn initial_tables(schema: Schema, dialect: Dialect) -> &'static str {
+    select(scripts!("initial"), schema, dialect)
+}
+
+/// Returns a script that creates revision 1 of `schema`, and records it in the last statement.
+pub(super) fn initial(schema: Schema, dialect: Dialect, lanes: u16) -> String {
+    let mut script = format!("{}\n", initial_tables(schema, dialect));
+    if schema == Schema::Outbox {
+        if dialect == Dialect::Postgres {
+            script.extend([include_str!("sql/initial/functions_postgres.sql"), "\n"]);
+        }
+        script.extend([&lane_rows(lanes), ";\n"]);
+    }
+    script.replace('\r', "") + &meta_row(schema, dialect, lanes, INITIAL_REVISION, INITIAL_REVISION) + ";\n"
+}
+
+/// Returns a script that creates the current revision of `schema`.
+pub(crate) fn create(schema: Schema, dialect: Dialect, lanes: u16) -> String {
+    initial(schema, dialect, lanes) + &upgrade(schema, dialect, INITIAL_REVISION)
+}
+
+/// Returns a script that applies the migrations after the revision `from`. Each records its revision last.
+pub(crate) fn upgrade(schema: Schema, dialect: Dialect, from: u16) -> String {
+    let mut script = String::new();
+    for migration @ Migration { revision, compatible, .. } in migrations(from) {
+        script += &migration.script(schema, dialect).replace('\r', "");
+        // Format 0 has recorded revision 1 already. The condition keeps a printed script from hiding a skipped one.
+        if *revision > INITIAL_REVISION {
+            let set = format!("revision = {revision}, compatible_revision = {compatible}");
+            script.extend([format!("UPDATE {} SET {set} WHERE revision = {revision} - 1;\n", schema.meta_table())]);
+        }
+    }
+    script
 }
 
 /// Returns a statement that creates the PostgreSQL schema `name`, which must be valid, unless it exists.
@@ -30,18 +102,30 @@ pub(super) fn create_namespace(name: &str) -> String {
     format!(r#"DO $$ BEGIN IF to_regnamespace('"{name}"') IS NULL THEN CREATE SCHEMA "{name}"; END IF; END $$"#)
 }
 
-/// Makes `script` create its objects in the PostgreSQL schema `name`, which must be valid.
-///
-/// A migration tool may run it without a transaction, where `SET LOCAL` has no effect. The tool then continues on the
-/// same connection, so the script restores the search path.
+/// Makes `script` use the PostgreSQL schema `name`, which must be valid. Creates that schema if it is missing.
 pub(crate) fn in_namespace(name: &str, script: &str) -> String {
+    let script = with_search_path(&format!("SET search_path = \"{name}\""), script, false);
+    format!("{};\n{script}", create_namespace(name))
+}
+
+/// Makes `script` use the PostgreSQL schema that has the tables of `schema` in the revision `from`.
+pub(crate) fn in_existing_namespace(schema: Schema, from: u16, script: &str, is_local: bool) -> String {
+    let meta = if from == 0 { schema.name_in_format_0(schema.meta_table()) } else { schema.meta_table() };
+    let set = format!(
+        "SELECT set_config('search_path', relnamespace::regnamespace::text, {is_local})\n\
+         FROM pg_class WHERE oid = '{meta}'::regclass"
+    );
+    with_search_path(&set, script, is_local)
+}
+
+/// A migration tool may run a script without a transaction, where a local setting has no effect. The tool then continues
+/// on the same connection, so the script restores the search path.
+fn with_search_path(set: &str, script: &str, is_local: bool) -> String {
     format!(
-        "{};\n\
-         SELECT set_config('outbox.previous_search_path', current_setting('search_path'), false);\n\
-         SET search_path = \"{name}\";\n\n\
+        "SELECT set_config('outbox.previous_search_path', current_setting('search_path'), {is_local});\n\
+         {set};\n\n\
          {script}\n\
-         SELECT set_config('search_path', current_setting('outbox.previous_search_path'), false);\n",
-        create_namespace(name)
+         SELECT set_config('search_path', current_setting('outbox.previous_search_path'), {is_local});\n"
     )
 }
 
@@ -59,16 +143,22 @@ pub(super) fn lane_rows(lanes: u16) -> String {
     format!("INSERT INTO outbox_lanes (lane) VALUES {values}")
 }
 
-pub(super) fn meta_row(schema: Schema, dialect: Dialect, lanes: u16) -> String {
+/// Returns a statement that inserts the meta row of the current revision.
+#[cfg(feature = "testing")]
+pub(super) fn current_meta_row(schema: Schema, dialect: Dialect, lanes: u16) -> String {
+    meta_row(schema, dialect, lanes, REVISION, LATEST.compatible)
+}
+
+fn meta_row(schema: Schema, dialect: Dialect, lanes: u16, revision: u16, compatible: u16) -> String {
     let id = random_id(dialect);
-    match schema {
-        Schema::Outbox => format!(
-            "INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALUES ({lanes}, {id}, 1, 1)"
-        ),
-        Schema::Inbox => {
-            format!("INSERT INTO outbox_consumer_meta (inbox_id, revision, compatible_revision) VALUES ({id}, 1, 1)")
-        }
-    }
+    let (columns, values) = match schema {
+        Schema::Outbox => ("lanes, producer_id", format!("{lanes}, {id}")),
+        Schema::Inbox => ("inbox_id", id.to_owned()),
+    };
+    let table = schema.meta_table();
+    format!(
+        "INSERT INTO {table} ({columns}, revision, compatible_revision) VALUES ({values}, {revision}, {compatible})"
+    )
 }
 
 /// Splits a script at each semicolon that ends a line, even in a comment, unless it is quoted with `$$`.
@@ -86,4 +176,17 @@ pub(super) fn statements(script: &str) -> Vec<String> {
 /// Returns whether `statement` creates the table or view `name`.
 pub(super) fn creates(statement: &str, name: &str) -> bool {
     statement.contains(&format!("CREATE TABLE {name} (")) || statement.contains(&format!(" VIEW {name} AS"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn migrations_are_consecutive_and_keep_the_previous_release_running() {
+        for (previous, migration) in (0..).zip(&MIGRATIONS) {
+            assert_eq!(migration.revision, previous + 1);
+            assert!(migration.compatible <= previous.max(INITIAL_REVISION));
+        }
+    }
 }

@@ -196,6 +196,7 @@ fn errors_are_not_classified_by_message() {
         "\"outbox_sequences_moved\"",
         "\"unsupported startup parameter\"",
         "contains(\" generated column ",
+        "starts_with(\"duplicate column name: ",
         "starts_with(\"missing field `\")",
     ];
     for (module, code) in modules() {
