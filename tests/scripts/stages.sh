@@ -2,15 +2,14 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit integration examples)
-FULL_STAGES=(ui doctests minimal extended versions upgrade quickstart kafka aws clusters debezium search browser
-  crash-matrix crash-mutations drills randomized simulation fuzz features entities workspace loco asyncapi deploy
-  benchmarks plain)
+FULL_STAGES=(ui schema-pairs doctests minimal extended versions upgrade quickstart kafka aws clusters debezium search
+  browser crash-matrix crash-mutations drills randomized simulation fuzz features entities workspace loco asyncapi
+  deploy benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
 # nextest filters. A test of the full tier has its stage in its name; see tests/helpers/macros.
 UI='package(outbox-ui-tests)'
-MINIMAL='package(outbox-minimal-tests)'
-DEFAULT_TIER="(not test(::stage_) - $UI - $MINIMAL)"
+DEFAULT_TIER="(not test(::stage_) - $UI)"
 # The tests that other stages repeat on other servers.
 ORDINARY="($DEFAULT_TIER | test(::stage_extended))"
 BROKERS='test(/^brokers::/)'
@@ -25,7 +24,7 @@ EVERYTHING=(--workspace --exclude outbox-aws-tests --exclude outbox-runtime-mini
   --features 'axum-service/postgres,quickstart/dashboard,quickstart/mysql,quickstart/postgres' --locked)
 # The packages that `stage_build` and `nextest` select, unless a stage overrides this. The omitted ones take long to
 # compile, have stages of their own, and change no dependency's features.
-PACKAGES=("${EVERYTHING[@]}" --exclude outbox-minimal-tests --exclude outbox-ui-tests)
+PACKAGES=("${EVERYTHING[@]}" --exclude outbox-minimal-tests --exclude outbox-schema-pair-tests --exclude outbox-ui-tests)
 # The selection for `aws`.
 AWS=(-p outbox-aws-tests -p outbox-brokers --locked)
 # For the release checks, which have a build cache of their own.
@@ -127,10 +126,15 @@ stage_ui() {
   nextest "$UI"
 }
 
+stage_schema_pairs() {
+  local PACKAGES=("${EVERYTHING[@]}")
+  nextest 'package(outbox-schema-pair-tests)'
+}
+
 stage_minimal() {
   local PACKAGES=("${EVERYTHING[@]}")
   stage_build minimal-quickstart
-  nextest "$MINIMAL"
+  nextest 'package(outbox-minimal-tests)'
   [[ $filter ]] || OUTBOX_TEST_QUICKSTART=minimal-quickstart quickstart sqlite 1
 }
 
@@ -540,7 +544,7 @@ stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
   cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" ${area:+"--test=area_$area"} \
-    --run-ignored all -E "(${filter:-all()}) & ($ORDINARY | $MINIMAL | test(::stage_drills)) - $CHILD_PROGRAMS" 2>&1 |
+    --run-ignored all -E "(${filter:-all()}) & ($ORDINARY | test(::stage_drills)) - $CHILD_PROGRAMS" 2>&1 |
     tee "$SCRATCH/output"
   # `--ignore-run-fail` also ignores this error.
   if grep -q 'no tests to run' "$SCRATCH/output"; then die "the coverage stage selected no test"; fi
