@@ -11,8 +11,7 @@ use outbox_runtime::{
     testing::LocalTransport,
 };
 use outbox_test_support::{
-    Kind, RETRY, TestDb, fixtures::order::OrderEvent, publisher::Recorder, relay::fast_relay, released::schema_of_0_1,
-    wait::until,
+    Kind, RETRY, TestDb, fixtures::order::OrderEvent, publisher::Recorder, relay::fast_relay, released, wait::until,
 };
 
 /// An event: ID suffix, aggregate, sequence, whether it is pending, and whether it is held.
@@ -161,7 +160,7 @@ async fn drain_inbox(db: &TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn rows_written_by_0_1_0_are_published_and_consumed(kind: Kind) {
     let db = TestDb::empty(kind).await;
-    db.run(&schema_of_0_1(db.conn.get_database_backend())).await;
+    db.run(&released::schema(1, db.conn.get_database_backend())).await;
     write_outbox(&db).await;
     write_inbox(&db).await;
     db.migrate().await;
