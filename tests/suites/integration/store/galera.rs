@@ -2,16 +2,19 @@
 
 use futures_util::future::try_join_all;
 use outbox_runtime::MigrateOptions;
-use outbox_test_support::{Kind, TestDb, database::server_address};
-use sea_orm::{ConnectionTrait as _, Database};
+use outbox_test_support::{Kind, TestDb, database::server_address, released};
+use sea_orm::{ConnectionTrait as _, Database, DbBackend};
 
 #[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Galera"]
 async fn every_node_migrates_at_once() {
     let nodes: Vec<String> = server_address("OUTBOX_TEST_GALERA").split(' ').map(Into::into).collect();
-    for _ in 0..4 {
+    for is_upgrade in [false, true].repeat(4) {
         let db = TestDb::empty_on(Kind::MariaDb, nodes[0].clone()).await;
+        if is_upgrade {
+            db.run(&released::schema(0, DbBackend::MySql)).await;
+        }
         let mut pools = Vec::new();
         for node in &nodes {
             // Wait until the node has the new database.

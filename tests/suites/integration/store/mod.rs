@@ -1,5 +1,7 @@
 //! Migrations and the stored format.
 
+mod columns;
+mod format_0;
 mod galera;
 mod lanes;
 mod log;
@@ -8,5 +10,6 @@ mod migrations;
 mod own_schema;
 mod reuse;
 mod schema_version;
+mod second_inbox;
 mod sql_append;
 mod upgrade;

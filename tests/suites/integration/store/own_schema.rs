@@ -33,12 +33,12 @@ async fn with_options(db: &TestDb, options: &str, connections: u32) -> TestDb {
     shared
 }
 
-async fn with_path(db: &TestDb, connections: u32) -> TestDb {
+pub(super) async fn with_path(db: &TestDb, connections: u32) -> TestDb {
     with_options(db, "-csearch_path%3Dpublic,outbox", connections).await
 }
 
 /// Returns the schemas that contain `table`.
-async fn schemas_of(db: &TestDb, table: &str) -> Vec<String> {
+pub(super) async fn schemas_of(db: &TestDb, table: &str) -> Vec<String> {
     db.texts(&format!("SELECT schemaname::text FROM pg_tables WHERE tablename = '{table}' ORDER BY 1")).await
 }
 

@@ -36,11 +36,11 @@ fn assert_mismatch(message: &str, schema: &str, version: i32) {
     assert!(message.contains(&expected), "{message}");
 }
 
-async fn relay_error(db: &TestDb) -> RelayError {
+pub(super) async fn relay_error(db: &TestDb) -> RelayError {
     within(fast_relay(&db.conn, Recorder::new()).start()).await.map(drop).unwrap_err()
 }
 
-async fn consumer_error(db: &TestDb) -> ConsumerError {
+pub(super) async fn consumer_error(db: &TestDb) -> ConsumerError {
     let (_broker, source) = Broker::new();
     within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await.unwrap_err()
 }
