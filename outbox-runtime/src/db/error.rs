@@ -65,7 +65,9 @@ pub enum StoreError {
         expected: i32,
     },
     /// The tables differ from those of their recorded revision, for example because a column is missing.
-    #[error("the {schema} tables do not match this build: {problem}; run `outbox migrate`")]
+    #[error(
+        "the {schema} tables do not match this build: {problem}; call `outbox_runtime::migrate` or run `outbox migrate`"
+    )]
     #[non_exhaustive]
     Tables {
         /// The affected schema: `outbox` or `inbox`.

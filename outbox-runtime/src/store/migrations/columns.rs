@@ -106,7 +106,7 @@ pub(super) fn query(schema: Schema, dialect: Dialect) -> Statement {
         Dialect::Sqlite => format!(
             "SELECT m.name AS owner, c.name, c.\"notnull\" AND c.dflt_value IS NULL AND c.hidden = 0 AS is_required
              FROM sqlite_master m JOIN pragma_table_xinfo(m.name) c
-             WHERE m.type = 'table' AND m.name IN ({names},{old_names})"
+             WHERE m.name IN ({names},{old_names})"
         ),
     };
     dialect.statement(sql, [])

@@ -47,13 +47,13 @@ async fn failed_completions_and_reads_are_retried(db: TestDb) {
         if event.context.aggregate_id == bad { Err(PublishError::rejected_retryable("later")) } else { Ok(()) }
     };
     let publisher = Failing { recorder: Recorder::new(), decide };
-    db.run("ALTER TABLE outbox_holds RENAME TO hidden_holds").await;
     let relay = long_lease_relay(&db.conn, publisher.clone())
         .poll_interval(Duration::from_millis(5), MAX_POLL_INTERVAL)
         .retries(RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(5)))
         .start()
         .await
         .unwrap();
+    db.run("ALTER TABLE outbox_holds RENAME TO hidden_holds").await;
     let mut status = relay.status();
     with_timeout("read failure", status.wait_for(failed("read"))).await.unwrap();
     db.run("ALTER TABLE hidden_holds RENAME TO outbox_holds").await;

@@ -47,10 +47,8 @@ async fn service_and_doctor_ask_for_the_upgrade(kind: Kind) {
     let RelayError::Store(error @ StoreError::Tables { .. }) = relay_error(&db).await else { panic!() };
     let missing =
         "column `outbox_cleanup_leases.warned_at` is missing, column `outbox_subscribers.is_quiet` is missing";
-    assert_eq!(
-        error.to_string(),
-        format!("the outbox tables do not match this build: {missing}; run `outbox migrate`")
-    );
+    let remedy = "call `outbox_runtime::migrate` or run `outbox migrate`";
+    assert_eq!(error.to_string(), format!("the outbox tables do not match this build: {missing}; {remedy}"));
     assert_eq!(table_problems(&db).await.len(), 2);
     assert_error!(admin::drop_tables(&db.conn, Schema::Inbox).await, Err(MigrateError::Refused), "format 0");
 
