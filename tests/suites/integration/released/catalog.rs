@@ -2,7 +2,7 @@
 //!
 //! Each line starts with the name of its table, view or function, and a colon.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::LazyLock};
 
 use outbox_test_support::{Kind, TestDb};
 use regex::Regex;
@@ -59,10 +59,10 @@ const POSTGRES_OBJECTS: &str = "
 
 /// SQLite keeps checks, collations and generated columns only in the text of each statement.
 async fn sqlite_objects(db: &TestDb) -> Vec<String> {
-    let ignored = Regex::new(r#"--.*|""#).unwrap();
+    static IGNORED: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#"--.*|""#).unwrap());
     let mut lines = db.texts("SELECT tbl_name || ': ' || type || ' ' || name FROM sqlite_schema").await;
     for row in db.texts("SELECT tbl_name || ' ' || sql FROM sqlite_schema WHERE sql IS NOT NULL").await {
-        let row = ignored.replace_all(&row, "").split_whitespace().collect::<Vec<_>>().join(" ");
+        let row = IGNORED.replace_all(&row, "").split_whitespace().collect::<Vec<_>>().join(" ");
         let (table, sql) = row.split_once(' ').unwrap();
         let parts = if sql.starts_with("CREATE TABLE") { split_table(sql) } else { vec![sql] };
         lines.extend(parts.iter().map(|part| format!("{table}: {}", part.trim())));
@@ -82,7 +82,7 @@ fn split_table(sql: &str) -> Vec<&str> {
 }
 
 async fn mysql_objects(db: &TestDb) -> Vec<String> {
-    let counter = Regex::new(r" AUTO_INCREMENT=\d+").unwrap();
+    static COUNTER: LazyLock<Regex> = LazyLock::new(|| Regex::new(" AUTO_INCREMENT=[0-9]+").unwrap());
     let mut lines = db
         .texts(
             "SELECT CAST(CONCAT(table_name, ': view ', security_type, ' ',
@@ -99,7 +99,7 @@ async fn mysql_objects(db: &TestDb) -> Vec<String> {
     for table in tables(db).await {
         let show = Statement::from_string(DbBackend::MySql, format!("SHOW CREATE TABLE {table}"));
         let sql: String = db.conn.query_one_raw(show).await.unwrap().unwrap().try_get_by_index(1).unwrap();
-        let sql = counter.replace(&sql, "");
+        let sql = COUNTER.replace(&sql, "");
         lines.extend(sql.lines().map(|line| format!("{table}: {}", line.trim().trim_end_matches(','))));
     }
     lines

@@ -18,10 +18,10 @@ use super::{
 
 const SIGABRT: i32 = 6;
 
-/// Describes the library's objects, except for the view that keeps the programs of format 0 from starting.
-async fn library_objects(db: &TestDb) -> Lines {
+/// Describes the library's objects, except for the view that the upgrade of format 0 leaves to stop older programs.
+async fn library_objects(db: &TestDb, format: u16) -> Lines {
     let mut lines = catalog::objects(db).await;
-    lines.retain(|line| !line.starts_with("hotel_") && !line.starts_with("consumer_meta:"));
+    lines.retain(|line| !(line.starts_with("hotel_") || (format == 0 && line.starts_with("consumer_meta:"))));
     lines
 }
 
@@ -46,7 +46,7 @@ async fn upgraded_schema_equals_a_fresh_one(kind: Kind) {
     for format in formats() {
         let db = load(kind, format).await;
         db.migrate().await;
-        assert_same(&library_objects(&db).await, &expected, &format!("format {format}"));
+        assert_same(&library_objects(&db, format).await, &expected, &format!("format {format}"));
     }
 }
 

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use outbox_runtime::{
     admin::{
         repair::{self, Change, EventRepair, Target},
@@ -193,11 +194,13 @@ async fn finish(db: &TestDb, context: &str) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn work_of_every_format_is_finished_exactly_once(kind: Kind) {
-    for format in formats() {
+    // A service spends most of its time waiting for its next poll, so the formats run concurrently.
+    join_all(formats().into_iter().map(async |format| {
         let db = load(kind, format).await;
         db.migrate().await;
         Box::pin(finish(&db, &format!("format {format}"))).await;
-    }
+    }))
+    .await;
 }
 
 #[databases(sqlite, postgres, mariadb)]
