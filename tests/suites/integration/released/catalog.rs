@@ -82,7 +82,9 @@ fn split_table(sql: &str) -> Vec<&str> {
 }
 
 async fn mysql_objects(db: &TestDb) -> Vec<String> {
-    static COUNTER: LazyLock<Regex> = LazyLock::new(|| Regex::new(" AUTO_INCREMENT=[0-9]+").unwrap());
+    // The test servers keep every table in the system tablespace, which MySQL names only after an `ALTER TABLE`.
+    static IGNORED: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r" AUTO_INCREMENT=[0-9]+| /\*!50100 TABLESPACE `innodb_system` \*/").unwrap());
     let mut lines = db
         .texts(
             "SELECT CAST(CONCAT(table_name, ': view ', security_type, ' ',
@@ -99,7 +101,7 @@ async fn mysql_objects(db: &TestDb) -> Vec<String> {
     for table in tables(db).await {
         let show = Statement::from_string(DbBackend::MySql, format!("SHOW CREATE TABLE {table}"));
         let sql: String = db.conn.query_one_raw(show).await.unwrap().unwrap().try_get_by_index(1).unwrap();
-        let sql = COUNTER.replace(&sql, "");
+        let sql = IGNORED.replace_all(&sql, "");
         lines.extend(sql.lines().map(|line| format!("{table}: {}", line.trim().trim_end_matches(','))));
     }
     lines
