@@ -432,6 +432,10 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
             "found only inbox tables in this database; connect to the producer's database".to_owned()
         }
         (Schema::Inbox, [Schema::Outbox]) => {
+            // The inbox of an outdated database has other names.
+            if let Err(error @ StoreError::Tables { .. }) = admin::unstable::check_schema(db, Schema::Outbox).await {
+                return Err(error.into());
+            }
             "found only outbox tables in this database; this command requires the consumer's database".to_owned()
         }
         _ => return Err(error.into()),

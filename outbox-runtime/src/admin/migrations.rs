@@ -200,8 +200,8 @@ impl<'a> MigrateOptions<'a> {
     /// Returns a script that upgrades the tables from the format `from`, for use with another migration tool.
     ///
     /// The changelog gives the format of each release. The script is empty if that format is the current one.
-    /// Otherwise run it like that of [`sql`](Self::sql). Unlike [`run`](Self::run), it does not check the tables first,
-    /// and does not limit its wait for a table that is in use.
+    /// Otherwise run it like that of [`sql`](Self::sql). Unlike [`run`](Self::run), it checks neither the tables nor the
+    /// running processes first, and does not limit its wait for a table that is in use.
     ///
     /// # Errors
     /// Returns [`MigrateError`] if `from` is newer than this build, the schema is invalid or `backend` is not supported.
@@ -265,7 +265,8 @@ impl<'a> MigrateOptions<'a> {
             match check_tables(db, schema).await {
                 Ok(()) => {}
                 Err(StoreError::Db(error)) if is_outage(&error) || is_permission_denied(&error) => {
-                    return Err(StoreError::Db(error).into());
+                    // MySQL also denies the access to a table that has yet to be created or renamed.
+                    return Err(MigrateError::from(StoreError::Db(error)).with_owner_hint());
                 }
                 // The query also fails if the table is unrelated or is being created. Check again under the lock.
                 Err(StoreError::NotMigrated | StoreError::Tables { .. } | StoreError::Db(_)) => pending.push(schema),
@@ -277,7 +278,10 @@ impl<'a> MigrateOptions<'a> {
         if let Some(namespace) = self.namespace {
             placement::check_namespace(db, self.schemas, namespace).await?;
         }
-        if pending.is_empty() { Ok(pending) } else { apply::run(db, pending, self.namespace, action).await }
+        if pending.is_empty() {
+            return Ok(pending);
+        }
+        apply::run(db, pending, self.namespace, action).await.map_err(MigrateError::with_owner_hint)
     }
 }
 

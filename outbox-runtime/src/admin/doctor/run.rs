@@ -18,7 +18,7 @@ use super::{
     sagas::check_saga,
     settings::{check_idle_transactions, check_settings},
     subscriptions::check_subscription,
-    tables::{check_disk, check_indexes, check_revision},
+    tables::{check_disk, check_indexes, describe_tables},
 };
 use crate::{
     admin::status::status,
@@ -100,7 +100,7 @@ type BoundedChecks = (Vec<Finding>, BTreeSet<String>);
 fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedChecks, StoreError>> {
     Box::pin(async move {
         let mut tables = doctor::table_names(db).await?;
-        let schemas: Vec<Schema> = Schema::ALL.into_iter().filter(|schema| schema.is_among(&tables)).collect();
+        let schemas = migrations::find_schemas(db, &tables).await?;
         if schemas.is_empty() {
             let found = "no outbox or inbox tables exist, or this role cannot access them";
             let remedy = "run `outbox migrate` to create them. If they are in another schema, add it to the URL: \
@@ -111,10 +111,12 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
 
         let mut findings = Vec::new();
         let mut blocking = Vec::new();
-        let mut is_copy = false;
+        let (mut is_copy, mut is_mismatched) = (false, false);
         for schema in schemas {
-            findings.extend(check_revision(db, schema).await?);
-            // `check_revision` has reported why the meta table cannot be read.
+            let checked = migrations::check_tables(db, schema).await;
+            is_mismatched |= matches!(checked, Err(StoreError::Tables { .. }));
+            findings.extend(describe_tables(schema, checked)?);
+            // `describe_tables` has reported why the meta table cannot be read.
             is_copy |= migrations::is_copy(db, schema).await.unwrap_or(false);
             match schema.check_settings(db).await {
                 Err(StoreError::Setting { problem, remedy }) => {
@@ -122,6 +124,10 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
                 }
                 result => result?,
             }
+        }
+        // The other checks would draw wrong conclusions, for example from the wrong one of two inboxes.
+        if is_mismatched {
+            return Ok((findings, BTreeSet::new()));
         }
         blocking.dedup();
         if findings.is_empty() {

@@ -10,7 +10,7 @@ use crate::{
     sort,
     store::{
         migrations::{
-            Schema, check_tables,
+            Schema,
             indexes::{self, Defect, Index},
         },
         stats::overview,
@@ -28,11 +28,11 @@ const PERMANENT_TABLES: [&str; 7] = [
     "outbox_consumer_saga_keys",
 ];
 
-/// Returns `None` if this build can use the revision and the columns of `schema`.
-pub(super) async fn check_revision(db: &DatabaseConnection, schema: Schema) -> Result<Option<Finding>, StoreError> {
+/// Describes the result of checking the revision and the columns of `schema`. Returns `None` if they are usable.
+pub(super) fn describe_tables(schema: Schema, checked: Result<(), StoreError>) -> Result<Option<Finding>, StoreError> {
     let name = schema.name();
     let migrate = "run `outbox migrate` with this version of the library";
-    Ok(Some(match StoreError::unless_denied(check_tables(db, schema).await) {
+    Ok(Some(match StoreError::unless_denied(checked) {
         Ok(Some(())) => return Ok(None),
         Ok(None) => {
             let found = format!("this role cannot read the {name} schema revision");
@@ -44,9 +44,12 @@ pub(super) async fn check_revision(db: &DatabaseConnection, schema: Schema) -> R
             format!("the {name} schema revision cannot be checked"),
             "fix the settings",
         ),
-        Err(StoreError::NotMigrated) => {
-            finding("tables", Severity::Problem, format!("the {name} migration has not finished"), migrate)
-        }
+        Err(StoreError::NotMigrated) => finding(
+            "tables",
+            Severity::Problem,
+            format!("the {name} migration has not run or has not finished"),
+            migrate,
+        ),
         Err(ref error @ StoreError::SchemaVersion { found, expected, .. }) => {
             let remedy = if found < expected { migrate } else { "upgrade to the release that migrated this database" };
             finding("tables", Severity::Problem, error.to_string(), remedy)

@@ -13,7 +13,7 @@ use sea_orm::DatabaseConnection;
 
 use super::{
     error::MigrateError,
-    placement,
+    format_0, placement,
     plan::{self, Step},
     schema::Schema,
     script::{self, INITIAL_REVISION},
@@ -39,6 +39,12 @@ pub(crate) enum Action {
     Drop,
 }
 
+enum Outcome {
+    Done(Vec<Schema>),
+    /// Nothing was changed, because this kind of process seems to use tables of format 0.
+    InUse(&'static str),
+}
+
 /// Performs `action` and returns the schemas that it applies to. A `namespace` must be valid, and needs PostgreSQL.
 ///
 /// If cancelled, it finishes in a background task. MySQL's lock would otherwise return to the pool with its connection.
@@ -52,8 +58,15 @@ pub(crate) async fn run(
     let mut collisions = 0;
     loop {
         let error = match attempt(db, schemas.clone(), namespace.map(str::to_owned), action).await {
+            Ok(Outcome::Done(schemas)) => return Ok(schemas),
+            // It may have been killed a moment ago. Waiting without the lock lets a live process show itself on SQLite.
+            Ok(Outcome::InUse(_)) if started.elapsed() < format_0::STOP_TIMEOUT => {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                continue;
+            }
+            Ok(Outcome::InUse(process)) => return Err(MigrateError::still_running(process)),
             Err(MigrateError::Store(error)) => error,
-            result => return result,
+            Err(error) => return Err(error),
         };
         if collisions < MAX_COLLISIONS && is_collision(&error) {
             collisions += 1;
@@ -81,7 +94,7 @@ async fn attempt(
     schemas: Vec<Schema>,
     namespace: Option<String>,
     action: Action,
-) -> Result<Vec<Schema>, MigrateError> {
+) -> Result<Outcome, MigrateError> {
     let session = Session::begin(db).await?;
     SpawnOnDrop::new(async move {
         let result = perform(&session, schemas, namespace.as_deref(), action).await;
@@ -99,13 +112,13 @@ async fn perform(
     schemas: Vec<Schema>,
     namespace: Option<&str>,
     action: Action,
-) -> Result<Vec<Schema>, MigrateError> {
+) -> Result<Outcome, MigrateError> {
     session.lock().await?;
     if action == Action::Drop {
         for &schema in &schemas {
             drop_objects(session, schema, &plan::to_drop(session, schema).await?).await?;
         }
-        return Ok(schemas);
+        return Ok(Outcome::Done(schemas));
     }
     if let Some(namespace) = namespace {
         placement::check_reachable(session, &schemas, namespace).await?;
@@ -114,6 +127,11 @@ async fn perform(
     let mut steps = Vec::new();
     for schema in schemas {
         steps.extend(plan::to_migrate(session, schema).await?);
+    }
+    for step in steps.iter().filter(|step| step.from == Some(0)) {
+        if let Some(process) = format_0::find_process(session, step.schema).await? {
+            return Ok(Outcome::InUse(process));
+        }
     }
     let changed = steps.iter().map(|step| step.schema).collect();
     let (new, existing): (Vec<_>, Vec<_>) = steps.into_iter().partition(|step| step.from.is_none());
@@ -124,7 +142,7 @@ async fn perform(
         upgrade_all(session, &existing).await?;
         create_all(session, &new, namespace, lanes).await?;
     }
-    Ok(changed)
+    Ok(Outcome::Done(changed))
 }
 
 async fn upgrade_all(session: &Session, steps: &[Step]) -> Result<(), MigrateError> {

@@ -1,5 +1,7 @@
 //! Checks that this build can use the tables, without a lock and without changing them.
 
+use std::collections::BTreeSet;
+
 use sea_orm::{DatabaseConnection, QueryResult};
 
 use super::{
@@ -64,6 +66,26 @@ pub(crate) async fn is_copy(db: &DatabaseConnection, schema: Schema) -> Result<b
     Ok(read_meta(db, schema).await?.get("is_copy")?)
 }
 
+/// Returns the schemas that are among the existing `tables`, in any format.
+pub(crate) async fn find_schemas(
+    db: &DatabaseConnection,
+    tables: &BTreeSet<String>,
+) -> Result<Vec<Schema>, StoreError> {
+    let mut schemas: Vec<_> = Schema::ALL.into_iter().filter(|schema| tables.contains(schema.main_table())).collect();
+    // On MySQL, this can also be the view of an upgrade, for a role whose grants still have the old names.
+    if !schemas.contains(&Schema::Inbox)
+        && tables.contains(format_0::INBOX_META)
+        && read_columns(db, Schema::Inbox).await?.has(format_0::INBOX_META, "only_row")
+    {
+        schemas.push(Schema::Inbox);
+    }
+    Ok(schemas)
+}
+
+async fn read_columns(db: &DatabaseConnection, schema: Schema) -> Result<Columns, StoreError> {
+    Ok(Columns::new(autocommit::fetch_all(db, &columns::query(schema, Dialect::of(db)?)).await?))
+}
+
 /// Also checks the mark of a copy, which does not restrict administration. Returns the row of the meta table.
 async fn check_at_startup(db: &DatabaseConnection, schema: Schema) -> Result<QueryResult, StoreError> {
     let meta = read_meta(db, schema).await?;
@@ -106,7 +128,7 @@ async fn check_columns(db: &DatabaseConnection, schema: Schema, meta: &QueryResu
         return Ok(());
     }
     let dialect = Dialect::of(db)?;
-    let found = Columns::new(autocommit::fetch_all(db, &columns::query(schema, dialect)).await?);
+    let found = read_columns(db, schema).await?;
     let refuse = |problem| Err(StoreError::Tables { schema: schema.name(), problem });
     if format_0::has_inbox(&found) {
         return refuse("an inbox of format 0 (`consumer_*`) exists too".to_owned());

@@ -3,7 +3,7 @@
 use sea_orm::DbErr;
 
 use crate::{
-    db::{StoreError, TxError},
+    db::{StoreError, TxError, is_permission_denied},
     event::DuplicateEventError,
     telemetry,
 };
@@ -13,8 +13,8 @@ use crate::{
 #[non_exhaustive]
 pub enum MigrateError {
     /// The database conflicts with this program. For example, an unrelated table has one of the library's names, the
-    /// tables match no released format, the outbox belongs to another service, or the tables are not in the
-    /// [named schema](crate::MigrateOptions::schema). The message gives the remedy.
+    /// tables match no released format or are not in the [named schema](crate::MigrateOptions::schema), the role may not
+    /// change them, or the outbox belongs to another service. The message gives the remedy.
     #[error("{0}")]
     Refused(String),
     /// The name of the schema, the number of lanes or the format is invalid.
@@ -29,6 +29,24 @@ pub enum MigrateError {
 }
 
 impl MigrateError {
+    pub(super) fn still_running(process: &str) -> Self {
+        Self::Refused(format!(
+            "cannot upgrade from format 0: a {process} is still using the tables; stop every process of the previous \
+             release and try again (see \"Upgrading\" in the guide)"
+        ))
+    }
+
+    /// Adds the remedy if the role lacks a privilege that only the owner of the tables should have.
+    pub(crate) fn with_owner_hint(self) -> Self {
+        match self {
+            Self::Store(StoreError::Db(error)) if is_permission_denied(&error) => Self::Refused(format!(
+                "cannot migrate: the database role lacks a required privilege ({error}); run `outbox migrate` as the \
+                 role that owns the tables, and then apply the grants (see \"Database privileges\" in the guide)"
+            )),
+            error => error,
+        }
+    }
+
     pub(super) fn missing_version(table: &str) -> Self {
         Self::Refused(format!(
             "cannot migrate: `{table}` is empty, as after a `TRUNCATE` or restoring a schema-only dump; in a test, \

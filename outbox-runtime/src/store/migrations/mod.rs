@@ -27,7 +27,7 @@ pub(crate) mod script;
 mod second_inbox;
 mod session;
 
-pub(crate) use check::{check_inbox, check_outbox, check_revision, check_tables, is_copy, read_inbox_id};
+pub(crate) use check::{check_inbox, check_outbox, check_revision, check_tables, find_schemas, is_copy, read_inbox_id};
 pub use error::MigrateError;
 #[cfg(feature = "testing")]
 pub(crate) use schema::is_library_table;

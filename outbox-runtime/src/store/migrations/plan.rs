@@ -110,8 +110,8 @@ fn check_marked<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Result<(),
 fn check_columns(schema: Schema, found: &Columns, expected: &Layout) -> Result<(), MigrateError> {
     match columns::describe(&found.compare(expected)) {
         Some(problem) => Err(MigrateError::Refused(format!(
-            "cannot migrate: the {} tables match no released format: {problem}; if they were changed by hand, undo \
-             that. Tables that are older than format 0 (`902ce315`) cannot be upgraded",
+            "cannot migrate: the {} tables match no released format: {problem}; migrate as their owner, and undo \
+             any manual change. Tables that are older than format 0 (`902ce315`) cannot be upgraded",
             schema.name()
         ))),
         None => Ok(()),

@@ -1,6 +1,6 @@
 //! The two sets of tables, and the names of their objects.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use sea_orm::DatabaseConnection;
 
@@ -115,7 +115,7 @@ impl Schema {
     }
 
     /// Returns the name that one of the schema's tables has in format 0, where the inbox has no prefix.
-    pub(crate) fn name_in_format_0(self, table: &str) -> &str {
+    pub(super) fn name_in_format_0(self, table: &str) -> &str {
         match self {
             Self::Outbox => table,
             Self::Inbox => table.trim_start_matches("outbox_"),
@@ -128,13 +128,6 @@ impl Schema {
             Self::Outbox => "outbox_events",
             Self::Inbox => "outbox_consumer_processed",
         }
-    }
-
-    /// Returns whether the schema is among `tables`, in any format.
-    pub(crate) fn is_among(self, tables: &BTreeSet<String>) -> bool {
-        // An application may use one of the names of format 0.
-        let is_old = |table| tables.contains(self.name_in_format_0(table));
-        tables.contains(self.main_table()) || is_old(self.main_table()) && is_old(self.meta_table())
     }
 
     /// Checks that no database setting silently breaks work on the schema's tables.

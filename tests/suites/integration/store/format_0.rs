@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use outbox_runtime::{
     MigrateError, MigrateOptions, StoreError,
     admin::{
@@ -50,11 +51,12 @@ async fn service_and_doctor_ask_for_the_upgrade(kind: Kind) {
     let remedy = "call `outbox_runtime::migrate` or run `outbox migrate`";
     assert_eq!(error.to_string(), format!("the outbox tables do not match this build: {missing}; {remedy}"));
     assert_eq!(table_problems(&db).await.len(), 2);
+    assert!(outbox(&db, &["verify", "--consumer", "billing"]).await.stderr.contains(remedy));
     assert_error!(admin::drop_tables(&db.conn, Schema::Inbox).await, Err(MigrateError::Refused), "format 0");
 
     assert_eq!(MigrateOptions::default().outbox_only().run(&db.conn).await.unwrap(), [Schema::Outbox]);
     assert!(matches!(consumer_error(&db).await, ConsumerError::Tables(StoreError::NotMigrated)));
-    assert_eq!(table_problems(&db).await, ["the inbox migration has not finished"]);
+    assert_eq!(table_problems(&db).await, ["the inbox migration has not run or has not finished"]);
 
     assert_eq!(outbox_ok(&db, &["migrate"]).await.stdout, "Applied 1 migration: inbox\n");
     assert_eq!(table_problems(&db).await, Vec::<String>::new());
@@ -107,6 +109,53 @@ async fn command_prints_the_upgrade(kind: Kind) {
     assert!(outbox(&db, &print("99")).await.stderr.contains("cannot upgrade from format 99"));
 }
 
+/// Returns SQL for a time by the database's clock.
+fn in_seconds(db: &TestDb, seconds: i32) -> String {
+    match db.kind {
+        Kind::Sqlite => format!("(unixepoch() + {seconds}) * 1000000"),
+        Kind::Postgres => format!("now() + interval '{seconds} seconds'"),
+        Kind::MariaDb => format!("UTC_TIMESTAMP(6) + INTERVAL {seconds} SECOND"),
+    }
+}
+
+/// Leaves the sign of life of a `process`, with this time.
+async fn show_life(db: &TestDb, process: &str, seconds: i32) {
+    let at = in_seconds(db, seconds);
+    let row = match process {
+        "relay" => format!("outbox_relays (relay_id, heartbeat_until) VALUES ('a', {at})"),
+        "producer" => {
+            format!("outbox_idempotency_keys (idempotency_key, fingerprint, recorded_at) VALUES ('k', '', {at})")
+        }
+        _ => format!(
+            "consumer_instances (consumer_name, instance_id, state, started_at, heartbeat_at)
+             VALUES ('billing', '00000000-0000-0000-0000-000000000001', 'running', {at}, {at})"
+        ),
+    };
+    db.run(&format!("INSERT INTO {row}")).await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn upgrade_is_refused_while_a_process_is_running(kind: Kind) {
+    join_all(["relay", "producer", "consumer"].map(async |process| {
+        let db = of_format(kind, 0).await;
+        // A time in the future stands for a sign that is renewed.
+        show_life(&db, process, 3_600).await;
+        let before = all_columns(&db).await;
+        assert_error!(migrate(&db.conn).await, Err(MigrateError::Refused), &format!("a {process} is still using"));
+        assert_eq!(all_columns(&db).await, before);
+    }))
+    .await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn upgrade_waits_until_a_killed_process_has_expired(kind: Kind) {
+    let db = of_format(kind, 0).await;
+    show_life(&db, "relay", 2).await;
+    within(db.migrate()).await;
+    let live = format!("SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {}", in_seconds(&db, 0));
+    assert_eq!((db.rows("outbox_relays").await, db.count(&live).await), (1, 0));
+}
+
 /// Returns `response`, unless the key already has one.
 async fn respond(db: &TestDb, tenant: Option<&str>, key: &str, response: usize) -> usize {
     let request = transact_once(&db.conn, IdempotencyKey::new(key, ""), async move |_: &Tx| anyhow::Ok(response));
@@ -128,8 +177,12 @@ async fn retried_request_of_a_tenant_gets_its_stored_response(kind: Kind) {
         (Some("é/~1"), "~1", "é~1~01/~1"),
     ];
     for (response, (_, _, stored)) in requests.iter().enumerate() {
-        let insert = "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response)";
-        db.run(&format!("{insert} VALUES ('{stored}', '{SHA_256_OF_NOTHING}', '{response}')")).await;
+        let insert = "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response, recorded_at)";
+        db.run(&format!(
+            "{insert} VALUES ('{stored}', '{SHA_256_OF_NOTHING}', '{response}', {})",
+            in_seconds(&db, -60)
+        ))
+        .await;
     }
     db.migrate().await;
     for (response, (tenant, key, _)) in requests.into_iter().enumerate() {
@@ -237,17 +290,18 @@ async fn grant_follows_its_table_or_startup_names_the_privileges(kind: Kind) {
     };
     db.run(&create).await;
     db.run(&format!("GRANT SELECT ON consumer_meta TO {user}; GRANT SELECT ON outbox_meta TO {user}")).await;
-    db.migrate().await;
-
     let (scheme, rest) = db.url.split_once("://").unwrap();
     let url = format!("{scheme}://{user}:secret@{}", rest.split_once('@').unwrap().1);
     let restricted = sea_orm::Database::connect(url).await.unwrap();
+    let too_early = migrate(&restricted).await;
+    db.migrate().await;
     let at_first = admin::unstable::check_schema(&restricted, Schema::Inbox).await;
     db.run(&format!("GRANT SELECT ON outbox_consumer_meta TO {user}")).await;
     // MySQL's catalog hides the other tables from this role.
     let granted = admin::unstable::check_schema(&restricted, Schema::Inbox).await;
     restricted.close().await.unwrap();
     db.run(&drop).await;
+    assert_error!(too_early, Err(MigrateError::Refused), "as the role that owns the tables");
     if kind == Kind::Postgres {
         at_first.unwrap();
     } else {
