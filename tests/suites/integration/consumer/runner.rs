@@ -160,7 +160,12 @@ async fn graceful_stop_finishes_only_in_flight_deliveries(db: TestDb) {
         let _ = stopped.await;
         let _ = confirm_stop.send(());
     };
-    let run = tokio::spawn(consumer.run_until(source, stopped));
+    let open_gate = async move {
+        stop_confirmed.await.expect("consumer did not observe the stop signal");
+        gate.add_permits(5);
+    };
+    // In the same task, the gate cannot open before the consumer has acted on the signal.
+    let run = tokio::spawn(async move { tokio::join!(consumer.run_until(source, stopped), open_gate).0 });
     let one = event("a", 1);
     let two = event("a", 2);
     broker.deliver(&one).await;
@@ -168,8 +173,6 @@ async fn graceful_stop_finishes_only_in_flight_deliveries(db: TestDb) {
     within(inside).await.expect("handler did not start");
     assert!(status.borrow_and_update().health().ready);
     stop.send(()).expect("consumer dropped the stop signal");
-    within(stop_confirmed).await.expect("consumer did not observe the stop signal");
-    gate.add_permits(5);
     within(run).await.expect("task panicked").expect("consumer failed");
     assert_eq!(status.borrow().state(), ConsumerState::Stopped);
     assert_eq!(broker.acknowledged().await, one.context.event_id);
