@@ -108,7 +108,7 @@ async fn migrate_until(db: &TestDb, statements: u32) -> Ending {
     Ending::Finished
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(extended(sqlite, postgres, mariadb))]
 async fn migration_that_is_killed_after_any_statement_can_be_repeated(kind: Kind) {
     for format in formats() {
         let expected = migrated(kind, format).await;
