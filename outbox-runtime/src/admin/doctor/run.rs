@@ -159,16 +159,8 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
                 findings.extend(check_feed(&status));
                 findings.extend(check_timers(&status));
                 findings.extend(status.debezium_slot.as_ref().map(check_slot));
-                // The query fails on a standby.
-                if has_outbox
-                    && let Ok(Some(connector)) = debezium::connector_state(db).await
-                    && !connector.has_publication
-                {
-                    let found =
-                        format!("publication `{}` was altered or dropped, so Debezium may miss events", connector.slot);
-                    let remedy =
-                        "stop the connector, run `outbox debezium enable` with the same slot, and start it again";
-                    findings.push(finding("slots", Severity::Problem, found, remedy));
+                if has_outbox {
+                    findings.extend(check_publication(db).await);
                 }
                 findings.extend(status.consumers.iter().flat_map(check_consumer));
                 findings.extend(status.parked.iter().filter_map(check_parked));
@@ -210,4 +202,12 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
         }
         Ok((findings, tables))
     })
+}
+
+async fn check_publication(db: &DatabaseConnection) -> Option<Finding> {
+    // The query fails on a standby.
+    let connector = debezium::connector_state(db).await.ok()?.filter(|connector| !connector.has_publication)?;
+    let found = format!("publication `{}` was altered or dropped, so Debezium may miss events", connector.slot);
+    let remedy = "stop the connector, run `outbox debezium enable` with the same slot, and start it again";
+    Some(finding("slots", Severity::Problem, found, remedy))
 }

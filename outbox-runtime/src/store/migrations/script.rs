@@ -11,7 +11,10 @@ pub(super) const INITIAL_REVISION: u16 = 1;
 
 /// The revision that this build uses.
 pub(crate) const REVISION: u16 = LATEST.revision;
-const LATEST: &Migration = &MIGRATIONS[MIGRATIONS.len() - 1];
+const LATEST: &Migration = {
+    let [.., latest] = &MIGRATIONS;
+    latest
+};
 
 /// Includes the scripts of a directory. The scripts of a schema that does not change are empty.
 macro_rules! scripts {
