@@ -27,7 +27,12 @@ async fn missing_table_error_mentions_migrate(db: TestDb) {
     db.conn.execute_unprepared("DROP TABLE outbox_consumer_parked").await.expect("dropped");
     let (_broker, source) = Broker::new();
     let result = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
-    assert!(matches!(&result, Err(error @ ConsumerError::Tables(_)) if error.to_string().contains("::migrate")));
+    let Err(ConsumerError::Tables(cause)) = result else { panic!("{result:?}") };
+    let message = cause.to_string();
+    assert!(
+        message.contains("table `outbox_consumer_parked` is missing") && message.contains("::migrate"),
+        "{message}"
+    );
 }
 
 #[databases(sqlite, postgres, extended(mariadb))]
