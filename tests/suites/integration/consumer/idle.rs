@@ -31,6 +31,9 @@ async fn idle_consumer_runs_one_statement_per_second() {
     let (_broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.caught_up).await;
+    // The last statements of the startup can follow that status.
+    tap.take();
+    tap.wait_until(|statements| statements.iter().any(|sql| sql.contains("AS watch_0"))).await;
     tap.take();
     let started = Instant::now();
     db.run("SELECT pg_sleep(3)").await;

@@ -250,7 +250,10 @@ async fn notifier_reconnects_and_its_failures_do_not_affect_saves() {
     for _ in 0..3 {
         Order::place(1).save(&db.conn).await.unwrap();
         assert_eq!(next_payload(&mut notifications).await, "committed");
-        terminate_backends(&db, "outbox notifier").await;
+        // The notification can be a repetition of the previous one. The timeout makes the call wait for the exit.
+        let backends = format!("{FROM_BACKENDS_NAMED} 'outbox notifier'");
+        outbox_test_support::wait::eventually(&db, &format!("EXISTS (SELECT 1 {backends})")).await;
+        assert!(db.count(&format!("SELECT count(pg_terminate_backend(pid, 10000)) {backends}")).await > 0);
     }
     disconnected.stop().await;
     notifier.stop().await;
