@@ -1,6 +1,6 @@
 //! Errors from database operations and transactions.
 
-use std::sync::Arc;
+use std::{error::Error, sync::Arc};
 
 use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
 
@@ -8,6 +8,7 @@ use super::classify::{
     is_connection_lost, is_permission_denied, is_prepared_statement_conflict, is_rolled_back,
     is_startup_parameter_refused, is_transient, may_lack_producer_id,
 };
+use crate::event::{BoxError, chain, strip_value};
 
 /// The remedy in every message about application code that uses the pool during a delivery.
 pub(crate) const POOL_FUNCTION_HINT: &str = "to call a function that uses the pool from a consumer, make it safe to \
@@ -252,8 +253,32 @@ impl From<TxError> for DbErr {
 }
 
 /// Wraps an error of the type named `from` in the only variant of [`DbErr`] that keeps the type of its source.
-pub(crate) fn wrap_in_db_err(from: &'static str, error: impl std::error::Error + Send + Sync + 'static) -> DbErr {
-    DbErr::TryIntoErr { from, into: "DbErr", source: Arc::new(error) }
+///
+/// Frameworks often log only the message of a `DbErr`, so that message includes the error's own sources.
+pub(crate) fn wrap_in_db_err(from: &'static str, error: impl Error + Send + Sync + 'static) -> DbErr {
+    let source: Arc<dyn Error + Send + Sync> =
+        if error.source().is_some() { Arc::new(WithReason::new(Box::new(error))) } else { Arc::new(error) };
+    DbErr::TryIntoErr { from, into: "DbErr", source }
+}
+
+/// Displays an error together with its sources.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct WithReason {
+    message: String,
+    source: BoxError,
+}
+
+impl WithReason {
+    fn new(source: BoxError) -> Self {
+        // Errors about a payload are already redacted, but serde may quote any value of a stored response.
+        let json = source.source().and_then(|cause| cause.downcast_ref::<serde_json::Error>());
+        let message = match json.and_then(|json| strip_value(&json.to_string())) {
+            Some(reason) => format!("{source}: {reason}"),
+            None => chain(&*source),
+        };
+        Self { message, source }
+    }
 }
 
 fn describe_root(aggregate: &str, id: Option<&str>) -> String {

@@ -19,7 +19,7 @@ use super::{
     envelope::{Envelope, LOCAL_EVENT, SKIPPED_EVENT},
     error::DecodeError,
     payload::{EventSet, Payload, PayloadInfo},
-    redact::{Redactor, is_sensitive, without_value},
+    redact::{DETAILS_OMITTED, Redactor, is_sensitive, strip_value},
     upcaster::ExternalStep,
 };
 
@@ -142,7 +142,7 @@ fn explain(mut source: serde_json::Error, track: Track, found: u16, expected: Pa
     let redacted_path = Redactor::new(event_type, version).redact_path(&path);
     // A sensitive value may be in any field of a payload that does not decode.
     if redacted_path.is_some() || is_sensitive(event_type) {
-        source = serde_json::Error::custom(without_value(&source.to_string()));
+        source = serde_json::Error::custom(strip_value(&source.to_string()).as_deref().unwrap_or(DETAILS_OMITTED));
     }
     DecodeError::Payload { event_type, version, path: redacted_path.unwrap_or(path), source }
 }

@@ -121,8 +121,8 @@ pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = error.source();
     while let Some(next) = cause {
         let message = next.to_string();
-        // Some errors already include their source in their own message.
-        if !text.ends_with(&message) {
+        // Some errors already include their sources in their own message.
+        if !text.ends_with(&message) && !text.contains(&format!(": {message}: ")) {
             text.push_str(": ");
             text.push_str(&message);
         }
@@ -130,4 +130,20 @@ pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     }
     // PostgreSQL cannot store U+0000 in text.
     text.chars().map(|c| if c == '\0' { '\u{fffd}' } else { c }).take(MAX_CHAIN_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chain_does_not_repeat_sources_that_a_message_includes() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("{0}")]
+        struct Link(&'static str, #[source] BoxError);
+
+        for outer in ["a", "a: b", "a: b: c"] {
+            assert_eq!(chain(&Link(outer, Link("b", "c".into()).into())), "a: b: c");
+        }
+    }
 }

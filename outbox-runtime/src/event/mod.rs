@@ -75,9 +75,9 @@ pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 pub(crate) use reader::Reader;
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(crate) use redact::has_redacted_fields;
-#[cfg(feature = "_database")]
-pub(crate) use redact::is_sensitive;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};
+#[cfg(feature = "_database")]
+pub(crate) use redact::{is_sensitive, strip_value};
 pub use redact::{redacted, redacted_by_schema};
 #[cfg(feature = "schema-lock")]
 pub(crate) use revert::{INVALID_CHANGE, remove_name};

@@ -132,23 +132,22 @@ pub(crate) fn has_redacted_fields(event_type: &str) -> bool {
     EventDescriptor::all_of(event_type).any(|event| !event.redactions.is_empty())
 }
 
-/// Reduces a message of serde to the types that it names, because it may quote the offending value.
-pub(super) fn without_value(message: &str) -> String {
+/// Reduces a message of serde to the types that it names, because it may quote the offending value. Returns `None` if
+/// the message has none of serde's standard forms.
+pub(crate) fn strip_value(message: &str) -> Option<String> {
     const PROBLEMS: [&str; 5] = ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
     const TYPES: [&str; 7] = ["boolean", "integer", "floating point", "string", "null", "sequence", "map"];
     // The name of a missing field is from the source code.
     if message.starts_with("missing field `") {
-        return message.to_owned();
+        return Some(message.to_owned());
     }
-    let problem = PROBLEMS.into_iter().find_map(|problem| Some((problem, message.strip_prefix(problem)?)));
-    let Some(((problem, rest), (_, expected))) = problem.zip(message.rsplit_once(", expected ")) else {
-        return DETAILS_OMITTED.to_owned();
-    };
+    let (problem, rest) = PROBLEMS.into_iter().find_map(|problem| Some((problem, message.strip_prefix(problem)?)))?;
+    let (_, expected) = message.rsplit_once(", expected ")?;
     let rest = rest.strip_prefix(": ").unwrap_or_default();
-    match TYPES.into_iter().find(|found| rest.starts_with(*found)) {
+    Some(match TYPES.into_iter().find(|found| rest.starts_with(*found)) {
         Some(found) => format!("{problem}: {found}, expected {expected}"),
         None => format!("{problem}, expected {expected}"),
-    }
+    })
 }
 
 // This impl is here because redaction depends on the event registry, which depends on `Envelope`.

@@ -3,13 +3,15 @@
 use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
 use outbox_runtime::{
-    Envelope,
+    Envelope, TxError,
     admin::{
         AdminError,
         repair::{self, Audit, EventRepair, Target},
     },
+    aggregate::{IdempotencyError, IdempotencyKey, SaveError, find_cause},
     event::{DecodeError, EventDescriptor, redacted},
     prelude::*,
+    transact_once,
 };
 use outbox_test_support::{
     ConsumerBuilderExt as _, Kind, TestDb, assert_error,
@@ -227,6 +229,37 @@ async fn payload_errors_are_redacted_but_stored_payload_is_not() {
     traveller_with_answer("s3cr3t", 1.0).save(&db.conn).await.unwrap();
     let log: Vec<Logged> = db.log().await;
     assert_eq!(log[0].payload, json!({ "answers": { "s3cr3t": "s3cr3t" }, "minutes": 1.0 }));
+}
+
+#[tokio::test]
+async fn conversion_into_db_err_shows_the_reason_without_secrets() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    db.create_table(Entity).await;
+    let mut signed = Traveller::new(Model { id: 1 });
+    let event = TravellerAsked { answers: BTreeMap::new(), minutes: 1.0 };
+    signed.emit(event).with_header("token", "s3cr3t\0");
+    for (mut traveller, reason) in [
+        (traveller_with_answer("s3cr3t\0", 1.0), "`answers` contains the character U+0000"),
+        (traveller_with_answer("s3cr3t", f64::NAN), "`minutes` is NaN or infinite"),
+        (signed, "value of header `token` contains U+0000"),
+    ] {
+        let error = DbErr::from(traveller.save(&db.conn).await.unwrap_err());
+        let message = error.to_string();
+        assert!(message.contains("`traveller.asked`") && message.contains(reason), "{message}");
+        assert!(find_cause::<SaveError>(&error).is_some(), "{error:?}");
+        assert_no_secrets(&[error_chain(&error)]);
+        traveller.discard();
+    }
+
+    let key = || IdempotencyKey::new("request", "");
+    transact_once(&db.conn, key(), async |_| Ok::<_, DbErr>("s3cr3t".to_owned())).await.unwrap();
+    let error = transact_once(&db.conn, key(), async |_| Ok::<_, DbErr>(7_u8)).await.unwrap_err();
+    assert!(error.to_string().contains("invalid type: string, expected u8"), "{error}");
+    assert!(matches!(find_cause::<IdempotencyError>(&error), Some(IdempotencyError::Changed { .. })), "{error:?}");
+    assert_no_secrets(&[error.to_string()]);
+
+    let error = DbErr::from(TxError::Commit(DbErr::Custom("connection lost".into())));
+    assert!(error.to_string().ends_with("is unknown: Custom Error: connection lost"), "{error}");
 }
 
 #[derive(Debug, EventSet)]
