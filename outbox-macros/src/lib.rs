@@ -79,7 +79,8 @@ use proc_macro::TokenStream;
 ///
 /// - `in = N` (required): the version that introduced the change.
 /// - `added(field = default, …)`: new fields, with the values to use for older payloads. A value can read the previous
-///   version, as in `old.address`. If it reads a redacted field, the new field must be redacted too.
+///   version, as in `old.address`, and the `EventContext`, as in `cx.occurred_at`. If it reads a redacted field, the
+///   new field must be redacted too.
 /// - `renamed(old => new, …)`: renamed fields.
 /// - `removed(field: Type, …)`: removed fields, with their types and any serde attributes. Omit the type to declare
 ///   that a `json`, `external`, `from` or `retyped` conversion drops the data on purpose. Such an entry can also be a

@@ -85,6 +85,18 @@ pub(super) fn copied_field(value: &Expr) -> Option<&Ident> {
     }
 }
 
+/// Returns whether the value calls a function that reads a clock, as `Utc::now().year()` does.
+pub(super) fn reads_clock(value: TokenStream) -> bool {
+    const CLOCKS: [&str; 5] = ["now", "now_utc", "now_local", "today", "elapsed"];
+    let mut is_clock = false;
+    value.into_iter().any(|token| {
+        let is_call = matches!(&token, TokenTree::Group(group)
+            if (is_clock && group.stream().is_empty()) || reads_clock(group.stream()));
+        is_clock = matches!(&token, TokenTree::Ident(name) if CLOCKS.iter().any(|clock| name == clock));
+        is_call
+    })
+}
+
 /// Makes `old` and `cx` refer to the upcaster's arguments, even if a `macro_rules!` macro supplies the derive.
 pub(super) fn bind_arguments(value: TokenStream) -> TokenStream {
     let bind = |token| match token {

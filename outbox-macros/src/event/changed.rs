@@ -1,10 +1,14 @@
 //! Parsing of `#[changed]` attributes, which together form an event's changelog.
 
 use proc_macro2::Span;
-use syn::{Attribute, DeriveInput, Expr, Ident, LitInt, Path, Token, Type, parse::ParseStream, spanned::Spanned as _};
+use quote::ToTokens as _;
+use syn::{
+    Attribute, DeriveInput, Expr, Ident, LitInt, Path, Token, Type, ext::IdentExt as _, parse::ParseStream,
+    spanned::Spanned as _,
+};
 
 use super::{
-    added_value::{AddedValue, bind_arguments, uses_of},
+    added_value::{AddedValue, bind_arguments, reads_clock, uses_of},
     edit::{Action, Conversion, Edit, FALLBACK},
     field_path::FieldPath,
 };
@@ -45,6 +49,21 @@ pub(super) struct Change {
     pub(super) from: Option<Path>,
     /// A function that upcasts the JSON of a previous version that has no struct.
     pub(super) json: Option<Path>,
+}
+
+impl Change {
+    /// Returns this change's version with the path of each added field whose value reads a clock.
+    pub(super) fn clock_reads(&self) -> Vec<(u16, String)> {
+        let Some(Ok(version)) = self.version.as_ref().map(LitInt::base10_parse::<u16>) else { return Vec::new() };
+        let added =
+            self.added.iter().filter_map(|added| Some((added.field.unraw().to_string(), added.default.as_ref()?)));
+        let nested = self.nested.iter().filter_map(|Nested { edit, .. }| match &edit.action {
+            Action::Add(AddedValue::Serialized(value)) => Some((edit.text.clone(), &**value)),
+            _ => None,
+        });
+        let values = added.chain(nested);
+        values.filter(|(_, value)| reads_clock(value.to_token_stream())).map(|(path, _)| (version, path)).collect()
+    }
 }
 
 /// `added(field = default)`

@@ -29,6 +29,8 @@ pub(super) struct EventDefinition {
     pub(super) version: u16,
     /// The versions that readers of the preceding version can read.
     pub(super) compatible_versions: Vec<u16>,
+    /// The added fields whose values read a clock, each with the version of its change.
+    pub(super) clock_reads: Vec<(u16, String)>,
     pub(super) retired: bool,
     pub(super) local: bool,
     /// Former names of the event type.
@@ -67,6 +69,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
     }
     let compatible_versions =
         compatible.filter_map(|change| change.version.as_ref()?.base10_parse::<u16>().ok()).collect();
+    let clock_reads = changes.iter().flat_map(Change::clock_reads).collect();
     let attributes = serialization_attributes(&input.attrs);
     let (fields, versions, redactions) = match &input.data {
         Data::Struct(data) if !matches!(data.fields, Fields::Unnamed(_)) => {
@@ -92,6 +95,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         event_type: args.event_type.map(|event_type| event_type.value()).unwrap_or_default(),
         version: version.map_or(1, |(number, _)| number),
         compatible_versions,
+        clock_reads,
         retired: args.retired,
         local: args.local,
         formerly: args.formerly,

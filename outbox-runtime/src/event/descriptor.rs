@@ -72,6 +72,9 @@ pub struct EventDescriptor {
     /// omits map keys, and is empty for a flattened field.
     #[cfg(feature = "_schemas")]
     pub removed: &'static [(u16, &'static str)],
+    /// The added fields whose values call a function such as `now()`: the version of the change and the path.
+    #[cfg(feature = "_schemas")]
+    pub clock_reads: &'static [(u16, &'static str)],
     /// Decodes an event and discards the result.
     pub check: fn(&Envelope) -> Result<(), DecodeError>,
 }
@@ -104,6 +107,8 @@ impl EventDescriptor {
         edited: &[],
         #[cfg(feature = "_schemas")]
         removed: &[],
+        #[cfg(feature = "_schemas")]
+        clock_reads: &[],
         check: |_| Ok(()),
     };
 

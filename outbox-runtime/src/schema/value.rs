@@ -4,7 +4,10 @@
 //! directions. The text therefore comes from `Debug`. The comparison ignores differences that only concern the source
 //! code, such as renamed Rust types.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 /// Matches any value. Replaces parts that cannot be shown or differ each time.
 const WILDCARD: &str = "_";
@@ -44,6 +47,18 @@ impl Node {
             self.items.iter_mut().zip(&other.items).for_each(|(item, other)| item.mask_differences(other));
         } else {
             *self = Self { key: self.key.take(), text: WILDCARD.into(), ..Self::default() };
+        }
+    }
+
+    /// Adds the dotted paths of the fields that have a wildcard, or a text that `is_wanted`. `path` leads to this node.
+    pub(super) fn collect_wildcards(&self, path: &str, is_wanted: &dyn Fn(&str) -> bool, found: &mut BTreeSet<String>) {
+        if self.is_bare(WILDCARD) || is_wanted(&self.text) {
+            found.insert(path.to_owned());
+        }
+        let is_record = path.is_empty() || self.is_record();
+        for item in &self.items {
+            let field = item.key.as_ref().filter(|_| is_record).map(|key| format!("{path}.{}", key.text));
+            item.collect_wildcards(field.as_deref().unwrap_or(path).trim_start_matches('.'), is_wanted, found);
         }
     }
 

@@ -61,7 +61,7 @@ pub(super) fn payload_constants(event: &EventDefinition, version: &Version) -> O
     })
 }
 
-/// Generates the descriptor's `edited` and `removed`, omitting those that would be empty.
+/// Generates the descriptor's `edited`, `removed` and `clock_reads`, omitting those that would be empty.
 pub(super) fn descriptor_fields(event: &EventDefinition) -> TokenStream {
     let mut edited = Vec::new();
     let mut removed = Vec::new();
@@ -75,7 +75,9 @@ pub(super) fn descriptor_fields(event: &EventDefinition) -> TokenStream {
     }
     let edited = (!edited.is_empty()).then(|| quote!(edited: &[#(#edited),*],));
     let removed = (!removed.is_empty()).then(|| quote!(removed: &[#(#removed),*],));
-    quote!(#edited #removed)
+    let reads = event.clock_reads.iter().map(|(version, path)| quote!((#version, #path)));
+    let clock_reads = (!event.clock_reads.is_empty()).then(|| quote!(clock_reads: &[#(#reads),*],));
+    quote!(#edited #removed #clock_reads)
 }
 
 /// Generates the body of an upcast between two versions that have no struct.

@@ -7,6 +7,7 @@ mod baseline;
 pub(super) mod contracts;
 mod declared;
 mod decode;
+mod determinism;
 mod drafts;
 mod dropped;
 mod error;

@@ -30,6 +30,10 @@ impl<'a> Probe<'a> {
         Self { declared, version, payloads }
     }
 
+    pub(super) fn payloads(&self) -> &[Value] {
+        &self.payloads
+    }
+
     /// Returns whether decoding fails without `field`.
     pub(super) fn requires(&self, field: &Place) -> bool {
         self.omissions(field).any(|(_, without)| !self.decodes(&without))

@@ -101,8 +101,9 @@ impl SchemaLock {
         self
     }
 
-    /// Accepts changed values, rejected samples, ignored fields, unerasable versions and removed redaction rules of an
-    /// event type, and updates its lock files as [`add_missing`](Self::add_missing) does. Review the changed files.
+    /// Accepts changed values, rejected samples, ignored fields, varying upcasts, ordered maps, unerasable versions and
+    /// removed redaction rules of an event type, and updates its lock files as [`add_missing`](Self::add_missing) does.
+    /// Review the changed files.
     ///
     /// Stored events are then read with the new values. A changed schema still needs a new version, except for a
     /// respelled pattern with which every sample keeps its value.

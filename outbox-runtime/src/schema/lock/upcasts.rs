@@ -1,8 +1,8 @@
-//! Finds the samples that upcasters reject and the fields that they ignore.
+//! Finds the samples that upcasters reject, the fields that they ignore, and results that are not deterministic.
 //!
-//! The lock checks for ignored fields once per step. It compares with the next struct, because renames cannot be
-//! tracked through functions. Locked values guard the step afterwards. Every run upcasts all samples to the latest
-//! version.
+//! The lock checks for ignored and varying fields once per step. It compares with the next struct, because renames
+//! cannot be tracked through functions. Locked values guard the step afterwards. Every run upcasts all samples to the
+//! latest version.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -11,7 +11,9 @@ use serde_json::Value;
 use super::{
     declared::DeclaredVersion,
     decode::{Failure, is_same, read},
+    determinism::varying_fields,
     file::{LockEntry, Sample},
+    probe::Probe,
 };
 use crate::schema::{
     compatibility::find_paths,
@@ -22,6 +24,10 @@ use crate::schema::{
 const LISTED_SAMPLES: usize = 3;
 /// The number of other values that are tried for a field in each sample.
 const VARIATIONS: usize = 4;
+
+/// The remedy for an upcast that is not deterministic.
+pub(super) const CONTEXT_HELP: &str = "take a time or an ID from the stored event, as in `added(at = cx.occurred_at)` \
+    or `added(id = cx.event_id)`; a function for the whole payload receives `cx` as its `&EventContext`";
 
 /// A payload and the JSON pointer of one of its fields.
 type Position<'a> = (&'a Value, String);
@@ -112,6 +118,29 @@ impl<'a> UpcastChecker<'a> {
              help: fix the upcaster; if it parses values, add a real payload to that version's `\"examples\": […]` in \
              {path}\n\
              help: if no stored event looks like these (see `outbox events check`), run \
+             `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+        ))
+    }
+
+    /// Reports the fields of the next version with a struct that depend on the time or on chance, if the step is new.
+    pub(super) fn check_varying(&self, event_type: &str, entry: &LockEntry) -> Option<String> {
+        let version = self.version;
+        let (&next, reader) = self.declared.iter().find(|(next, _)| self.is_new && **next > version)?;
+        let payloads: Vec<_> = entry.samples.iter().map(|sample| sample.payload.clone()).collect();
+        let mut varying = varying_fields(reader, version, &payloads);
+        if !varying.is_empty() {
+            // A field that is not stored, such as a cache, can vary without an upcast.
+            let own = varying_fields(reader, next, Probe::new(reader, next, &entry.examples).payloads());
+            varying.retain(|path| !own.iter().any(|own| path == own || is_below(path, own)));
+        }
+        let reads = reader.event.clock_reads.iter().filter(|(step, _)| version < *step && *step <= next);
+        varying.extend(reads.map(|(_, path)| (*path).to_owned()));
+        let fields = varying.into_iter().reduce(|list, field| format!("{list}`, `{field}"))?;
+        Some(format!(
+            "the upcast result of `{event_type}` version {version} depends on the current time or on chance in \
+             `{fields}`\n\
+             help: {CONTEXT_HELP}\n\
+             help: if the value is a constant or may differ between reads, run \
              `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
         ))
     }

@@ -14,7 +14,7 @@ use super::{
     decode::{Failure, is_same, masked, read, upcast},
     error::location,
     file::{LockEntry, LockFile, Sample},
-    upcasts::UpcastChecker,
+    upcasts::{CONTEXT_HELP, UpcastChecker},
 };
 use crate::{
     event::find_key,
@@ -74,6 +74,7 @@ impl ValueChecker<'_> {
                 let Some(upcasts) = upcasts else { continue };
                 self.report(upcasts.check_rejected(self.event_type, &file.path, entry));
                 self.report(upcasts.check_ignored(self.event_type, entry));
+                self.report(upcasts.check_varying(self.event_type, entry));
             }
         }
     }
@@ -222,11 +223,16 @@ impl ValueChecker<'_> {
             let event_type = self.event_type;
             let location = location(&path);
             let payload = &sample.payload;
+            let clock_help = if reader == version {
+                String::new()
+            } else {
+                format!("\nhelp: if the upcaster reads the clock or a random value, {CONTEXT_HELP}")
+            };
             return Some(format!(
                 "stored events of `{event_type}` version {version} would be {action} differently{location}\n  \
                  payload: {payload}\n  locked:  {locked}\n  now:     {current}\n\
                  help: revert the change, or {remedy}; to accept the new values, run \
-                 `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+                 `OUTBOX_LOCK_ACCEPT={event_type} cargo test`{clock_help}"
             ));
         }
         entry.accepted = entry.accepted.saturating_add(difference.is_some().into());

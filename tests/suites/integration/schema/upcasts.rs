@@ -1,9 +1,10 @@
-//! Upcasters that reject samples or ignore fields.
+//! Upcasters that reject samples, ignore fields or are not deterministic.
 #![allow(dead_code, reason = "the lock reads the fields")]
 #![allow(clippy::unnecessary_wraps, reason = "required upcaster signature")]
 
 use std::collections::BTreeMap;
 
+use chrono::{DateTime, Datelike as _, NaiveDate, TimeDelta, Utc};
 use outbox_runtime::{
     BoxError,
     event::EventDescriptor,
@@ -11,6 +12,7 @@ use outbox_runtime::{
     schema::{LockError, SchemaLock},
 };
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use super::{LockDir, assert_contains, git_baseline::git, single_problem, values::revision};
 
@@ -230,24 +232,32 @@ revision!(clocked:
     #[event(type = "stepped", version = 2, retired)] #[changed(in = 2, json = convert)]
     { voucher: Option<String>, at: String }
     fn convert(old: Value, _: &EventContext) -> Result<Value, BoxError> {
-        Ok(json!({ "voucher": old["couponCode"], "at": uuid::Uuid::now_v7().to_string() }))
+        Ok(json!({ "voucher": old["couponCode"], "at": Uuid::now_v7().to_string() }))
     }
 );
 
 #[test]
 fn ignored_field_fails_until_it_is_accepted() {
-    for (module, field) in [
-        ("misspelt_input", "couponCode"),
-        ("misspelt_output", "couponCode"),
-        ("misspelt_nested", "lines.note"),
-        ("clocked", "lines"),
-    ] {
+    for (module, field) in
+        [("misspelt_input", "couponCode"), ("misspelt_output", "couponCode"), ("misspelt_nested", "lines.note")]
+    {
         let locks = locked(&["order"]);
         let text = refused(&locks, module);
         assert_contains(&text, &format!("version 1 never depends on `{field}`\n"));
         let notes = pass(&locks, &locks.lock().accept("stepped"), module);
         assert!(notes.iter().any(|note| note.contains(field) && !note.contains("help:")), "{notes:?}");
     }
+}
+
+#[test]
+fn varying_result_does_not_hide_an_ignored_field() {
+    let locks = locked(&["order"]);
+    let error = check(&locks.lock().add_missing(true), "clocked").unwrap_err();
+    let [ignored, varying] = &error.problems[..] else { panic!("{error}") };
+    assert_contains(ignored, "version 1 never depends on `lines`\n");
+    assert_contains(varying, "on chance in `at`\n");
+    let notes = pass(&locks, &locks.lock().accept("stepped"), "clocked");
+    assert!(notes.iter().any(|note| note.contains("`lines`") && !note.contains("help:")), "{notes:?}");
 }
 
 revision!(removed_from_json:
@@ -267,4 +277,100 @@ revision!(renamed_then_removed:
 fn field_declared_as_removed_may_be_ignored() {
     locked(&["order", "removed_from_json"]);
     locked(&["order", "renamed_then_removed"]);
+}
+
+/// Declares a version 2 of `count` that adds the field `at` with the value `$value`.
+macro_rules! added_at {
+    ($($module:ident: $ty:ty = $value:expr;)*) => {
+        $(revision!($module:
+            #[event(type = "stepped", version = 2)] #[changed(in = 2, added(at = $value))] { count: u8, at: $ty }
+        );)*
+    };
+}
+
+fn start_of_today() -> Option<DateTime<Utc>> {
+    Some(outbox_runtime::now().date_naive().and_hms_opt(0, 0, 0)?.and_utc())
+}
+
+added_at! {
+    added_now: DateTime<Utc> = Utc::now();
+    added_due_date: NaiveDate = (outbox_runtime::now() + TimeDelta::days(30)).date_naive();
+    added_year: i32 = Utc::now().year();
+    added_midnight: Option<DateTime<Utc>> = start_of_today();
+    added_random: Uuid = Uuid::new_v4();
+    added_occurred_at: DateTime<Utc> = cx.occurred_at;
+    added_event_id: Uuid = cx.event_id;
+}
+revision!(seconds_in_function:
+    #[event(type = "stepped", version = 2)] #[changed(in = 2, added(at), with = convert)] { count: u8, at: i64 }
+    #[allow(clippy::needless_pass_by_value, reason = "required upcaster signature")]
+    fn convert(old: EventV1, _: &EventContext) -> Result<Event, BoxError> {
+        Ok(Event { count: old.count, at: Utc::now().timestamp() })
+    }
+);
+revision!(date_in_json:
+    #[event(type = "stepped", version = 2)] #[changed(in = 2, json = convert)] { count: u8, at: NaiveDate }
+    fn convert(mut old: Value, _: &EventContext) -> Result<Value, BoxError> {
+        old["at"] = json!(Utc::now().date_naive());
+        Ok(old)
+    }
+);
+revision!(nested_random:
+    #[event(type = "stepped", version = 2)] #[changed(in = 2, added(lines.*.id = Uuid::new_v4()))]
+    #[serde(rename_all = "camelCase")]
+    { coupon_code: Option<String>, lines: BTreeMap<String, Vec<NewLine>> }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    pub struct NewLine { count: u8, note: Option<String>, id: Uuid }
+);
+
+#[test]
+fn upcast_that_reads_the_clock_or_a_random_value_fails_and_suggests_the_context() {
+    for (old, module, field) in [
+        ("count", "added_now", "at"),
+        ("count", "added_due_date", "at"),
+        ("count", "added_year", "at"),
+        ("count", "added_midnight", "at"),
+        ("count", "added_random", "at"),
+        ("count", "seconds_in_function", "at"),
+        ("count", "date_in_json", "at"),
+        ("order", "nested_random", "lines.id"),
+    ] {
+        let text = refused(&locked(&[old]), module);
+        assert_contains(&text, &format!("version 1 depends on the current time or on chance in `{field}`\n"));
+        assert_contains(&text, "`added(at = cx.occurred_at)`");
+    }
+    locked(&["count", "added_event_id"]);
+    assert_contains(&refused(&locked(&["count", "added_occurred_at"]), "added_now"), "`added(at = cx.occurred_at)`");
+}
+
+#[test]
+fn locked_wildcard_passes_with_a_varying_upcast_and_with_its_repair() {
+    let locks = locked(&["count"]);
+    pass(&locks, &locks.lock().accept("stepped"), "added_now");
+    assert_contains(&locks.read(FILE), "at: _ }");
+    pass(&locks, &locks.lock(), "added_occurred_at");
+}
+
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Cache {
+    #[serde(skip, default = "Uuid::new_v4")]
+    id: Uuid,
+    #[serde(skip, default = "start_of_today")]
+    filled_at: Option<DateTime<Utc>>,
+}
+
+revision!(unstored:
+    #[event(type = "stepped", version = 2)] #[changed(in = 2, added(days = 1))] { cache: Cache, days: u8 }
+);
+revision!(dated: #[event(type = "stepped", version = 1)] { on: NaiveDate });
+revision!(dated_renamed:
+    #[event(type = "stepped", version = 2)] #[changed(in = 2, renamed(on => day))] { day: NaiveDate }
+);
+
+#[test]
+fn unstored_field_and_recent_example_are_not_blamed_on_the_upcast() {
+    locked(&["unstored"]);
+    let locks = locked(&["dated"]);
+    add_example(&locks, &json!({ "on": Utc::now().date_naive() }));
+    pass(&locks, &locks.lock().add_missing(true), "dated_renamed");
 }
