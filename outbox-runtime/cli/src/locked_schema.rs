@@ -40,6 +40,8 @@ pub(super) struct LockedSchema {
     _accepted: IgnoredAny,
     #[serde(default, rename = "x-unerasable")]
     _unerasable: IgnoredAny,
+    #[serde(default, rename = "x-ordered-maps")]
+    _ordered_maps: IgnoredAny,
     #[serde(flatten)]
     pub(super) keywords: Map<String, Value>,
 }

@@ -65,6 +65,9 @@ pub struct EventDescriptor {
     /// Decodes an event and serializes its latest version. Returns `None` for a retired event.
     #[cfg(feature = "_schemas")]
     pub upcast: fn(&Envelope) -> Result<Option<serde_json::Value>, DecodeError>,
+    /// Decodes JSON text as the latest version and serializes it again. Returns `None` on failure, or if it is retired.
+    #[cfg(feature = "_schemas")]
+    pub rewrite: fn(&str) -> Option<String>,
     /// The fields with nested changes: the version of the struct, the version of the change and the name in `show`.
     #[cfg(feature = "_schemas")]
     pub edited: &'static [(u16, u16, &'static str)],
@@ -103,6 +106,8 @@ impl EventDescriptor {
         show: &[],
         #[cfg(feature = "_schemas")]
         upcast: |_| Ok(None),
+        #[cfg(feature = "_schemas")]
+        rewrite: |_| None,
         #[cfg(feature = "_schemas")]
         edited: &[],
         #[cfg(feature = "_schemas")]
@@ -245,6 +250,12 @@ pub fn upcast_to_json<T: serde::Serialize>(
     loaded: Result<T, DecodeError>,
 ) -> Result<Option<serde_json::Value>, DecodeError> {
     Ok(serde_json::to_value(loaded?).ok())
+}
+
+/// Decodes and serializes `text` without a `Value` in between, which may sort the keys.
+#[cfg(feature = "_schemas")]
+pub fn rewrite_json<T: serde::Serialize + serde::de::DeserializeOwned>(text: &str) -> Option<String> {
+    serde_json::to_string(&serde_json::from_str::<T>(text).ok()?).ok()
 }
 
 pub(super) type Shape = (Schema, bool);

@@ -104,5 +104,8 @@ pub(crate) mod generated {
         upcaster::{ExternalStep, Upcaster, UpcasterDescriptor},
     };
     #[cfg(feature = "_schemas")]
-    pub use super::{descriptor::upcast_to_json, show::Show};
+    pub use super::{
+        descriptor::{rewrite_json, upcast_to_json},
+        show::Show,
+    };
 }

@@ -12,7 +12,7 @@
 //! - a sample payload decodes or upcasts to another value than before,
 //! - an upcaster rejects a sample, or ignores a field that is not declared as removed,
 //! - the result of a new upcaster depends on the current time or on chance,
-//! - an event cannot read back the payloads that it writes,
+//! - an event cannot read back the payloads that it writes, or has a map whose order would be lost,
 //! - a field is no longer redacted, or one event exposes a field whose name another redacts,
 //! - older readers cannot read a version that is declared `compatible`,
 //! - a locked event type is no longer declared, or
@@ -43,7 +43,7 @@
 //! | `cargo test` | Checks the lock files without modifying them |
 //! | `OUTBOX_LOCK=add cargo test` | Adds missing versions, optional fields and safe changes to readers, and updates metadata |
 //! | `OUTBOX_LOCK_REDO=origin/main cargo test` | Also replaces outdated drafts, which that git revision has not locked |
-//! | `OUTBOX_LOCK_ACCEPT=order.placed cargo test` | Also accepts changed values, respelled patterns, rejected samples, ignored fields, varying upcasts, unerasable versions and removed redaction rules of these event types, separated by commas |
+//! | `OUTBOX_LOCK_ACCEPT=order.placed cargo test` | Also accepts changed values, respelled patterns, rejected samples, ignored fields, varying upcasts, ordered maps, unerasable versions and removed redaction rules of these event types, separated by commas |
 //! | `OUTBOX_LOCK_ACCEPT=order.placed@2 cargo test` | Drops the versions up to 2, if the code no longer reads them |
 //! | `OUTBOX_LOCK_ACCEPT=product.added:name cargo test` | Accepts that this field stays visible, although another event redacts its name |
 //! | `OUTBOX_LOCK_ACCEPT=reader:billing cargo test` | Accepts the removal of the reader with this stored name, or a change to it |

@@ -39,6 +39,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
     } else {
         quote!(|raw| #krate::__private::upcast_to_json(<#ident as #krate::Payload>::load(raw)))
     };
+    let rewrite = (!retired).then(|| quote!(rewrite: #krate::__private::rewrite_json::<#ident>,));
     let history = history::expand(event);
     // JSON-only versions have no schema.
     let with_struct = || versions.iter().filter(|version| !matches!(version.shape, Shape::Json));
@@ -101,6 +102,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
             type_names: &[#(::core::any::type_name::<#structs>),*],
             show: &[#(#show),*],
             upcast: #upcast,
+            #rewrite
             #changes
         }
     }

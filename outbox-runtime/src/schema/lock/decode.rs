@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// How often a payload is decoded to find the parts that are not deterministic, such as the order of a `HashSet`.
-const REPETITIONS: usize = 12;
+pub(super) const REPETITIONS: usize = 12;
 
 /// Why a payload has no value.
 pub(super) enum Failure {
@@ -46,6 +46,11 @@ pub(super) fn masked(mut value: Node, reader: &DeclaredVersion, version: u16, pa
 /// Decodes a payload of `version` and serializes the latest version. Returns `None` if that is retired or fails.
 pub(super) fn upcast(latest: &DeclaredVersion, version: u16, payload: &Value) -> Option<Value> {
     attempt(|| (latest.event.upcast)(&raw(latest, version, payload))).ok()?
+}
+
+/// Decodes the text of a payload as the latest version and serializes it. Returns `None` if that is retired or fails.
+pub(super) fn rewrite(latest: &DeclaredVersion, text: &str) -> Option<String> {
+    attempt(|| Ok((latest.event.rewrite)(text))).ok()?
 }
 
 /// Returns whether `other` matches the deterministic parts of `value`, which `payload` decodes to.

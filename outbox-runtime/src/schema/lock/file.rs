@@ -1,7 +1,7 @@
 //! Reading and writing of `<event type>.json`, which holds the schema, examples and samples of each version.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
     sync::atomic::{AtomicU32, Ordering},
@@ -62,6 +62,9 @@ pub(super) struct LockEntry {
     /// Whether the user has accepted that this version cannot be erased.
     #[serde(rename = "x-unerasable", skip_serializing_if = "is_default")]
     pub(super) is_unerasable: bool,
+    /// The paths of the ordered maps whose loss of order the user has accepted.
+    #[serde(rename = "x-ordered-maps", skip_serializing_if = "is_default")]
+    pub(super) ordered_maps: BTreeSet<String>,
     /// Only the file's last version is kept up to date.
     #[serde(rename = "x-origin", skip_serializing_if = "is_default")]
     pub(super) origin: Origin,

@@ -16,6 +16,7 @@ mod exposure;
 mod file;
 mod git;
 mod line_set;
+mod map_order;
 mod metadata;
 mod patterns;
 mod probe;

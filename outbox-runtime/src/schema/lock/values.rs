@@ -14,6 +14,7 @@ use super::{
     decode::{Failure, is_same, masked, read, upcast},
     error::location,
     file::{LockEntry, LockFile, Sample},
+    map_order::check_map_order,
     upcasts::{CONTEXT_HELP, UpcastChecker},
 };
 use crate::{
@@ -71,6 +72,7 @@ impl ValueChecker<'_> {
             }
             if !changed_readers.contains(&version) {
                 self.check_round_trip(version, entry);
+                self.report(self.emitted(version).and_then(|latest| check_map_order(self.event_type, latest, entry)));
                 let Some(upcasts) = upcasts else { continue };
                 self.report(upcasts.check_rejected(self.event_type, &file.path, entry));
                 self.report(upcasts.check_ignored(self.event_type, entry));

@@ -206,7 +206,7 @@ async fn shown_schemas_have_titles_that_are_not_locked() {
 #[tokio::test]
 async fn keywords_of_the_lock_are_not_exported() {
     let locks = LockDir::new();
-    let locked = json!({ "type": "object", "x-accepted-changes": 1, "x-unerasable": true });
+    let locked = json!({ "type": "object", "x-accepted-changes": 1, "x-unerasable": true, "x-ordered-maps": ["a"] });
     write_first_version(&locks, "sold", &locked);
     let document = export(&locks).await;
     assert_eq!(document["components"]["schemas"]["sold.v1"], json!({ "type": "object", "title": "SoldV1" }));

@@ -7,6 +7,7 @@ mod export;
 mod exposure;
 mod git_baseline;
 mod lock;
+mod map_order;
 mod payloads;
 mod readers;
 mod upcasts;
