@@ -1,6 +1,9 @@
 //! Receiving webhooks that a provider repeats and reorders.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::{
+    iter::repeat_n,
+    sync::atomic::{AtomicI64, Ordering},
+};
 
 use futures_util::future::join_all;
 use outbox_runtime::{
@@ -50,6 +53,7 @@ struct Webhook {
 
 #[derive(Clone)]
 enum Change {
+    Checkout,
     TopUp(i64),
     Plan(String),
 }
@@ -60,8 +64,14 @@ async fn receive(db: &DatabaseConnection, webhook: Webhook) -> anyhow::Result<()
 }
 
 async fn apply(tx: &Tx, webhook: Webhook) -> anyhow::Result<()> {
-    let mut account = Account::load(tx, webhook.account_id).await?; // Other webhooks wait for this lock.
+    let id = webhook.account_id;
+    let mut account = match webhook.change {
+        Change::Checkout => Account::new(Model { id, credit_cents: 0, plan: "free".to_owned(), plan_changed_at: 0 }),
+        // Fails if the checkout has not arrived yet. Other webhooks wait for this lock.
+        _ => Account::load(tx, id).await?,
+    };
     match webhook.change {
+        Change::Checkout => {}
         Change::TopUp(cents) => {
             account.credit_cents += cents;
             account.emit(ToppedUp { cents });
@@ -79,34 +89,36 @@ async fn apply(tx: &Tx, webhook: Webhook) -> anyhow::Result<()> {
 // ANCHOR_END: receive
 
 // ANCHOR: fake
-/// Returns the webhooks as the provider might deliver them.
-fn deliveries(mut webhooks: Vec<Webhook>) -> Vec<Webhook> {
+/// Delivers the webhooks as the provider might, and retries those that fail.
+async fn deliver(mut webhooks: Vec<Webhook>, route: impl AsyncFn(Webhook) -> anyhow::Result<()>) -> anyhow::Result<()> {
     if should_fail("webhook order") {
         webhooks.reverse();
     }
-    if should_fail("webhook response") {
-        webhooks.extend_from_within(..);
+    let copies = if should_fail("webhook response") { 2 } else { 1 };
+    let mut failed = Vec::new();
+    for webhook in webhooks.into_iter().flat_map(|webhook| repeat_n(webhook, copies)) {
+        if route(webhook.clone()).await.is_err() {
+            failed.push(webhook);
+        }
     }
-    webhooks
+    for webhook in failed {
+        route(webhook).await?;
+    }
+    Ok(())
 }
 // ANCHOR_END: fake
 
-fn top_up_and_upgrade() -> Vec<Webhook> {
+fn customer_history() -> Vec<Webhook> {
     let webhook = |occurred_at: i64, change: Change| {
         let id = format!("evt_{occurred_at}");
         Webhook { id, account_id: 7, occurred_at, change }
     };
     vec![
+        webhook(0, Change::Checkout),
         webhook(1, Change::Plan("basic".to_owned())),
         webhook(2, Change::TopUp(500)),
         webhook(3, Change::Plan("pro".to_owned())),
     ]
-}
-
-async fn open_account(db: &TestDb) {
-    db.create_table(Entity).await;
-    let mut account = Account::new(Model { id: 7, credit_cents: 0, plan: "free".to_owned(), plan_changed_at: 0 });
-    account.save(&db.conn).await.unwrap();
 }
 
 async fn ignore(_: PlanChanged, _: Delivery, _: &Tx) -> anyhow::Result<()> {
@@ -118,13 +130,11 @@ async fn explore_receiver(
 ) -> Result<(), TestError> {
     explore(async || {
         let test_db = TestDb::new(Kind::Sqlite).await;
-        open_account(&test_db).await;
+        test_db.create_table(Entity).await;
         let app = TestService::new(service(&test_db).consumer("plans", |consumer| consumer.on(ignore))).await?;
         let db = test_db.conn.clone();
         // ANCHOR: test
-        for webhook in deliveries(top_up_and_upgrade()) {
-            receive(&db, webhook).await?;
-        }
+        deliver(customer_history(), async |webhook| receive(&db, webhook).await).await?;
         app.settle().await?;
         let account = Account::read(&db, 7).await?;
         assert_eq!(account.credit_cents, 500, "wrong credit");
@@ -143,7 +153,10 @@ async fn repeated_and_reordered_webhooks_give_the_same_account() {
 #[tokio::test]
 async fn receiver_without_a_key_fails_the_exploration() {
     async fn receive_without_key(db: &DatabaseConnection, webhook: Webhook) -> anyhow::Result<()> {
-        transact(db, async move |tx| apply(tx, webhook).await).await
+        match webhook.change {
+            Change::Checkout => receive(db, webhook).await,
+            _ => transact(db, async move |tx| apply(tx, webhook).await).await,
+        }
     }
     let error = explore_receiver(receive_without_key).await.unwrap_err();
     assert!(error.to_string().contains("wrong credit"), "{error}");
@@ -160,10 +173,21 @@ async fn receiver_that_uses_the_time_of_arrival_fails_the_exploration() {
     assert!(error.to_string().contains("wrong plan"), "{error}");
 }
 
+#[tokio::test]
+async fn receiver_that_drops_a_webhook_before_its_checkout_fails_the_exploration() {
+    async fn receive_if_known(db: &DatabaseConnection, webhook: Webhook) -> anyhow::Result<()> {
+        let is_known = Entity::find_by_id(webhook.account_id).one(db).await?.is_some();
+        if is_known || matches!(webhook.change, Change::Checkout) { receive(db, webhook).await } else { Ok(()) }
+    }
+    let error = explore_receiver(receive_if_known).await.unwrap_err();
+    assert!(error.to_string().contains("wrong credit"), "{error}");
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn concurrent_webhooks_give_the_same_account(db: TestDb) {
-    open_account(&db).await;
-    let webhooks = top_up_and_upgrade().into_iter().chain(top_up_and_upgrade());
+    db.create_table(Entity).await;
+    receive(&db.conn, customer_history().remove(0)).await.unwrap();
+    let webhooks = customer_history().into_iter().chain(customer_history());
     let requests: Vec<_> = webhooks.map(|webhook| Box::pin(receive(&db.conn, webhook))).collect();
     for result in join_all(requests).await {
         result.unwrap();
