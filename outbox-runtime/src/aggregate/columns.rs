@@ -223,14 +223,9 @@ impl Columns {
         is_replaced: impl Fn(usize) -> bool,
     ) -> Option<String> {
         let (_, (_, name)) = row.values().zip(&self.names).enumerate().find(|(column, (value, _))| {
-            // Decimals and the types of the `time` crate are only available as SQL literals.
-            let is_in_literal = || {
-                (self.is_time(*column) || self.is_decimal(*column))
-                    && placeholders.is_in_text(value.to_string().trim_matches('\''))
-            };
             !is_replaced(*column)
                 && loaded.is_none_or(|loaded| loaded.get(*column) != *value)
-                && (placeholders.is_in_column(value) || is_in_literal())
+                && placeholders.is_in_column(value)
         })?;
         Some(format!("column `{}.{name}`", self.table))
     }

@@ -230,6 +230,16 @@ fn as_number(value: &Value) -> Option<i128> {
     if let Value::Uuid(Some(id)) = value { i128::try_from(id.as_u128()).ok() } else { integer(value) }
 }
 
+/// Returns the SQL literal without its quotes. The variants of decimals and of the `time` crate depend on SeaORM's
+/// features, so only their literals are available.
+fn literal(value: &Value) -> String {
+    match value {
+        // sea-query panics for a character outside ASCII.
+        Value::Char(letter) => letter.iter().collect(),
+        _ => value.to_string().trim_matches('\'').to_owned(),
+    }
+}
+
 /// Returns the number of a placeholder from [`Generated::generated`], unless it is a time.
 fn issued_number(value: &Value) -> Option<i128> {
     let (series, number) = match value {
@@ -240,8 +250,7 @@ fn issued_number(value: &Value) -> Option<i128> {
         Value::BigUnsigned(_) => (&U64, as_number(value)),
         Value::Uuid(_) => (&UUID, as_number(value)),
         Value::String(text) => (&I64, text.as_ref()?.strip_prefix(TEXT_PREFIX)?.parse().ok()),
-        // The variants of decimals depend on SeaORM's features, so only the SQL literal is available.
-        _ => (&I64, value.to_string().parse().ok()),
+        _ => (&I64, literal(value).parse().ok()),
     };
     number.filter(|number| series.age(*number).is_some())
 }
@@ -260,12 +269,9 @@ fn is_generated_time(value: &Value) -> bool {
     match value {
         Value::ChronoDateTimeLocal(Some(time)) => *time == TIME,
         Value::ChronoDateTimeWithTimeZone(Some(time)) => *time == TIME,
-        // The SQL literal also covers the types of optional crates.
-        _ => {
-            let literal = value.to_string();
-            let time_of_day = literal.trim_matches('\'').strip_prefix(DATE_TEXT);
-            time_of_day.is_some_and(|time| time.is_empty() || time.trim().starts_with("12:00:00"))
-        }
+        _ => literal(value)
+            .strip_prefix(DATE_TEXT)
+            .is_some_and(|time| time.is_empty() || time.trim().starts_with("12:00:00")),
     }
 }
 
@@ -308,8 +314,22 @@ impl Placeholders {
             Value::ChronoDateTimeLocal(Some(time)) => is_derived_time(time),
             Value::ChronoDate(Some(date)) => is_derived_time(date),
             Value::Double(Some(float)) => is_rounded_copy(*float),
-            value => as_number(value).is_some_and(|number| self.contains(number)),
+            Value::Bytes(Some(bytes)) => self.is_in_bytes(bytes),
+            #[cfg(feature = "postgres")]
+            Value::Array(_, Some(items)) => items.iter().any(|item| self.is_in_column(item)),
+            value => match as_number(value) {
+                Some(number) => self.contains(number),
+                None => self.is_in_text(&literal(value)),
+            },
         }
+    }
+
+    /// Searches text, or compares the whole value with a binary `i64` or UUID.
+    fn is_in_bytes(&self, bytes: &[u8]) -> bool {
+        let integers = <[u8; 8]>::try_from(bytes).map(|bytes| [i64::from_be_bytes(bytes), i64::from_le_bytes(bytes)]);
+        integers.into_iter().flatten().any(|number| self.contains(number.into()))
+            || Uuid::from_slice(bytes).is_ok_and(|id| self.is_in_column(&id.into()))
+            || str::from_utf8(bytes).is_ok_and(|text| self.is_in_text(text))
     }
 
     pub(super) fn is_in_json(&self, json: &Json) -> bool {
@@ -389,6 +409,18 @@ mod tests {
             "-",
             "2139062143"
         ])));
+    }
+
+    #[test]
+    fn copies_are_found_in_bytes() {
+        let (number, id, search) = (i64::generated(), Uuid::generated(), Placeholders::default());
+        let text = format!("/7/{number}");
+        for bytes in [&number.to_be_bytes()[..], &number.to_le_bytes(), id.as_bytes(), text.as_bytes()] {
+            assert!(search.is_in_column(&bytes.to_vec().into()), "{bytes:?}");
+        }
+        for data in [Value::from(vec![0xff_u8; 8]), vec![0_u8; 16].into(), 'é'.into()] {
+            assert!(!search.is_in_column(&data) && !is_generated(&data), "{data:?}");
+        }
     }
 
     #[test]

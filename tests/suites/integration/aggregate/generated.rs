@@ -536,3 +536,46 @@ fn listed_key_of_zero_is_refused() {
     let error = preview(Diary::new(board::Model { id: 0, ..board::new_row() })).err().unwrap();
     assert!(matches!(&error, SaveError::Key { problem, .. } if problem.contains("generated()")), "{error}");
 }
+
+mod folder {
+    use outbox_runtime::prelude::*;
+    use sea_orm::entity::prelude::*;
+
+    #[aggregate(root = Folder, name = "generated_folder")]
+    #[derive(Clone, Debug, Default, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "folders")]
+    pub struct Model {
+        #[sea_orm(primary_key)]
+        pub id: i64,
+        pub path: Vec<i64>,
+        pub links: Option<Vec<String>>,
+        pub weights: Vec<Decimal>,
+        pub token: Vec<u8>,
+    }
+
+    #[derive(Clone, Copy, Debug, EnumIter, DeriveRelation)]
+    pub enum Relation {}
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[databases(postgres)]
+async fn placeholder_in_an_array_or_in_bytes_fails_the_save(db: TestDb) {
+    db.run(
+        "CREATE TABLE folders (id bigserial PRIMARY KEY, path bigint[], links text[], weights numeric[], token bytea)",
+    )
+    .await;
+    let id = i64::generated();
+    let row = || folder::Model { id, path: vec![7], ..folder::Model::default() };
+    for (column, copy) in [
+        ("folders.path", folder::Model { path: vec![7, id], ..row() }),
+        ("folders.links", folder::Model { links: Some(vec![format!("/folders/{id}")]), ..row() }),
+        ("folders.weights", folder::Model { weights: vec![id.into()], ..row() }),
+        ("folders.token", folder::Model { token: id.to_be_bytes().to_vec(), ..row() }),
+    ] {
+        let result = folder::Folder::new(copy).save(&db.conn).await;
+        assert_error!(result, Err(SaveError::Invalid), column, "the placeholder");
+    }
+    assert_eq!(db.rows("folders").await, 0);
+    assert_eq!(folder::Folder::new(row()).save(&db.conn).await.unwrap().model.path, [7]);
+}
