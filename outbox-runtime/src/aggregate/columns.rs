@@ -9,12 +9,12 @@ use sea_orm::{
 
 use super::{
     error::WriteError,
-    placeholder::{Placeholders, is_generated, is_generated_key},
+    placeholder::{Placeholder, Placeholders, is_generated, is_generated_key, is_issued},
     untyped::{UntypedRow, integer},
 };
 
-/// The name of a field in `generated(…)`, and whether its type has a placeholder.
-pub(super) type ListedField = (&'static str, bool);
+/// The name of a field in `generated(…)`, and the placeholder of its type.
+pub(super) type ListedField = (&'static str, Placeholder);
 
 pub(super) const DEFAULT_KEY: &str = "a generated key is 0, nil or empty, which is not a placeholder; use \
                                       `Generated::generated()`, or supply a real key";
@@ -26,7 +26,9 @@ pub(super) struct Columns {
     pub(super) key: Vec<usize>,
     /// The columns in `generated(…)`.
     pub(super) generated: Vec<usize>,
-    /// The columns in `generated(…)` whose types have no `generated()`.
+    /// The columns in `generated(…)` whose placeholder is their type's `Default`, and that value.
+    defaults: Vec<(usize, Value)>,
+    /// The columns in `generated(…)` that no value can leave to the database.
     without_placeholder: Vec<usize>,
     pub(super) decimals: Vec<DecimalColumn>,
     pub(super) is_auto_increment: bool,
@@ -79,10 +81,22 @@ impl Columns {
 
     /// Marks the columns of the fields in `generated(…)`.
     pub(super) fn with_generated(mut self, fields: &[ListedField]) -> Result<Self, &'static str> {
-        for &(field, has_placeholder) in fields {
+        for &(field, placeholder) in fields {
             let column = self.of_field(field)?;
             self.generated.push(column);
-            self.without_placeholder.extend((!has_placeholder).then_some(column));
+            match placeholder {
+                Placeholder::Generated => {}
+                // A listed key may be supplied, so its default is data.
+                _ if self.key.contains(&column) => {}
+                Placeholder::Default(value) if self.nullable.contains(&column) => {
+                    self.defaults.push((column, value().as_null()));
+                }
+                // Otherwise enabling the feature for decimals would change the meaning of zero.
+                Placeholder::Default(value) if !(self.is_decimal(column) && value().to_string() == "0") => {
+                    self.defaults.push((column, value()));
+                }
+                Placeholder::Default(_) | Placeholder::Missing => self.without_placeholder.push(column),
+            }
         }
         Ok(self)
     }
@@ -132,9 +146,15 @@ impl Columns {
 
     pub(super) fn is_placeholder(&self, column: usize, value: &Value) -> bool {
         if !self.generated.contains(&column) {
-            return is_generated_key(value);
+            return if self.is_auto_increment { is_issued(value) } else { is_generated_key(value) };
         }
-        is_generated(value) || (self.without_placeholder.contains(&column) && *value == value.as_null())
+        is_generated(value)
+            || (self.key.contains(&column) && is_issued(value))
+            || self.default_of(column) == Some(value)
+    }
+
+    fn default_of(&self, column: usize) -> Option<&Value> {
+        self.defaults.iter().find(|(index, _)| *index == column).map(|(_, value)| value)
     }
 
     pub(super) fn is_time(&self, column: usize) -> bool {
@@ -157,16 +177,16 @@ impl Columns {
         } else {
             ""
         };
-        let remedy = if !self.without_placeholder.contains(&column) {
+        let remedy = if let Some(default) = self.default_of(column) {
+            if default.is_some() { "set it to `Default::default()`" } else { "set it to `None`" }
+        } else if !self.without_placeholder.contains(&column) {
             "set it to `Generated::generated()`"
-        } else if self.nullable.contains(&column) {
-            "set it to `None`"
         } else if self.is_time(column) {
             "convert `SystemTime::generated()`"
         } else if self.is_decimal(column) {
             "its type needs a placeholder, which the features `rust_decimal` and `bigdecimal` add for decimals"
         } else {
-            "its type needs a placeholder, which only a newtype can take from its inner type"
+            "wrap `Generated::generated()` in a newtype, or implement `Default` for any other type and use that"
         };
         Some(format!(
             "`{}.{}` is listed in `generated`, but holds no placeholder; {warning}if the application chooses its value, remove \

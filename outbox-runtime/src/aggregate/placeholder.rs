@@ -5,11 +5,12 @@
 //!
 //! Suppose that `credits DEFAULT 100` is listed in `generated`, and zero left it to the database. A member who should
 //! start with 0 would get 100, and an event that copied the zero would contradict its row. A placeholder must therefore
-//! differ from all data, and an insert refuses every other value in a listed column. The exception is `None` in a column
-//! whose type has no placeholder.
+//! differ from all data, and an insert refuses every other value in a listed column. A type such as `bool` has no value
+//! to spare, so its `Default` serves instead, and copies of that are not detected.
 //!
 //! Each integer type has a range of placeholders, far from ordinary keys and from limits such as `MIN`. Data can still
-//! fall into that range, so a value only counts if this process has issued it.
+//! fall into that range, so a value only counts if this process has issued it. The ranges of `i8`, `u8` and `u16` are
+//! too close to ordinary data, so their values only count in a key that the database generates.
 //!
 //! Text and decimals contain a placeholder of `i64`, so the same search finds their copies. Text also has a prefix,
 //! which tells it from a copy such as `id.to_string()`.
@@ -36,8 +37,8 @@ use super::untyped::integer;
 /// `Decimal` requires the feature `rust_decimal`, and `BigDecimal` the feature `bigdecimal`. For a timestamp of the
 /// `time` crate, convert `SystemTime::generated()`. For a newtype, wrap the placeholder of its inner type.
 ///
-/// If a type has no placeholder, such as `bool` or an enum, `None` leaves a nullable column to the database. For any
-/// other column, set the value in Rust, or insert an `ActiveModel` and call [`append`](super::Append::append).
+/// If a type does not implement this trait, its `Default` leaves a column in `generated(…)` to the database. Examples are
+/// `false`, and `None` for an `Option<bool>`. This also applies to `i8`, `u8` and `u16`, unless the column is a key.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -55,11 +56,12 @@ use super::untyped::integer;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no placeholder",
     note = "for a decimal, enable the feature `rust_decimal` or `bigdecimal` of `outbox-runtime`",
-    note = "for a nullable column, use `None`",
-    note = "otherwise set the value in Rust and remove the column from `generated(…)`, or insert an `ActiveModel` and \
-            call `append`"
+    note = "otherwise list the column in `generated(…)`, and use `Default::default()`"
 )]
 pub trait Generated {
+    #[doc(hidden)]
+    const __OUTSIDE_KEY: Placeholder = Placeholder::Generated;
+
     /// Returns a placeholder for a new root or child. `save` leaves its column to the database, provided that it is a
     /// key or is listed in `generated(…)`.
     ///
@@ -74,34 +76,71 @@ pub trait Generated {
 
 /// For a nullable column, in which `None` is an ordinary value.
 impl<T: Generated> Generated for Option<T> {
+    const __OUTSIDE_KEY: Placeholder = T::__OUTSIDE_KEY;
+
     fn generated() -> Self {
         Some(T::generated())
     }
 }
 
-/// Tells generated code whether the type of a field implements [`Generated`].
+/// The value that leaves a column in `generated(…)` to the database.
+#[derive(Clone, Copy, Debug)]
+pub enum Placeholder {
+    /// A result of [`Generated::generated`].
+    Generated,
+    /// The result of this function, or `NULL` if the column is nullable.
+    Default(fn() -> Value),
+    /// The type implements neither trait.
+    Missing,
+}
+
+fn default_value<T: Default + Into<Value>>() -> Value {
+    T::default().into()
+}
+
+/// Tells generated code the [`Placeholder`] of a field's type.
 ///
 /// A `Value` cannot show this, because an enum or a newtype looks like the text or integer that stores it. If the bound
-/// of the inherent method does not hold, the call resolves to that of [`OtherType`].
+/// of the inherent method does not hold, the call resolves to that of [`DefaultType`], and then of [`OtherType`].
 #[derive(derive_more::Debug)]
 #[debug("FieldType")]
-pub struct FieldType<T>(PhantomData<T>);
+pub struct FieldType<T>(DefaultType<T>);
 
 impl<T> FieldType<T> {
     /// Infers the type from a function that borrows the field.
     pub fn of<M>(_: fn(&M) -> &T) -> Self {
-        Self(PhantomData)
+        Self(DefaultType(PhantomData))
     }
 }
 
 impl<T: Generated> FieldType<T> {
-    /// Returns `true`.
-    pub fn has_placeholder(&self) -> bool {
-        true
+    /// Returns the placeholder of a column that is not a key.
+    pub fn placeholder(&self) -> Placeholder {
+        T::__OUTSIDE_KEY
     }
 }
 
 impl<T> Deref for FieldType<T> {
+    type Target = DefaultType<T>;
+
+    fn deref(&self) -> &DefaultType<T> {
+        &self.0
+    }
+}
+
+/// A type that does not implement [`Generated`].
+#[derive(derive_more::Debug)]
+#[debug("DefaultType")]
+pub struct DefaultType<T>(PhantomData<T>);
+
+impl<T: Default + Into<Value>> DefaultType<T> {
+    /// Returns [`Placeholder::Default`].
+    pub fn placeholder(&self) -> Placeholder {
+        Placeholder::Default(default_value::<T>)
+    }
+}
+
+impl<T> Deref for DefaultType<T> {
     type Target = OtherType;
 
     fn deref(&self) -> &OtherType {
@@ -109,14 +148,14 @@ impl<T> Deref for FieldType<T> {
     }
 }
 
-/// A type that does not implement [`Generated`].
+/// A type that implements neither [`Generated`] nor `Default`.
 #[derive(Clone, Copy, Debug)]
 pub struct OtherType;
 
 impl OtherType {
-    /// Returns `false`.
-    pub fn has_placeholder(&self) -> bool {
-        false
+    /// Returns [`Placeholder::Missing`].
+    pub fn placeholder(&self) -> Placeholder {
+        Placeholder::Missing
     }
 }
 
@@ -150,6 +189,9 @@ impl Series {
 
 const LONG: u64 = 1 << 32;
 
+static I8: Series = Series::new(-127, 9, 3, 0);
+static U8: Series = Series::new(227, 9, 3, 0);
+static U16: Series = Series::new(61_447, 570, 7, 0);
 static I16: Series = Series::new(-32_749, 2_340, 7, 0);
 static I32: Series = Series::new(-2_139_062_143, 1 << 20, 251, 256);
 static U32: Series = Series::new(4_000_000_007, 1 << 20, 251, 256);
@@ -161,8 +203,10 @@ static UUID: Series = Series::new(0x0000_0000_fefe_8efe_befe_fefe_0000_0000, LON
 const UUID_PREFIXES: [&str; 2] = ["00000000-fefe-8efe-befe-fefe", "00000000fefe8efebefefefe"];
 
 macro_rules! generated_key {
-    ($($ty:ty => $series:ident),*) => {$(
+    ($outside_key:expr; $($ty:ty => $series:ident),*) => {$(
         impl Generated for $ty {
+            const __OUTSIDE_KEY: Placeholder = $outside_key;
+
             fn generated() -> Self {
                 Self::try_from($series.issue()).unwrap_or_default()
             }
@@ -170,7 +214,8 @@ macro_rules! generated_key {
     )*};
 }
 
-generated_key!(i16 => I16, i32 => I32, u32 => U32, i64 => I64, u64 => U64);
+generated_key!(Placeholder::Default(default_value::<Self>); i8 => I8, u8 => U8, u16 => U16);
+generated_key!(Placeholder::Generated; i16 => I16, i32 => I32, u32 => U32, i64 => I64, u64 => U64);
 
 impl Generated for Uuid {
     fn generated() -> Self {
@@ -243,6 +288,9 @@ fn literal(value: &Value) -> String {
 /// Returns the number of a placeholder from [`Generated::generated`], unless it is a time.
 fn issued_number(value: &Value) -> Option<i128> {
     let (series, number) = match value {
+        Value::TinyInt(_) => (&I8, as_number(value)),
+        Value::TinyUnsigned(_) => (&U8, as_number(value)),
+        Value::SmallUnsigned(_) => (&U16, as_number(value)),
         Value::SmallInt(_) => (&I16, as_number(value)),
         Value::Int(_) => (&I32, as_number(value)),
         Value::Unsigned(_) => (&U32, as_number(value)),
@@ -255,13 +303,18 @@ fn issued_number(value: &Value) -> Option<i128> {
     number.filter(|number| series.age(*number).is_some())
 }
 
-/// Returns whether `value` is from [`Generated::generated`].
+/// Returns whether `value` is from [`Generated::generated`], and is not plausible as data.
 pub(super) fn is_generated(value: &Value) -> bool {
     is_generated_key(value) || is_generated_time(value)
 }
 
 /// Returns whether `value` is a placeholder that differs from all others, and can therefore identify a row.
 pub(super) fn is_generated_key(value: &Value) -> bool {
+    !matches!(value, Value::TinyInt(_) | Value::TinyUnsigned(_) | Value::SmallUnsigned(_)) && is_issued(value)
+}
+
+/// Like [`is_generated_key`], but includes the small integers.
+pub(super) fn is_issued(value: &Value) -> bool {
     issued_number(value).is_some()
 }
 
@@ -473,6 +526,15 @@ mod tests {
         check::<u32>();
         check::<i64>();
         check::<u64>();
+    }
+
+    #[test]
+    fn small_integers_are_only_placeholders_in_a_generated_key() {
+        for _ in 0..600 {
+            for value in [Value::from(i8::generated()), u8::generated().into(), u16::generated().into()] {
+                assert!(is_issued(&value) && !is_generated(&value), "{value}");
+            }
+        }
     }
 
     #[test]

@@ -383,11 +383,11 @@ struct FlaggedProfile {
 }
 
 #[test]
-fn borrowed_key_and_a_type_without_a_placeholder_are_refused() {
+fn borrowed_key_and_a_supplied_bool_are_refused() {
     let borrowed = Profile::new(profile::Model { user_id: i64::generated(), active: true });
-    let flagged = FlaggedProfile::new(profile::Model { user_id: 1, active: false });
+    let flagged = FlaggedProfile::new(profile::Model { user_id: 1, active: true });
     assert!(loaded(borrowed).unwrap_err().to_string().contains("not auto-incremented"));
-    assert_error!(preview(flagged), Err(SaveError::Refused), "`profiles.active`", "needs a placeholder", "`append`");
+    assert_error!(preview(flagged), Err(SaveError::Refused), "`profiles.active`", "`Default::default()`", "`append`");
 }
 
 #[test]
@@ -578,4 +578,95 @@ async fn placeholder_in_an_array_or_in_bytes_fails_the_save(db: TestDb) {
     }
     assert_eq!(db.rows("folders").await, 0);
     assert_eq!(folder::Folder::new(row()).save(&db.conn).await.unwrap().model.path, [7]);
+}
+
+mod parcel {
+    use outbox_runtime::prelude::*;
+    use sea_orm::entity::prelude::*;
+
+    use crate::aggregate::fixtures::board::Noted;
+
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, EnumIter, DeriveActiveEnum)]
+    #[sea_orm(rs_type = "String", db_type = "Text")]
+    pub enum Size {
+        #[default]
+        #[sea_orm(string_value = "small")]
+        Small,
+        #[sea_orm(string_value = "large")]
+        Large,
+    }
+
+    #[aggregate(root = Parcel, name = "computed_parcel", events(Noted), generated(is_heavy, kilos, size))]
+    #[derive(Clone, Debug, Default, PartialEq, DeriveEntityModel)]
+    #[sea_orm(table_name = "computed_parcels")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub id: i64,
+        pub grams: i64,
+        pub is_heavy: bool,
+        pub kilos: f64,
+        pub size: Size,
+    }
+
+    #[derive(Clone, Copy, Debug, EnumIter, DeriveRelation)]
+    pub enum Relation {}
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn default_leaves_a_computed_column_without_generated_to_the_database(db: TestDb) {
+    db.run(
+        "CREATE TABLE computed_parcels (id bigint PRIMARY KEY, grams bigint NOT NULL,
+           is_heavy boolean GENERATED ALWAYS AS (grams > 1000) STORED,
+           kilos double precision GENERATED ALWAYS AS (grams / 1000.0) STORED,
+           size varchar(9) GENERATED ALWAYS AS (CASE WHEN grams > 1000 THEN 'large' ELSE 'small' END) STORED)",
+    )
+    .await;
+    let mut root = parcel::Parcel::new(parcel::Model { id: 1, grams: 1_500, ..parcel::Model::default() });
+    root.emit_with(|stored| text(stored.is_heavy.to_string()));
+    let stored = root.save(&db.conn).await.unwrap().model;
+    assert_eq!(stored, parcel::Model { id: 1, grams: 1_500, is_heavy: true, kilos: 1.5, size: parcel::Size::Large });
+    assert_eq!(events(&db).await, [text("true".into())]);
+
+    root.grams = 500;
+    let stored = root.save(&db.conn).await.unwrap().model;
+    assert_eq!(stored, parcel::Model { id: 1, grams: 500, kilos: 0.5, ..parcel::Model::default() });
+}
+
+mod gate {
+    use outbox_runtime::prelude::*;
+    use sea_orm::entity::prelude::*;
+
+    use crate::aggregate::fixtures::board::Noted;
+
+    #[aggregate(root = Gate, name = "small_gate", events(Noted), generated(lanes, floor))]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "gates")]
+    pub struct Model {
+        #[sea_orm(primary_key)]
+        pub id: u16,
+        pub lanes: u8,
+        pub floor: Option<i8>,
+    }
+
+    #[derive(Clone, Copy, Debug, EnumIter, DeriveRelation)]
+    pub enum Relation {}
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[databases(sqlite, mariadb)]
+async fn small_integer_has_a_placeholder_in_a_key_and_uses_its_default_elsewhere(db: TestDb) {
+    let key = db.by_kind("integer PRIMARY KEY", "", "smallint unsigned AUTO_INCREMENT PRIMARY KEY");
+    db.run(&format!("CREATE TABLE gates (id {key}, lanes tinyint unsigned DEFAULT 2, floor tinyint DEFAULT 3)")).await;
+    let mut root = gate::Gate::new(gate::Model { id: u16::generated(), lanes: 0, floor: None });
+    let mut copying = root.clone();
+    copying.emit(number(root.id.into()));
+    assert_error!(copying.save(&db.conn).await, Err(SaveError::Invalid), "the placeholder");
+
+    root.emit_with(|stored| number(stored.id.into()));
+    let saved = root.save(&db.conn).await.unwrap();
+    assert_eq!((saved.aggregate_id.as_str(), saved.model), ("1", gate::Model { id: 1, lanes: 2, floor: Some(3) }));
+    assert_eq!(events(&db).await, [number(1)]);
 }
