@@ -64,7 +64,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Board {
                             ::outbox_runtime::__private::FieldType::of(|
                                     __model: &Self::Model|
                                 &__model.views)
-                                .has_placeholder(),
+                                .placeholder(),
                         ),
                     ],
                     __fields,
@@ -615,7 +615,7 @@ impl ::outbox_runtime::aggregate::Child for List {
                                         Self::Model,
                                     >>::Model|
                                 &__model.r#type)
-                                .has_placeholder(),
+                                .placeholder(),
                         ),
                     ],
                 ),

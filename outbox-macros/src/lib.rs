@@ -262,7 +262,7 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time. The
 ///   name has up to 50 characters.
 /// - `generated(a, b)`: columns that the database supplies at an insert, and that the save reads back. In a new row, give
-///   each `Generated::generated()`, or `None` if its type has no such placeholder. Any other value fails the save, except
+///   each `Generated::generated()`, or the `Default` of a type that lacks it. Any other value fails the save, except
 ///   in a key. A key that holds `generated()` need not be listed. `emit_with` puts the stored values in an event.
 /// - `silent(…)`: the changes that need no event. Under a `TestService`, any other change to a stored root or child, and
 ///   any delete, fails the test unless its transaction has an event, a scheduled timer or an erasure of that aggregate. It

@@ -102,11 +102,11 @@ fn position_check(model: &TokenStream, column: &Ident, krate: &TokenStream) -> T
     }
 }
 
-/// Generates a slice with the name of each field in `generated(…)`, and whether its type has a placeholder.
+/// Generates a slice with the name of each field in `generated(…)`, and the placeholder of its type.
 pub(super) fn listed_fields(model: &TokenStream, generated: &[Ident], krate: &TokenStream) -> TokenStream {
     let names = generated.iter().map(column_name);
     quote! {
-        &[#((#names, #krate::__private::FieldType::of(|__model: &#model| &__model.#generated).has_placeholder())),*]
+        &[#((#names, #krate::__private::FieldType::of(|__model: &#model| &__model.#generated).placeholder())),*]
     }
 }
 

@@ -293,8 +293,8 @@ fn restore_unset(relation: &Relation, row: &mut UntypedRow, old: &Old, parent: &
             ));
         } else if is_placeholder {
             return Err(relation.columns.error(
-                "a `generated` column of a stored child was set to `None`, which is its placeholder; copy the stored \
-                 value into the new model, or remove the column from `generated`",
+                "a `generated` column of a stored child was set to `None` or the default that is its placeholder; \
+                 copy the stored value into the new model, or remove the column from `generated`",
             ));
         }
     }

@@ -58,6 +58,8 @@ pub(in crate::aggregate) fn generate(
             Value::ChronoDate(_) => Some(now.date_naive().into()),
             value if !columns.key.contains(&column) => is_generated_key(&value).then(|| value.dummy_value()),
             Value::String(_) => Some(last_key.to_string().into()),
+            #[cfg(feature = "rust_decimal")]
+            Value::Decimal(_) => Some(sea_orm::prelude::Decimal::from(*last_key).into()),
             value => integer_like(&value, *last_key),
         };
         value.map_or(Ok(()), |value| row.set(column, value))?;
