@@ -16,7 +16,9 @@ use crate::event::MAX_AGGREGATE_ID;
 pub(crate) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String, SaveError> {
     let unsupported = |found: &Value| SaveError::Key {
         aggregate,
-        problem: format!("unsupported key type {found:?}; use an integer, text, UUID, binary or timestamp key"),
+        problem: format!(
+            "unsupported key type {found:?}; use an integer, decimal, text, UUID, binary or timestamp key"
+        ),
     };
     let mut parts = Vec::new();
     for value in key {
@@ -53,8 +55,19 @@ fn encode_part(value: &Value) -> Option<String> {
         Value::Uuid(Some(id)) => id.to_string(),
         Value::Enum(OptionEnum::Some(e)) => e.value.to_string(),
         Value::Bytes(Some(bytes)) => hex::encode(bytes),
-        other => return encode_temporal(&other.to_string()),
+        Value::Float(_) | Value::Double(_) => return None,
+        other => {
+            let literal = other.to_string();
+            return encode_decimal(&literal).or_else(|| encode_temporal(&literal));
+        }
     })
+}
+
+/// Removes the trailing zeros of a decimal's SQL literal, because its column can add them.
+fn encode_decimal(literal: &str) -> Option<String> {
+    let text = if literal.contains('.') { literal.trim_end_matches('0').trim_end_matches('.') } else { literal };
+    let is_decimal = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'-' | b'.'));
+    is_decimal.then(|| if text == "-0" { "0" } else { text }.to_owned())
 }
 
 /// Converts the SQL literal of a date, time or timestamp to ISO 8601.
@@ -75,6 +88,14 @@ fn encode_temporal(literal: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn equal_decimals_have_one_encoding() {
+        for (literal, expected) in [("42", "42"), ("420.00", "420"), ("-0.50", "-0.5"), ("-0.0", "0"), ("100", "100")] {
+            assert_eq!(encode_decimal(literal).as_deref(), Some(expected));
+        }
+        assert_eq!(["NULL", "1E+20", "'2026-03-01'"].map(encode_decimal), [None, None, None]);
+    }
 
     #[test]
     fn temporal_keys_have_one_encoding() -> Result<(), chrono::ParseError> {

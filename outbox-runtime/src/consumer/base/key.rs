@@ -10,8 +10,8 @@ use uuid::Uuid;
 /// A primary key that can be decoded from an aggregate ID, as by
 /// [`Delivery::aggregate_key`](crate::Delivery::aggregate_key).
 ///
-/// Implemented for SeaORM's column types, including derived enums and newtypes, and for tuples of them. Dates and times
-/// decode only into the types of `chrono`. The compiler infers `Shape`, which keeps the implementations apart.
+/// Implemented for SeaORM's column types, including derived enums and newtypes, and for tuples of them. The compiler
+/// infers `Shape`, which keeps the implementations apart.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be decoded from an aggregate ID",
     note = "use the type of the primary key column, or a tuple for a composite key"
@@ -76,7 +76,8 @@ composite_keys! {
 
 /// Offers `T` each value that is encoded as `text`. `T` accepts only its own variant of [`Value`].
 fn decode_part<T: ValueType>(text: &str) -> Option<T> {
-    candidates(text, T::enum_type_name()).into_iter().find_map(|value| <T as ValueType>::try_from(value).ok())
+    let accept = |values: Vec<Value>| values.into_iter().find_map(|value| <T as ValueType>::try_from(value).ok());
+    accept(candidates(text, T::enum_type_name())).or_else(|| accept(optional::candidates(text)))
 }
 
 fn candidates(text: &str, enum_name: Option<&'static str>) -> Vec<Value> {
@@ -109,4 +110,49 @@ fn candidates(text: &str, enum_name: Option<&'static str>) -> Vec<Value> {
 
 fn parse<T: std::str::FromStr + Into<Value>>(text: &str) -> Option<Value> {
     text.parse::<T>().ok().map(Into::into)
+}
+
+/// Decodes the types that SeaORM only has if the application enables their features.
+///
+/// This crate cannot test for those features. Instead, an import of SeaORM's prelude shadows the aliases below with
+/// the types that exist. The remaining aliases yield no new value.
+#[allow(dead_code, reason = "an alias is unused if SeaORM has its type")]
+mod optional {
+    use chrono::{Datelike as _, NaiveDate, NaiveDateTime, NaiveTime, Timelike as _};
+    use serde::de::DeserializeOwned;
+
+    use super::parse;
+
+    type Decimal = bool;
+    type BigDecimal = bool;
+    type TimeDate = bool;
+    type TimeTime = bool;
+    type TimeDateTime = bool;
+    type TimeDateTimeWithTimeZone = bool;
+
+    pub(super) fn candidates(text: &str) -> Vec<sea_orm::Value> {
+        use sea_orm::prelude::*;
+
+        let date = |date: NaiveDate| vec![i64::from(date.year()), date.ordinal().into()];
+        let time =
+            |time: NaiveTime| [time.hour(), time.minute(), time.second(), time.nanosecond()].map(i64::from).to_vec();
+        let both = |at: NaiveDateTime| [date(at.date()), time(at.time())].concat();
+        let instant = chrono::DateTime::parse_from_rfc3339(text).ok();
+        let values: [Option<Value>; 6] = [
+            parse::<Decimal>(text),
+            parse::<BigDecimal>(text),
+            text.parse().ok().map(date).and_then(from_parts::<TimeDate>),
+            text.parse().ok().map(time).and_then(from_parts::<TimeTime>),
+            text.parse().ok().map(both).and_then(from_parts::<TimeDateTime>),
+            instant
+                .map(|at| [both(at.naive_utc()), vec![0; 3]].concat())
+                .and_then(from_parts::<TimeDateTimeWithTimeZone>),
+        ];
+        values.into_iter().flatten().collect()
+    }
+
+    /// The types of `time` deserialize from their numbers with any features, but from text only with an optional one.
+    fn from_parts<T: DeserializeOwned + Into<sea_orm::Value>>(parts: Vec<i64>) -> Option<sea_orm::Value> {
+        serde_json::from_value::<T>(parts.into()).ok().map(Into::into)
+    }
 }

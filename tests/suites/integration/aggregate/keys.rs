@@ -1,7 +1,11 @@
 //! Conversion of primary keys to aggregate IDs.
 
 use chrono::DateTime;
-use outbox_runtime::{aggregate, aggregate::SaveError, testing::loaded};
+use outbox_runtime::{
+    aggregate,
+    aggregate::{Generated as _, SaveError},
+    testing::loaded,
+};
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{
@@ -19,6 +23,7 @@ use outbox_test_support::{
         tally::Tally,
     },
 };
+use sea_orm::prelude::Decimal;
 use uuid::Uuid;
 
 fn parcel(id: &str) -> Parcel {
@@ -188,4 +193,49 @@ async fn only_a_new_root_can_change_its_key(db: TestDb) {
         assert!(matches!(stored.delete(&db.conn).await, Err(SaveError::Key { .. })));
     }
     assert_eq!(db.texts("SELECT taken_by FROM seats").await, ["x", "x"]);
+}
+
+mod meter {
+    use sea_orm::entity::prelude::*;
+
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "meters")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false, column_type = "Decimal(Some((20, 0)))")]
+        pub id: Decimal,
+        pub site: String,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[aggregate(name = "decimal_meter", events(Empty))]
+#[derive(Clone, Debug)]
+struct Meter {
+    row: meter::Model,
+}
+
+fn new_meter(id: Decimal) -> Meter {
+    Meter::new(meter::Model { id, site: String::new() })
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn decimal_key_has_one_aggregate_id_with_any_scale(db: TestDb) {
+    let key = db.by_kind("real", "numeric(20, 0)", "numeric(20, 0)");
+    db.run(&format!("CREATE TABLE meters (id {key} PRIMARY KEY, site text)")).await;
+    let mut root = new_meter(Decimal::new(4_200, 2));
+    for sequence in [1, 2] {
+        let saved = root.emit(Empty {}).save(&db.conn).await.unwrap();
+        assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), ("42", sequence));
+    }
+    assert_eq!(root.emit(Empty {}).delete(&db.conn).await.unwrap().aggregate_id, "42");
+}
+
+#[databases(postgres)]
+async fn decimal_key_is_generated(db: TestDb) {
+    db.run("CREATE TABLE meters (id numeric(20, 0) PRIMARY KEY DEFAULT 42, site text)").await;
+    let mut root = new_meter(Decimal::generated());
+    assert!(loaded(root.clone()).unwrap().id > Decimal::ZERO);
+    assert_eq!(root.emit(Empty {}).save(&db.conn).await.unwrap().aggregate_id, "42");
 }

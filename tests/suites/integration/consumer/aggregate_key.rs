@@ -1,6 +1,6 @@
 //! Decoding of aggregate IDs into primary keys.
 
-use std::fmt::Debug;
+use std::{fmt::Debug, time::SystemTime};
 
 use chrono::{DateTime, Local};
 use outbox_runtime::{Delivery, consumer::FromAggregateId, testing::DeliveryBuilder};
@@ -8,7 +8,10 @@ use outbox_test_support::fixtures::{
     account::Credited,
     shelf::{by_kind::Kind, by_number::ShelfNumber},
 };
-use sea_orm::sea_query::ValueTuple;
+use sea_orm::{
+    prelude::{Decimal, TimeDate, TimeDateTimeWithTimeZone},
+    sea_query::ValueTuple,
+};
 use uuid::Uuid;
 
 mod native {
@@ -61,6 +64,19 @@ fn every_key_type_round_trips() {
     round_trip(instant.date_naive());
     round_trip(instant.time());
     round_trip((Uuid::now_v7(), Kind::Tools, instant.to_utc(), vec![1_u8], ShelfNumber(0)));
+}
+
+#[test]
+fn decimals_and_the_types_of_the_time_crate_round_trip() {
+    let instant = DateTime::parse_from_rfc3339("2026-03-01T01:30:00.123456+02:00").unwrap();
+    let instant = TimeDateTimeWithTimeZone::from(SystemTime::from(instant));
+    round_trip(instant);
+    round_trip(instant.date());
+    round_trip(instant.time());
+    round_trip(instant.date().with_time(instant.time()));
+    round_trip(Decimal::from(u64::MAX));
+    round_trip((instant.date(), Decimal::new(-1_250, 2)));
+    assert!(delivery("2026-02-30").aggregate_key::<TimeDate, _>().is_err());
 }
 
 #[test]
