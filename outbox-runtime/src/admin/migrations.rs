@@ -16,6 +16,7 @@ use crate::{
             script::{self, REVISION},
         },
         outbox::{local_types, names, owner},
+        sql_mode,
         stats::overview,
     },
 };
@@ -52,7 +53,8 @@ use crate::{
 /// error or a crash, it is safe to call again.
 ///
 /// On PostgreSQL, it refuses to create tables in `public` if another schema has an outbox or inbox. See
-/// [`MigrateOptions::schema`].
+/// [`MigrateOptions::schema`]. On MySQL and MariaDB, it fails if the program has an aggregate and `sql_mode` is not
+/// strict.
 ///
 /// # Cancel safety
 /// This function is cancel safe. A migration that has started finishes in a background task.
@@ -157,6 +159,7 @@ impl<'a> MigrateOptions<'a> {
         Box::pin(async move {
             let changed = self.perform(db, Action::Migrate { lanes: self.lanes }).await?;
             if self.schemas.contains(&Schema::Outbox) {
+                sql_mode::check_producer(db).await?;
                 if let Some(name) = self.outbox_name
                     && let Some(problem) = StoreError::unless_denied(owner::compare_name(db, name).await)?.flatten()
                 {

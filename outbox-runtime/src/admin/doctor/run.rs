@@ -27,6 +27,7 @@ use crate::{
         inbox::registry,
         migrations::{self, Schema},
         outbox::debezium,
+        sql_mode,
         stats::{consumers, doctor, overview, subscriptions},
     },
     telemetry,
@@ -130,6 +131,10 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
             return Ok((findings, BTreeSet::new()));
         }
         blocking.dedup();
+        // The producers may set the mode on their own connections.
+        if sql_mode::is_lenient(db).await? {
+            blocking.push(finding("settings", Severity::Warning, sql_mode::PROBLEM, sql_mode::REMEDY));
+        }
         if findings.is_empty() {
             findings.push(passed("tables", format!("{} present", tables.len())));
         }

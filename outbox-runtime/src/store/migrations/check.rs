@@ -10,8 +10,12 @@ use super::{
     schema::Schema,
     script::REVISION,
 };
-use crate::db::{
-    Dialect, FromRow, Row as _, StoreError, autocommit, copy, is_permission_denied, may_be_missing_table, mysql_number,
+use crate::{
+    db::{
+        Dialect, FromRow, Row as _, StoreError, autocommit, copy, is_permission_denied, may_be_missing_table,
+        mysql_number,
+    },
+    store::sql_mode,
 };
 
 /// The content of a meta table that decides which builds can use the schema.
@@ -49,6 +53,7 @@ pub(crate) async fn check_tables(db: &DatabaseConnection, schema: Schema) -> Res
 /// Checks that a component may start on the outbox, and returns the number of lanes.
 pub(crate) async fn check_outbox(db: &DatabaseConnection) -> Result<u16, StoreError> {
     let lanes: i32 = check_at_startup(db, Schema::Outbox).await?.get("lanes")?;
+    sql_mode::check_producer(db).await?;
     u16::try_from(lanes).map_err(|_| StoreError::Corrupt { table: "outbox_meta", found: format!("lanes = {lanes}") })
 }
 

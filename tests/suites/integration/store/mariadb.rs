@@ -189,3 +189,28 @@ async fn save_in_caller_transaction_fails_after_ignored_deadlock() {
     tokio::join!(victim, winner);
     assert_eq!(db.stored("tallies").await, [2; 4]);
 }
+
+#[databases(mariadb)]
+async fn producer_does_not_start_unless_sql_mode_is_strict(db: TestDb) {
+    let connect = async |set_mode: &'static str| {
+        let pool =
+            sea_orm::sqlx::mysql::MySqlPoolOptions::new().max_connections(3).after_connect(move |connection, _| {
+                Box::pin(async move { sea_orm::sqlx::Executor::execute(connection, set_mode).await.map(drop) })
+            });
+        sea_orm::SqlxMySqlConnector::from_sqlx_mysql_pool(pool.connect(&db.url).await.unwrap())
+    };
+    let lenient = connect("SET sql_mode = 'NO_ENGINE_SUBSTITUTION'").await;
+    let migrated = outbox_runtime::migrate(&lenient).await.map_err(anyhow::Error::from);
+    let started = Service::builder(lenient.clone()).start().await.map(drop).map_err(anyhow::Error::from);
+    for result in [migrated, started] {
+        let error = format!("{:#}", result.unwrap_err());
+        assert!(error.contains("sql_mode is not strict") && error.contains("STRICT_TRANS_TABLES"), "{error}");
+    }
+    let findings = outbox_runtime::admin::unstable::examine(&lenient).await.unwrap();
+    assert!(findings.iter().any(|finding| finding.found.contains("sql_mode")), "{findings:?}");
+
+    outbox_runtime::MigrateOptions::default().inbox_only().run(&lenient).await.unwrap();
+    for strict in ["SET sql_mode = CONCAT('', ',STRICT_TRANS_TABLES')", "SET sql_mode = 'STRICT_ALL_TABLES'"] {
+        outbox_runtime::migrate(&connect(strict).await).await.unwrap();
+    }
+}

@@ -155,6 +155,8 @@ async fn up_to_date_schema_is_only_read(db: TestDb) {
     let (checks, sql): (Vec<_>, Vec<_>) = sql.partition(|sql| sql == "SHOW VARIABLES LIKE 'autocommit'");
     assert_eq!(checks.len(), if db.kind == Kind::MariaDb { 2 } else { 0 });
     assert!(sql.iter().all(|sql| sql.starts_with("SELECT")), "{sql:?}");
+    let (modes, sql): (Vec<_>, Vec<_>) = sql.into_iter().partition(|sql| sql.contains("sql_mode"));
+    assert_eq!(modes.len(), usize::from(db.kind == Kind::MariaDb));
     let catalog = db.by_kind("pragma_table_xinfo", "pg_attribute", "information_schema.columns");
     let (columns, sql): (Vec<_>, Vec<_>) = sql.into_iter().partition(|sql| sql.contains(catalog));
     assert_eq!(columns.len(), 2);
