@@ -2,8 +2,8 @@
 
 use sea_orm::{
     ColumnTrait as _, ColumnType, ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr, EntityTrait,
-    Iterable as _, PrimaryKeyToColumn, PrimaryKeyTrait, QueryFilter as _, QuerySelect, QueryTrait as _, Select,
-    Statement, TryGetableMany,
+    Iterable as _, PrimaryKeyToColumn, PrimaryKeyTrait, QueryFilter as _, QueryResult, QuerySelect, QueryTrait as _,
+    Select, TryGetableMany, Value,
     sea_query::{BinOper, Expr, ExprTrait as _, IntoValueTuple as _, ValueTuple},
 };
 
@@ -14,11 +14,16 @@ use crate::{aggregate::children::statements::is_in, db::ConnectionRef};
 pub(super) struct Keyset<E: EntityTrait> {
     query: Select<E>,
     backend: DbBackend,
+    /// On PostgreSQL, the type of each key column, once [`last`](Self::last) has found a row.
+    ///
+    /// A `citext` column sorts `a` before `B`, but compares them like `text` with a parameter of that type. Pages would
+    /// then skip rows, so text is cast to the type of its column.
+    types: Vec<String>,
 }
 
 impl<E: EntityTrait> Keyset<E> {
     pub(super) fn new(query: Select<E>, backend: DbBackend) -> Self {
-        Self { query, backend }
+        Self { query, backend, types: Vec::new() }
     }
 
     /// Fails if pages by key would not yield the rows of the query.
@@ -36,9 +41,17 @@ impl<E: EntityTrait> Keyset<E> {
     }
 
     /// Reads the highest matching key.
-    pub(super) async fn last(&self, db: &DatabaseConnection) -> Result<Option<ValueTuple>, DbErr> {
-        let statement = self.keys().order_by_id_desc().limit(1).build(self.backend);
-        Ok(read_keys::<E>(db, statement).await?.pop())
+    pub(super) async fn last(&mut self, db: &DatabaseConnection) -> Result<Option<ValueTuple>, DbErr> {
+        // Without -1, the name of `char(n)` would mean `char(1)`.
+        let type_of = |column: E::Column| {
+            Expr::cust_with_expr("format_type(pg_typeof($1), -1)", Expr::col(column.as_column_ref()))
+        };
+        let count = if self.backend == DbBackend::Postgres { key_columns::<E>().len() } else { 0 };
+        let query = self.keys().exprs(key_columns::<E>().into_iter().take(count).map(type_of));
+        let statement = query.order_by_id_desc().limit(1).build(self.backend);
+        let Some(row) = ConnectionRef::pool(db).query_one_raw(statement).await? else { return Ok(None) };
+        self.types = (count..2 * count).map(|index| row.try_get_by_index(index)).collect::<Result<_, _>>()?;
+        decode_key::<E>(&row).map(Some)
     }
 
     /// Reads the next matching keys, up to and including `end`. Only an empty result means that there are no more.
@@ -51,7 +64,8 @@ impl<E: EntityTrait> Keyset<E> {
     ) -> Result<Vec<ValueTuple>, DbErr> {
         let query = self.restrict(self.keys(), after, end);
         let statement = query.order_by_id_asc().limit(u64::from(limit)).build(self.backend);
-        let mut keys = read_keys::<E>(db, statement).await?;
+        let rows = ConnectionRef::pool(db).query_all_raw(statement).await?;
+        let mut keys = rows.iter().map(decode_key::<E>).collect::<Result<Vec<_>, _>>()?;
         // A join can repeat a row.
         keys.dedup();
         if after.is_some_and(|after| keys.contains(after)) {
@@ -89,7 +103,13 @@ impl<E: EntityTrait> Keyset<E> {
         let mut parts: Vec<(Expr, Expr)> = key_columns::<E>()
             .into_iter()
             .zip(key.clone())
-            .map(|(column, value)| (Expr::col(column.as_column_ref()), column.save_as(Expr::val(value))))
+            .enumerate()
+            .map(|(index, (column, value))| {
+                let cast = self.types.get(index).filter(|_| matches!(value, Value::String(_)));
+                let value = column.save_as(Expr::val(value));
+                let value = if let Some(name) = cast { value.cast_as(name.clone()) } else { value };
+                (Expr::col(column.as_column_ref()), value)
+            })
             .collect();
         // MySQL does not use an index for a comparison of tuples.
         if self.backend == DbBackend::MySql
@@ -109,12 +129,7 @@ fn key_columns<E: EntityTrait>() -> Vec<E::Column> {
     E::PrimaryKey::iter().map(PrimaryKeyToColumn::into_column).collect()
 }
 
-async fn read_keys<E: EntityTrait>(db: &DatabaseConnection, statement: Statement) -> Result<Vec<ValueTuple>, DbErr> {
-    let rows = ConnectionRef::pool(db).query_all_raw(statement).await?;
-    let mut keys = Vec::with_capacity(rows.len());
-    for row in &rows {
-        let key: <E::PrimaryKey as PrimaryKeyTrait>::ValueType = TryGetableMany::try_get_many_by_index(row)?;
-        keys.push(key.into_value_tuple());
-    }
-    Ok(keys)
+fn decode_key<E: EntityTrait>(row: &QueryResult) -> Result<ValueTuple, DbErr> {
+    let key: <E::PrimaryKey as PrimaryKeyTrait>::ValueType = TryGetableMany::try_get_many_by_index(row)?;
+    Ok(key.into_value_tuple())
 }

@@ -117,7 +117,8 @@ pub trait ExternalIndex: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The page is retried without a limit. So is one that contains `after`, or whose numbers do not ascend.
+    /// The page is retried without a limit. So is one that contains `after`, whose numbers do not ascend, or whose
+    /// order contradicts the comparison with `after`.
     fn ids(
         &self,
         after: Option<Self::Id>,
@@ -208,6 +209,9 @@ fn mark<'a>(
     Box::pin(async move { Ok(Documents::of(tx, delivery.consumer())?.mark(tx, &ids, is_erasure).await?) })
 }
 
+const INCONSISTENT_ORDER: &str = "`ExternalIndex::ids` sorts in one order and compares with `after` in another, so the \
+                                  fill would skip rows; for a `citext` column, add `save_as = \"citext\"`";
+
 /// The content that a call sends for each ID.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
@@ -256,7 +260,17 @@ impl<I: ExternalIndex> AnyIndex for I {
     ) -> BoxFuture<'a, Result<Vec<String>, HandlerError>> {
         Box::pin(async move {
             let call = self.ids(after.map(decode).transpose()?, size as u64, db);
-            check_page(encode(&within::<Vec<I::Id>>("ids", limit, Box::pin(call)).await?)?, after, size)
+            let ids = within::<Vec<I::Id>>("ids", limit, Box::pin(call)).await?;
+            let page = check_page(encode(&ids)?, after, size)?;
+            // If the database has its own order, the comparison with `after` must use that order too. Otherwise the IDs
+            // that precede the lowest one appear to follow it.
+            if let Some(lowest) = ids.iter().min().filter(|lowest| ids.first() != Some(*lowest)) {
+                let next = within::<Vec<I::Id>>("ids", limit, Box::pin(self.ids(Some(lowest.clone()), 1, db))).await?;
+                if ids.iter().take_while(|id| *id != lowest).any(|id| next.contains(id)) {
+                    return Err(safe(INCONSISTENT_ORDER));
+                }
+            }
+            Ok(page)
         })
     }
 

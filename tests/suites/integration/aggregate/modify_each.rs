@@ -362,3 +362,37 @@ async fn page_in_which_every_row_fails_stops_the_call_unless_it_is_small(db: Tes
     let progress = raise_all(&db).page_size(9).before_commit(store_key).await.unwrap();
     assert_eq!((progress.rejected, stored_key(&db).await), (12, 12));
 }
+
+mod login {
+    use outbox_runtime::prelude::*;
+    use sea_orm::entity::prelude::*;
+
+    #[aggregate(root = Login, name = "paged_login")]
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "logins")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false, select_as = "text")]
+        pub name: String,
+        pub visits: i32,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[databases(postgres)]
+async fn text_key_is_compared_in_the_type_of_its_column(db: TestDb) {
+    db.run("CREATE EXTENSION citext").await;
+    for key in [r#"citext COLLATE "C""#, "char(2)", "varchar(2)"] {
+        db.run(&format!("CREATE TABLE logins (name {key} PRIMARY KEY, visits integer DEFAULT 0)")).await;
+        db.run("INSERT INTO logins VALUES ('aa'), ('BB'), ('cc'), ('DD')").await;
+        // The statements that another pool has prepared belong to the previous table.
+        let pool = db.connect_with(2).await;
+        for size in [1, 100] {
+            let call = login::Login::modify_each(&pool, login::Entity::find(), |login| login.visits += 1);
+            assert_eq!(call.page_size(size).await.unwrap().accepted, 4, "{key}");
+        }
+        assert_eq!(db.count("SELECT count(*) FROM logins WHERE visits = 2").await, 4, "{key}");
+        db.run("DROP TABLE logins").await;
+    }
+}

@@ -1025,3 +1025,60 @@ async fn index_stores_no_positions_for_other_aggregates(db: TestDb) {
     instance.stop().await.unwrap();
     assert_eq!((db.rows("outbox_consumer_positions").await, db.rows("outbox_consumer_processed").await), (2, 2));
 }
+
+/// An index of the `citext` column `logins.name`, which casts `after` to the given type.
+struct Logins(&'static str, watch::Sender<Vec<String>>);
+
+impl ExternalIndex for Logins {
+    type Event = Activity;
+    type Id = String;
+    type Document = ();
+
+    async fn affected(&self, _: Activity, _: &Delivery, _: &Tx) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    async fn erased(&self, _: &Delivery, _: &Tx) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    async fn ids(&self, after: Option<String>, limit: u64, db: &DatabaseConnection) -> Result<Vec<String>> {
+        let sql =
+            format!("SELECT name::text AS id FROM logins WHERE name > $1::{} ORDER BY name LIMIT {limit}", self.0);
+        let statement =
+            Statement::from_sql_and_values(db.get_database_backend(), sql, [after.unwrap_or_default().into()]);
+        Ok(db.query_all_raw(statement).await?.iter().map(|row| row.try_get_by_index(0).unwrap()).collect())
+    }
+
+    async fn load(&self, ids: &[String], _: &DatabaseConnection) -> Result<Vec<(String, ())>> {
+        Ok(ids.iter().map(|id| (id.clone(), ())).collect())
+    }
+
+    async fn send(&self, writes: Vec<IndexWrite<String, ()>>) -> Result<()> {
+        self.1.send_modify(|sent| sent.extend(writes.into_iter().map(|write| write.id)));
+        Ok(())
+    }
+}
+
+async fn until_fill_fails(db: &TestDb, part: &str) {
+    until_progress(
+        db,
+        |now| matches!(now, ConsumerProgress::Filling { error: Some(error), .. } if error.contains(part)),
+    )
+    .await;
+}
+
+#[databases(postgres)]
+async fn fill_fails_if_ids_are_sorted_and_compared_in_different_orders(db: TestDb) {
+    db.run(r#"CREATE EXTENSION citext; CREATE TABLE logins (name citext COLLATE "C" PRIMARY KEY)"#).await;
+    db.run("INSERT INTO logins VALUES ('a'), ('B'), ('c'), ('D')").await;
+    let sent = watch::Sender::new(Vec::new());
+    let builder = |cast| Index::builder(db.conn.clone(), "journal", Logins(cast, sent.clone()));
+    let wrong = start(&db, builder("text")).await;
+    until_fill_fails(&db, "save_as").await;
+    within(wrong.stop()).await.unwrap();
+
+    let _instance = start(&db, builder("citext")).await;
+    until_current(&db).await;
+    assert_eq!(*sent.borrow(), ["B", "D", "a", "c"]);
+}
