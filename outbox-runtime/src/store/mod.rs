@@ -19,6 +19,7 @@ pub(crate) mod parked_event;
 pub(crate) mod payload_scan;
 pub(crate) mod preview;
 pub(crate) mod quiet;
+pub(crate) mod row_security;
 pub(crate) mod sql_mode;
 pub(crate) mod stats;
 #[cfg(feature = "testing")]

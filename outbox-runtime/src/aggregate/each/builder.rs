@@ -4,7 +4,7 @@ use std::{fmt, mem, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    DatabaseConnection, DbBackend, ModelTrait as _, Select,
+    DatabaseConnection, DbBackend, EntityName as _, ModelTrait as _, Select,
     sea_query::{FromValueTuple as _, IntoValueTuple, ValueTuple},
 };
 use tokio::time::{Instant, sleep};
@@ -23,8 +23,9 @@ use crate::{
         save::save_all,
         transact::transact,
     },
-    db::{Tx, check_not_nested},
+    db::{StoreError, Tx, check_not_nested},
     event::BoxError,
+    store::row_security::Restriction,
     telemetry::propagation,
 };
 
@@ -296,7 +297,13 @@ impl<'a, A: Aggregate> IntoFuture for ModifyEach<'a, A> {
                 return Err(ModifyEachError::Refused { aggregate, problem });
             }
             let mut progress = Progress::new(self.after.clone().map(typed_key::<A>));
-            let result = self.run(&mut progress).await;
+            let entity = A::Entity::default();
+            let hiding = describe_hidden_rows(self.db, entity.schema_name().map(str::to_owned), entity.table_name());
+            let result = match hiding.await {
+                Ok(None) => self.run(&mut progress).await,
+                Ok(Some(problem)) => return Err(ModifyEachError::RowSecurity { aggregate, problem }),
+                Err(error) => Err(error.into()),
+            };
             match result {
                 Ok(()) => Ok(progress),
                 Err(source) => Err(ModifyEachError::Stopped {
@@ -319,6 +326,16 @@ impl<A: Aggregate> fmt::Debug for ModifyEach<'_, A> {
             .field("after", &self.after)
             .finish_non_exhaustive()
     }
+}
+
+fn describe_hidden_rows(
+    db: &DatabaseConnection,
+    schema: Option<String>,
+    table: &'static str,
+) -> BoxFuture<'_, Result<Option<String>, StoreError>> {
+    Box::pin(async move {
+        Restriction::describe_hiding(db, Restriction::on_updates(db, schema.as_deref(), table).await?).await
+    })
 }
 
 fn typed_key<A: Aggregate>(key: ValueTuple) -> KeyOf<A> {

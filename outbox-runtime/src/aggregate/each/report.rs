@@ -72,6 +72,16 @@ pub enum ModifyEachError<K: fmt::Debug> {
         /// The cause and its remedy.
         problem: &'static str,
     },
+    /// PostgreSQL's row-level security hides rows of the root's table, and the pool selects no tenant. Nothing was
+    /// changed.
+    #[error("cannot run `modify_each` on aggregate `{aggregate}`: {problem}")]
+    #[non_exhaustive]
+    RowSecurity {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The table, its policies and the remedy.
+        problem: String,
+    },
     /// A failure occurred that no single row caused, such as an outage or an error from `before_commit`.
     ///
     /// After [`TxError::Commit`](crate::TxError::Commit), one more page than `progress` shows may have committed. Fix

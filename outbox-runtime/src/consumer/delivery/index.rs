@@ -118,7 +118,8 @@ pub trait ExternalIndex: Send + Sync + 'static {
     /// # Errors
     ///
     /// The page is retried without a limit. So is one that contains `after`, whose numbers do not ascend, or whose
-    /// order contradicts the comparison with `after`.
+    /// order contradicts the comparison with `after`. An empty first page is also retried if row-level security hides
+    /// a table that this method queries on `db`.
     fn ids(
         &self,
         after: Option<Self::Id>,

@@ -10,7 +10,11 @@
 //! call. It is then postponed. The same happens during an outage, but only to one document per backoff. If each
 //! call takes a timeout, the first postponement is minutes away, so the record also stores when the failures began.
 
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{
+    panic::AssertUnwindSafe,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
 
 use chrono::{DateTime, Utc};
 use futures_util::{FutureExt as _, future::BoxFuture};
@@ -26,7 +30,11 @@ use super::{
 use crate::{
     backoff::FailureBackoff,
     consumer::{
-        base::{config::MAX_BATCH_SIZE, error::HandlerError, types::Failure},
+        base::{
+            config::MAX_BATCH_SIZE,
+            error::{HandlerError, safe},
+            types::Failure,
+        },
         instance::{retry::MAX_OUTAGE_DELAY, shared::Instance},
     },
     db::{Probe, StoreError, TransactionGuard, TxError, begin, copy, in_effects, read_committed, without_deadlines},
@@ -39,6 +47,7 @@ use crate::{
         },
         outbox::subscriptions,
         parked::redacted_error,
+        row_security::Restriction,
     },
     telemetry::{chain, quiet, span},
 };
@@ -364,8 +373,31 @@ impl Sender {
             let listed =
                 if listed.is_err() && self.instance.probe.has_prevented_call() { list().await } else { listed };
             self.listed = listed?;
+            if after.is_none() && self.listed.is_empty() {
+                self.check_visibility().await?;
+            }
         }
         Ok(self.listed.iter().take(size).cloned().collect())
+    }
+
+    /// Fails if the fill is empty because row-level security hides a table. Only the SQL of `ids` names its tables.
+    fn check_visibility(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let Instance { db, config, .. } = &*self.instance;
+            let failed = |error: StoreError| Failure::from_handler(error.into());
+            let mut restrictions = Restriction::on_reads(db).await.map_err(failed)?;
+            if restrictions.is_empty() {
+                return Ok(());
+            }
+            let (sender, statements) = mpsc::channel();
+            let mut observed = db.clone();
+            observed.set_metric_callback(move |info| drop(sender.send(info.statement.sql.clone())));
+            self.call(self.index.page(None, 1, &observed, config.handler_timeout)).await?;
+            let sql = statements.try_iter().collect::<Vec<_>>().join(" ");
+            restrictions.retain(|restriction| restriction.is_named_in(&sql));
+            let problem = Restriction::describe_hiding(db, restrictions).await.map_err(failed)?;
+            problem.map_or(Ok(()), |problem| Err(Failure::from_handler(safe(problem))))
+        })
     }
 
     /// Reports a document that has failed alone, and deletes it from the index if it may contain erased data.

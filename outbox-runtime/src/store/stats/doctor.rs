@@ -8,7 +8,10 @@ use super::query::fetch;
 use crate::{
     db::{ConnectionRef, Dialect, StoreError, autocommit, is_permission_denied},
     event::is_shared_sequence,
-    store::outbox::{names, search},
+    store::{
+        outbox::{names, search},
+        row_security,
+    },
 };
 
 /// Returns the server settings that affect durability, locking or performance.
@@ -31,7 +34,7 @@ pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String,
 pub(crate) async fn check_settings(db: &DatabaseConnection, tables: &[&str]) -> Result<(), StoreError> {
     let (problem, remedy) = match Dialect::of(db)? {
         Dialect::Postgres => {
-            let hidden = tables_with_hidden_rows(db, tables).await?;
+            let hidden = row_security::restricted_tables(db, tables).await?;
             if hidden.is_empty() {
                 return Ok(());
             }
@@ -55,24 +58,6 @@ pub(crate) async fn check_settings(db: &DatabaseConnection, tables: &[&str]) -> 
         Dialect::Sqlite => return Ok(()),
     };
     Err(StoreError::Setting { problem, remedy })
-}
-
-/// Returns the readable tables whose policies do not unconditionally allow each command that the role may run.
-async fn tables_with_hidden_rows(db: &DatabaseConnection, tables: &[&str]) -> Result<BTreeSet<String>, StoreError> {
-    let sql = format!(
-        "SELECT CAST(c.relname AS text) AS name
-         FROM pg_class c, (VALUES ('r', 'SELECT'), ('w', 'UPDATE'), ('d', 'DELETE')) command (code, privilege)
-         WHERE c.relname IN ('{}') AND c.relrowsecurity AND pg_table_is_visible(c.oid) AND row_security_active(c.oid)
-           AND (has_table_privilege(c.oid, privilege) OR code <> 'd' AND has_any_column_privilege(c.oid,
-                CASE code WHEN 'r' THEN 'SELECT' ELSE 'UPDATE' END))
-           AND (SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)
-                FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS allows_all) qualifier
-                WHERE polrelid = c.oid AND CAST(polcmd AS text) IN ('*', code) AND polqual IS NOT NULL
-                  AND EXISTS (SELECT FROM unnest(polroles) AS role
-                              WHERE CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END)) IS NOT TRUE",
-        tables.join("', '")
-    );
-    fetch_names(db, &sql).await
 }
 
 /// Returns each PostgreSQL role with access to any of `tables`, and whether it can read and whether it can write.

@@ -193,6 +193,18 @@ impl TestDb {
         Self { conn, kind: self.kind, url, _dir: None }
     }
 
+    /// Runs `test` with the URL of a PostgreSQL role that has every privilege on the tables, but does not own them.
+    pub async fn with_role(&self, test: impl AsyncFnOnce(&str)) {
+        let role = format!("outbox_test_{}", uuid::Uuid::now_v7().simple());
+        self.run(&format!(
+            "CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};
+             GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}"
+        ))
+        .await;
+        test(&format!("{}?options[role]={role}", self.url)).await;
+        self.run(&format!("DROP OWNED BY {role}; DROP ROLE {role}")).await;
+    }
+
     /// Returns whether the server is MySQL rather than MariaDB or another database.
     pub async fn is_mysql(&self) -> bool {
         self.kind == Kind::MariaDb && !self.texts("SELECT version()").await[0].contains("MariaDB")

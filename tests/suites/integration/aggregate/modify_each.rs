@@ -396,3 +396,39 @@ async fn text_key_is_compared_in_the_type_of_its_column(db: TestDb) {
         db.run("DROP TABLE logins").await;
     }
 }
+
+#[databases(postgres)]
+async fn row_level_security_is_refused_unless_the_pool_selects_a_tenant(db: TestDb) {
+    insert_tallies(&db, 3).await;
+    db.run("ALTER TABLE tallies ENABLE ROW LEVEL SECURITY").await;
+    db.with_role(async |url| {
+        let raise = async |options: &str| {
+            let pool = sea_orm::Database::connect(format!("{url}{options}")).await.unwrap();
+            let call = Tally::modify_each(&pool, tally::Entity::find(), |tally| tally.raise(1));
+            call.await.map(|progress| progress.accepted)
+        };
+        let assert_refused = async |part: &str| {
+            let error = raise("").await.unwrap_err();
+            assert!(
+                matches!(error, ModifyEachError::RowSecurity { .. }) && error.to_string().contains(part),
+                "{error:?}"
+            );
+        };
+        assert_refused("no policy allows `SELECT`").await;
+        db.run("CREATE POLICY readable ON tallies FOR SELECT USING (true)").await;
+        assert_refused("no policy allows `UPDATE`").await;
+
+        db.run("CREATE POLICY own ON tallies USING (id::text = current_setting('app.tenant', true))").await;
+        assert_refused("the policy `own`").await;
+        assert_eq!(raise("&options[app.tenant]=2").await.unwrap(), 1);
+        assert_eq!(raise("&options[app.tenant]=empty").await.unwrap(), 0);
+
+        // A shared row does not show that the others are visible.
+        db.run("CREATE POLICY shared ON tallies USING (id = 1)").await;
+        assert_refused("set `app.tenant`").await;
+        db.run("DROP POLICY own ON tallies").await;
+        assert_eq!(raise("").await.unwrap(), 1);
+    })
+    .await;
+    assert_eq!(totals(&db).await, [1, 1, 0]);
+}

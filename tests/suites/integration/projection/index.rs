@@ -1082,3 +1082,25 @@ async fn fill_fails_if_ids_are_sorted_and_compared_in_different_orders(db: TestD
     until_current(&db).await;
     assert_eq!(*sent.borrow(), ["B", "D", "a", "c"]);
 }
+
+#[databases(postgres)]
+async fn fill_fails_while_row_level_security_hides_its_table(db: TestDb) {
+    create_people(&db, 1..=3).await;
+    db.run(
+        "ALTER TABLE people ENABLE ROW LEVEL SECURITY;
+         CREATE POLICY own ON people USING (name = current_setting('app.tenant', true));
+         CREATE TABLE secrets AS SELECT 1 AS id; ALTER TABLE secrets ENABLE ROW LEVEL SECURITY",
+    )
+    .await;
+    db.with_role(async |url| {
+        let pool = sea_orm::Database::connect(url).await.unwrap();
+        let search = Search::new(Mode::Up);
+        let instance = start(&db, search.builder(&pool)).await;
+        until_fill_fails(&db, "the policy `own`").await;
+        // Another hidden table does not keep an empty fill from ending.
+        db.run("TRUNCATE people").await;
+        search.assert_equals_table(&db).await;
+        within(instance.stop()).await.unwrap();
+    })
+    .await;
+}

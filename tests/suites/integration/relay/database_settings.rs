@@ -160,16 +160,12 @@ async fn outboxes_in_separate_schemas_are_independent() {
 async fn with_ordinary_role(test: impl AsyncFnOnce(&TestDb, sea_orm::DatabaseConnection)) {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    let role = format!("outbox_test_{}", uuid::Uuid::new_v4().simple());
-    db.run(&format!(
-        "CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};
-         GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}"
-    ))
+    db.with_role(async |url| {
+        let mut options = sea_orm::ConnectOptions::new(url);
+        options.sqlx_logging(false);
+        test(&db, sea_orm::Database::connect(options).await.unwrap()).await;
+    })
     .await;
-    let mut options = sea_orm::ConnectOptions::new(format!("{}?options[role]={role}", db.url));
-    options.sqlx_logging(false);
-    test(&db, sea_orm::Database::connect(options).await.unwrap()).await;
-    db.run(&format!("DROP OWNED BY {role}; DROP ROLE {role}")).await;
 }
 
 #[stage(extended)]
