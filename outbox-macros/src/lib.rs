@@ -231,11 +231,16 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `#[children]` marks a `Vec` or an `Option` whose rows are loaded, saved and deleted with the root. An element is a
 ///   `Model` or a struct that derives [`macro@Child`], and its entity must implement `Related` for the parent. For
 ///   many-to-many, use the junction entity. The attribute accepts:
+///   - `relation = Variant`: the variant of the child's `Relation` to use instead of `Related`, if it has several
+///     foreign keys to the parent's table.
 ///   - `order_column = column`: the integer column that stores the order of a `Vec`. Without it, children are in key
 ///     order.
 ///   - `generated(a, b)`: the child's columns that the database supplies, as for the root.
 /// - `#[transient]` marks a field that is not stored. Its type must be `Default + Send + Sync`. It has its default in a
-///   new or loaded root, and keeps its value during a save, which resets any `#[sea_orm(ignore)]` fields.
+///   new or loaded root, and keeps its value during a save.
+///
+/// A save fails if a `#[sea_orm(ignore)]` field of a model has another value than its default, unless `silent` lists it.
+/// The save then resets it.
 ///
 /// # Short form for one table
 ///
@@ -265,11 +270,13 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///   each `Generated::generated()`, or the `Default` of a type that lacks it. Any other value fails the save, except
 ///   in a key. A key that holds `generated()` need not be listed. `emit_with` puts the stored values in an event.
 /// - `silent(…)`: the changes that need no event. Under a `TestService`, any other change to a stored root or child, and
-///   any delete, fails the test unless its transaction has an event, a scheduled timer or an erasure of that aggregate. It
-///   has no effect in production. Each entry is one of these:
+///   any delete, fails the test unless its transaction has an event, a scheduled timer or an erasure of that aggregate. Each
+///   entry is one of these:
 ///   - A column, such as `last_seen_at`. Write `r#delete` for a column named `delete`.
 ///   - A `#[children]` field, such as `lines`, for all changes to those children.
 ///   - A path to a child's column or children, such as `lines.note`. The order column stands for reordering.
+///   - A `#[sea_orm(ignore)]` field of the root or a child, whose value a save may discard. Only this entry has an effect
+///     in production.
 ///   - `delete`, for deleting the root.
 /// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods for timers fail outside `with_tenant`,
 ///   where they would use another sequence. It applies to every aggregate with this `name` in the program.

@@ -95,7 +95,7 @@ pub(super) fn check(item: &mut ItemStruct, owner: Owner, errors: &Diagnostics) -
             Some(marker) if marker.path().is_ident("children") => {
                 let args = parse::children_args(&marker, errors);
                 check_order_column(&field, &args, errors);
-                check_distinct(&field, &children, errors);
+                check_distinct(&field, &args, &children, errors);
                 children.push((field, args));
             }
             Some(marker) if owner == Owner::Child => {
@@ -189,13 +189,17 @@ fn check_order_column(field: &Field, args: &ChildrenArgs, errors: &Diagnostics) 
     }
 }
 
-/// Reports a second field of one element type, which would load the same rows.
-fn check_distinct(field: &Field, earlier: &[(Field, ChildrenArgs)], errors: &Diagnostics) {
+/// Reports a second field of one element type and relation, which would load the same rows.
+fn check_distinct(field: &Field, args: &ChildrenArgs, earlier: &[(Field, ChildrenArgs)], errors: &Diagnostics) {
     let element = element_type(&field.ty);
     let coexists = |other: &Field| {
         other.conditions.is_empty() || field.conditions.is_empty() || other.conditions == field.conditions
     };
-    if let Some((other, _)) = earlier.iter().find(|(other, _)| coexists(other) && element_type(&other.ty) == element) {
+    let relation = |args: &ChildrenArgs| args.relation.as_ref().map(source_text);
+    let is_same = |(other, other_args): &&(Field, ChildrenArgs)| {
+        coexists(other) && element_type(&other.ty) == element && relation(other_args) == relation(args)
+    };
+    if let Some((other, _)) = earlier.iter().find(is_same) {
         let message = format!("`{}` already holds the rows of `{element}`; remove one field", other.name);
         errors.push_spanned(&field.ty, message);
     }

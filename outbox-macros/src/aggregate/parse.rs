@@ -65,6 +65,7 @@ pub(super) struct Args {
 /// The arguments of `#[children]`.
 #[derive(Debug)]
 pub(super) struct ChildrenArgs {
+    pub(super) relation: Option<Path>,
     pub(super) order_column: Option<Ident>,
     pub(super) generated: Vec<Ident>,
 }
@@ -133,12 +134,14 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
 }
 
 pub(super) fn children_args(attribute: &Attribute, errors: &Diagnostics) -> ChildrenArgs {
+    let mut relation = SingleValue::default();
     let mut order_column = SingleValue::default();
     let mut generated = SingleValue::default();
     if !matches!(attribute.meta, Meta::Path(_)) {
         errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
-            keys::each_key(input, &["order_column", "generated"], errors, |key, input| {
+            keys::each_key(input, &["relation", "order_column", "generated"], errors, |key, input| {
                 match key.name {
+                    "relation" => relation.set(key, key.path(input, "relation = Variant")?, errors),
                     "order_column" => order_column.set(key, key.ident(input, "order_column = column")?, errors),
                     _ => generated.set(key, generated_list(key, input, errors)?, errors),
                 }
@@ -146,7 +149,11 @@ pub(super) fn children_args(attribute: &Attribute, errors: &Diagnostics) -> Chil
             })
         }));
     }
-    ChildrenArgs { order_column: order_column.into_inner(), generated: generated.into_inner().unwrap_or_default() }
+    ChildrenArgs {
+        relation: relation.into_inner(),
+        order_column: order_column.into_inner(),
+        generated: generated.into_inner().unwrap_or_default(),
+    }
 }
 
 /// Returns the path in `#[child(crate = path)]`.

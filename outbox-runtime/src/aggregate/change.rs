@@ -5,18 +5,23 @@
 //! and compares it first. It always does so after a read without a lock.
 //!
 //! Neither proof covers other statements of the same transaction. If there may have been any, the save compares the
-//! columns that it is about to write. A condition in the `UPDATE` would be cheaper, but SQL's equality depends on
-//! collations, and does not exist for some types.
+//! copy too, because a method may have read any part of it. A condition in the `UPDATE` would be cheaper, but SQL's
+//! equality depends on collations, and does not exist for some types.
+//!
+//! The save's own triggers and hooks can change the rows as well, so it then reads them back.
 
 use std::sync::Arc;
+
+use sea_orm::{ConnectionTrait as _, DbBackend};
 
 use super::{
     ConnectionKind,
     children::{
+        ignored,
         plan::Plan,
         relation::Table,
         reparenting,
-        write::{write, written_rows},
+        write::{release_children, write, written_rows},
     },
     columns::DEFAULT_KEY,
     entity::ActiveRow,
@@ -24,13 +29,13 @@ use super::{
     pending::Queue,
     placeholder::Placeholders,
     root::AnyRoot,
-    row::{RowWriter, VersionCheck, delete_row},
+    row::{RowWriter, VersionCheck, WriteOutcome, delete_row},
     save_transaction::SaveFailure,
     state::State,
     stored::{Written, WrittenRow},
     untyped::{Node, UntypedRow, integer, integer_like},
 };
-use crate::db::{ChildKeys, ConnectionRef};
+use crate::db::{ChildKeys, ConnectionRef, Tx};
 
 /// Selects whether a [`Change`] saves or deletes the root and its children.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,26 +44,35 @@ pub(super) enum Operation {
     Delete,
 }
 
-/// The part of the loaded copy that a save compares with the tables.
+/// The reason for which a save compares the loaded copy with the tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Comparison {
-    Nothing,
-    /// Another statement of the transaction may have changed the rows.
-    WrittenColumns,
-    /// Neither a lock nor a version protects the copy.
-    Everything,
+    None,
+    /// The transaction has held the lock since the load, but has run other statements.
+    Locked,
+    /// The version reveals other saves, but not other statements.
+    Versioned,
+    /// Neither a lock nor a version protects the copy, so a difference is a conflict.
+    Unprotected,
 }
 
 impl Comparison {
     fn of(state: &State, db: ConnectionKind<'_>) -> Self {
         match db {
-            _ if state.may_be_stale(db.as_tx()) => Self::Everything,
-            ConnectionKind::Pool(_) => Self::Nothing,
-            // A mock would answer the query with the result that is meant for the update.
-            ConnectionKind::Tx(tx) if state.is_last_statement_of(tx) || tx.is_mock() => Self::Nothing,
-            _ => Self::WrittenColumns,
+            _ if state.may_be_stale(db.as_tx()) => Self::Unprotected,
+            ConnectionKind::Pool(_) => Self::None,
+            ConnectionKind::Tx(tx) if state.is_last_statement_of(tx) || tx.is_mock() => Self::None,
+            ConnectionKind::Tx(tx) if state.is_current_in(tx) => Self::Locked,
+            _ => Self::Versioned,
         }
     }
+}
+
+/// What the earlier roots of a `save_all` have done.
+#[derive(Clone, Copy, Default)]
+pub(super) struct EarlierWrites {
+    has_written: bool,
+    has_side_effects: bool,
 }
 
 /// The row and children that one save or delete writes.
@@ -74,6 +88,9 @@ pub(super) struct Change {
     comparison: Comparison,
     /// The root is unchanged and has no events or timers, so a save only checks the row.
     is_empty: bool,
+    has_pending: bool,
+    /// A mock has no triggers, and would answer an extra query with the result that is meant for the next one.
+    is_mock: bool,
 }
 
 impl Change {
@@ -124,20 +141,37 @@ impl Change {
         if let Some(place) = copy.or_else(|| plans.iter().find_map(|plan| plan.find_copy(&placeholders))) {
             return Err(SaveError::placeholder(aggregate, &place));
         }
-        let is_empty =
-            old.is_some() && !state.has_pending() && !writer.has_changes(&row) && plans.iter().all(Plan::is_empty);
-        let comparison = old.and(db).map_or(Comparison::Nothing, |db| Comparison::of(state, db));
-        Ok(Self { table, writer, row, given: node.row, plans, placeholders, loaded, comparison, is_empty })
+        let has_pending = state.has_pending();
+        let is_mock = db.is_some_and(|db| db.as_tx().map_or_else(|| db.is_mock_connection(), Tx::is_mock));
+        let is_empty = old.is_some() && !has_pending && !writer.has_changes(&row) && plans.iter().all(Plan::is_empty);
+        let comparison = old.and(db).map_or(Comparison::None, |db| Comparison::of(state, db));
+        Ok(Self {
+            table,
+            writer,
+            row,
+            given: node.row,
+            plans,
+            placeholders,
+            loaded,
+            comparison,
+            is_empty,
+            has_pending,
+            is_mock,
+        })
     }
 
-    /// Fails if a new row has a value for a column that the database owns.
-    pub(super) fn check_generated(&self) -> Result<(), SaveError> {
+    /// Fails if the save would lose a value, because it is in an ignored field or in a column that the database owns.
+    pub(super) fn check_values(&self) -> Result<(), SaveError> {
+        let &Table { aggregate, equality, silent, .. } = self.table;
+        let rows = [(&self.given, self.loaded.as_ref().map(|loaded| &loaded.row))];
+        let ignored = ignored::find(self.writer, equality, &rows, &self.plans, silent);
+        if let Some(path) = ignored.map_err(|source| SaveError::Db { aggregate, source })? {
+            return Err(SaveError::ignored(aggregate, &path));
+        }
         let is_replaced = |column| self.loaded.is_some() || self.row.value(column).is_not_set();
         match self.writer.columns.find_supplied(is_replaced).or_else(|| self.plans.iter().find_map(Plan::find_supplied))
         {
-            Some(problem) => {
-                Err(SaveError::Refused(format!("cannot insert aggregate `{}`: {problem}", self.table.aggregate)))
-            }
+            Some(problem) => Err(SaveError::Refused(format!("cannot insert aggregate `{aggregate}`: {problem}"))),
             None => Ok(()),
         }
     }
@@ -150,7 +184,7 @@ impl Change {
         super::children::changed_fields::find(self.writer.columns, &rows, &self.plans, self.table.silent)
     }
 
-    pub(super) fn writes_children(&self) -> bool {
+    fn writes_children(&self) -> bool {
         !self.plans.iter().all(Plan::is_empty)
     }
 
@@ -158,35 +192,71 @@ impl Change {
         reparenting::collect(&self.plans, &[&self.given], keys);
     }
 
-    /// Writes the row and then its children, and returns them as a load would. `wrote` is set if the same save has
-    /// already written other rows.
-    pub(super) async fn write(&mut self, wrote: bool, tx: ConnectionRef<'_>) -> Result<Node, SaveFailure> {
+    /// Writes the row and then its children, and returns them as a load would.
+    pub(super) async fn write(
+        &mut self,
+        earlier: &mut EarlierWrites,
+        tx: ConnectionRef<'_>,
+    ) -> Result<Node, SaveFailure> {
         let aggregate = self.table.aggregate;
-        let row = self.write_row(tx).await.map_err(|error| SaveFailure::from_write(aggregate, error, wrote))?;
-        if !self.writes_children() && self.comparison != Comparison::WrittenColumns {
-            let children = self.loaded.as_ref().map(|loaded| loaded.children.clone());
-            return Ok(Node { row, children: children.unwrap_or_else(|| vec![Vec::new(); self.plans.len()]) });
+        let has_written = std::mem::replace(&mut earlier.has_written, true);
+        let failure = |error| SaveFailure::from_write(aggregate, error, has_written);
+        if earlier.has_side_effects && self.comparison == Comparison::None {
+            self.comparison = Comparison::Versioned;
         }
+        let current = self.compare(tx).await.map_err(failure)?;
+        if self.is_empty {
+            return match current {
+                Some(current) => Ok(current),
+                None => Ok(self.with_loaded_children(self.lock(tx).await.map_err(failure)?)),
+            };
+        }
+        let outcome = self.write_row(tx).await.map_err(failure)?;
+        earlier.has_side_effects |= outcome.has_side_effects && !self.is_mock;
         let partial = |error| SaveFailure::from_write(aggregate, error, true);
-        write(&mut self.plans, row.clone(), tx).await.map_err(partial)?;
-        // Every snapshot includes the children that its own transaction has inserted.
-        self.read_children(row, self.loaded.is_some(), tx).await.map_err(partial)
+        self.write_children(outcome, current, tx).await.map_err(partial)
     }
 
-    async fn write_row(&self, tx: ConnectionRef<'_>) -> Result<UntypedRow, WriteError> {
-        if self.is_empty {
-            return self.lock(tx).await;
-        }
-        match self.comparison {
-            Comparison::Nothing => {}
-            Comparison::WrittenColumns => self.check_written_columns(tx).await?,
-            Comparison::Everything => drop(self.lock(tx).await?),
-        }
+    async fn write_row(&self, tx: ConnectionRef<'_>) -> Result<WriteOutcome, WriteError> {
         let row = self.with_next_version()?;
+        let has_triggers = self.table.entity.table().has_triggers(tx.get_database_backend(), !self.plans.is_empty());
+        let has_triggers = has_triggers.filter(|_| !self.is_mock);
         match self.loaded {
-            Some(_) => self.writer.update(row, self.version_check(), tx).await,
-            None => self.writer.insert(row, tx).await,
+            Some(_) => self.writer.update(row, self.version_check(), has_triggers, tx).await,
+            None => self.writer.insert(row, has_triggers, tx).await,
         }
+    }
+
+    /// Writes the children, and reads the rows that may have changed. `current` has the rows from before the save.
+    async fn write_children(
+        &mut self,
+        outcome: WriteOutcome,
+        current: Option<Node>,
+        tx: ConnectionRef<'_>,
+    ) -> Result<Node, WriteError> {
+        let writes_children = self.writes_children();
+        if writes_children {
+            write(&mut self.plans, outcome.stored.clone(), tx).await?;
+        }
+        // A foreign key can pass a hook's change of a referenced column on to the children.
+        let may_cascade = self.plans.iter().any(|plan| plan.is_reference_changed(&self.given, &outcome.stored));
+        let is_outdated = !self.is_mock && (writes_children || outcome.has_side_effects || may_cascade);
+        let is_new = self.loaded.is_none();
+        let row = if is_outdated { self.writer.read_back(outcome, is_new, tx).await? } else { outcome.row };
+        // MySQL cannot report whether the root's table has a trigger.
+        if writes_children || is_outdated || (!self.is_mock && tx.get_database_backend() == DbBackend::MySql) {
+            // Every snapshot includes the children that its own transaction has inserted.
+            return self.read_children(row, !is_new, tx).await;
+        }
+        Ok(match current {
+            Some(current) => Node { row, children: current.children },
+            None => self.with_loaded_children(row),
+        })
+    }
+
+    fn with_loaded_children(&self, row: UntypedRow) -> Node {
+        let children = self.loaded.as_ref().map(|loaded| loaded.children.clone());
+        Node { row, children: children.unwrap_or_else(|| vec![Vec::new(); self.plans.len()]) }
     }
 
     /// Returns the row to write. An update increments its version. An insert keeps it, or uses 1 if it is omitted.
@@ -226,11 +296,20 @@ impl Change {
         }
         let has_children = self.writes_children();
         let partial = move |error| SaveFailure::from_write(aggregate, error, has_children);
-        if self.comparison == Comparison::Everything || has_children {
-            self.lock(tx).await.map_err(failure)?;
+        // Only an event or a timer can outlive the row with an outdated value.
+        let needs_comparison = self.comparison == Comparison::Unprotected || self.has_pending;
+        let is_locked = needs_comparison && self.compare(tx).await.map_err(failure)?.is_some();
+        let mut version_check = self.version_check();
+        if has_children {
+            if !is_locked {
+                self.lock(tx).await.map_err(failure)?;
+            }
+            // The lock has checked the version, which a trigger may now increment.
+            version_check = None;
+            let loaded = self.loaded.as_ref().map_or(&self.given, |loaded| &loaded.row);
+            release_children(self.writer, loaded, &self.plans, tx).await.map_err(partial)?;
+            write(&mut self.plans, self.given, tx).await.map_err(partial)?;
         }
-        let version_check = self.version_check();
-        write(&mut self.plans, self.given, tx).await.map_err(partial)?;
         delete_row(self.row, version_check, tx).await.map_err(partial)
     }
 
@@ -239,31 +318,41 @@ impl Change {
         self.table.entity.equals(column, self.loaded.as_ref()?.row.get(column))
     }
 
-    /// Locks and returns the row. Fails if the loaded copy is stale.
+    /// Locks and returns the row. Fails if it is missing or has another version.
     async fn lock(&self, tx: ConnectionRef<'_>) -> Result<UntypedRow, WriteError> {
-        let row = self.writer.lock(self.row.key(), self.version_check(), tx).await?;
-        let (Comparison::Everything, Some(loaded)) = (self.comparison, &self.loaded) else { return Ok(row) };
-        let current = self.read_children(row, true, tx).await?;
-        if current == **loaded { Ok(current.row) } else { Err(WriteError::Conflict { hook_ran_sql: false }) }
+        self.writer.lock(self.row.key(), self.version_check(), tx).await
     }
 
-    /// Fails if a column that the save would write no longer has its loaded value.
-    async fn check_written_columns(&self, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
-        let updates_children = self.plans.iter().any(Plan::has_updates);
-        let Some(loaded) = self.loaded.as_ref().filter(|_| updates_children || self.writer.has_changes(&self.row))
-        else {
-            return Ok(());
+    /// Fails if the loaded copy is stale. Returns the current rows if it had to lock and read them.
+    async fn compare(&self, tx: ConnectionRef<'_>) -> Result<Option<Node>, WriteError> {
+        let Some(loaded) = self.loaded.as_ref().filter(|_| self.comparison != Comparison::None) else {
+            return Ok(None);
         };
-        let stored = match self.lock(tx).await {
-            // The update reports these, as it does without this check.
-            Err(WriteError::NotFound { .. } | WriteError::Conflict { .. }) => return Ok(()),
+        let is_protected = self.comparison != Comparison::Unprotected;
+        let version_check = self.version_check().filter(|_| self.comparison != Comparison::Locked);
+        let row = match self.writer.lock(self.row.key(), version_check, tx).await {
+            // The write reports these, as it does without a comparison.
+            Err(WriteError::NotFound { .. } | WriteError::Conflict { .. }) if is_protected => return Ok(None),
             result => result?,
         };
-        self.writer.columns.check_not_overwritten(&loaded.row, &self.given, &stored)?;
-        if updates_children {
-            Plan::check_not_overwritten(&self.plans, &[&self.read_children(stored, true, tx).await?])?;
+        let stale = |place, is_child| {
+            if is_protected {
+                WriteError::Changed { place, is_child }
+            } else {
+                WriteError::Conflict { hook_ran_sql: false }
+            }
+        };
+        let is_exempt = |column| {
+            is_protected && self.writer.columns.generated.contains(&column) && !self.row.value(column).is_set()
+        };
+        if let Some(place) = self.writer.find_changed(&loaded.row, &row, is_exempt) {
+            return Err(stale(place, false));
         }
-        Ok(())
+        let current = self.read_children(row, true, tx).await?;
+        match Plan::find_changed(&self.plans, &[&current], is_protected) {
+            Some(place) => Err(stale(place, tx.get_database_backend() != DbBackend::Sqlite)),
+            None => Ok(Some(current)),
+        }
     }
 
     async fn read_children(&self, row: UntypedRow, latest: bool, tx: ConnectionRef<'_>) -> Result<Node, WriteError> {
@@ -285,10 +374,10 @@ pub(crate) fn preview(root: &mut dyn AnyRoot, is_stored: bool, last_key: &mut i1
     let mut keys = ChildKeys::default();
     change.collect_child_keys(&mut keys);
     if let Some(table) = keys.find_reparented(&keys) {
-        return Err(SaveError::child_reparented(aggregate, table));
+        return Err(SaveError::child_reparented(aggregate, table.name));
     }
     if !is_stored {
-        change.check_generated()?;
+        change.check_values()?;
     }
     let state = root.state();
     let mut store = || -> Result<Node, WriteError> {

@@ -161,6 +161,10 @@ impl Columns {
         self.times.contains(&column)
     }
 
+    pub(super) fn is_nullable(&self, column: usize) -> bool {
+        self.nullable.contains(&column)
+    }
+
     fn is_decimal(&self, column: usize) -> bool {
         self.decimals.iter().any(|decimal| decimal.index == column)
     }
@@ -217,21 +221,6 @@ impl Columns {
             && !self.generated.contains(&key)
             && integer(&value).is_some()
             && is_generated_key(&value)
-    }
-
-    /// Fails if `new` and `stored` have both changed the same column of `loaded`.
-    pub(super) fn check_not_overwritten(
-        &self,
-        loaded: &UntypedRow,
-        new: &UntypedRow,
-        stored: &UntypedRow,
-    ) -> Result<(), WriteError> {
-        for (column, (value, name)) in loaded.values().zip(&self.names).enumerate() {
-            if new.get(column) != value && stored.get(column) != value {
-                return Err(WriteError::Overwrite { column: format!("{}.{name}", self.table) });
-            }
-        }
-        Ok(())
     }
 
     /// Names a column that would store a placeholder. Only those that differ from `loaded` are written.

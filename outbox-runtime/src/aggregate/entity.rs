@@ -8,12 +8,15 @@ use std::{any::Any, fmt::Debug, marker::PhantomData};
 use futures_util::future::BoxFuture;
 use sea_orm::{
     ActiveModelBehavior, ActiveModelTrait, ActiveValue, ColumnTrait, DbBackend, DbErr, EntityTrait,
-    FromQueryResult as _, IntoActiveModel, Iterable as _, PrimaryKeyTrait, QueryResult, QueryTrait as _, Value,
-    sea_query::{DeleteStatement, Expr, FromValueTuple as _, SelectStatement, UpdateStatement, ValueTuple},
+    FromQueryResult as _, IntoActiveModel, Iterable as _, PrimaryKeyTrait, QueryResult, QueryTrait as _, TryIntoModel,
+    Value,
+    sea_query::{
+        DeleteStatement, Expr, FromValueTuple as _, InsertStatement, SelectStatement, UpdateStatement, ValueTuple,
+    },
 };
 
 use super::{hook_connection::HookConnection, untyped::UntypedRow};
-use crate::db::ConnectionRef;
+use crate::db::{ConnectionRef, TableId};
 
 type ColumnOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Column;
 type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
@@ -23,7 +26,7 @@ type DbFuture<'a, T> = BoxFuture<'a, Result<T, DbErr>>;
 /// Returns the entity of the active model `R`.
 pub(super) fn entity_of<R>() -> &'static dyn AnyEntity
 where
-    R: ActiveModelBehavior + Send + Sync + 'static,
+    R: ActiveModelBehavior + TryIntoModel<ModelOf<R>> + PartialEq + Send + Sync + 'static,
     ModelOf<R>: IntoActiveModel<R> + Sync,
 {
     &EntityOf::<R>(PhantomData)
@@ -31,6 +34,7 @@ where
 
 /// Any entity. Columns are identified by their index in the entity's `Column`.
 pub(super) trait AnyEntity: Debug + Send + Sync {
+    fn table(&self) -> TableId;
     fn select_by_key(&self, key: ValueTuple) -> SelectStatement;
     /// Returns the condition that `column` has `value`.
     fn equals(&self, column: usize, value: Value) -> Option<Expr>;
@@ -59,9 +63,13 @@ struct EntityOf<R>(PhantomData<R>);
 
 impl<R> AnyEntity for EntityOf<R>
 where
-    R: ActiveModelBehavior + Send + Sync + 'static,
+    R: ActiveModelBehavior + TryIntoModel<ModelOf<R>> + PartialEq + Send + Sync + 'static,
     ModelOf<R>: IntoActiveModel<R> + Sync,
 {
+    fn table(&self) -> TableId {
+        TableId::of(&R::Entity::default())
+    }
+
     fn select_by_key(&self, key: ValueTuple) -> SelectStatement {
         R::Entity::find_by_id(KeyOf::<R>::from_value_tuple(key)).into_query()
     }
@@ -112,6 +120,9 @@ pub(super) enum Hook {
 
 pub(super) trait AnyActiveModel: Any + Send + Sync {
     fn duplicate(&self) -> ActiveRow;
+    /// Compares the fields with their own `PartialEq`.
+    fn is_equal(&self, other: &ActiveRow) -> bool;
+    fn into_model(self: Box<Self>) -> Result<UntypedRow, DbErr>;
     fn key(&self) -> Option<ValueTuple>;
     fn value(&self, column: usize) -> ActiveValue<Value>;
     fn assign(&mut self, column: usize, value: Value) -> Result<(), DbErr>;
@@ -122,17 +133,26 @@ pub(super) trait AnyActiveModel: Any + Send + Sync {
     fn run_hook<'a>(self: Box<Self>, hook: Hook, hooks: &'a HookConnection<'_>) -> DbFuture<'a, ActiveRow>;
     /// Inserts the row without running its hooks, and returns the stored row.
     fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, UntypedRow>;
+    fn into_insert(self: Box<Self>) -> InsertStatement;
     fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr>;
     fn to_delete(&self) -> Result<DeleteStatement, DbErr>;
 }
 
 impl<R> AnyActiveModel for R
 where
-    R: ActiveModelBehavior + Send + Sync + 'static,
+    R: ActiveModelBehavior + TryIntoModel<ModelOf<R>> + PartialEq + Send + Sync + 'static,
     ModelOf<R>: IntoActiveModel<R> + Sync,
 {
     fn duplicate(&self) -> ActiveRow {
         Box::new(self.clone())
+    }
+
+    fn is_equal(&self, other: &ActiveRow) -> bool {
+        <dyn Any>::downcast_ref(&**other) == Some(self)
+    }
+
+    fn into_model(self: Box<Self>) -> Result<UntypedRow, DbErr> {
+        <R as TryIntoModel<ModelOf<R>>>::try_into_model(*self).map(UntypedRow::new)
     }
 
     fn key(&self) -> Option<ValueTuple> {
@@ -179,6 +199,10 @@ where
 
     fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, UntypedRow> {
         Box::pin(async move { Ok(UntypedRow::new(R::Entity::insert(*self).exec_with_returning(&tx).await?)) })
+    }
+
+    fn into_insert(self: Box<Self>) -> InsertStatement {
+        R::Entity::insert(*self).into_query()
     }
 
     fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr> {

@@ -2,7 +2,7 @@
 
 use std::{any::Any, convert::Infallible, error::Error, fmt, iter::successors, sync::Arc};
 
-use sea_orm::DbErr;
+use sea_orm::{DbErr, SqlErr};
 use uuid::Uuid;
 
 use crate::{
@@ -92,12 +92,13 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// A value of this root cannot be stored: a number with too many decimal places, an assigned version, children that
-    /// do not fit their relation, a copied [placeholder](crate::aggregate::Generated), or a timer's name.
+    /// A value of this root cannot be stored: a number with too many decimal places, an assigned version or ignored
+    /// field, children that do not fit their relation, a copied [placeholder](crate::aggregate::Generated), or a timer's
+    /// name.
     #[error("{0}")]
     Invalid(String),
-    /// The operation is not allowed here, which usually means that the calling code has to change. `transact` does not
-    /// retry it.
+    /// The operation is not allowed here, which usually means that the calling code has to change. `transact` only
+    /// retries it if another transaction may have changed a child.
     ///
     /// For example, the root was deleted, its last save may have rolled back, or the same transaction has changed its
     /// row in another way. The tenant may be missing, or an erasure may be unable to clear an event. The message gives
@@ -143,6 +144,18 @@ impl SaveError {
         Self::Refused(format!(
             "cannot save aggregate `{aggregate}`: {change}; make all changes on one root, or load it again after the \
              other change"
+        ))
+    }
+
+    pub(crate) fn ignored(aggregate: &str, path: &str) -> Self {
+        let (field, entry) = match path.strip_suffix('_').filter(|rest| rest.is_empty() || rest.ends_with('.')) {
+            Some(parents) => ("a field that its model's `Debug` hides".to_owned(), format!("{parents}…")),
+            None => (format!("`{path}`"), path.to_owned()),
+        };
+        Self::Invalid(format!(
+            "cannot save aggregate `{aggregate}`: {field} has a value, but `#[sea_orm(ignore)]` keeps it from being \
+             stored; remove `ignore`, and use `select_as` and `save_as` for a custom column type; if the value is \
+             meant to be lost, add `silent({entry})` to `#[aggregate]`"
         ))
     }
 
@@ -223,6 +236,9 @@ fn hint(error: &DbErr) -> &'static str {
          transaction instead"
     } else if is_write_to_generated_column(error) {
         "; the database computes this column, so list it in `generated(…)` and do not assign to it"
+    } else if matches!(error.sql_err(), Some(SqlErr::ForeignKeyConstraintViolation(_))) {
+        ": a foreign key is violated; if a row refers to a child that is being deleted, clear that reference and save \
+         first"
     } else if may_be_missing_table(error) {
         "; if the outbox tables are missing, call `outbox_runtime::migrate` at startup, or on PostgreSQL \
          add their schema to the connection's `search_path`"
@@ -388,10 +404,12 @@ pub(super) enum WriteError {
         /// Whether a hook ran a statement and may therefore have written data.
         hook_ran_sql: bool,
     },
-    /// A column to write has changed since the load.
-    Overwrite {
-        /// The names of the table and the column.
-        column: String,
+    /// Another statement has changed the loaded rows, although no other root can have done so.
+    Changed {
+        /// The name of the table, and of the column unless rows were added or removed.
+        place: String,
+        /// The root's lock does not stop another transaction from changing a child, for example by a cascade.
+        is_child: bool,
     },
     /// The version column would overflow.
     Version,

@@ -1,4 +1,5 @@
-//! Finds the changes that were committed without an event. This does nothing unless a `TestService` exists.
+//! Finds the changes that were committed without an event. This does nothing unless a `TestService` exists. Its journal
+//! also holds the records of `children/deleted.rs`.
 //!
 //! A method that changes a column and forgets `emit` leaves every reader behind. The event may come from an earlier or
 //! a later call in the same transaction, and that transaction may roll back. Writes therefore only add entries to a
@@ -21,14 +22,21 @@ use tokio::runtime::{Handle, Id};
 use super::{
     ConnectionKind,
     change::{Change, Operation},
-    children::relation::Table,
-    error::WriteError,
+    children::{
+        deleted::{DeletedChildren, SavedChildren},
+        relation::Table,
+    },
+    error::{SaveError, WriteError},
     state::State,
     untyped::Node,
 };
-use crate::db::{Scope, Tx};
+use crate::db::{ChildKeys, Scope, Tx};
 
-type Entries = Mutex<Vec<Entry>>;
+#[derive(Default)]
+struct Entries {
+    writes: Mutex<Vec<Entry>>,
+    children: Mutex<DeletedChildren>,
+}
 
 static JOURNALS: OnceLock<Mutex<HashMap<Id, Weak<Entries>>>> = OnceLock::new();
 
@@ -110,7 +118,7 @@ impl Journal {
     }
 
     fn push(&self, db: ConnectionKind<'_>, aggregate: &'static str, id: &str, change: Option<Uncovered>) {
-        lock(&self.0).push(Entry { aggregate, id: id.to_owned(), transaction: Transaction::of(db), change });
+        lock(&self.0.writes).push(Entry { aggregate, id: id.to_owned(), transaction: Transaction::of(db), change });
     }
 
     /// Returns the changes without an event that have been committed since the last call, oldest first.
@@ -148,9 +156,20 @@ impl Journal {
         missing
     }
 
+    /// Returns the error for a child that two transactions have moved to another parent since the last call.
+    pub(crate) async fn take_reparenting(&self, databases: &[&DatabaseConnection]) -> Option<SaveError> {
+        let reinserted = lock(&self.0.children).take_reinserted();
+        for child in reinserted {
+            if child.is_reparenting(databases).await {
+                return Some(SaveError::child_reparented(child.aggregate, child.table.name));
+            }
+        }
+        None
+    }
+
     /// Leaves the entries of each `Tx` that has not committed, because it may still do so.
     fn take_ended(&self) -> Vec<Entry> {
-        let mut entries = lock(&self.0);
+        let mut entries = lock(&self.0.writes);
         let (open, ended) = mem::take(&mut *entries).into_iter().partition(
             |entry| matches!(&entry.transaction, Transaction::Tx(scope) if scope.committed_transaction().is_none()),
         );
@@ -163,6 +182,24 @@ impl Journal {
 pub(super) fn cover(db: ConnectionKind<'_>, aggregate: &'static str, id: &str) {
     if let Some(journal) = Journal::current() {
         journal.push(db, aggregate, id, None);
+    }
+}
+
+/// Records the children that a successful save has deleted and inserted. A projection can rebuild any row that it loses.
+pub(super) fn record_children(db: ConnectionKind<'_>, table: &Table, keys: &ChildKeys) {
+    if let Some(journal) = Journal::current()
+        && !(keys.deleted.is_empty() && keys.inserted.is_empty())
+        && !db.as_tx().is_some_and(Tx::refuses_appends)
+    {
+        let counted = table.descendants().into_iter().filter(|relation| relation.is_auto_increment());
+        let counted = counted.map(|relation| relation.writer().entity.table()).collect();
+        let scope = db.as_tx().map(|tx| tx.scope().clone());
+        lock(&journal.0.children).record(SavedChildren {
+            aggregate: table.aggregate,
+            scope,
+            keys: keys.clone(),
+            counted,
+        });
     }
 }
 

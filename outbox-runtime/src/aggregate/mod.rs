@@ -16,6 +16,7 @@ mod ext;
 mod history;
 mod hook_connection;
 mod idempotency;
+mod ignored;
 pub(crate) mod key;
 mod load;
 #[cfg(feature = "testing")]
@@ -77,11 +78,12 @@ pub use crate::{
 pub(crate) mod generated {
     pub use super::{
         children::{
-            fields::{Children, check_position},
+            fields::{ChildOf, Children, check_position, select_relation},
             relation::{Field, LinkedTable, Table, name_field},
         },
         each::builder::modify_each,
         history::history,
+        ignored::ModelType,
         load::{load, load_all, load_exclusive, load_one, load_optional, read, read_all, read_one, read_optional},
         modify::{load_or_create, modify},
         pending::{Emit, refused_event},

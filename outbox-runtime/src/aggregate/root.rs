@@ -14,13 +14,16 @@ use std::{
 };
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ActiveModelBehavior, EntityTrait, FromQueryResult, IdenStatic, IntoActiveModel, ModelTrait};
+use sea_orm::{
+    ActiveModelBehavior, EntityTrait, FromQueryResult, IdenStatic, IntoActiveModel, ModelTrait, TryIntoModel,
+};
 
 use super::{
     children::relation::{Field, Table},
     columns::{Columns, ListedField},
     entity::entity_of,
     error::LoadError,
+    ignored::Equality,
     pending::{Emit, PendingEvent, PendingTimer},
     state::{Loaded, State},
     stored::Stored,
@@ -51,7 +54,7 @@ pub trait Aggregate: DerefMut<Target = <Self as Aggregate>::Model> + Sized + Sen
     /// The entity's model, to which the root dereferences.
     type Model: ModelTrait<Entity = Self::Entity> + FromQueryResult + IntoActiveModel<Self::Row> + Send + Sync;
     /// The entity's active model, which hooks receive.
-    type Row: ActiveModelBehavior<Entity = Self::Entity> + Send + Sync;
+    type Row: ActiveModelBehavior<Entity = Self::Entity> + TryIntoModel<Self::Model> + PartialEq + Send + Sync;
     #[doc(hidden)]
     fn __table() -> &'static Table;
 
@@ -72,10 +75,12 @@ pub trait Aggregate: DerefMut<Target = <Self as Aggregate>::Model> + Sized + Sen
 }
 
 /// Describes the aggregate `A`, given the names in its `generated(…)` and its `#[children]` fields.
-pub fn describe_root<A: Aggregate>(generated: &[ListedField], fields: Vec<Field>) -> Table {
+pub fn describe_root<A: Aggregate>(generated: &[ListedField], equality: Equality, fields: Vec<Field>) -> Table {
     let version = A::__VERSION.as_ref().map(IdenStatic::as_str);
     let columns = Columns::of::<A::Entity>();
-    Table::new(A::NAME, A::SEQUENCE_NAME, entity_of::<A::Row>(), columns, version, generated, fields)
+    let mut table = Table::new(A::NAME, A::SEQUENCE_NAME, entity_of::<A::Row>(), columns, version, generated, fields);
+    table.equality = equality;
+    table
 }
 
 /// Implements the generated `new` method.

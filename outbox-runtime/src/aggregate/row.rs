@@ -1,8 +1,8 @@
 //! Writes an aggregate's row through SeaORM and runs the entity's hooks.
 
 use sea_orm::{
-    ActiveValue, ConnectionTrait, DbBackend, DbErr, Value,
-    sea_query::{Expr, LockType, Query, ValueTuple},
+    ActiveValue, ConnectionTrait, DbBackend, DbErr, QueryResult, Value,
+    sea_query::{Expr, LockType, Query, ReturningClause, ValueTuple},
 };
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
     hook_connection::HookConnection,
     untyped::UntypedRow,
 };
-use crate::db::ConnectionRef;
+use crate::db::{ConnectionRef, HAS_TRIGGERS};
 
 /// The condition that a row still has the version, or a child the parent, with which it was loaded.
 pub(super) type VersionCheck = Option<Expr>;
@@ -26,7 +26,41 @@ pub(super) struct RowWriter<'a> {
     pub(super) entity: &'static dyn AnyEntity,
 }
 
+/// The result of an insert or update.
+pub(super) struct WriteOutcome {
+    /// The row as the statement has stored it.
+    pub(super) stored: UntypedRow,
+    /// The row that `after_save` has returned.
+    pub(super) row: UntypedRow,
+    /// A hook has run SQL, or the table has a trigger.
+    pub(super) has_side_effects: bool,
+}
+
 impl RowWriter<'_> {
+    /// Names a column whose `stored` value differs from the `loaded` one, unless it is `exempt`.
+    pub(super) fn find_changed(
+        self,
+        loaded: &UntypedRow,
+        stored: &UntypedRow,
+        exempt: impl Fn(usize) -> bool,
+    ) -> Option<String> {
+        let is_changed = |&column: &usize| {
+            loaded.get(column) != stored.get(column) && !exempt(column) && !self.has_equal_field(loaded, stored, column)
+        };
+        let name = self.columns.names.get(self.columns.indices().find(is_changed)?)?;
+        Some(format!("{}.{name}", self.columns.table))
+    }
+
+    /// Equal fields can have different SQL values. For example, each copy of a `HashSet` has another order.
+    fn has_equal_field(self, left: &UntypedRow, right: &UntypedRow, column: usize) -> bool {
+        let isolate = |row| {
+            let mut row = self.entity.to_active(row).ok()?;
+            self.columns.indices().filter(|&other| other != column).for_each(|other| row.omit(other));
+            Some(row)
+        };
+        isolate(left).zip(isolate(right)).is_some_and(|(left, right)| left.is_equal(&right))
+    }
+
     /// Returns a row to insert, in which all columns except the `omitted` ones are `Set`.
     pub(super) fn new_row(self, model: &UntypedRow, omitted: &[usize]) -> Result<ActiveRow, DbErr> {
         let mut row = self.diff(model, None)?;
@@ -67,16 +101,36 @@ impl RowWriter<'_> {
         Ok(())
     }
 
-    pub(super) async fn insert(self, row: ActiveRow, tx: ConnectionRef<'_>) -> Result<UntypedRow, WriteError> {
+    /// Inserts the row. `has_triggers` is from [`TableId::has_triggers`](crate::db::TableId::has_triggers).
+    pub(super) async fn insert(
+        self,
+        row: ActiveRow,
+        has_triggers: Option<Expr>,
+        tx: ConnectionRef<'_>,
+    ) -> Result<WriteOutcome, WriteError> {
         let hooks = HookConnection::new(tx);
         let row = row.run_hook(Hook::BeforeSave { is_insert: true }, &hooks).await?;
         hooks.check_usable().await?;
         let decimals = Decimals::of(self.columns, &row);
-        let model = self.insert_without_hooks(row, tx).await?;
-        decimals.check_not_rounded(&model)?;
-        let model = self.entity.after_save(model, &hooks, true).await?;
+        let (stored, has_triggers) = if tx.support_returning() && has_triggers.is_some() {
+            let mut insert = row.into_insert();
+            insert.returning(self.returning(has_triggers, tx));
+            self.decode_returned(&tx.query_one(&insert).await?.ok_or(DbErr::RecordNotInserted)?)?
+        } else {
+            (self.insert_without_hooks(row, tx).await?, false)
+        };
+        decimals.check_not_rounded(&stored)?;
+        let row = self.entity.after_save(stored.clone(), &hooks, true).await?;
         hooks.check_usable().await?;
-        Ok(model)
+        Ok(WriteOutcome { stored, row, has_side_effects: has_triggers || hooks.was_used() })
+    }
+
+    fn returning(self, has_triggers: Option<Expr>, tx: ConnectionRef<'_>) -> ReturningClause {
+        Query::returning().exprs(self.entity.returning(tx.get_database_backend()).into_iter().chain(has_triggers))
+    }
+
+    fn decode_returned(self, row: &QueryResult) -> Result<(UntypedRow, bool), DbErr> {
+        Ok((self.entity.decode(row)?, row.try_get("", HAS_TRIGGERS).unwrap_or(false)))
     }
 
     pub(super) async fn insert_without_hooks(self, row: ActiveRow, tx: ConnectionRef<'_>) -> Result<UntypedRow, DbErr> {
@@ -89,13 +143,14 @@ impl RowWriter<'_> {
         })
     }
 
-    /// Updates the row by primary key, and returns the stored row.
+    /// Updates the row by primary key.
     pub(super) async fn update(
         self,
         row: ActiveRow,
         version_check: VersionCheck,
+        has_triggers: Option<Expr>,
         tx: ConnectionRef<'_>,
-    ) -> Result<UntypedRow, WriteError> {
+    ) -> Result<WriteOutcome, WriteError> {
         let hooks = HookConnection::new(tx);
         let key = row.key();
         let row = row.run_hook(Hook::BeforeSave { is_insert: false }, &hooks).await?;
@@ -105,28 +160,26 @@ impl RowWriter<'_> {
         }
         let decimals = Decimals::of(self.columns, &row);
         let no_match = no_match_error(version_check.is_some(), hooks.was_used());
-        let model = if tx.support_returning() && self.has_changes(&row) {
+        let returned = if tx.support_returning() && self.has_changes(&row) {
             let mut update = row.into_update()?;
-            let returning = Query::returning().exprs(self.entity.returning(tx.get_database_backend()));
-            update.and_where_option(version_check).returning(returning);
-            tx.query_one(&update).await?.map(|row| self.entity.decode(&row)).transpose()?
+            update.and_where_option(version_check).returning(self.returning(has_triggers, tx));
+            tx.query_one(&update).await?.map(|row| self.decode_returned(&row)).transpose()?
         } else {
             if !self.try_update(row, version_check, tx).await? {
                 return Err(no_match);
             }
             // Without a lock, MySQL would return the row from the transaction's snapshot, and another transaction
             // could delete an unchanged row before the events are stored.
-            self.select_for_update(key, None, tx).await?
+            self.select(key, None, true, tx).await?.map(|row| (row, false))
         };
-        let model = model.ok_or(no_match)?;
-        decimals.check_not_rounded(&model)?;
-        let stored_key = model.key();
-        let model = self.entity.after_save(model, &hooks, false).await?;
-        if model.key() != stored_key {
+        let (stored, has_triggers) = returned.ok_or(no_match)?;
+        decimals.check_not_rounded(&stored)?;
+        let row = self.entity.after_save(stored.clone(), &hooks, false).await?;
+        if row.key() != stored.key() {
             return Err(WriteError::KeyChanged);
         }
         hooks.check_usable().await?;
-        Ok(model)
+        Ok(WriteOutcome { stored, row, has_side_effects: has_triggers || hooks.was_used() })
     }
 
     /// Writes any changed columns without running the hooks. Returns `false` if the statement has matched no row.
@@ -152,18 +205,38 @@ impl RowWriter<'_> {
         tx: ConnectionRef<'_>,
     ) -> Result<UntypedRow, WriteError> {
         let no_match = no_match_error(version_check.is_some(), false);
-        self.select_for_update(key, version_check, tx).await?.ok_or(no_match)
+        self.select(key, version_check, true, tx).await?.ok_or(no_match)
     }
 
-    /// Reads the current row and locks it until the transaction ends.
-    async fn select_for_update(
+    /// Returns the row of `outcome` with the changes that were made since its statement.
+    pub(super) async fn read_back(
+        self,
+        WriteOutcome { stored, mut row, .. }: WriteOutcome,
+        is_new: bool,
+        tx: ConnectionRef<'_>,
+    ) -> Result<UntypedRow, WriteError> {
+        // MySQL's snapshot can be older than an unchanged row. Elsewhere, a lock would only need another privilege.
+        let needs_lock = !is_new && tx.get_database_backend() == DbBackend::MySql;
+        let current = self.select(Some(stored.key()), None, needs_lock, tx).await?;
+        let current = current.ok_or(WriteError::NotFound { hook_ran_sql: true })?;
+        for column in self.columns.indices().filter(|&column| current.get(column) != stored.get(column)) {
+            row.set(column, current.get(column))?;
+        }
+        Ok(row)
+    }
+
+    async fn select(
         self,
         key: Option<ValueTuple>,
         version_check: VersionCheck,
+        needs_lock: bool,
         tx: ConnectionRef<'_>,
     ) -> Result<Option<UntypedRow>, DbErr> {
         let mut select = self.entity.select_by_key(key.ok_or(DbErr::UpdateGetPrimaryKey)?);
-        select.and_where_option(version_check).limit(1).lock(update_lock(&tx));
+        select.and_where_option(version_check).limit(1);
+        if needs_lock {
+            select.lock(update_lock(&tx));
+        }
         tx.query_one(&select).await?.map(|row| self.entity.decode(&row)).transpose()
     }
 }

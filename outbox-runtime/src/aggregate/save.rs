@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::missing_events::Observed;
 use super::{
     ConnectionKind, OutboxConnection,
-    change::{Change, Operation},
+    change::{Change, EarlierWrites, Operation},
     children::relation::Table,
     error::SaveError,
     key,
@@ -156,10 +156,10 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
         let states: Vec<_> = roots.iter().map(|root| root.state()).collect();
         let states = states.as_slice();
         check_distinct(aggregate, states)?;
-        let writes_several_rows = changes.len() > 1 || changes.iter().any(Change::writes_children);
+        let has_several_roots = changes.len() > 1;
         let child_keys = check_reparenting(aggregate, &changes, db)?;
         // A child from another aggregate also has stored values, but needs the previous error's remedy.
-        changes.iter().try_for_each(Change::check_generated)?;
+        changes.iter().try_for_each(Change::check_values)?;
         let events = EventIds::of(states.iter().map(|state| state.pending()));
         let span = span::save(aggregate, states.iter().map(|state| state.pending().len()).sum());
         #[cfg(feature = "testing")]
@@ -173,7 +173,7 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
             .instrument(span)
             .await
             .map_err(|error| classify_conflict(error, states, db))?;
-        remember_child_keys(child_keys, db);
+        remember_child_keys(table, child_keys, db);
         #[cfg(feature = "testing")]
         for (observed, (stored, saved)) in observed.into_iter().zip(&written) {
             if let Some(observed) = observed {
@@ -186,8 +186,8 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
             root.state_mut().mark_saved(commit_status.clone(), db.as_tx());
             results.push(saved);
         }
-        // The hook or trigger of a later row may have changed a root after it was read back.
-        if let Some(tx) = db.as_tx().filter(|_| writes_several_rows) {
+        // The hook or trigger of a later root may have changed an earlier one after it was read back.
+        if let Some(tx) = db.as_tx().filter(|_| has_several_roots) {
             tx.writes().record_statement();
         }
         Ok(results)
@@ -234,7 +234,7 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
             .instrument(span)
             .await
             .map_err(|error| classify_conflict(error, &[state], db))?;
-        remember_child_keys(child_keys, db);
+        remember_child_keys(state.table(), child_keys, db);
         #[cfg(feature = "testing")]
         if let Some(observed) = observed {
             observed.record(db, id, None);
@@ -325,12 +325,15 @@ fn check_reparenting(
         _ => keys.find_reparented(&ChildKeys::unknown()),
     };
     match with_earlier.or_else(|| keys.find_reparented(&keys)) {
-        Some(table) => Err(SaveError::child_reparented(aggregate, table)),
+        Some(table) => Err(SaveError::child_reparented(aggregate, table.name)),
         None => Ok(keys),
     }
 }
 
-fn remember_child_keys(keys: ChildKeys, db: ConnectionKind<'_>) {
+#[cfg_attr(not(feature = "testing"), allow(unused_variables, reason = "only tests remember other transactions"))]
+fn remember_child_keys(table: &Table, keys: ChildKeys, db: ConnectionKind<'_>) {
+    #[cfg(feature = "testing")]
+    super::missing_events::record_children(db, table, &keys);
     if let Some(tx) = db.as_tx() {
         tx.writes().child_keys().remember(keys);
     }
@@ -364,8 +367,9 @@ async fn write_all(
         });
     }
     let mut written = Vec::with_capacity(roots.len());
+    let mut earlier = EarlierWrites::default();
     for (index, mut change) in in_key_order {
-        let stored = change.write(!written.is_empty(), tx).await?;
+        let stored = change.write(&mut earlier, tx).await?;
         written.push((index, change, stored));
     }
     sort::by_key(&mut written, |(index, ..)| *index);

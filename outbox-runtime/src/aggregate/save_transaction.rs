@@ -47,6 +47,8 @@ pub(super) struct SaveFailure {
     /// The save's first event, if the append failed because an event ID already exists.
     duplicate: Option<Uuid>,
     transaction_lost: bool,
+    /// A change that another transaction may have made. `transact` retries until it sees the same one again.
+    possible_race: Option<String>,
 }
 
 impl SaveFailure {
@@ -55,10 +57,10 @@ impl SaveFailure {
         let (error, may_have_written) = match error {
             WriteError::NotFound { hook_ran_sql } => (SaveError::NotFound { aggregate }, wrote || hook_ran_sql),
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
-            WriteError::Overwrite { column } => {
-                let change =
-                    format!("it would overwrite `{column}`, which another statement has changed since the load");
-                (SaveError::superseded(aggregate, &change), wrote)
+            WriteError::Changed { place, is_child } => {
+                let change = format!("another statement has changed `{place}` since the load");
+                let failure = Self::from(SaveError::superseded(aggregate, &change));
+                return Self { may_have_written: wrote, possible_race: is_child.then_some(place), ..failure };
             }
             WriteError::Version => (SaveError::version(aggregate), wrote),
             WriteError::Children { table, problem } => (SaveError::children(aggregate, table, problem), true),
@@ -95,7 +97,7 @@ impl SaveFailure {
 
 impl From<SaveError> for SaveFailure {
     fn from(error: SaveError) -> Self {
-        Self { error, may_have_written: true, duplicate: None, transaction_lost: false }
+        Self { error, may_have_written: true, duplicate: None, transaction_lost: false, possible_race: None }
     }
 }
 
@@ -160,6 +162,9 @@ where
                     }
                     if failure.transaction_lost {
                         tx.mark_lost();
+                    }
+                    if let Some(place) = &failure.possible_race {
+                        tx.record_version_conflict(place.clone());
                     }
                     if let SaveError::Db { source, .. } = &failure.error {
                         tx.record_error(source);

@@ -15,7 +15,7 @@ use super::{
     placeholder::is_generated_key,
     untyped::{Node, UntypedRow},
 };
-use crate::db::{CommitBlocker, Enclosing, Scope, Tx, Unsaved};
+use crate::db::{CommitBlocker, Enclosing, Scope, TableId, Tx, Unsaved};
 
 /// The rows and the state of a root that has just been read.
 pub(super) struct Loaded {
@@ -249,7 +249,7 @@ impl State {
     }
 
     /// Returns the table and encoded key of a stored row.
-    pub(super) fn row_id(&self) -> Option<(&'static str, String)> {
+    pub(super) fn row_id(&self) -> Option<(TableId, String)> {
         let (table, key) = self.loaded.as_ref()?.row.id();
         Some((table, key::encode(self.table.aggregate, key).ok()?))
     }
@@ -266,8 +266,9 @@ impl State {
 
     /// Returns whether a save in `tx` must compare the loaded copy with the tables.
     pub(super) fn may_be_stale(&self, tx: Option<&Tx>) -> bool {
-        matches!(self.access, Access::Read)
-            || (self.table.version.is_none() && !tx.is_some_and(|tx| self.is_current_in(tx)))
+        // A version does not cover a child that two roots share.
+        let relies_on_lock = self.table.version.is_none() || self.table.has_shared_children;
+        matches!(self.access, Access::Read) || (relies_on_lock && !tx.is_some_and(|tx| self.is_current_in(tx)))
     }
 
     /// Returns whether `tx` has run no statement since it loaded or saved the root.
@@ -287,7 +288,7 @@ impl State {
     }
 
     /// Returns whether `tx` has held the row's lock since the row was read, and no other root has written it.
-    fn is_current_in(&self, tx: &Tx) -> bool {
+    pub(super) fn is_current_in(&self, tx: &Tx) -> bool {
         let Access::Locked { scope, writes, .. } = &self.access else { return false };
         scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.writes().write_count(&row) == *writes)
     }

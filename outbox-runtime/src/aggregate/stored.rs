@@ -58,7 +58,7 @@ impl<'a, M: ModelTrait + Sync + 'static> Stored<'a, M> {
         };
         let (table, key) = id;
         if found.is_none() && (!candidates.is_empty() || key.into_iter().any(|part| is_generated_key(&part))) {
-            self.written.unresolved.set(Some(table));
+            self.written.unresolved.set(Some(table.name));
         }
         found.map_or_else(|| child.clone(), |row| row.complete(child))
     }

@@ -11,7 +11,9 @@
 
 use std::{any::Any, fmt::Debug, sync::Arc};
 
-use sea_orm::{DbErr, EntityName as _, EntityTrait, Iterable as _, ModelTrait, Value, sea_query::ValueTuple};
+use sea_orm::{DbErr, EntityTrait, Iterable as _, ModelTrait, Value, sea_query::ValueTuple};
+
+use crate::db::TableId;
 
 /// A model of any entity. Columns are identified by their index in the entity's `Column`. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -39,16 +41,24 @@ impl UntypedRow {
 
     /// Returns the table and primary key.
     pub(super) fn id(&self) -> RowIdentity {
-        self.0.id()
+        (self.0.table(), self.0.key())
     }
 
     pub(super) fn key(&self) -> ValueTuple {
-        self.0.id().1
+        self.0.key()
     }
 
     pub(super) fn model<M: 'static>(&self) -> Result<&M, DbErr> {
-        let model: &dyn Any = &*self.0;
-        model.downcast_ref().ok_or_else(other_entity)
+        self.as_any().downcast_ref().ok_or_else(other_entity)
+    }
+
+    pub(super) fn as_any(&self) -> &dyn Any {
+        &*self.0
+    }
+
+    /// Returns the model's `Debug` output, with a line for each field.
+    pub(super) fn to_pretty(&self) -> String {
+        format!("{:#?}", self.0)
     }
 }
 
@@ -63,12 +73,13 @@ impl PartialEq for UntypedRow {
     }
 }
 
-pub(super) type RowIdentity = (&'static str, ValueTuple);
+pub(super) type RowIdentity = (TableId, ValueTuple);
 
 trait AnyModel: Any + Debug + Send + Sync {
     fn value(&self, column: usize) -> Option<Value>;
     fn with_value(&self, column: usize, value: Value) -> Result<UntypedRow, DbErr>;
-    fn id(&self) -> RowIdentity;
+    fn table(&self) -> TableId;
+    fn key(&self) -> ValueTuple;
 }
 
 impl<M: ModelTrait + Sync + 'static> AnyModel for M {
@@ -84,8 +95,12 @@ impl<M: ModelTrait + Sync + 'static> AnyModel for M {
         Ok(UntypedRow::new(model))
     }
 
-    fn id(&self) -> RowIdentity {
-        (M::Entity::default().table_name(), self.get_primary_key_value())
+    fn table(&self) -> TableId {
+        TableId::of(&M::Entity::default())
+    }
+
+    fn key(&self) -> ValueTuple {
+        self.get_primary_key_value()
     }
 }
 

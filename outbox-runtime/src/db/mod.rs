@@ -21,6 +21,7 @@ pub(crate) mod reads;
 mod row;
 mod schemas;
 mod service_pool;
+mod table_id;
 pub(crate) mod tick;
 mod timeout;
 mod transaction;
@@ -45,6 +46,7 @@ pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare, is_blocked_by_han
 pub(crate) use row::{Column, Decode, FromRow, Row};
 pub(crate) use schemas::Schemas;
 pub(crate) use service_pool::ServicePool;
+pub(crate) use table_id::{HAS_TRIGGERS, TableId};
 pub(crate) use timeout::with_timeout;
 #[cfg(feature = "testing")]
 pub(crate) use transaction::enclosing::is_in_transaction;

@@ -2,7 +2,7 @@
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{quote, quote_spanned};
-use syn::{Type, ext::IdentExt as _};
+use syn::{Path, Type, ext::IdentExt as _};
 
 use super::super::{
     fields::{Field, Fields},
@@ -48,7 +48,7 @@ pub(super) fn initializers(fields: &Fields, krate: &TokenStream) -> TokenStream 
 pub(super) fn tables(fields: &Fields, krate: &TokenStream) -> TokenStream {
     let mut checks = Vec::new();
     let mut tables = Vec::new();
-    for (Field { name, ty, conditions }, ChildrenArgs { order_column, generated }) in &fields.children {
+    for (Field { name, ty, conditions }, ChildrenArgs { relation, order_column, generated }) in &fields.children {
         let children = as_children(ty, krate);
         let model = quote!(#children::Model);
         let check = order_column.as_ref().map(|column| position_check(&model, column, krate));
@@ -59,10 +59,26 @@ pub(super) fn tables(fields: &Fields, krate: &TokenStream) -> TokenStream {
             .map_or_else(|| quote!(::core::option::Option::None), |name| quote!(::core::option::Option::Some(#name)));
         let generated = listed_fields(&model, generated, krate);
         let name = column_name(name);
-        let table = quote!(#children::table(#order_column, #generated));
-        tables.push(quote!(#(#conditions)* #krate::__private::name_field(#name, #table)));
+        let relation = relation_definition(&model, relation.as_ref(), krate);
+        let table = quote!(#children::table(#relation, #order_column, #generated));
+        let equality = equality(&model, krate);
+        tables.push(quote!(#(#conditions)* #krate::__private::name_field(#name, #equality, #table)));
     }
     quote!(#(#checks)* ::std::vec::Vec::from([#(#tables),*]))
+}
+
+/// Generates the child's relation to its parent. A single identifier is a variant of the entity's `Relation`.
+fn relation_definition(model: &TokenStream, selected: Option<&Path>, krate: &TokenStream) -> TokenStream {
+    let private = quote!(#krate::__private);
+    let Some(path) = selected else { return quote!(<#model as #private::ChildOf<Self::Model>>::relation()) };
+    let relations = quote!(<<#model as #private::ModelTrait>::Entity as #private::EntityTrait>::Relation);
+    let variant = path.get_ident().map_or_else(|| quote!(#path), |name| quote!(<#relations>::#name));
+    quote!(::core::option::Option::Some(#private::select_relation::<#model>(&#variant)))
+}
+
+/// Generates the model's `PartialEq`, which it need not have.
+pub(super) fn equality(model: &TokenStream, krate: &TokenStream) -> TokenStream {
+    quote!(#krate::__private::ModelType::<#model>(::core::marker::PhantomData).equality())
 }
 
 /// Generates `__children` and `__set_children`, unless their defaults apply.

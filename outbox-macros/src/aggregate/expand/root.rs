@@ -73,6 +73,7 @@ fn aggregate_impl(aggregate: &Aggregate, fields: &Fields) -> TokenStream {
     let Field { name: row, ty: model, .. } = &fields.row;
     let state = state_field(aggregate);
     let generated = fields::listed_fields(&quote!(Self::Model), generated, krate);
+    let equality = fields::equality(&quote!(Self::Model), krate);
     let silent_checks = silent::field_checks(&aggregate.silent, fields);
     let silent = silent::description(&aggregate.silent);
     let tables = fields::tables(fields, krate);
@@ -93,7 +94,7 @@ fn aggregate_impl(aggregate: &Aggregate, fields: &Fields) -> TokenStream {
                 #silent_checks
                 TABLE.get_or_init(|| {
                     let __fields = { #tables };
-                    #krate::__private::describe_root::<Self>(#generated, __fields) #silent
+                    #krate::__private::describe_root::<Self>(#generated, #equality, __fields) #silent
                 })
             }
             fn __new(__model: Self::Model, __state: #krate::__private::RootState<Self>) -> Self {

@@ -1,6 +1,8 @@
 //! Converts between the application's types of children and [`Node`]s.
 
-use sea_orm::{EntityTrait, FromQueryResult, IntoActiveModel, ModelTrait, Related};
+use sea_orm::{
+    EntityTrait, FromQueryResult, IntoActiveModel, ModelTrait, Related, RelationDef, RelationTrait as _, TryIntoModel,
+};
 
 use super::relation::{Field, Relation};
 use crate::aggregate::{
@@ -55,17 +57,17 @@ impl<M: ModelTrait + Sync + 'static> Child for M {
 /// The type of a `#[children]` field next to a row of type `P`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot hold the children of `{P}`",
-    note = "use a `Vec` or an `Option` of a model whose entity `belongs_to` the parent, or of a `#[derive(Child)]` struct"
+    note = "use a `Vec` or an `Option` of an entity's `Model`, or of a `#[derive(Child)]` struct"
 )]
 pub trait Children<P>: Sized {
     /// The model of each child's row.
     type Model;
 
-    /// Describes the field, given the names in its attribute.
+    /// Describes the field, given its attribute. `relation` is `None` if it passes through a junction table.
     ///
     /// # Errors
     /// Fails if the relation or one of the columns is not supported.
-    fn table(position: Option<&str>, generated: &[ListedField]) -> Field;
+    fn table(relation: Option<RelationDef>, position: Option<&str>, generated: &[ListedField]) -> Field;
 
     /// Copies the rows.
     fn to_nodes(&self) -> Vec<Node>;
@@ -80,13 +82,13 @@ where
     P: ModelTrait,
     T: Child<Model = M>,
     M: ModelTrait<Entity = E> + FromQueryResult + IntoActiveModel<E::ActiveModel> + Sync + 'static,
-    E: EntityTrait<Model = M> + Related<P::Entity>,
-    E::ActiveModel: Send + Sync,
+    E: EntityTrait<Model = M>,
+    E::ActiveModel: TryIntoModel<M> + PartialEq + Send + Sync,
 {
     type Model = M;
 
-    fn table(position: Option<&str>, generated: &[ListedField]) -> Field {
-        Relation::describe::<E, P::Entity>(position, generated, T::__tables)
+    fn table(relation: Option<RelationDef>, position: Option<&str>, generated: &[ListedField]) -> Field {
+        Relation::describe::<E, P::Entity>(relation, position, generated, T::__tables)
     }
 
     fn to_nodes(&self) -> Vec<Node> {
@@ -105,8 +107,8 @@ where
 {
     type Model = T::Model;
 
-    fn table(position: Option<&str>, generated: &[ListedField]) -> Field {
-        Vec::<T>::table(position, generated).map(Relation::into_single)
+    fn table(relation: Option<RelationDef>, position: Option<&str>, generated: &[ListedField]) -> Field {
+        Vec::<T>::table(relation, position, generated).map(Relation::into_single)
     }
 
     fn to_nodes(&self) -> Vec<Node> {
@@ -116,6 +118,29 @@ where
     fn from_nodes(nodes: Option<&Vec<Node>>) -> Self {
         from_node(nodes?.first()?)
     }
+}
+
+/// A model whose entity implements `Related` for that of `P`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has no single relation to `{P}`",
+    note = "the child's entity needs a `belongs_to` relation to the parent's, and must implement `Related` for it",
+    note = "if it has several such relations, select one with `#[children(relation = Variant)]`"
+)]
+pub trait ChildOf<P> {
+    /// Returns the relation, unless it passes through a junction table.
+    fn relation() -> Option<RelationDef>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<P: ModelTrait, M: ModelTrait<Entity: Related<P::Entity>>> ChildOf<P> for M {
+    fn relation() -> Option<RelationDef> {
+        M::Entity::via().is_none().then(M::Entity::to)
+    }
+}
+
+/// Implements `#[children(relation = …)]`.
+pub fn select_relation<M: ModelTrait>(relation: &<M::Entity as EntityTrait>::Relation) -> RelationDef {
+    relation.def()
 }
 
 fn to_node<T: Child>(child: &T) -> Node {

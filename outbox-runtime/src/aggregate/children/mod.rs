@@ -6,7 +6,11 @@
 
 #[cfg(feature = "testing")]
 pub(super) mod changed_fields;
+#[cfg(feature = "testing")]
+pub(super) mod deleted;
 pub(super) mod fields;
+mod foreign_key;
+pub(super) mod ignored;
 mod insert;
 pub(super) mod plan;
 mod position;

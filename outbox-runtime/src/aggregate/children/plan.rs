@@ -9,7 +9,7 @@ use sea_orm::Value;
 
 use super::{
     position::{Given, assign},
-    relation::Relation,
+    relation::{Relation, reference},
 };
 use crate::{
     aggregate::{
@@ -93,7 +93,16 @@ impl Plan {
     }
 
     fn all(relations: &'static [Relation], parents: &[Parent<'_>], loaded: &[&Node]) -> Result<Vec<Self>, WriteError> {
-        relations.iter().enumerate().map(|(field, relation)| Self::new(relation, field, parents, loaded)).collect()
+        let plans = relations.iter().enumerate().map(|(field, relation)| Self::new(relation, field, parents, loaded));
+        let plans = plans.collect::<Result<Vec<_>, _>>()?;
+        let mut removed = HashSet::new();
+        for plan in plans.iter().filter(|plan| plan.relation.is_shared) {
+            if !plan.removed.iter().all(|old| removed.insert(old.row.id())) {
+                let problem = "a row is in two fields, and would be deleted twice; remove it from one, and save first";
+                return Err(plan.relation.columns.error(problem));
+            }
+        }
+        Ok(plans)
     }
 
     fn new(
@@ -116,7 +125,14 @@ impl Plan {
         for (index, parent) in parents.iter().enumerate() {
             let list = parent.node.field(field).iter().map(|node| matcher.identify(&node.row, index, parent));
             let mut list = list.collect::<Result<Vec<_>, _>>()?;
-            let first = parent.loaded_index.and_then(|index| loaded.get(index)?.field(field).first());
+            let old_parent = parent.loaded_index.and_then(|index| loaded.get(index));
+            let first = old_parent.and_then(|node| node.field(field).first());
+            if first.is_some() && old_parent.is_some_and(|old| relation.is_reference_changed(&old.row, parent.row)) {
+                return Err(relation.columns.error(
+                    "the parent's column that the foreign key references was changed; update it with SeaORM, and then \
+                     load the root again",
+                ));
+            }
             set_positions(relation, &mut list, first.and_then(|node| relation.position_of(&node.row)))?;
             current.append(&mut list);
         }
@@ -155,26 +171,34 @@ impl Plan {
             && self.nested.iter().all(Self::is_empty)
     }
 
-    pub(in crate::aggregate) fn has_updates(&self) -> bool {
-        self.current.iter().any(|child| child.old.is_some() && child.is_changed())
-            || self.nested.iter().any(Self::has_updates)
+    pub(in crate::aggregate) fn is_reference_changed(&self, old: &UntypedRow, new: &UntypedRow) -> bool {
+        self.relation.is_reference_changed(old, new)
     }
 
-    /// Fails if an update would overwrite a change to the children of `parents`, which have just been read.
-    pub(in crate::aggregate) fn check_not_overwritten(plans: &[Self], parents: &[&Node]) -> Result<(), WriteError> {
-        for (field, plan) in plans.iter().enumerate() {
+    /// Names a table or column in which the children of `parents`, which have just been read, differ from the loaded
+    /// ones. `exempts_generated` omits the `generated` columns that the save does not write.
+    pub(in crate::aggregate) fn find_changed(
+        plans: &[Self],
+        parents: &[&Node],
+        exempts_generated: bool,
+    ) -> Option<String> {
+        plans.iter().enumerate().find_map(|(field, plan)| {
+            let columns = &plan.relation.columns;
             let nodes: Vec<_> = parents.iter().flat_map(|parent| parent.field(field)).collect();
-            let stored: HashMap<_, _> = nodes.iter().map(|node| (node.row.key(), &node.row)).collect();
-            for child in &plan.current {
-                if let Some(old) = &child.old
-                    && let Some(stored) = stored.get(&old.row.key())
-                {
-                    plan.relation.columns.check_not_overwritten(&old.row, &child.row, stored)?;
-                }
-            }
-            Self::check_not_overwritten(&plan.nested, &nodes)?;
-        }
-        Ok(())
+            let mut stored: HashMap<_, _> = nodes.iter().map(|node| (node.row.key(), &node.row)).collect();
+            let kept = plan.current.iter().filter_map(|child| Some((&child.old.as_ref()?.row, &child.row)));
+            let removed = plan.removed.iter().chain(&plan.emptied).map(|old| (&old.row, &old.row));
+            let in_loaded = kept.chain(removed).find_map(|(old, new)| {
+                let Some(stored) = stored.remove(&old.key()) else { return Some(columns.table.to_owned()) };
+                let is_exempt = |column| {
+                    exempts_generated && columns.generated.contains(&column) && new.get(column) == old.get(column)
+                };
+                plan.relation.writer().find_changed(old, stored, is_exempt)
+            });
+            in_loaded
+                .or_else(|| (!stored.is_empty()).then(|| columns.table.to_owned()))
+                .or_else(|| Self::find_changed(&plan.nested, &nodes, exempts_generated))
+        })
     }
 
     pub(in crate::aggregate) fn collect_placeholders(&self, placeholders: &mut Placeholders) {
@@ -230,7 +254,8 @@ impl Matcher {
         let mut row = given.clone();
         match &old {
             Some(old) => restore_unset(relation, &mut row, old, parent)?,
-            None => relation.attach(&mut row, parent.row)?,
+            // The parent may still have a placeholder that does not fit, so only the write can fail.
+            None => _ = relation.attach(&mut row, parent.row),
         }
         if old.is_none() && columns.has_default_key(&row) {
             return Err(columns.error(DEFAULT_KEY));
@@ -266,7 +291,7 @@ fn restore_unset(relation: &Relation, row: &mut UntypedRow, old: &Old, parent: &
     let mut is_rebuilt = relation.columns.generated.iter().any(is_reset);
     for &(from, to) in &relation.foreign_key {
         let value = row.get(from);
-        if value != old.row.get(from) && value != parent.row.get(to) {
+        if value != old.row.get(from) && value != reference(row, (from, to), parent.row) {
             // `None` can be meant to detach the child.
             if !is_unset(&value) || value == value.as_null() {
                 return Err(relation.columns.error(
@@ -276,7 +301,11 @@ fn restore_unset(relation: &Relation, row: &mut UntypedRow, old: &Old, parent: &
             }
             is_rebuilt = true;
         }
-        row.set(from, if is_reparented { parent.row.get(to) } else { old.row.get(from) })?;
+        row.set(from, old.row.get(from))?;
+    }
+    if is_reparented {
+        // As for a new child, the write attaches it again.
+        _ = relation.attach(row, parent.row);
     }
     for &column in &relation.columns.generated {
         let value = row.get(column);

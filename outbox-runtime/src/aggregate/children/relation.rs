@@ -4,17 +4,21 @@ use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    ConnectionTrait, DbBackend, DbErr, EntityTrait, IntoActiveModel, Related, RelationDef, Value, sea_query::Expr,
+    ConnectionTrait, DbBackend, EntityTrait, IntoActiveModel, RelationDef, TryIntoModel, Value, sea_query::Expr,
 };
 
-use super::statements::Statements;
+use super::{
+    foreign_key::{ForeignKey, ParentTable},
+    statements::Statements,
+};
 use crate::{
     aggregate::{
         columns::{Columns, ListedField},
         entity::{AnyEntity, entity_of},
         error::WriteError,
-        row::RowWriter,
-        untyped::{Node, UntypedRow, integer},
+        ignored::Equality,
+        row::{RowWriter, update_lock},
+        untyped::{Node, UntypedRow, integer, integer_like},
     },
     sort,
 };
@@ -32,10 +36,10 @@ pub struct Unsupported {
 /// The description of a `#[children]` field.
 pub type Field = Result<Relation, Unsupported>;
 
-/// Adds the name of a `#[children]` field to its description.
+/// Adds the name of a `#[children]` field and the equality of its model to its description.
 #[allow(clippy::missing_errors_doc, reason = "only passes the error on")]
-pub fn name_field(field: &'static str, description: Field) -> Field {
-    description.map(|relation| Relation { field, ..relation })
+pub fn name_field(field: &'static str, equality: Equality, description: Field) -> Field {
+    description.map(|relation| Relation { field, equality, ..relation })
 }
 
 /// Describes an aggregate to the code that loads and saves its roots without knowing their type.
@@ -47,8 +51,9 @@ pub struct Table {
     pub(in crate::aggregate) entity: &'static dyn AnyEntity,
     /// The index of the version column.
     pub(in crate::aggregate) version: Option<usize>,
+    pub(in crate::aggregate) equality: Equality,
+    pub(in crate::aggregate) has_shared_children: bool,
     /// The paths in `silent(…)`.
-    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "only tests look for missing events"))]
     pub(in crate::aggregate) silent: &'static [&'static str],
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "only tests look for missing events"))]
     pub(in crate::aggregate) has_silent_deletes: bool,
@@ -69,7 +74,31 @@ impl Table {
         let version = version.and_then(|version| columns.named(version));
         let columns = columns.with_generated(generated).map_err(|problem| Unsupported { table: name, problem });
         let layout = columns.and_then(|columns| Ok((columns, distinct(fields)?)));
-        Self { aggregate, sequence_name, name, entity, version, silent: &[], has_silent_deletes: false, layout }
+        let mut table = Self {
+            aggregate,
+            sequence_name,
+            name,
+            entity,
+            version,
+            equality: Equality::default(),
+            has_shared_children: false,
+            silent: &[],
+            has_silent_deletes: false,
+            layout,
+        };
+        table.has_shared_children = table.descendants().iter().any(|relation| relation.is_shared);
+        table
+    }
+
+    /// Returns the relations of all levels.
+    pub(in crate::aggregate) fn descendants(&self) -> Vec<&Relation> {
+        let mut found = Vec::new();
+        let mut pending: Vec<_> = self.layout.iter().flat_map(|(_, relations)| relations).collect();
+        while let Some(relation) = pending.pop() {
+            pending.extend(&relation.nested);
+            found.push(relation);
+        }
+        found
     }
 
     /// Adds the entries of `silent(…)`.
@@ -113,12 +142,10 @@ inventory::collect!(LinkedTable);
 /// Returns the table names of all roots and children that are linked into the program.
 #[cfg(feature = "testing")]
 pub(crate) fn linked_tables() -> Vec<&'static str> {
-    let roots = inventory::iter::<LinkedTable>.into_iter();
-    let mut pending: Vec<_> = roots.filter_map(|LinkedTable(table)| table().parts().ok()).collect();
     let mut names = Vec::new();
-    while let Some((columns, relations)) = pending.pop() {
-        names.push(columns.table);
-        pending.extend(relations.iter().map(|relation| (&relation.columns, relation.nested.as_slice())));
+    for table in inventory::iter::<LinkedTable>.into_iter().map(|LinkedTable(table)| table()) {
+        names.push(table.name);
+        names.extend(table.descendants().iter().map(|relation| relation.columns.table));
     }
     names
 }
@@ -126,11 +153,14 @@ pub(crate) fn linked_tables() -> Vec<&'static str> {
 /// The table of a `#[children]` field, and how it refers to its parent.
 #[derive(Debug)]
 pub struct Relation {
-    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "only tests look for missing events"))]
     pub(super) field: &'static str,
+    pub(super) equality: Equality,
     pub(super) columns: Columns,
-    /// Each column of the child, with the parent's column that it references.
-    pub(super) foreign_key: Vec<(usize, usize)>,
+    pub(super) foreign_key: ForeignKey,
+    /// The parent's references to one of these children.
+    pub(super) back_references: Vec<ForeignKey>,
+    /// Another field holds rows of the same table, so a row can have two parents. It then needs a lock of its own.
+    pub(super) is_shared: bool,
     pub(super) position: Option<usize>,
     is_single: bool,
     pub(super) entity: &'static dyn AnyEntity,
@@ -139,33 +169,42 @@ pub struct Relation {
 }
 
 impl Relation {
-    pub(super) fn describe<E, P>(position: Option<&str>, generated: &[ListedField], nested: fn() -> Vec<Field>) -> Field
+    pub(super) fn describe<E, P>(
+        definition: Option<RelationDef>,
+        position: Option<&str>,
+        generated: &[ListedField],
+        nested: fn() -> Vec<Field>,
+    ) -> Field
     where
-        E: EntityTrait<Model: IntoActiveModel<E::ActiveModel> + Sync, ActiveModel: Send + Sync> + Related<P>,
+        E: EntityTrait<Model: IntoActiveModel<E::ActiveModel> + Sync>,
+        E::ActiveModel: TryIntoModel<E::Model> + PartialEq + Send + Sync,
         P: EntityTrait,
     {
         let unlinked = Self {
             field: "",
             columns: Columns::of::<E>(),
+            equality: Equality::default(),
             foreign_key: Vec::new(),
+            back_references: Vec::new(),
+            is_shared: false,
             position: None,
             is_single: false,
             entity: entity_of::<E::ActiveModel>(),
             statements: Box::new(E::default()),
             nested: Vec::new(),
         };
-        if E::via().is_some() {
+        let Some(definition) = definition else {
             let problem = "the relation is many-to-many; list the junction entity instead";
             return Err(Unsupported { table: unlinked.columns.table, problem });
-        }
-        unlinked.link(&E::to(), &Columns::of::<P>(), position, generated, nested)
+        };
+        unlinked.link(&definition, &ParentTable::of::<P>(), position, generated, nested)
     }
 
     /// Completes the description with the relation to `parent` and the names in the field's attribute.
     fn link(
         self,
         definition: &RelationDef,
-        parent: &Columns,
+        parent: &ParentTable,
         position: Option<&str>,
         generated: &[ListedField],
         nested: fn() -> Vec<Field>,
@@ -173,9 +212,10 @@ impl Relation {
         let table = self.columns.table;
         let refuse = |problem| Unsupported { table, problem };
         let columns = self.columns.with_generated(generated).map_err(refuse)?;
-        let foreign_key = foreign_key(definition, &columns, parent).map_err(refuse)?;
+        let foreign_key = parent.foreign_key(definition, &columns).map_err(refuse)?;
+        let back_references = parent.back_references(definition, &columns, &foreign_key);
         let position = position.map(|field| columns.of_field(field)).transpose().map_err(refuse)?;
-        let relation = Self { columns, foreign_key, position, nested: distinct(nested())?, ..self };
+        let relation = Self { columns, foreign_key, back_references, position, nested: distinct(nested())?, ..self };
         relation.check_position().map_err(refuse)?;
         Ok(relation)
     }
@@ -197,12 +237,21 @@ impl Relation {
         Self { is_single: true, ..self }
     }
 
-    pub(super) fn writer(&self) -> RowWriter<'_> {
+    #[cfg(feature = "testing")]
+    pub(in crate::aggregate) fn is_auto_increment(&self) -> bool {
+        self.columns.is_auto_increment
+    }
+
+    pub(in crate::aggregate) fn writer(&self) -> RowWriter<'_> {
         RowWriter { columns: &self.columns, entity: self.entity }
     }
 
     pub(super) fn foreign_key_columns(&self) -> Vec<usize> {
         self.foreign_key.iter().map(|&(from, _)| from).collect()
+    }
+
+    pub(super) fn foreign_key_names(&self) -> Vec<&'static str> {
+        self.foreign_key.iter().filter_map(|&(from, _)| self.columns.names.get(from).copied()).collect()
     }
 
     pub(super) fn is_foreign_key(&self, column: usize) -> bool {
@@ -212,15 +261,28 @@ impl Relation {
     /// Returns the primary key that `child` has once it references `parent`.
     pub(super) fn key_under(&self, child: &UntypedRow, parent: &UntypedRow) -> Vec<Value> {
         let value = |&column: &usize| match self.foreign_key.iter().find(|&&(from, _)| from == column) {
-            Some(&(_, to)) => parent.get(to),
+            Some(&pair) => reference(child, pair, parent),
             None => child.get(column),
         };
         self.columns.key.iter().map(value).collect()
     }
 
     /// Makes `child` reference `parent`.
-    pub(super) fn attach(&self, child: &mut UntypedRow, parent: &UntypedRow) -> Result<(), DbErr> {
-        self.foreign_key.iter().try_for_each(|&(from, to)| child.set(from, parent.get(to)))
+    pub(super) fn attach(&self, child: &mut UntypedRow, parent: &UntypedRow) -> Result<(), WriteError> {
+        for &pair in &self.foreign_key {
+            let value = reference(child, pair, parent);
+            if value == value.as_null() {
+                return Err(self.columns.error("the parent's column that the foreign key references is null; set it"));
+            }
+            let problem = "the foreign key cannot hold the value that it references; give both columns the same type";
+            child.set(pair.0, value).map_err(|_| self.columns.error(problem))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the children of the parent `old` would not reference the same parent in the state `new`.
+    pub(super) fn is_reference_changed(&self, old: &UntypedRow, new: &UntypedRow) -> bool {
+        self.foreign_key.iter().any(|&(_, to)| old.get(to) != new.get(to))
     }
 
     /// Returns the condition that a row references one of `parents`.
@@ -258,8 +320,12 @@ impl Relation {
     ) -> Result<Vec<Vec<UntypedRow>>, WriteError> {
         let mut groups = Vec::with_capacity(parents.len());
         for parents in parents.chunks(PARENTS_PER_QUERY) {
-            let mut statement = db.get_database_backend().build(&self.statements.select(self.references(parents)));
-            if latest && statement.db_backend == DbBackend::MySql {
+            let mut query = self.statements.select(self.references(parents));
+            if latest && self.is_shared {
+                query.lock(update_lock(db));
+            }
+            let mut statement = db.get_database_backend().build(&query);
+            if latest && !self.is_shared && statement.db_backend == DbBackend::MySql {
                 // A plain read uses the transaction's snapshot, which may be older than the lock on the parent.
                 statement.sql.push_str(" LOCK IN SHARE MODE");
             }
@@ -295,35 +361,24 @@ impl Relation {
     }
 }
 
-/// Fails if two fields would load the same rows. The macro only detects this if their types are spelled alike.
-fn distinct(fields: Vec<Field>) -> Result<Vec<Relation>, Unsupported> {
-    let relations = fields.into_iter().collect::<Result<Vec<_>, _>>()?;
-    let mut seen = HashSet::new();
-    for Relation { columns, foreign_key, .. } in &relations {
-        let names: Vec<_> = foreign_key.iter().map(|&(from, _)| columns.names.get(from)).collect();
-        if !seen.insert((columns.table, names)) {
-            return Err(Unsupported { table: columns.table, problem: "two fields hold the same rows; remove one" });
-        }
-    }
-    Ok(relations)
+/// Returns the value with which `child` references `parent` in one column. Integers can differ in their width.
+pub(super) fn reference(child: &UntypedRow, (from, to): (usize, usize), parent: &UntypedRow) -> Value {
+    let value = parent.get(to);
+    integer(&value).and_then(|number| integer_like(&child.get(from), number)).unwrap_or(value)
 }
 
-/// Fails unless `relation` is a plain reference to the parent's primary key.
-fn foreign_key(relation: &RelationDef, child: &Columns, parent: &Columns) -> Result<Vec<(usize, usize)>, &'static str> {
-    if relation.is_owner {
-        return Err("the foreign key is in the parent; a child needs a `belongs_to` relation");
-    } else if relation.on_condition.is_some() {
-        return Err("a relation with `on_condition` is not supported");
-    } else if relation.from_tbl == relation.to_tbl {
-        return Err("a relation of a table to itself is not supported");
+/// Fails if two fields would load the same rows. The macro only detects this if their types are spelled alike.
+fn distinct(fields: Vec<Field>) -> Result<Vec<Relation>, Unsupported> {
+    let mut relations = fields.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let tables: Vec<_> = relations.iter().map(|relation| relation.entity.table()).collect();
+    let mut seen = HashSet::new();
+    for (relation, table) in relations.iter_mut().zip(&tables) {
+        if !seen.insert((table, relation.foreign_key_names())) {
+            return Err(Unsupported { table: table.name, problem: "two fields hold the same rows; remove one" });
+        }
+        relation.is_shared = tables.iter().filter(|other| *other == table).count() > 1;
     }
-    let pairs = relation.from_col.iter().zip(relation.to_col.iter()).map(|(from, to)| {
-        let from = child.names.iter().position(|name| from.inner() == *name)?;
-        let to = parent.names.iter().position(|name| to.inner() == *name)?;
-        parent.key.contains(&to).then_some((from, to))
-    });
-    let pairs = pairs.collect::<Option<Vec<_>>>().filter(|pairs| pairs.len() == parent.key.len());
-    pairs.ok_or("the relation must reference the parent's primary key")
+    Ok(relations)
 }
 
 fn load<'a, C: ConnectionTrait>(

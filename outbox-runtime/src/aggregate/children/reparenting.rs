@@ -7,7 +7,7 @@
 //!
 //! Only a `Tx` records its earlier saves. On a pool or a plain transaction, a save therefore refuses every new child
 //! that has a key and still refers to another parent. On a pool, the delete has already committed by then, so the error
-//! cannot restore the rows. It makes the first test of such code fail.
+//! cannot restore the rows. It makes the first test of such code fail. `deleted.rs` covers the other cases in tests.
 
 use super::plan::{Plan, is_unset};
 use crate::{aggregate::untyped::UntypedRow, db::ChildKeys};
@@ -15,13 +15,14 @@ use crate::{aggregate::untyped::UntypedRow, db::ChildKeys};
 /// Adds the children that `plans` delete, and those that they insert with a key of their own.
 pub(in crate::aggregate) fn collect(plans: &[Plan], parents: &[&UntypedRow], keys: &mut ChildKeys) {
     for plan in plans {
+        let parent_id = |parent: &UntypedRow| (parent.id(), plan.relation.foreign_key_names());
         for old in plan.removed.iter().chain(&plan.emptied) {
-            keys.deleted.insert(old.row.id(), old.parent.id());
+            keys.deleted.insert(old.row.id(), parent_id(&old.parent));
         }
         for child in plan.current.iter().filter(|child| child.old.is_none()) {
             let is_generated = child.omitted.iter().any(|column| plan.relation.columns.key.contains(column));
             let Some(parent) = parents.get(child.parent).filter(|_| !is_generated) else { continue };
-            keys.inserted.push((child.row.id(), parent.id()));
+            keys.inserted.push((child.row.id(), parent_id(parent)));
             let had_other_parent = plan.relation.foreign_key.iter().any(|&(column, _)| {
                 let value = child.given.get(column);
                 !is_unset(&value) && value != child.row.get(column)

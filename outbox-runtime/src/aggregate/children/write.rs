@@ -12,10 +12,15 @@ use super::{
     insert::insert_all,
     plan::{Current, Old, Plan, set_position},
     position::{Step, order_updates},
-    relation::Relation,
+    relation::{Relation, reference},
 };
 use crate::{
-    aggregate::{error::WriteError, row::delete_row, stored::WrittenRow, untyped::UntypedRow},
+    aggregate::{
+        error::WriteError,
+        row::{RowWriter, delete_row},
+        stored::WrittenRow,
+        untyped::UntypedRow,
+    },
     db::ConnectionRef,
 };
 
@@ -35,6 +40,29 @@ pub(in crate::aggregate) fn written_rows(plans: &[Plan]) -> Vec<WrittenRow> {
     plans.iter().flat_map(|plan| plan.current.iter().map(row).chain(written_rows(&plan.nested))).collect()
 }
 
+/// Clears the references from `parent` to those of its children that `plans` delete, without running hooks.
+///
+/// The parent is deleted next, so the database would otherwise refuse to delete its preferred child first.
+pub(in crate::aggregate) async fn release_children(
+    writer: RowWriter<'_>,
+    parent: &UntypedRow,
+    plans: &[Plan],
+    tx: ConnectionRef<'_>,
+) -> Result<(), WriteError> {
+    let mut released = parent.clone();
+    for plan in plans {
+        for columns in &plan.relation.back_references {
+            let is_referenced =
+                |old: &Old| columns.iter().all(|&pair| parent.get(pair.0) == reference(parent, pair, &old.row));
+            if plan.removed.iter().any(is_referenced) {
+                columns.iter().try_for_each(|&(from, _)| released.set(from, parent.get(from).as_null()))?;
+            }
+        }
+    }
+    writer.try_update(writer.diff(&released, Some(parent))?, None, tx).await?;
+    Ok(())
+}
+
 /// `parents` are the current rows of the relation above, and `removed_parents` the indices of those that it deletes next.
 fn delete_removed<'a>(
     plans: &'a mut [Plan],
@@ -45,6 +73,11 @@ fn delete_removed<'a>(
     Box::pin(async move {
         for plan in plans.iter_mut().rev() {
             let removed = plan.removed.iter().map(|old| old.index).collect();
+            if plan.nested.iter().any(|nested| !nested.relation.back_references.is_empty()) {
+                for old in &plan.removed {
+                    release_children(plan.relation.writer(), &old.row, &plan.nested, tx).await?;
+                }
+            }
             delete_removed(&mut plan.nested, &plan.current, &removed, tx).await?;
             delete(plan.relation, &plan.removed, tx).await?;
             evacuate(plan, parents, removed_parents, tx).await?;
@@ -109,10 +142,10 @@ fn store<'a>(plans: &'a mut [Plan], parents: Vec<UntypedRow>, tx: ConnectionRef<
     })
 }
 
-/// Sets the foreign keys again, now that new parents have their keys.
+/// Sets the foreign keys again, now that the parents have their generated values.
 pub(super) fn attach(plan: &mut Plan, parents: &[UntypedRow]) -> Result<(), WriteError> {
     for child in &mut plan.current {
-        if let (None, Some(parent)) = (child.loaded_parent, parents.get(child.parent)) {
+        if let Some(parent) = parents.get(child.parent).filter(|_| child.old_in_same_parent().is_none()) {
             plan.relation.attach(&mut child.row, parent)?;
         }
     }
@@ -138,7 +171,7 @@ async fn update(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError
         } else {
             let condition = relation.references(slice::from_ref(&old.parent));
             let writer = relation.writer();
-            *row = writer.update(writer.diff(row, Some(&old.row))?, Some(condition), tx).await?;
+            *row = writer.update(writer.diff(row, Some(&old.row))?, Some(condition), None, tx).await?.row;
         }
     }
     Ok(())

@@ -4,15 +4,20 @@ use std::collections::{HashMap, HashSet};
 
 use sea_orm::sea_query::ValueTuple;
 
-/// A table and a primary key.
-type Key = (&'static str, ValueTuple);
+use crate::db::table_id::TableId;
 
-#[derive(Debug, Default)]
+/// A table and a primary key.
+type Key = (TableId, ValueTuple);
+
+/// A parent, and the child's columns that refer to it.
+type Parent = (Key, Vec<&'static str>);
+
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ChildKeys {
     /// Each deleted row with its parent.
-    pub(crate) deleted: HashMap<Key, Key>,
+    pub(crate) deleted: HashMap<Key, Parent>,
     /// Each inserted row with its parent.
-    pub(crate) inserted: Vec<(Key, Key)>,
+    pub(crate) inserted: Vec<(Key, Parent)>,
     /// The keys with which new children arrived, if they still referred to another parent. A key that includes the
     /// foreign key is inserted with another value, so the old row can be deleted before or afterwards.
     pub(crate) taken: HashSet<Key>,
@@ -27,12 +32,12 @@ impl ChildKeys {
     }
 
     /// Returns the table of a row whose reparenting these keys complete, together with `earlier` ones.
-    pub(crate) fn find_reparented(&self, earlier: &Self) -> Option<&'static str> {
+    pub(crate) fn find_reparented(&self, earlier: &Self) -> Option<TableId> {
         let inserted =
             self.inserted.iter().filter(|(key, parent)| earlier.deleted.get(key).is_some_and(|old| old != parent));
         let taken = self.taken.iter().filter(|key| earlier.is_incomplete || earlier.deleted.contains_key(key));
         let deleted = self.deleted.keys().filter(|key| earlier.taken.contains(key));
-        inserted.map(|(key, _)| key).chain(taken).chain(deleted).next().map(|(table, _)| *table)
+        inserted.map(|(key, _)| key).chain(taken).chain(deleted).next().map(|(table, _)| table.clone())
     }
 
     /// Keeps what later saves must be compared with.

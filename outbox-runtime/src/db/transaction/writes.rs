@@ -9,9 +9,10 @@ use std::{
 };
 
 use super::child_keys::ChildKeys;
+use crate::db::table_id::TableId;
 
 /// The table and encoded primary key of a root's row.
-type RowId = (&'static str, String);
+type RowId = (TableId, String);
 
 /// Shared with the transaction's savepoints. A rollback to a savepoint keeps the counts, so that none repeats.
 #[derive(Debug, Default)]

@@ -115,6 +115,12 @@ impl Table {
         Ok(found.into_iter().min().map(|property| format!("table `{self}` {property}")))
     }
 
+    /// Returns whether a foreign key refers to this table.
+    #[cfg(feature = "testing")]
+    pub(crate) async fn is_referenced(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
+        Ok(!self.references(&ConnectionRef::pool(db), Dialect::of(db)?).await?.is_empty())
+    }
+
     /// Returns the foreign keys that refer to this table.
     async fn references(&self, tx: &impl ConnectionTrait, dialect: Dialect) -> Result<Vec<Reference>, DbErr> {
         let statement = match dialect {

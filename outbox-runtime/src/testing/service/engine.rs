@@ -165,6 +165,10 @@ impl Engine {
             self.store_progress().await?;
             // A missing event comes first, because it may be the cause of a problem.
             let databases: Vec<_> = self.outboxes.iter().map(Outbox::db).collect();
+            if let Some(error) = self.journal.take_reparenting(&databases).await {
+                let context = "a child was deleted in one transaction, and added to another parent in a later one";
+                return Err(TestError::Other(anyhow::Error::new(error).context(context)));
+            }
             let missing = self.journal.take(&databases).await;
             if !missing.is_empty() {
                 return Err(missing_events(&missing));

@@ -537,7 +537,7 @@ async fn optional_child_holds_at_most_one_row(db: TestDb) {
 
 /// Relations that cannot hold children. Each parent type stands for one mistake.
 mod unsupported {
-    use outbox_runtime::__private::Children;
+    use outbox_runtime::__private::{ChildOf, Children};
     use sea_orm::{Condition, EntityTrait as _, Related, RelationDef};
 
     use super::{album, album_genre, bill, genre, route};
@@ -579,8 +579,10 @@ mod unsupported {
     fn assert_refused<P>(problem: &str)
     where
         Vec<genre::Model>: Children<P>,
+        genre::Model: ChildOf<P>,
     {
-        let error = <Vec<genre::Model> as Children<P>>::table(None, &[]).unwrap_err();
+        let error =
+            <Vec<genre::Model> as Children<P>>::table(<genre::Model as ChildOf<P>>::relation(), None, &[]).unwrap_err();
         assert!(format!("{error:?}").contains(problem), "{error:?}");
     }
 

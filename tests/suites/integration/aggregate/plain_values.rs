@@ -74,7 +74,7 @@ pub mod sample {
     }
 }
 
-#[aggregate(name = "lab_sample", events(Opened, Paid), reads(Closed), event_derives(Clone, PartialEq))]
+#[aggregate(name = "lab_sample", events(Opened, Paid), reads(Closed), event_derives(Clone, PartialEq), silent(scratch))]
 #[derive(Clone, Debug)]
 pub struct Sample {
     row: sample::Model,

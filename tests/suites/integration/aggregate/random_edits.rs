@@ -23,7 +23,7 @@ use crate::aggregate::fixtures::{
 
 /// Returns the generator and the number of saves.
 #[allow(clippy::print_stderr, reason = "the seed is needed to reproduce a failure")]
-fn plan() -> (StdRng, usize) {
+pub(super) fn plan() -> (StdRng, usize) {
     let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     eprintln!("OUTBOX_TEST_SEED={seed}");
     (StdRng::seed_from_u64(seed), if env::var_os("OUTBOX_TEST_FULL").is_some() { 500 } else { 40 })

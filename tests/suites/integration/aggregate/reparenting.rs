@@ -4,9 +4,9 @@ use outbox_runtime::{
     TxError,
     aggregate::{NotCancelSafe, SaveError, find_cause},
     prelude::*,
-    testing::loaded,
+    testing::{TestService, loaded},
 };
-use outbox_test_support::{TestDb, assert_error};
+use outbox_test_support::{TestDb, assert_error, test_service::service};
 use sea_orm::{ConnectionTrait as _, DbErr, EntityTrait as _, SqlErr, TransactionSession as _, TransactionTrait as _};
 
 use super::{
@@ -259,4 +259,72 @@ async fn direct_update_under_both_locks_keeps_referring_rows(db: TestDb) {
     work.await.unwrap();
     assert_stored(&db, ["A:", "B:x"], 1).await;
     assert_eq!(db.log().await.len(), 2);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn test_service_reports_a_reparenting_in_two_transactions(db: TestDb) {
+    drop(prepare_pair(&db).await);
+    let app = TestService::new(service(&db)).await.unwrap();
+    let remove = |board: &mut Board| {
+        board.emit(Noted::default());
+        anyhow::Ok(board.lists[0].cards.remove(0))
+    };
+    let add = |mut card: card::Model| {
+        reset_generated_columns(&mut card);
+        move |board: &mut Board| {
+            board.emit(Noted::default());
+            board.lists[0].cards.push(card::Model { list_id: board.lists[0].id, ..card });
+        }
+    };
+    // Returning a child to its parent is not a reparenting.
+    for (from, to, uses_tx) in [(1, 1, false), (1, 2, false), (2, 1, true)] {
+        if uses_tx {
+            let card = in_tx(&db, async |tx: &Tx| Ok(Board::modify(tx, from, remove).await?.returned)).await.unwrap();
+            in_tx(&db, async |tx: &Tx| Ok(Board::modify(tx, to, add(card.clone())).await?)).await.unwrap();
+        } else {
+            let card = Board::modify(&db.conn, from, remove).await.unwrap().returned;
+            app.settle().await.unwrap();
+            Board::modify(&db.conn, to, add(card)).await.unwrap();
+        }
+        let report = format!("{:?}", app.settle().await.err());
+        assert_eq!(report.contains("reparenting a row of `board_cards`"), from != to, "{report}");
+        app.settle().await.unwrap();
+    }
+}
+
+mod serial {
+    use crate::aggregate::fixtures::entity::entity;
+
+    entity!(device, (table_name = "devices"), {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub serial: String,
+        pub board_id: i64,
+        #[sea_orm(belongs_to, from = "board_id", to = "id")]
+        pub board: BelongsTo<crate::aggregate::fixtures::board::Entity>,
+    });
+}
+
+#[aggregate(name = "equipped_board", events(Noted), silent(devices))]
+pub struct Equipped {
+    row: board::Model,
+    #[children]
+    devices: Vec<serial::device::Model>,
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn test_service_allows_the_reuse_of_an_assigned_key_unless_a_table_refers_to_it(db: TestDb) {
+    drop(prepare_pair(&db).await);
+    db.create_table(serial::device::Entity).await;
+    let app = TestService::new(service(&db)).await.unwrap();
+    let hand_over = async |from: i64, to: i64| {
+        Equipped::modify(&db.conn, from, |root| root.devices.clear()).await.unwrap();
+        let device = serial::device::Model { serial: "s1".into(), board_id: to };
+        Equipped::modify(&db.conn, to, |root| root.devices.push(device)).await.unwrap();
+        app.settle().await
+    };
+    hand_over(2, 1).await.unwrap();
+    hand_over(1, 2).await.unwrap();
+    db.run("CREATE TABLE repairs (serial varchar(255), FOREIGN KEY (serial) REFERENCES devices (serial))").await;
+    let report = format!("{:?}", hand_over(2, 1).await.unwrap_err());
+    assert!(report.contains("reparenting a row of `devices`"), "{report}");
 }

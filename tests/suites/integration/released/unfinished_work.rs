@@ -30,7 +30,7 @@ use super::{
     load,
 };
 
-/// What each reader did for each aggregate, in order. An entry has the run, the event's number and a description.
+/// The actions of each reader for each aggregate, in order. An entry has the run, the event's number and a description.
 const JOURNAL: &[&str] = &[
     "billing, booking 1: old #1 100 cents on old receipt 1, new #2 1 nights, new #3 9 nights",
     // The effect was recorded, but its event was not applied.
