@@ -1,14 +1,6 @@
 //! Determines how a root differs from its rows, and writes the difference.
 //!
-//! A root keeps the copy that it loaded. A save writes the differences, so that copy must be current. A version proves
-//! this, as does a lock in the same `Tx` scope with no other save of the row since. Otherwise the save locks the row
-//! and compares it first. It always does so after a read without a lock.
-//!
-//! Neither proof covers other statements of the same transaction. If there may have been any, the save compares the
-//! copy too, because a method may have read any part of it. A condition in the `UPDATE` would be cheaper, but SQL's
-//! equality depends on collations, and does not exist for some types.
-//!
-//! The save's own triggers and hooks can change the rows as well, so it then reads them back.
+//! The save's own triggers and hooks can change the rows too, so it reads them back if there may be any.
 
 use std::sync::Arc;
 
@@ -24,6 +16,7 @@ use super::{
         write::{release_children, write, written_rows},
     },
     columns::DEFAULT_KEY,
+    comparison::{Comparison, LoadedCopy},
     entity::ActiveRow,
     error::{SaveError, WriteError},
     pending::Queue,
@@ -44,31 +37,7 @@ pub(super) enum Operation {
     Delete,
 }
 
-/// The reason for which a save compares the loaded copy with the tables.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Comparison {
-    None,
-    /// The transaction has held the lock since the load, but has run other statements.
-    Locked,
-    /// The version reveals other saves, but not other statements.
-    Versioned,
-    /// Neither a lock nor a version protects the copy, so a difference is a conflict.
-    Unprotected,
-}
-
-impl Comparison {
-    fn of(state: &State, db: ConnectionKind<'_>) -> Self {
-        match db {
-            _ if state.may_be_stale(db.as_tx()) => Self::Unprotected,
-            ConnectionKind::Pool(_) => Self::None,
-            ConnectionKind::Tx(tx) if state.is_last_statement_of(tx) || tx.is_mock() => Self::None,
-            ConnectionKind::Tx(tx) if state.is_current_in(tx) => Self::Locked,
-            _ => Self::Versioned,
-        }
-    }
-}
-
-/// What the earlier roots of a `save_all` have done.
+/// The effects of the earlier roots in a `save_all`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct EarlierWrites {
     has_written: bool,
@@ -246,7 +215,7 @@ impl Change {
         // MySQL cannot report whether the root's table has a trigger.
         if writes_children || is_outdated || (!self.is_mock && tx.get_database_backend() == DbBackend::MySql) {
             // Every snapshot includes the children that its own transaction has inserted.
-            return self.read_children(row, !is_new, tx).await;
+            return self.table.load_one(row, &tx, !is_new).await;
         }
         Ok(match current {
             Some(current) => Node { row, children: current.children },
@@ -328,36 +297,9 @@ impl Change {
         let Some(loaded) = self.loaded.as_ref().filter(|_| self.comparison != Comparison::None) else {
             return Ok(None);
         };
-        let is_protected = self.comparison != Comparison::Unprotected;
-        let version_check = self.version_check().filter(|_| self.comparison != Comparison::Locked);
-        let row = match self.writer.lock(self.row.key(), version_check, tx).await {
-            // The write reports these, as it does without a comparison.
-            Err(WriteError::NotFound { .. } | WriteError::Conflict { .. }) if is_protected => return Ok(None),
-            result => result?,
-        };
-        let stale = |place, is_child| {
-            if is_protected {
-                WriteError::Changed { place, is_child }
-            } else {
-                WriteError::Conflict { hook_ran_sql: false }
-            }
-        };
-        let is_exempt = |column| {
-            is_protected && self.writer.columns.generated.contains(&column) && !self.row.value(column).is_set()
-        };
-        if let Some(place) = self.writer.find_changed(&loaded.row, &row, is_exempt) {
-            return Err(stale(place, false));
-        }
-        let current = self.read_children(row, true, tx).await?;
-        match Plan::find_changed(&self.plans, &[&current], is_protected) {
-            Some(place) => Err(stale(place, tx.get_database_backend() != DbBackend::Sqlite)),
-            None => Ok(Some(current)),
-        }
-    }
-
-    async fn read_children(&self, row: UntypedRow, latest: bool, tx: ConnectionRef<'_>) -> Result<Node, WriteError> {
-        let node = self.table.load(vec![row.clone()], &tx, latest).await?.pop();
-        Ok(Node { row, children: node.map(|node| node.children).unwrap_or_default() })
+        let Self { table, writer, row, plans, .. } = self;
+        let copy = LoadedCopy { table, writer: *writer, loaded, version_check: self.version_check(), row, plans };
+        copy.check(self.comparison, tx).await
     }
 }
 

@@ -5,7 +5,7 @@
 //! foreign-key checks of inserts.
 //!
 //! `read` never locks, so its root may be outdated by the time it is saved. That save first locks and compares the row
-//! and its children (`change.rs`).
+//! and its children (`comparison.rs`).
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use std::collections::HashSet;

@@ -93,7 +93,7 @@ impl Uncovered {
     async fn read(&self, db: &DatabaseConnection) -> Result<Option<Node>, WriteError> {
         let entity = self.table.entity;
         let Some(row) = db.query_one(&entity.select_by_key(self.key.clone())).await? else { return Ok(None) };
-        Ok(self.table.load(vec![entity.decode(&row)?], db, false).await?.pop())
+        Ok(Some(self.table.load_one(entity.decode(&row)?, db, false).await?))
     }
 }
 

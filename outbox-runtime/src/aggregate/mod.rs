@@ -8,6 +8,7 @@ mod append;
 mod change;
 mod children;
 mod columns;
+mod comparison;
 mod each;
 mod entity;
 mod erase;

@@ -122,6 +122,17 @@ impl Table {
         self.layout.as_ref().is_ok_and(|(_, relations)| relations.is_empty())
     }
 
+    /// Reads the children of one root.
+    pub(in crate::aggregate) async fn load_one<C: ConnectionTrait>(
+        &self,
+        row: UntypedRow,
+        db: &C,
+        latest: bool,
+    ) -> Result<Node, WriteError> {
+        let node = self.load(vec![row.clone()], db, latest).await?.pop();
+        Ok(Node { row, children: node.map(|node| node.children).unwrap_or_default() })
+    }
+
     /// Reads the children of the distinct `roots`. `latest` bypasses MySQL's snapshot.
     pub(in crate::aggregate) async fn load<C: ConnectionTrait>(
         &self,
