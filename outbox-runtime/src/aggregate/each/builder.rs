@@ -328,11 +328,11 @@ impl<A: Aggregate> fmt::Debug for ModifyEach<'_, A> {
     }
 }
 
-fn describe_hidden_rows(
-    db: &DatabaseConnection,
+fn describe_hidden_rows<'a>(
+    db: &'a DatabaseConnection,
     schema: Option<String>,
     table: &'static str,
-) -> BoxFuture<'_, Result<Option<String>, StoreError>> {
+) -> BoxFuture<'a, Result<Option<String>, StoreError>> {
     Box::pin(async move {
         Restriction::describe_hiding(db, Restriction::on_updates(db, schema.as_deref(), table).await?).await
     })

@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn recognizes_the_current_date_and_unix_time() {
-        let now = DateTime::from_timestamp(1_800_000_000, 0).unwrap();
+        let now = DateTime::UNIX_EPOCH + chrono::TimeDelta::seconds(1_800_000_000);
         for text in ["2027-01-15", "2027-01-14T23:00:00-09:00", "1800000000", "1799971200000", "1800000000.5"] {
             assert!(shows_time(text, now), "{text}");
         }

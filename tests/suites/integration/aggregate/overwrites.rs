@@ -97,9 +97,9 @@ async fn change_to_anything_that_a_method_may_have_read_fails_a_save_or_delete(d
                     board.emit(Noted { numbers: Vec::new(), text: format!("{} {}", board.title, board.layout()) });
                 }
                 if operation == "delete" {
-                    drop(board.delete(tx).await?)
+                    board.delete(tx).await?;
                 } else {
-                    drop(board.save(tx).await?)
+                    board.save(tx).await?;
                 }
                 Ok(())
             });

@@ -273,7 +273,8 @@ async fn test_service_reports_a_reparenting_in_two_transactions(db: TestDb) {
         reset_generated_columns(&mut card);
         move |board: &mut Board| {
             board.emit(Noted::default());
-            board.lists[0].cards.push(card::Model { list_id: board.lists[0].id, ..card });
+            let list_id = board.lists[0].id;
+            board.lists[0].cards.push(card::Model { list_id, ..card });
         }
     };
     // Returning a child to its parent is not a reparenting.
@@ -292,33 +293,39 @@ async fn test_service_reports_a_reparenting_in_two_transactions(db: TestDb) {
     }
 }
 
-mod serial {
-    use crate::aggregate::fixtures::entity::entity;
+mod device {
+    use sea_orm::entity::prelude::*;
 
-    entity!(device, (table_name = "devices"), {
+    use crate::aggregate::fixtures::board::{self, child_of};
+
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "devices")]
+    pub struct Model {
         #[sea_orm(primary_key, auto_increment = false)]
         pub serial: String,
         pub board_id: i64,
-        #[sea_orm(belongs_to, from = "board_id", to = "id")]
-        pub board: BelongsTo<crate::aggregate::fixtures::board::Entity>,
-    });
+    }
+
+    child_of!(board, BoardId);
+
+    impl ActiveModelBehavior for ActiveModel {}
 }
 
 #[aggregate(name = "equipped_board", events(Noted), silent(devices))]
 pub struct Equipped {
     row: board::Model,
     #[children]
-    devices: Vec<serial::device::Model>,
+    devices: Vec<device::Model>,
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn test_service_allows_the_reuse_of_an_assigned_key_unless_a_table_refers_to_it(db: TestDb) {
     drop(prepare_pair(&db).await);
-    db.create_table(serial::device::Entity).await;
+    db.create_table(device::Entity).await;
     let app = TestService::new(service(&db)).await.unwrap();
     let hand_over = async |from: i64, to: i64| {
         Equipped::modify(&db.conn, from, |root| root.devices.clear()).await.unwrap();
-        let device = serial::device::Model { serial: "s1".into(), board_id: to };
+        let device = device::Model { serial: "s1".into(), board_id: to };
         Equipped::modify(&db.conn, to, |root| root.devices.push(device)).await.unwrap();
         app.settle().await
     };
