@@ -187,6 +187,11 @@ impl Change {
     }
 
     async fn write_row(&self, tx: ConnectionRef<'_>) -> Result<WriteOutcome, WriteError> {
+        if !self.is_mock {
+            for writer in Plan::inserting(&self.plans).into_iter().chain(self.loaded.is_none().then_some(self.writer)) {
+                writer.check_defaults(tx).await?;
+            }
+        }
         let row = self.with_next_version()?;
         let has_triggers = self.table.entity.table().has_triggers(tx.get_database_backend(), !self.plans.is_empty());
         let has_triggers = has_triggers.filter(|_| !self.is_mock);

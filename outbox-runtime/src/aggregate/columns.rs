@@ -1,6 +1,6 @@
 //! The columns of a root's or child's table, and which of them an insert leaves to the database.
 
-use std::ops::Range;
+use std::{ops::Range, sync::OnceLock};
 
 use sea_orm::{
     ColumnDef, ColumnTrait as _, ColumnType, EntityTrait, IdenStatic as _, Iterable as _, PrimaryKeyToColumn as _,
@@ -28,6 +28,8 @@ pub(super) struct Columns {
     pub(super) generated: Vec<usize>,
     /// The columns in `generated(…)` whose placeholder is their type's `Default`, and that value.
     defaults: Vec<(usize, Value)>,
+    /// Set once an insert has found that no column of [`Self::left_by_data`] has a `DEFAULT`.
+    pub(super) defaults_checked: OnceLock<()>,
     /// The columns in `generated(…)` that no value can leave to the database.
     without_placeholder: Vec<usize>,
     pub(super) decimals: Vec<DecimalColumn>,
@@ -151,6 +153,12 @@ impl Columns {
         is_generated(value)
             || (self.key.contains(&column) && is_issued(value))
             || self.default_of(column) == Some(value)
+    }
+
+    /// Returns the names of the columns whose placeholder could also be data, such as `false`.
+    pub(super) fn left_by_data(&self) -> Vec<&'static str> {
+        let columns = self.defaults.iter().filter(|(_, value)| value.is_some());
+        columns.filter_map(|&(column, _)| self.names.get(column).copied()).collect()
     }
 
     fn default_of(&self, column: usize) -> Option<&Value> {

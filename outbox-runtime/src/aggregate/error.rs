@@ -411,6 +411,11 @@ pub(super) enum WriteError {
         /// The root's lock does not stop another transaction from changing a child, for example by a cascade.
         is_child: bool,
     },
+    /// A column in `generated(…)` has a `DEFAULT`, but its type has no placeholder that differs from data.
+    Default {
+        /// The names of the table and the column.
+        column: String,
+    },
     /// The version column would overflow.
     Version,
     /// A hook changed the primary key of a stored row.

@@ -38,7 +38,8 @@ use super::untyped::integer;
 /// `time` crate, convert `SystemTime::generated()`. For a newtype, wrap the placeholder of its inner type.
 ///
 /// If a type does not implement this trait, its `Default` leaves a column in `generated(…)` to the database. Examples are
-/// `false`, and `None` for an `Option<bool>`. This also applies to `i8`, `u8` and `u16`, unless the column is a key.
+/// `false`, and `None` for an `Option<bool>`. This also applies to `i8`, `u8` and `u16`, unless the column is a key. A
+/// value such as `false` could also be data, so an insert fails if its column has a `DEFAULT` instead of being computed.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));

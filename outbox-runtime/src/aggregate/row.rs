@@ -101,6 +101,19 @@ impl RowWriter<'_> {
         Ok(())
     }
 
+    /// Fails if an insert would replace a value that the application may have chosen, such as `false`, with a `DEFAULT`.
+    pub(super) async fn check_defaults(self, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+        if self.columns.defaults_checked.get().is_none() {
+            for name in self.columns.left_by_data() {
+                if self.entity.table().has_default(name, &tx).await? {
+                    return Err(WriteError::Default { column: format!("{}.{name}", self.columns.table) });
+                }
+            }
+            self.columns.defaults_checked.get_or_init(|| ());
+        }
+        Ok(())
+    }
+
     /// Inserts the row. `has_triggers` is from [`TableId::has_triggers`](crate::db::TableId::has_triggers).
     pub(super) async fn insert(
         self,

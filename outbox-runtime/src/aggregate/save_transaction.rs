@@ -62,6 +62,14 @@ impl SaveFailure {
                 let failure = Self::from(SaveError::superseded(aggregate, &change));
                 return Self { may_have_written: wrote, possible_race: is_child.then_some(place), ..failure };
             }
+            WriteError::Default { column } => (
+                SaveError::Refused(format!(
+                    "cannot insert aggregate `{aggregate}`: `{column}` has a `DEFAULT`, but its type has no \
+                     `generated()`; remove it from `generated` and set it in Rust, or insert an `ActiveModel` and call \
+                     `append`"
+                )),
+                wrote,
+            ),
             WriteError::Version => (SaveError::version(aggregate), wrote),
             WriteError::Children { table, problem } => (SaveError::children(aggregate, table, problem), true),
             WriteError::Scale { column, scale } => (

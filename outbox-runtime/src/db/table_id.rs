@@ -1,11 +1,11 @@
-//! The name of an entity's table, and the test for its triggers.
+//! The name of an entity's table, and the facts about it that only the database's catalogue has.
 
-use sea_orm::{DbBackend, EntityName, sea_query::Expr};
+use sea_orm::{ConnectionTrait, DbBackend, DbErr, EntityName, sea_query::Expr};
 
 use super::Dialect;
 
 /// The column that [`TableId::has_triggers`] adds to a result.
-pub(crate) const HAS_TRIGGERS: &str = "outbox_has_triggers";
+pub(crate) const HAS_TRIGGERS: &str = "__has_triggers";
 
 /// Tells tables of one name in different schemas apart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -19,6 +19,34 @@ impl TableId {
         Self { schema: entity.schema_name().map(str::to_owned), name: entity.table_name() }
     }
 
+    fn regclass(&self) -> String {
+        let parts = self.schema.as_deref().into_iter().chain([self.name]);
+        parts.map(|part| Dialect::Postgres.quote(part)).collect::<Vec<_>>().join(".")
+    }
+
+    /// Returns whether `column` has a `DEFAULT`. The expression of a computed column does not count.
+    pub(crate) async fn has_default(&self, column: &str, db: &impl ConnectionTrait) -> Result<bool, DbErr> {
+        let statement = match db.get_database_backend() {
+            DbBackend::Postgres => Dialect::Postgres.statement(
+                "SELECT 1 FROM pg_attribute
+                 WHERE attrelid = to_regclass($1) AND attname::text = $2 AND atthasdef AND attgenerated = ''",
+                [self.regclass().into(), column.into()],
+            ),
+            // MariaDB reports the text `NULL` for a nullable column without a default.
+            DbBackend::MySql => Dialect::MySql.statement(
+                "SELECT 1 FROM information_schema.columns
+                 WHERE table_name = $1 AND table_schema = COALESCE($2, DATABASE()) AND column_name = $3
+                   AND column_default <> 'NULL'",
+                [self.name.into(), self.schema.clone().into(), column.into()],
+            ),
+            _ => Dialect::Sqlite.statement(
+                "SELECT 1 FROM pragma_table_info($1) WHERE name = $2 COLLATE NOCASE AND dflt_value IS NOT NULL",
+                [self.name.into(), column.into()],
+            ),
+        };
+        Ok(db.query_one_raw(statement).await?.is_some())
+    }
+
     /// Returns an entry for a `RETURNING` clause, which is true if a trigger may have effects that the clause omits.
     ///
     /// The clause includes the changes of PostgreSQL's `BEFORE` triggers to the row, so those only count if
@@ -26,11 +54,9 @@ impl TableId {
     pub(crate) fn has_triggers(&self, backend: DbBackend, reads_other_rows: bool) -> Option<Expr> {
         let (triggers, name) = match backend {
             DbBackend::Postgres => {
-                let parts = self.schema.as_deref().into_iter().chain([self.name]);
-                let name = parts.map(|part| Dialect::Postgres.quote(part)).collect::<Vec<_>>().join(".");
                 // 2 is `TRIGGER_TYPE_BEFORE` in PostgreSQL's `catalog/pg_trigger.h`.
                 let timing = if reads_other_rows { "" } else { " AND tgtype & 2 = 0" };
-                (format!("pg_trigger WHERE tgrelid = to_regclass($1) AND NOT tgisinternal{timing}"), name)
+                (format!("pg_trigger WHERE tgrelid = to_regclass($1) AND NOT tgisinternal{timing}"), self.regclass())
             }
             DbBackend::Sqlite => {
                 ("sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE".into(), self.name.to_owned())

@@ -16,6 +16,7 @@ use crate::{
         columns::DEFAULT_KEY,
         error::WriteError,
         placeholder::{Placeholders, is_generated, is_generated_key},
+        row::RowWriter,
         untyped::{Node, UntypedRow, integer_like},
     },
     sort,
@@ -169,6 +170,16 @@ impl Plan {
         self.removed.is_empty()
             && !self.current.iter().any(Current::is_changed)
             && self.nested.iter().all(Self::is_empty)
+    }
+
+    /// Returns the writers of the tables that `plans` insert into.
+    pub(in crate::aggregate) fn inserting(plans: &[Self]) -> Vec<RowWriter<'static>> {
+        let mut writers = Vec::new();
+        for plan in plans {
+            writers.extend(plan.current.iter().any(|child| child.old.is_none()).then(|| plan.relation.writer()));
+            writers.extend(Self::inserting(&plan.nested));
+        }
+        writers
     }
 
     pub(in crate::aggregate) fn is_reference_changed(&self, old: &UntypedRow, new: &UntypedRow) -> bool {

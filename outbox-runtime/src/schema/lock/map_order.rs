@@ -94,7 +94,7 @@ impl Part<'_> {
     /// Returns whether the object may be a `serde_json::Map` that is only ordered because some crate in the build
     /// enables `preserve_order`.
     fn is_plain_json(&self, object: &Map<String, Value>) -> bool {
-        let is_enabled = json!({ "b": 0, "a": 0 }).to_string().starts_with(r#"{"b""#);
+        let is_enabled = json!({ "b": 0, "a": 0 }).as_object().is_some_and(|map| !map.keys().is_sorted());
         let takes_any_value =
             |key: &String| ["true", r#"[[["any"]]]"#].iter().all(|text| self.child(key).rewrite_with(text).is_some());
         is_enabled && object.keys().any(takes_any_value)

@@ -659,7 +659,8 @@ mod gate {
 #[databases(sqlite, mariadb)]
 async fn small_integer_has_a_placeholder_in_a_key_and_uses_its_default_elsewhere(db: TestDb) {
     let key = db.by_kind("integer PRIMARY KEY", "", "smallint unsigned AUTO_INCREMENT PRIMARY KEY");
-    db.run(&format!("CREATE TABLE gates (id {key}, lanes tinyint unsigned DEFAULT 2, floor tinyint DEFAULT 3)")).await;
+    let lanes = "lanes tinyint unsigned GENERATED ALWAYS AS (floor - 1) STORED";
+    db.run(&format!("CREATE TABLE gates (id {key}, floor tinyint DEFAULT 3, {lanes})")).await;
     let mut root = gate::Gate::new(gate::Model { id: u16::generated(), lanes: 0, floor: None });
     let mut copying = root.clone();
     copying.emit(number(root.id.into()));
@@ -669,4 +670,12 @@ async fn small_integer_has_a_placeholder_in_a_key_and_uses_its_default_elsewhere
     let saved = root.save(&db.conn).await.unwrap();
     assert_eq!((saved.aggregate_id.as_str(), saved.model), ("1", gate::Model { id: 1, lanes: 2, floor: Some(3) }));
     assert_eq!(events(&db).await, [number(1)]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn false_is_not_replaced_with_the_default_of_its_column(db: TestDb) {
+    db.run("CREATE TABLE profiles (user_id bigint PRIMARY KEY, active boolean NOT NULL DEFAULT true)").await;
+    let result = FlaggedProfile::new(profile::Model { user_id: 1, active: false }).save(&db.conn).await;
+    assert_error!(result, Err(SaveError::Refused), "`profiles.active` has a `DEFAULT`", "set it in Rust");
+    assert_eq!(db.rows("profiles").await, 0);
 }

@@ -86,7 +86,7 @@ async fn prepare(db: &TestDb) -> Wallet {
            id {key}, code varchar(40) UNIQUE, region int NOT NULL, preferred_id int, UNIQUE (region, id){early});
          CREATE TABLE transfers (id {key}, sender_id int NOT NULL, receiver_id int NOT NULL, cents bigint NOT NULL);
          CREATE TABLE aliases (
-           id {key}, code varchar(40) NOT NULL, FOREIGN KEY (code) REFERENCES wallets (code) ON UPDATE CASCADE);
+           id {key}, code varchar(40) NOT NULL, FOREIGN KEY (code) REFERENCES wallets (code));
          CREATE TABLE payees (
            id {key}, region int NOT NULL, wallet_id {wide} NOT NULL,
            FOREIGN KEY (region, wallet_id) REFERENCES wallets (region, id) ON DELETE CASCADE)"
