@@ -273,7 +273,9 @@ impl ::outbox_runtime::DomainEvent for PurchasePlaced {}
     ::outbox_runtime::__private::Show::new(& _event.total).show()), ("currency",
     ::outbox_runtime::__private::Show::new(& _event.currency).show())]))], upcast : | raw
     | ::outbox_runtime::__private::upcast_to_json(< PurchasePlaced as
-    ::outbox_runtime::Payload > ::load(raw)), removed : & [(4u16, "coupon")],
+    ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < PurchasePlaced >, removed : & [(4u16,
+    "coupon")],
 }
 ///Version 1 of the `guest.registered` payload, generated from the changelog of [`GuestRegistered`].
 #[allow(private_interfaces)]
@@ -427,7 +429,9 @@ impl ::outbox_runtime::DomainEvent for GuestRegistered {}
     .show()), ("age", ::outbox_runtime::__private::Show::new(& _event.age).show()),
     ("visits", ::outbox_runtime::__private::Show::new(& _event.visits).show())]))],
     upcast : | raw | ::outbox_runtime::__private::upcast_to_json(< GuestRegistered as
-    ::outbox_runtime::Payload > ::load(raw)), removed : & [(2u16, "name")],
+    ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < GuestRegistered >, removed : & [(2u16,
+    "name")],
 }
 ///Version 1 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSentV2`].
 #[allow(private_interfaces)]
@@ -621,7 +625,8 @@ impl ::outbox_runtime::DomainEvent for InvoiceSent {}
     ::std::vec::Vec::from([("lines", ::outbox_runtime::__private::Show::new(& _event
     .lines).show()), ("vat", ::outbox_runtime::__private::Show::new(& _event.vat)
     .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    InvoiceSent as ::outbox_runtime::Payload > ::load(raw)),
+    InvoiceSent as ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < InvoiceSent >,
 }
 ///Version 1 of the `crate.sent` payload, generated from the changelog of [`CrateSent`].
 #[doc(hidden)]
@@ -776,7 +781,8 @@ impl ::outbox_runtime::DomainEvent for CrateSent {}
     ::outbox_runtime::__private::Show::new(& _event.weight).show()), ("fragile",
     ::outbox_runtime::__private::Show::new(& _event.fragile).show())]))], upcast : | raw
     | ::outbox_runtime::__private::upcast_to_json(< CrateSent as
-    ::outbox_runtime::Payload > ::load(raw)),
+    ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < CrateSent >,
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTakenV1 {
@@ -849,7 +855,7 @@ impl ::outbox_runtime::DomainEvent for SeatTaken {}
     ::outbox_runtime::__private::Show::new(& _event.row).show()), ("number",
     ::outbox_runtime::__private::Show::new(& _event.number).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< SeatTaken as ::outbox_runtime::Payload
-    > ::load(raw)),
+    > ::load(raw)), rewrite : ::outbox_runtime::__private::rewrite_json:: < SeatTaken >,
 }
 ///Version 1 of the `wire.formed` payload, generated from the changelog of [`WireFormed`].
 #[allow(private_interfaces)]
@@ -1039,7 +1045,8 @@ impl ::outbox_runtime::DomainEvent for WireFormed {}
     ::outbox_runtime::__private::Show::new(& _event.shape).show()), ("tree",
     ::outbox_runtime::__private::Show::new(& _event.tree).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< WireFormed as ::outbox_runtime::Payload
-    > ::load(raw)), removed : & [(3u16, "old-name")],
+    > ::load(raw)), rewrite : ::outbox_runtime::__private::rewrite_json:: < WireFormed >,
+    removed : & [(3u16, "old-name")],
 }
 ///Version 1 of the `timer.started` payload, generated from the changelog of [`TimerStarted`].
 #[allow(private_interfaces)]
@@ -1120,7 +1127,8 @@ impl ::outbox_runtime::DomainEvent for TimerStarted {}
     TimerStarted as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("length", ::outbox_runtime::__private::Show::new(& _event
     .length).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    TimerStarted as ::outbox_runtime::Payload > ::load(raw)),
+    TimerStarted as ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < TimerStarted >,
 }
 ///Version 1 of the `flat.laid` payload, generated from the changelog of [`FlatLaid`].
 #[allow(private_interfaces)]
@@ -1198,7 +1206,7 @@ impl ::outbox_runtime::DomainEvent for FlatLaid {}
     ::outbox_runtime::__private::Show::new(& _event.base).show()), ("height",
     ::outbox_runtime::__private::Show::new(& _event.height).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< FlatLaid as ::outbox_runtime::Payload >
-    ::load(raw)),
+    ::load(raw)), rewrite : ::outbox_runtime::__private::rewrite_json:: < FlatLaid >,
 }
 ///Version 1 of the `badge.printed` payload, generated from the changelog of [`BadgePrinted`].
 #[allow(private_interfaces)]
@@ -1292,7 +1300,8 @@ impl ::outbox_runtime::DomainEvent for BadgePrinted {}
     ::std::vec::Vec::from([("kind", ::outbox_runtime::__private::Show::new(& _event.kind)
     .show()), ("size", ::outbox_runtime::__private::Show::new(& _event.size).show())]))],
     upcast : | raw | ::outbox_runtime::__private::upcast_to_json(< BadgePrinted as
-    ::outbox_runtime::Payload > ::load(raw)),
+    ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < BadgePrinted >,
 }
 ///Version 1 of the `coin.minted` payload, generated from the changelog of [`CoinMinted`].
 #[allow(private_interfaces)]
@@ -1377,7 +1386,8 @@ impl ::outbox_runtime::DomainEvent for CoinMinted {}
     .map(| _event | ::std::vec::Vec::from([("weight",
     ::outbox_runtime::__private::Show::new(& _event.weight).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< CoinMinted as ::outbox_runtime::Payload
-    > ::load(raw)), removed : & [(2u16, "mint")],
+    > ::load(raw)), rewrite : ::outbox_runtime::__private::rewrite_json:: < CoinMinted >,
+    removed : & [(2u16, "mint")],
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for History {

@@ -23,7 +23,7 @@ impl ::outbox_runtime::DomainEvent for LineAdded {}
     ::outbox_runtime::Payload > ::load(raw).map(| _event | ::std::vec::Vec::from([("sku",
     ::outbox_runtime::__private::Show::new(& _event.sku).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< LineAdded as ::outbox_runtime::Payload
-    > ::load(raw)),
+    > ::load(raw)), rewrite : ::outbox_runtime::__private::rewrite_json:: < LineAdded >,
 }
 #[derive(Clone, Debug)]
 #[derive(::outbox_runtime::__private::SkipState)]
@@ -64,15 +64,40 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                     ::std::vec::Vec::from([
                         ::outbox_runtime::__private::name_field(
                             "lines",
+                            ::outbox_runtime::__private::ModelType::<
+                                <Vec<
+                                    line::Model,
+                                > as ::outbox_runtime::__private::Children<
+                                    Self::Model,
+                                >>::Model,
+                            >(::core::marker::PhantomData)
+                                .equality(),
                             <Vec<
                                 line::Model,
                             > as ::outbox_runtime::__private::Children<
                                 Self::Model,
-                            >>::table(::core::option::Option::None, &[]),
+                            >>::table(
+                                <Vec<
+                                    line::Model,
+                                > as ::outbox_runtime::__private::Children<
+                                    Self::Model,
+                                >>::relation(),
+                                ::core::option::Option::None,
+                                &[],
+                            ),
                         ),
                     ])
                 };
-                ::outbox_runtime::__private::describe_root::<Self>(&[], __fields)
+                ::outbox_runtime::__private::describe_root::<
+                    Self,
+                >(
+                    &[],
+                    ::outbox_runtime::__private::ModelType::<
+                        Self::Model,
+                    >(::core::marker::PhantomData)
+                        .equality(),
+                    __fields,
+                )
             })
     }
     fn __new(

@@ -24,7 +24,8 @@ impl ::outbox_runtime::DomainEvent for CustomerRenamed {}
     as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("name", ::outbox_runtime::__private::Show::new(& _event.name)
     .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    CustomerRenamed as ::outbox_runtime::Payload > ::load(raw)),
+    CustomerRenamed as ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < CustomerRenamed >,
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerMoved {
@@ -52,7 +53,8 @@ impl ::outbox_runtime::DomainEvent for CustomerMoved {}
     ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("address", ::outbox_runtime::__private::Show::new(& _event
     .address).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    CustomerMoved as ::outbox_runtime::Payload > ::load(raw)),
+    CustomerMoved as ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < CustomerMoved >,
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerDetailsChanged {

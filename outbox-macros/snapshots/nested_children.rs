@@ -47,11 +47,27 @@ impl ::outbox_runtime::aggregate::Aggregate for Board {
                     ::std::vec::Vec::from([
                         ::outbox_runtime::__private::name_field(
                             "lists",
+                            ::outbox_runtime::__private::ModelType::<
+                                <Vec<
+                                    List,
+                                > as ::outbox_runtime::__private::Children<
+                                    Self::Model,
+                                >>::Model,
+                            >(::core::marker::PhantomData)
+                                .equality(),
                             <Vec<
                                 List,
                             > as ::outbox_runtime::__private::Children<
                                 Self::Model,
-                            >>::table(::core::option::Option::Some("rank"), &[]),
+                            >>::table(
+                                <Vec<
+                                    List,
+                                > as ::outbox_runtime::__private::Children<
+                                    Self::Model,
+                                >>::relation(),
+                                ::core::option::Option::Some("rank"),
+                                &[],
+                            ),
                         ),
                     ])
                 };
@@ -67,6 +83,10 @@ impl ::outbox_runtime::aggregate::Aggregate for Board {
                                 .placeholder(),
                         ),
                     ],
+                    ::outbox_runtime::__private::ModelType::<
+                        Self::Model,
+                    >(::core::marker::PhantomData)
+                        .equality(),
                     __fields,
                 )
             })
@@ -599,11 +619,20 @@ impl ::outbox_runtime::aggregate::Child for List {
         ::std::vec::Vec::from([
             ::outbox_runtime::__private::name_field(
                 "cards",
+                ::outbox_runtime::__private::ModelType::<
+                    <Vec<
+                        card::Model,
+                    > as ::outbox_runtime::__private::Children<Self::Model>>::Model,
+                >(::core::marker::PhantomData)
+                    .equality(),
                 <Vec<
                     card::Model,
                 > as ::outbox_runtime::__private::Children<
                     Self::Model,
                 >>::table(
+                    <Vec<
+                        card::Model,
+                    > as ::outbox_runtime::__private::Children<Self::Model>>::relation(),
                     ::core::option::Option::Some("rank"),
                     &[
                         (

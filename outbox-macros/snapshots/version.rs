@@ -24,7 +24,8 @@ impl ::outbox_runtime::DomainEvent for AccountDebited {}
     ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("cents", ::outbox_runtime::__private::Show::new(& _event
     .cents).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    AccountDebited as ::outbox_runtime::Payload > ::load(raw)),
+    AccountDebited as ::outbox_runtime::Payload > ::load(raw)), rewrite :
+    ::outbox_runtime::__private::rewrite_json:: < AccountDebited >,
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -68,7 +69,16 @@ impl ::outbox_runtime::aggregate::Aggregate for Account {
         TABLE
             .get_or_init(|| {
                 let __fields = { ::std::vec::Vec::from([]) };
-                ::outbox_runtime::__private::describe_root::<Self>(&[], __fields)
+                ::outbox_runtime::__private::describe_root::<
+                    Self,
+                >(
+                    &[],
+                    ::outbox_runtime::__private::ModelType::<
+                        Self::Model,
+                    >(::core::marker::PhantomData)
+                        .equality(),
+                    __fields,
+                )
             })
     }
     fn __new(
@@ -599,7 +609,16 @@ impl ::outbox_runtime::aggregate::Aggregate for Lock {
         TABLE
             .get_or_init(|| {
                 let __fields = { ::std::vec::Vec::from([]) };
-                ::outbox_runtime::__private::describe_root::<Self>(&[], __fields)
+                ::outbox_runtime::__private::describe_root::<
+                    Self,
+                >(
+                    &[],
+                    ::outbox_runtime::__private::ModelType::<
+                        Self::Model,
+                    >(::core::marker::PhantomData)
+                        .equality(),
+                    __fields,
+                )
             })
     }
     fn __new(

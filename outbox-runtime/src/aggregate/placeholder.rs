@@ -99,7 +99,7 @@ fn default_value<T: Default + Into<Value>>() -> Value {
     T::default().into()
 }
 
-/// Tells generated code the [`Placeholder`] of a field's type.
+/// Tells generated code the `Placeholder` of a field's type.
 ///
 /// A `Value` cannot show this, because an enum or a newtype looks like the text or integer that stores it. If the bound
 /// of the inherent method does not hold, the call resolves to that of [`DefaultType`], and then of [`OtherType`].
@@ -135,7 +135,7 @@ impl<T> Deref for FieldType<T> {
 pub struct DefaultType<T>(PhantomData<T>);
 
 impl<T: Default + Into<Value>> DefaultType<T> {
-    /// Returns [`Placeholder::Default`].
+    /// Returns `Placeholder::Default`.
     pub fn placeholder(&self) -> Placeholder {
         Placeholder::Default(default_value::<T>)
     }
@@ -154,7 +154,7 @@ impl<T> Deref for DefaultType<T> {
 pub struct OtherType;
 
 impl OtherType {
-    /// Returns [`Placeholder::Missing`].
+    /// Returns `Placeholder::Missing`.
     pub fn placeholder(&self) -> Placeholder {
         Placeholder::Missing
     }

@@ -2,7 +2,7 @@
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{quote, quote_spanned};
-use syn::{Path, Type, ext::IdentExt as _};
+use syn::{Path, Type, ext::IdentExt as _, spanned::Spanned as _};
 
 use super::super::{
     fields::{Field, Fields},
@@ -59,7 +59,7 @@ pub(super) fn tables(fields: &Fields, krate: &TokenStream) -> TokenStream {
             .map_or_else(|| quote!(::core::option::Option::None), |name| quote!(::core::option::Option::Some(#name)));
         let generated = listed_fields(&model, generated, krate);
         let name = column_name(name);
-        let relation = relation_definition(&model, relation.as_ref(), krate);
+        let relation = relation_definition(ty, &model, relation.as_ref(), krate);
         let table = quote!(#children::table(#relation, #order_column, #generated));
         let equality = equality(&model, krate);
         tables.push(quote!(#(#conditions)* #krate::__private::name_field(#name, #equality, #table)));
@@ -68,9 +68,11 @@ pub(super) fn tables(fields: &Fields, krate: &TokenStream) -> TokenStream {
 }
 
 /// Generates the child's relation to its parent. A single identifier is a variant of the entity's `Relation`.
-fn relation_definition(model: &TokenStream, selected: Option<&Path>, krate: &TokenStream) -> TokenStream {
+fn relation_definition(ty: &Type, model: &TokenStream, selected: Option<&Path>, krate: &TokenStream) -> TokenStream {
     let private = quote!(#krate::__private);
-    let Some(path) = selected else { return quote!(<#model as #private::ChildOf<Self::Model>>::relation()) };
+    // The compiler reports a missing relation at the parent's type.
+    let parent = quote_spanned!(Span::call_site().located_at(ty.span())=> Self::Model);
+    let Some(path) = selected else { return quote!(<#ty as #private::Children<#parent>>::relation()) };
     let relations = quote!(<<#model as #private::ModelTrait>::Entity as #private::EntityTrait>::Relation);
     let variant = path.get_ident().map_or_else(|| quote!(#path), |name| quote!(<#relations>::#name));
     quote!(::core::option::Option::Some(#private::select_relation::<#model>(&#variant)))

@@ -63,6 +63,14 @@ pub trait Children<P>: Sized {
     /// The model of each child's row.
     type Model;
 
+    /// Returns the relation of a field that selects none.
+    fn relation() -> Option<RelationDef>
+    where
+        Self::Model: ChildOf<P>,
+    {
+        <Self::Model as ChildOf<P>>::relation()
+    }
+
     /// Describes the field, given its attribute. `relation` is `None` if it passes through a junction table.
     ///
     /// # Errors
