@@ -6,7 +6,7 @@ use outbox_runtime::{
     prelude::*,
     testing::{TestService, loaded},
 };
-use outbox_test_support::{TestDb, assert_error, test_service::service};
+use outbox_test_support::{Kind, TestDb, assert_error, test_service::service};
 use sea_orm::{ConnectionTrait as _, DbErr, EntityTrait as _, SqlErr, TransactionSession as _, TransactionTrait as _};
 
 use super::{
@@ -331,7 +331,13 @@ async fn test_service_allows_the_reuse_of_an_assigned_key_unless_a_table_refers_
     };
     hand_over(2, 1).await.unwrap();
     hand_over(1, 2).await.unwrap();
-    db.run("CREATE TABLE repairs (serial varchar(255), FOREIGN KEY (serial) REFERENCES devices (serial))").await;
+    let key = "FOREIGN KEY (serial) REFERENCES devices (serial)";
+    if db.kind == Kind::MariaDb {
+        // Both columns need the same collation.
+        db.run(&format!("CREATE TABLE repairs LIKE devices; ALTER TABLE repairs ADD {key}")).await;
+    } else {
+        db.run(&format!("CREATE TABLE repairs (serial varchar(255), {key})")).await;
+    }
     let report = format!("{:?}", hand_over(2, 1).await.unwrap_err());
     assert!(report.contains("reparenting a row of `devices`"), "{report}");
 }
