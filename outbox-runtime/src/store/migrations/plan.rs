@@ -69,6 +69,15 @@ pub(super) async fn to_migrate(session: &Session, schema: Schema) -> Result<Opti
 
 async fn from_old_inbox(session: &Session, found: &Columns, objects: Vec<Object>) -> Result<Step, MigrateError> {
     let (schema, meta) = (Schema::Inbox, format_0::INBOX_META);
+    // The upgrade replaces and renames a view. If two nodes do so at once, MariaDB 10.11 can deadlock one of them.
+    let galera = "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'";
+    if session.dialect() == Dialect::MySql && session.exists(galera).await? {
+        return Err(MigrateError::Refused(
+            "cannot upgrade an inbox of format 0 on a Galera cluster, whose nodes share no lock; print the script with \
+             `outbox migrate --sql mysql --from 0`, and run it on one node"
+                .into(),
+        ));
+    }
     check_columns(schema, found, &format_0::expected(schema, session.dialect()))?;
     read_revisions(session, schema, found, meta).await?.ok_or_else(|| MigrateError::missing_version(meta))?;
     if !found.has(schema.meta_table(), "only_row") {

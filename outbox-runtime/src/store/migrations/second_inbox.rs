@@ -29,24 +29,11 @@ const STARTUP_TABLES: [&str; 6] = [
 
 /// Checks that the second inbox, which consists of `tables`, can be discarded.
 pub(super) async fn check(session: &Session, tables: &[Object]) -> Result<(), MigrateError> {
-    let obstacle = match session.dialect() {
-        // The second inbox could be another service's.
-        Dialect::Postgres => Some((
-            "SELECT 1 FROM pg_class a, pg_class b WHERE a.oid = to_regclass('consumer_meta')
-               AND b.oid = to_regclass('outbox_consumer_meta') AND a.relnamespace <> b.relnamespace",
-            "they are in different schemas of the `search_path`",
-        )),
-        // Another node could upgrade the first inbox between the check and the `DROP`.
-        Dialect::MySql => Some((
-            "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'",
-            "a migration cannot lock them on every node of a Galera cluster",
-        )),
-        Dialect::Sqlite => None,
-    };
-    if let Some((select, reason)) = obstacle
-        && session.exists(select).await?
-    {
-        return Err(refusal(reason));
+    // The second inbox could be another service's.
+    let select = "SELECT 1 FROM pg_class a, pg_class b WHERE a.oid = to_regclass('consumer_meta')
+                    AND b.oid = to_regclass('outbox_consumer_meta') AND a.relnamespace <> b.relnamespace";
+    if session.dialect() == Dialect::Postgres && session.exists(select).await? {
+        return Err(refusal("they are in different schemas of the `search_path`"));
     }
     check_unused(session, tables).await
 }

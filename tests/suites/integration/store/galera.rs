@@ -22,6 +22,16 @@ async fn every_node_migrates_at_once() {
             admin.execute_unprepared("SET wsrep_sync_wait = 1; SELECT 1 FROM mysql.db").await.unwrap();
             pools.push(Database::connect(db.url.replace(nodes[0].as_str(), node)).await.unwrap());
         }
+        if is_upgrade {
+            for pool in &pools {
+                let error = outbox_runtime::migrate(pool).await.unwrap_err().to_string();
+                assert!(error.contains("run it on one node"), "{error}");
+            }
+            db.run(&MigrateOptions::default().upgrade_sql(DbBackend::MySql, 0).unwrap()).await;
+            for pool in &pools {
+                pool.execute_unprepared("SET wsrep_sync_wait = 1; SELECT 1 FROM mysql.db").await.unwrap();
+            }
+        }
         let runs = pools.iter().zip([8, 16, 32]).map(|(pool, lanes)| MigrateOptions::default().lanes(lanes).run(pool));
         try_join_all(runs).await.unwrap();
         assert_eq!(db.rows("outbox_lanes").await, db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await);
