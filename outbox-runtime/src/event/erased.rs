@@ -19,8 +19,8 @@ use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payl
 /// A handler receives the erasures of all aggregates, including those whose other events the consumer filters out.
 ///
 /// An earlier event that has not been applied keeps its place. If it has [lost a value](Envelope::is_erased), its
-/// handlers see the erased values, and by default it runs no effects and starts no saga. If a handler rejects it, the
-/// consumer omits it and records that, so that it cannot block this event.
+/// handlers see the erased values, and the consumer chooses whether it runs effects or starts a saga. If a handler
+/// rejects it, the consumer omits it and records that, so that it cannot block this event.
 ///
 /// The payload tells a consumer which fields to clear, for each type that the aggregate emits, that is retired or that
 /// was in the log. The consumer also applies its own `redact` lists. If neither side declares the type and version of a

@@ -34,5 +34,6 @@ fn describe(reader: &ConsumerBuilder) -> DeclaredReader {
         dropped_types: config.dropped_types.clone(),
         has_start: config.start_from().is_some(),
         allows_log_expiry: config.is_projection() && !config.keeps_log(),
+        refusal: reader.missing_erasure_choice(),
     }
 }

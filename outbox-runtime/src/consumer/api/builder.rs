@@ -553,6 +553,7 @@ impl ConsumerBuilder {
     ///
     /// An error is treated like a handler error. After an error or a crash, the closure runs again from the start, and
     /// steps that have succeeded return their stored responses. Startup fails if two closures list the same type.
+    /// A type with redacted fields needs a [choice for erased events](Self::effects_for_erased_events).
     pub fn effects<E, T, F, Fut>(mut self, closure: F) -> Self
     where
         E: EventSet + Send + 'static,
@@ -619,11 +620,26 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Runs [effects](Self::effects) and starts sagas for [erased events](Delivery::is_erased) too.
+    /// Runs [effects](Self::effects) and starts sagas for [erased events](Delivery::is_erased), whose redacted fields
+    /// are empty. Choose this for work that must still happen, such as cancelling a subscription.
     ///
-    /// By default they are omitted and reported, because they would pass blank values to other systems.
+    /// If a type with redacted fields has effects or starts a saga, startup and the schema lock require either this
+    /// call or [`skip_effects_for_erased_events`](Self::skip_effects_for_erased_events). The later call applies. Effects
+    /// for [`Envelope`](crate::Envelope) count for every type in the program.
+    ///
+    /// A consumer with neither call also runs them, for example if only the producer declares a field as redacted.
     pub fn effects_for_erased_events(mut self) -> Self {
-        self.consumer_options().effects_for_erased_events = true;
+        self.consumer_options().effects_for_erased_events = Some(true);
+        self
+    }
+
+    /// Runs no [effects](Self::effects) and starts no saga for [erased events](Delivery::is_erased). Choose this for
+    /// work that needs the erased values, such as sending an email.
+    ///
+    /// The handlers still run, and the [erasure's report](crate::admin::erasure::report) lists each omission. The
+    /// alternative is [`effects_for_erased_events`](Self::effects_for_erased_events).
+    pub fn skip_effects_for_erased_events(mut self) -> Self {
+        self.consumer_options().effects_for_erased_events = Some(false);
         self
     }
 
@@ -677,6 +693,12 @@ impl<K: 'static> ConsumerBuilder<K> {
         let mut types = self.handlers.event_types();
         types.extend(self.config.sagas().iter().flat_map(|saga| saga.event_types()));
         (&self.config, types)
+    }
+
+    /// Describes the missing choice for erased events, which startup would refuse.
+    #[cfg(feature = "schema-lock")]
+    pub(crate) fn missing_erasure_choice(&self) -> Option<String> {
+        super::validation::missing_erasure_choice(&self.config, &self.handlers)
     }
 
     /// Returns the database, first name and logs.

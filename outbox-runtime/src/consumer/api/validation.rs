@@ -8,6 +8,7 @@ use crate::{
         },
         delivery::handler::Handlers,
     },
+    event::{ANY_EVENT_TYPE, EventDescriptor},
     transport::StartFrom,
 };
 
@@ -26,10 +27,31 @@ pub(super) fn validate(config: &Config, misplaced: &ConsumerOptions, handlers: &
         return refuse("the consumer has no handlers; add one with `on`");
     }
     handlers.validate(!sagas.is_empty())?;
+    if let Some(problem) = missing_erasure_choice(config, handlers) {
+        return refuse(&problem);
+    }
     match sagas.iter().find(|saga| sagas.iter().filter(|other| other.name() == saga.name()).count() > 1) {
         Some(saga) => refuse(&format!("saga `{}` was added twice", saga.name())),
         None => Ok(()),
     }
+}
+
+/// Describes the problem of a consumer that has not chosen whether an erased event runs its effects or starts its saga.
+pub(super) fn missing_erasure_choice(config: &Config, handlers: &Handlers) -> Option<String> {
+    if config.is_read_model() || config.effects_for_erased_events().is_some() {
+        return None;
+    }
+    let starts: Vec<String> = config.sagas().iter().flat_map(|saga| saga.start_types()).collect();
+    let has_effects = |event: &EventDescriptor| {
+        handlers.effect_types().iter().any(|name| *name == ANY_EVENT_TYPE || event.matches_type(name))
+            || starts.iter().any(|name| event.matches_type(name))
+    };
+    let affected = EventDescriptor::all().filter(|event| !event.redactions.is_empty() && has_effects(event));
+    let event_type = affected.map(|event| event.event_type).min()?;
+    Some(format!(
+        "`{event_type}` runs effects or starts a saga, but an erasure can clear its redacted fields first; call \
+         `effects_for_erased_events()` to run them with the cleared values, or `skip_effects_for_erased_events()`"
+    ))
 }
 
 fn validate_kind(config: &Config, misplaced: &ConsumerOptions, has_effects: bool) -> Result<(), ConsumerError> {

@@ -42,7 +42,8 @@ pub(crate) struct ConsumerOptions {
     pub(crate) join_mid_stream: Option<bool>,
     /// Only tests set this.
     pub(crate) quarantines_gaps: bool,
-    pub(crate) effects_for_erased_events: bool,
+    /// `None` runs them too, because a producer can redact a field before this program declares that.
+    pub(crate) effects_for_erased_events: Option<bool>,
     pub(crate) sagas: Vec<Arc<dyn AnySaga>>,
 }
 
@@ -310,7 +311,12 @@ impl Config {
 
     /// Returns whether the event must neither run effects nor start a saga.
     pub(crate) fn omits_effects(&self, event: &Envelope) -> bool {
-        event.is_erased() && !self.consumer().is_some_and(|options| options.effects_for_erased_events)
+        event.is_erased() && self.effects_for_erased_events() == Some(false)
+    }
+
+    /// Returns `None` if the consumer has not chosen.
+    pub(crate) fn effects_for_erased_events(&self) -> Option<bool> {
+        self.consumer()?.effects_for_erased_events
     }
 
     pub(crate) fn is_ordered(&self) -> bool {

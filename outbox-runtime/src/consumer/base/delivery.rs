@@ -40,8 +40,8 @@ impl Delivery {
 
     /// Returns whether an [erasure](crate::event::Erased) has cleared a value in the payload.
     ///
-    /// If a handler rejects such an event, the consumer omits it instead of quarantining it. Its effects only run with
-    /// [`effects_for_erased_events`](crate::consumer::ConsumerBuilder::effects_for_erased_events).
+    /// If a handler rejects such an event, the consumer omits it instead of quarantining it. The consumer
+    /// [chooses](crate::consumer::ConsumerBuilder::effects_for_erased_events) whether its effects run.
     pub fn is_erased(&self) -> bool {
         self.event.is_erased()
     }

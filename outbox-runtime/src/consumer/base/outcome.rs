@@ -15,7 +15,7 @@ use std::{any::Any, sync::Arc};
 pub enum EffectOutcome<T> {
     /// The closure has returned this value.
     Completed(T),
-    /// The closure was omitted because the event [is erased](crate::Delivery::is_erased), or an
+    /// The consumer [skips](crate::consumer::ConsumerBuilder::skip_effects_for_erased_events) this erased event, or an
     /// [erasure](crate::event::Erased) has cleared the result of one of the event's steps.
     Erased,
     /// The closure did not run because `outbox mark-copy` has marked the database as a copy.

@@ -25,6 +25,9 @@ pub(crate) trait AnySaga: Debug + Send + Sync {
     /// Returns the current and former types of all events that the saga reads.
     fn event_types(&self) -> Vec<&'static str>;
 
+    /// Returns the current and former types of the start events.
+    fn start_types(&self) -> Vec<String>;
+
     /// Returns the `external` upcaster steps of the state and of all events that the saga reads.
     fn external_steps(&self) -> &[ExternalStep];
 

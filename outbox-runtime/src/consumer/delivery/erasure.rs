@@ -1,7 +1,7 @@
 //! Decides whether a failure omits an erased event, and repeats the erasure pass to clear late writes.
 //!
-//! An erased event runs no effects by default, and is omitted if a handler rejects it, so that it cannot delay the
-//! erasure's marker. A default projection halts instead, because its later events may need the rows.
+//! An erased event is omitted if a handler rejects it, so that it cannot delay the erasure's marker. A default
+//! projection halts instead, because its later events may need the rows.
 
 use std::{error::Error, io, time::Duration};
 

@@ -528,6 +528,10 @@ impl Handlers {
         !self.effects.is_empty()
     }
 
+    pub(crate) fn effect_types(&self) -> &[&'static str] {
+        &self.effect_types
+    }
+
     /// Returns the `external` steps of all event sets.
     pub(crate) fn external_steps(&self) -> &[ExternalStep] {
         &self.external_steps

@@ -106,6 +106,7 @@ impl Clinic {
     fn consumer(&self) -> ConsumerBuilder {
         let seen = Arc::clone(&self.seen);
         Consumer::builder(self.db.conn.clone(), "clinic")
+            .skip_effects_for_erased_events()
             .effects(async |event: Admitted, _: Delivery, effects: Effects| {
                 effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
                 Ok(())
@@ -158,7 +159,7 @@ impl Clinic {
 
     /// Returns a consumer without ordering or handlers.
     fn unordered(&self) -> ConsumerBuilder {
-        Consumer::builder(self.db.conn.clone(), "clinic").unordered()
+        Consumer::builder(self.db.conn.clone(), "clinic").unordered().skip_effects_for_erased_events()
     }
 
     /// Delivers `events`, and waits until the parked events of aggregate 1 are the `expected` ones.
@@ -973,7 +974,7 @@ async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: K
         let events = original_and_marker(kind, 1).await;
         let barrier = Arc::new(Barrier::new(2));
         let stall = Arc::clone(&barrier);
-        let stalled = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
+        let stalled = Consumer::builder(clinic.db.conn.clone(), "clinic").skip_effects_for_erased_events().effects(
             move |event: Admitted, _: Delivery, effects: Effects| async move {
                 stall.wait().await;
                 stall.wait().await;
@@ -983,7 +984,7 @@ async fn stalled_ordered_instance_is_cleared_after_the_marker_is_applied(kind: K
                 Ok(())
             },
         );
-        let other = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
+        let other = Consumer::builder(clinic.db.conn.clone(), "clinic").skip_effects_for_erased_events().effects(
             async |_: Admitted, _: Delivery, effects: Effects| {
                 let rejected = async move || Err::<(), CallError>(CallError::rejected("declined"));
                 effects.at_least_once("bill", rejected).await.unwrap_err();

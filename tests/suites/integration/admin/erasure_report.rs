@@ -175,8 +175,11 @@ async fn saga_is_erased_unless_it_is_running(db: TestDb) {
 async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     let db = TestDb::new(kind).await;
     let inbox = TestDb::new(kind).await;
-    let consumer =
-        || Consumer::builder(inbox.conn.clone(), "mailer").effects(async |_: Enrolled, _: Delivery, _: Effects| Ok(()));
+    let consumer = || {
+        Consumer::builder(inbox.conn.clone(), "mailer")
+            .skip_effects_for_erased_events()
+            .effects(async |_: Enrolled, _: Delivery, _: Effects| Ok(()))
+    };
     let command = ["erasures", "donor", "1", "--inbox", &inbox.url, "--json"];
     enrol(&db).await;
     assert_eq!(outbox(&db, &command).await.code, ExitCode::FAILURE);

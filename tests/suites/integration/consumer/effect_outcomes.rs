@@ -70,7 +70,7 @@ impl Probe {
 }
 
 fn builder(db: &TestDb) -> ConsumerBuilder {
-    Consumer::builder(db.conn.clone(), "tickets").retries(fast_retries())
+    Consumer::builder(db.conn.clone(), "tickets").retries(fast_retries()).skip_effects_for_erased_events()
 }
 
 fn start(consumer: ConsumerBuilder) -> Broker {

@@ -46,6 +46,7 @@ fn mail(consumer: ConsumerBuilder, smtp: Smtp) -> ConsumerBuilder {
     consumer
         .unordered()
         .inbox_retention(Duration::from_hours(30 * 24))
+        .skip_effects_for_erased_events()
         .effects(move |event: MemberEvent, _: Delivery, effects: Effects| send(smtp, event, effects))
 }
 

@@ -17,6 +17,7 @@ use super::{LockDir, assert_contains, git_baseline::git, single_problem, values:
 revision!(sold: #[event(type = "read.sold", version = 1)] { cents: u8 });
 revision!(paid: #[event(type = "read.paid", version = 1)] { cents: u8 });
 revision!(added: #[event(type = "read.added", version = 1)] { cents: u8 });
+revision!(closed: #[event(type = "read.closed", version = 1, redact(email))] { email: String });
 revision!(bought: #[event(type = "read.bought", version = 1, formerly = "read.sold")] { cents: u8 });
 
 macro_rules! entity {
@@ -323,4 +324,23 @@ fn baseline_without_readers_counts_as_a_first_run() {
     let renamed = lock(&locks, &consumer("invoicing", |consumer| consumer));
     add(renamed.clone().redo("main"));
     renamed.against("main").check().unwrap();
+}
+
+#[test]
+fn effects_of_a_type_with_redacted_fields_need_a_choice() {
+    let service = |choose: fn(ConsumerBuilder) -> ConsumerBuilder| {
+        consumer("billing", |consumer| {
+            choose(consumer.effects(async |_: closed::Event, _: Delivery, _: Effects| anyhow::Ok(())))
+        })
+    };
+    let locks = released(&billing());
+    let check = |service: &ServiceBuilder| within(lock(&locks, service), &["closed"]);
+    let found = problem(check(&service(|consumer| consumer)));
+    assert_contains(&found, "consumer `billing` would fail to start: `read.closed` runs effects");
+    assert_contains(&found, "`effects_for_erased_events()`");
+    assert_contains(&found, "`skip_effects_for_erased_events()`");
+    add(check(&service(ConsumerBuilder::effects_for_erased_events)));
+    check(&service(ConsumerBuilder::skip_effects_for_erased_events)).check().unwrap();
+    // Unchanged lock files do not excuse the missing choice.
+    assert_eq!(problem(check(&service(|consumer| consumer))), found);
 }

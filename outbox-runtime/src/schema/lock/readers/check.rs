@@ -71,6 +71,10 @@ impl ReaderCheck<'_> {
     /// Checks the readers, and writes their files unless there is a conflict.
     pub(in crate::schema::lock) fn run(&self) -> Result<Findings, String> {
         let declared = self.declared()?;
+        let conflicts: Vec<_> = declared.values().copied().filter_map(describe_refusal).collect();
+        if !conflicts.is_empty() {
+            return Ok(Findings { conflicts, ..Findings::default() });
+        }
         let mut dependencies =
             LineSet::read(self.directory.join(READERS).join(DEPENDENCIES), self.redo_from.is_some())?;
         let files = list_json_files(&self.directory.join(READERS))?;
@@ -282,6 +286,11 @@ impl ReaderCheck<'_> {
         }
         Ok(())
     }
+}
+
+fn describe_refusal(reader: &DeclaredReader) -> Option<String> {
+    let refusal = reader.refusal.as_ref()?;
+    Some(format!("{} `{}` would fail to start: {refusal}", reader.shape.kind.noun(), reader.stored_name))
 }
 
 /// Names the types that a consumer has gained. A new variant of an event set is one, even if the handler ignores it.

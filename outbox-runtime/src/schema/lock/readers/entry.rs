@@ -20,6 +20,8 @@ pub(crate) struct DeclaredReader {
     pub(crate) dropped_types: BTreeSet<String>,
     pub(crate) has_start: bool,
     pub(crate) allows_log_expiry: bool,
+    /// A problem at which its startup would fail, whatever the lock files contain.
+    pub(crate) refusal: Option<String>,
 }
 
 /// The locked properties of a reader.

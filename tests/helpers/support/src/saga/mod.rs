@@ -66,7 +66,10 @@ pub struct Orchestrator {
 impl Orchestrator {
     pub fn start(db: &DatabaseConnection, saga: Saga) -> BoxFuture<'_, Self> {
         Box::pin(async move {
-            let consumer = Consumer::builder(db.clone(), "shop").retries(fast_retries()).saga(saga);
+            let consumer = Consumer::builder(db.clone(), "shop")
+                .retries(fast_retries())
+                .skip_effects_for_erased_events()
+                .saga(saga);
             let mut status = consumer.status();
             let (broker, source) = Broker::new();
             let task = tokio::spawn(consumer.run(source));
