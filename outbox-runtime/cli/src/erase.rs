@@ -31,8 +31,7 @@ use super::{
 };
 
 const OUT_OF_REACH: &str = "consumers in other databases, brokers, archives, log files, backups, external services, \
-                            other aggregates and shards, the read models of removed consumers, and read models \
-                            without a handler for `outbox.erased`";
+                            other aggregates and shards, and the read models of removed consumers";
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct EraseArgs {
@@ -297,10 +296,15 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
             Some(ErasureState::Finished) => "finished",
             Some(_) => "unknown",
         };
-        let shown = state.replace('_', " ");
+        let shown = if found.needs_handler && found.state == Some(ErasureState::Finished) {
+            "needs a handler".to_owned()
+        } else {
+            state.replace('_', " ")
+        };
         lines.push(format!("Consumer {} in {}: {shown}", found.consumer, found.database));
-        if found.state.is_some() && !found.has_handler {
-            lines.push("  has no handler for outbox.erased, so its own tables are unchanged".to_owned());
+        if found.needs_handler {
+            let fix = "add a handler for `Erased`, or call `stores_no_personal_data()` on its builder";
+            lines.push(format!("  may keep the erased values; {fix}"));
         }
         if found.state == Some(ErasureState::Parked) {
             let quoted = shell_word(&found.consumer);
@@ -320,7 +324,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
         }
         consumers.push(json!({
             "consumer": found.consumer, "database": found.database, "state": state, "omissions": found.omissions,
-            "has_handler": found.has_handler,
+            "has_handler": found.has_handler, "needs_handler": found.needs_handler,
         }));
     }
     let json = json!({

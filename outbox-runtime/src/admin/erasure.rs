@@ -14,10 +14,11 @@ pub use crate::store::{
 use crate::{
     aggregate::{ConnectionKind, EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{ConnectionRef, StoreError, Tx, read_committed},
-    event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
+    event::{AggregateDescriptor, Envelope, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     store::{
         inbox::{
             erasure::progress,
+            record::Record,
             registry,
             sagas::{self, Sagas},
         },
@@ -60,8 +61,9 @@ pub struct ErasureReport {
 impl ErasureReport {
     /// Returns whether every marker is published, and every consumer has finished or does not read the aggregate.
     ///
-    /// Returns `false` if a consumer is [unexamined](Self::unexamined), or if none was examined. An erasure without
-    /// markers notifies no consumer and is finished only if the ID was [known](Erasure::is_known).
+    /// Returns `false` if a consumer is [unexamined](Self::unexamined) or
+    /// [needs a handler](ConsumerErasure::needs_handler), or if none was examined. An erasure without markers notifies
+    /// no consumer and is finished only if the ID was [known](Erasure::is_known).
     pub fn is_finished(&self) -> bool {
         if self.entry.erasure.markers.is_empty() {
             return self.entry.erasure.is_known;
@@ -69,6 +71,7 @@ impl ErasureReport {
         self.unpublished.is_empty()
             && self.unexamined.is_empty()
             && !self.consumers.is_empty()
+            && !self.consumers.iter().any(|found| found.needs_handler)
             && self.consumers.iter().all(|found| matches!(found.state, None | Some(ErasureState::Finished)))
     }
 }
@@ -83,8 +86,13 @@ pub struct ConsumerErasure {
     pub consumer: String,
     /// The state of the least advanced marker, or `None` if the consumer does not read the aggregate.
     pub state: Option<ErasureState>,
-    /// Whether it currently handles [`Erased`]. Without that handler, only the library's tables are cleared.
+    /// Whether it currently has a handler for [`Erased`]. A handler of [`Envelope`] does not count.
     pub has_handler: bool,
+    /// Whether it handles a cleared type, and has neither that handler nor
+    /// [`stores_no_personal_data`](crate::consumer::ConsumerBuilder::stores_no_personal_data).
+    ///
+    /// If the log may have lost events of the aggregate, all of its types with redacted fields count as cleared.
+    pub needs_handler: bool,
     /// The events that the consumer has omitted, or applied without their effects.
     pub omissions: Vec<Omission>,
 }
@@ -193,6 +201,7 @@ pub async fn history(
         unexamined.retain(|name| !examined.contains(name));
     }
     let mut reports = Vec::new();
+    let mut earlier_markers = 0;
     for entry in entries {
         let mut unpublished = Vec::new();
         let mut consumers = Vec::new();
@@ -202,8 +211,9 @@ pub async fn history(
             }
         }
         for inbox in inboxes {
-            consumers.extend(examine(inbox, &entry.erasure).await?);
+            consumers.extend(examine(inbox, &entry.erasure, earlier_markers).await?);
         }
+        earlier_markers += entry.erasure.markers.len();
         reports.push(ErasureReport { entry, unpublished, consumers, unexamined: unexamined.clone() });
     }
     Ok(reports)
@@ -212,6 +222,7 @@ pub async fn history(
 fn examine<'a>(
     inbox: &'a DatabaseConnection,
     erasure: &'a Erasure,
+    earlier_markers: usize,
 ) -> BoxFuture<'a, Result<Vec<ConsumerErasure>, StoreError>> {
     Box::pin(async move {
         let mut consumers = Vec::new();
@@ -221,21 +232,31 @@ fn examine<'a>(
         for entry in registry::list(inbox).await? {
             let mut states = Vec::new();
             let mut omissions = Vec::new();
-            let handled_since = entry.record.coverage.handles_since(Erased::TYPE);
+            let mut received = Vec::new();
+            let handled_since = entry.record.coverage.erasure_handler_since();
             // An index has had its handler from the start.
             let added_at = handled_since.filter(|_| !entry.record.is_index());
             for &marker in &erasure.markers {
-                let (state, omitted) = progress(inbox, &entry.name, marker, added_at).await?;
+                let (state, omitted, envelope) = progress(inbox, &entry.name, marker, added_at).await?;
                 states.push(state);
                 omissions.extend(omitted);
+                received.extend(envelope);
             }
             let state = states.into_iter().min();
             // A projection that was rebuilt without its handler has recorded the marker, but will never reach it again.
             let is_awaited = matches!(state, Some(ErasureState::NotReceived | ErasureState::Parked));
             let state = state.filter(|_| !is_awaited || entry.record.coverage.reads_erasures(&erasure.sequence_name));
             let has_handler = handled_since.is_some();
+            let needs_handler = state.is_some() && keeps_values(&entry.record, erasure, &received, earlier_markers);
             let consumer = entry.alias.unwrap_or(entry.name);
-            consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });
+            consumers.push(ConsumerErasure {
+                database: database_name(inbox),
+                consumer,
+                state,
+                has_handler,
+                needs_handler,
+                omissions,
+            });
         }
         // A saga's buffer outlives its consumer, because a payment must be used or refunded. No erasure reaches
         // it then.
@@ -244,10 +265,26 @@ fn examine<'a>(
             consumer,
             state: Some(ErasureState::NotReceived),
             has_handler: false,
+            needs_handler: false,
             omissions: Vec::new(),
         }));
         Ok(consumers)
     })
+}
+
+/// Returns whether a reader that has `received` these markers may keep erased values.
+///
+/// A read model outlives the events that retention has deleted, and the erasure could not list their types as cleared.
+/// A marker's number shows that such events may exist, and its payload has their possible types.
+fn keeps_values(record: &Record, erasure: &Erasure, received: &[Envelope], earlier_markers: usize) -> bool {
+    if erasure.cleared.keys().any(|name| record.keeps_erased_values(name)) {
+        return true;
+    }
+    let preceding: i64 = received.iter().map(|marker| marker.context.aggregate_sequence - 1).sum();
+    let logged = erasure.events.saturating_add(u64::try_from(earlier_markers).unwrap_or_default());
+    let mut payloads = received.iter().filter_map(|marker| Erased::load(marker).ok());
+    u64::try_from(preceding).is_ok_and(|preceding| preceding > logged)
+        && payloads.any(|payload| payload.redacted_types().any(|name| record.keeps_erased_values(name)))
 }
 
 /// Returns the aggregate's name and sequence name, and its instances if it is a saga.

@@ -94,6 +94,10 @@ impl AnySaga for Saga {
         Saga::event_types(self)
     }
 
+    fn start_types(&self) -> Vec<String> {
+        Saga::start_types(self)
+    }
+
     fn external_steps(&self) -> &[ExternalStep] {
         Saga::external_steps(self)
     }

@@ -35,6 +35,15 @@ pub struct Erased {
     pub(super) undecodable: BTreeSet<Uuid>,
 }
 
+#[cfg(feature = "_database")]
+impl Erased {
+    /// Returns the types with redacted fields that the aggregate may have emitted, even if the log no longer has them.
+    pub(crate) fn redacted_types(&self) -> impl Iterator<Item = &str> {
+        let rules = self.rules.iter().filter(|rule| !rule.fields.is_empty() || rule.all_except.is_some());
+        rules.map(|rule| rule.event_type.as_str())
+    }
+}
+
 impl Payload for Erased {
     const TYPE: &'static str = "outbox.erased";
     const VERSION: u16 = 1;

@@ -41,7 +41,8 @@ pub async fn maintain(db: &DatabaseConnection) -> anyhow::Result<String> {
     for (aggregate, id) in [("customer", "ada"), ("customer", "augusta"), ("checkout", "1")] {
         erasure::erase(db, aggregate, id, Audit::new("dpo", "requested"), EraseOptions::default()).await?;
     }
-    let service = Service::builder(db.clone()).consumer("orders", |consumer| consumer.on(ignore));
+    let service =
+        Service::builder(db.clone()).consumer("orders", |consumer| consumer.on(ignore).stores_no_personal_data());
     TestService::new(service).await?.settle().await?;
     let findings = examine(db).await?.into_iter().filter(|finding| finding.subject == "sagas");
     let findings: Vec<_> = findings.map(|finding| finding.found).collect();

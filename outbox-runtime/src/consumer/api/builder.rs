@@ -1098,8 +1098,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// An emitted event needs one cause. If the handler saves an event during a batch, the batch is therefore treated
     /// as failed and batching pauses for 10 seconds. Use [`on`](Self::on) for a handler that usually emits events.
     ///
-    /// The consumer fails at startup with [`ConsumerError::InvalidConfig`] if it has another handler, a saga or
-    /// [`middleware`](Self::middleware).
+    /// The consumer fails at startup with [`ConsumerError::InvalidConfig`] if it has a saga,
+    /// [`middleware`](Self::middleware), or another handler except one for [`Erased`](crate::event::Erased).
     ///
     /// ```
     /// use outbox_runtime::{Envelope, prelude::*};
@@ -1129,6 +1129,21 @@ impl<K: 'static> ConsumerBuilder<K> {
     {
         self.config.batch_size.get_or_insert(MAX_BATCH_SIZE);
         self.handlers.add_batch(handler);
+        self
+    }
+
+    /// Declares that the handlers and effects keep no value of a redacted field, in a table or in another system. The
+    /// reader then needs no handler for [`Erased`](crate::event::Erased).
+    ///
+    /// Without either, an erasure of a type that it handles [stays unfinished](crate::admin::erasure::report), and a
+    /// test that erases fails. The declaration takes effect at startup, also for earlier erasures, and needs no
+    /// rebuild. A release without this call withdraws it.
+    #[doc(alias = "GDPR")]
+    pub fn stores_no_personal_data(mut self) -> Self
+    where
+        K: HasHandlers,
+    {
+        self.config.stores_no_personal_data = true;
         self
     }
 
@@ -1266,6 +1281,8 @@ impl ConsumerBuilder {
         if let Some(name) = types.iter().find(|name| config.dropped_types.contains(**name)) {
             return Err(ConsumerError::InvalidConfig(format!("`{name}` has a handler; remove `drop_event_type`")));
         }
+        let handled = handlers.event_types();
+        config.saga_only_types.extend(types.iter().copied().filter(|name| !handled.contains(name)));
         config.event_types.extend(types);
         config.has_unlisted_types = handlers.has_unlisted_types;
         config.aggregates = config.resolve_aggregates();

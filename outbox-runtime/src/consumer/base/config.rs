@@ -14,7 +14,7 @@ use crate::{
         MISSED_HEADER, Payload as _, TENANT_HEADER, emitters, is_shared_sequence,
     },
     store::inbox::{
-        record::Record,
+        record::{PersonalData, Record},
         states::{Kind, Order},
         tables::Table,
     },
@@ -89,6 +89,9 @@ pub(crate) struct Config {
     pub(crate) event_types: BTreeSet<&'static str>,
     /// Whether a manual `EventSet` lists no types, so that it may accept any event. Set at startup.
     pub(crate) has_unlisted_types: bool,
+    /// The types that only sagas read. Set at startup.
+    pub(crate) saga_only_types: BTreeSet<&'static str>,
+    pub(crate) stores_no_personal_data: bool,
     pub(crate) dropped_types: BTreeSet<String>,
     /// The sequence names that this release reads, or `None` for all. Completed at startup.
     pub(crate) aggregates: Option<BTreeSet<String>>,
@@ -319,6 +322,16 @@ impl Config {
         self.consumer()?.effects_for_erased_events
     }
 
+    /// Returns this release's declaration for the record. A saga is exempt, because the library erases its buffer, and
+    /// each instance has an erasure of its own.
+    pub(crate) fn personal_data(&self) -> PersonalData {
+        if self.stores_no_personal_data {
+            PersonalData::new(&self.event_types, false)
+        } else {
+            PersonalData::new(&self.saga_only_types, self.has_unlisted_types)
+        }
+    }
+
     pub(crate) fn is_ordered(&self) -> bool {
         match &self.kind {
             KindConfig::Consumer(options) => !options.is_unordered,
@@ -400,6 +413,8 @@ impl Default for Config {
             lease: Duration::from_secs(10),
             event_types: BTreeSet::new(),
             has_unlisted_types: false,
+            saga_only_types: BTreeSet::new(),
+            stores_no_personal_data: false,
             dropped_types: BTreeSet::new(),
             aggregates: None,
             peers_connected: None,

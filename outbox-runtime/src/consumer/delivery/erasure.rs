@@ -18,7 +18,7 @@ use crate::{
             types::{FailedAttempt, Failure, key_of},
         },
         effects::EffectError,
-        instance::shared::Instance,
+        instance::{shared::Instance, startup::declare_personal_data},
     },
     db::{Probe, StoreError, Tx, is_invalid_data, read_committed},
     event::{BoxError, DecodeError, Envelope},
@@ -140,6 +140,8 @@ pub(crate) fn run_erasure_passes<'a>(instance: &'a Instance, stop: &'a Cancellat
 }
 
 pub(crate) async fn run_erasure_pass(instance: &Instance, marker: Uuid) -> Result<(), StoreError> {
+    // The pass finishes the erasure, whose report must then have the declaration of a release that is running.
+    Box::pin(declare_personal_data(instance)).await?;
     let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
     if let Err(error) = lock_and_run_pass(instance, &tx, marker).await {
         tx.abort().await;

@@ -32,7 +32,7 @@ use crate::{
         instance::shared::Instance,
     },
     db::{Scope, Tx},
-    event::{DecodeError, Envelope, Erased, EventSet, ExternalStep, UNREADABLE_EVENT},
+    event::{DecodeError, Envelope, Erased, EventSet, ExternalStep, Payload as _, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -357,6 +357,8 @@ pub(crate) struct Handlers {
     pub(super) reset: Option<ResetFn>,
     effects: Vec<Prepare<EffectsCall>>,
     has_split_effects: bool,
+    /// The number of handlers that take only erasures. Those are never batched.
+    erasure_handlers: usize,
     pub(crate) index: Option<Arc<dyn AnyIndex>>,
     middleware: Vec<Middleware>,
     external_steps: Vec<ExternalStep>,
@@ -375,7 +377,9 @@ impl Handlers {
     pub(crate) fn add<E: EventSet + Send + 'static>(&mut self, handler: impl Handler<E>) {
         #[cfg(feature = "testing")]
         self.readers.push(Reader::of::<E>(std::any::type_name_of_val(&handler)));
-        self.handler_types.extend(types_of::<E>());
+        let types = types_of::<E>();
+        self.erasure_handlers += usize::from(types.len() == 1 && types.contains(Erased::TYPE));
+        self.handler_types.extend(types);
         self.add_set::<E>();
         let handler = Arc::new(handler);
         self.on_event.push(prepare(move |event: E| -> HandlerCall {
@@ -485,7 +489,7 @@ impl Handlers {
         }
         if self.on_batch.is_some()
             && self.index.is_none()
-            && (self.on_event.len() > 1 || !self.middleware.is_empty() || has_sagas)
+            && (self.on_event.len() > 1 + self.erasure_handlers || !self.middleware.is_empty() || has_sagas)
         {
             let problem = "`on_batch` cannot be combined with another handler, `middleware` or `saga`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use one `EventSet`, or separate consumers")));

@@ -218,6 +218,26 @@ fn declare(config: &Config, record: &mut Record) {
     record.set_kind(config.kind());
     record.set_tables(&config.tables().iter().map(ToString::to_string).collect());
     record.projection.set_keeps_log(config.keeps_log());
+    record.personal_data = config.personal_data();
+}
+
+/// Records again which personal data this release stores. During a rollout, the instance that starts last can belong to
+/// the release that is being replaced.
+pub(crate) async fn declare_personal_data(instance: &Instance) -> Result<(), StoreError> {
+    let Instance { name, db, config, store, .. } = instance;
+    let declared = config.personal_data();
+    let is_outdated = |entry: &Entry| {
+        entry.record.is_supported() && config.has_version_of(&entry.record) && entry.record.personal_data != declared
+    };
+    let change = |entry: &mut Entry| {
+        if is_outdated(entry) {
+            entry.record.personal_data.clone_from(&declared);
+        }
+    };
+    if registry::find(db, name).await?.is_some_and(|entry| is_outdated(&entry)) {
+        store.registry.update(db, &change).await?;
+    }
+    Ok(())
 }
 
 /// Returns whether this release adds an event type or an aggregate to the record.

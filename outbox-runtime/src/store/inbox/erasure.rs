@@ -73,7 +73,7 @@ struct ProgressRow {
     processed_at: Option<DateTime<Utc>>,
 }
 
-/// Returns the state of the erasure with this marker, and the omissions that precede it.
+/// Returns the state of the erasure with this marker, the omissions that precede it, and the marker if it has arrived.
 ///
 /// `handled_since` is the time from which the consumer has had a handler for [`Erased`].
 pub(crate) async fn progress(
@@ -81,7 +81,7 @@ pub(crate) async fn progress(
     consumer: &str,
     marker: Uuid,
     handled_since: Option<DateTime<Utc>>,
-) -> Result<(ErasureState, Vec<Omission>), StoreError> {
+) -> Result<(ErasureState, Vec<Omission>, Option<Envelope>), StoreError> {
     let erasures = Erasures::new(ConsumerScope::new(db, consumer)?);
     let event = "WHERE consumer_name = $1 AND event_id = $2";
     let sql = format!(
@@ -94,7 +94,7 @@ pub(crate) async fn progress(
     );
     let statement = erasures.scope.event_statement(sql, marker, []);
     let Some(row) = autocommit::fetch_optional::<ProgressRow>(db, &statement).await? else {
-        return Ok((ErasureState::NotReceived, Vec::new()));
+        return Ok((ErasureState::NotReceived, Vec::new(), None));
     };
     let is_ahead = match &row.marker {
         Ok(marker) if row.processed_at.is_none() && !row.is_skipped => !erasures.has_reached(db, marker).await?,
@@ -113,7 +113,7 @@ pub(crate) async fn progress(
     };
     let sql = format!("{OMISSIONS} WHERE {} AND aggregate_sequence < $3 ORDER BY omission_id", erasures.of_aggregate());
     let statement = erasures.scope.key_statement(sql, &row.aggregate_key, [row.aggregate_sequence.into()]);
-    Ok((state, autocommit::fetch_all(db, &statement).await?))
+    Ok((state, autocommit::fetch_all(db, &statement).await?, row.marker.ok()))
 }
 
 /// Returns an event that was omitted for an error that may have been temporary, and has not been dismissed.

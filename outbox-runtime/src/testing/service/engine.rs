@@ -24,6 +24,7 @@ use uuid::Uuid;
 use super::{
     chains::MAX_REPETITIONS,
     deployment::{Deployment, TEST, start_clock},
+    erasure::ignored_erasures,
     error::{TestError, endless_chain, missing_events},
     outbox::Outbox,
     problem::{Problem, ProblemKind},
@@ -506,6 +507,7 @@ impl Engine {
 
     async fn problems(&self) -> Result<Vec<Problem>, StoreError> {
         let mut problems: Vec<_> = self.workers.iter().flat_map(Worker::problems).collect();
+        problems.extend(ignored_erasures(&self.outboxes, &self.workers).await?);
         let timers = self.timers().await?;
         let sagas = self.saga_deadlines().await?;
         for (kind, deadlines) in [(ProblemKind::Failing, timers), (ProblemKind::Stuck, sagas)] {
@@ -528,11 +530,14 @@ impl Engine {
         Transcript::new(self.elapsed_since.take().unwrap_or(started_at), steps, problems)
     }
 
-    /// Lets the projections catch up. Fails if one that is not `exempt` has a new problem.
+    /// Lets the projections catch up. Fails if one has a new problem, or any reader ignores an erasure, unless it is
+    /// `exempt`.
     pub(super) async fn run_projections(&mut self, exempt: &[String]) -> Result<(), TestError> {
         self.begin_call().await?;
         while self.deliver(is_projection).await? {}
-        let mut problems = self.unreported_problems(is_projection);
+        let mut problems = ignored_erasures(&self.outboxes, &self.workers).await?;
+        problems.retain(|problem| !self.reported_problems.contains(&problem.name));
+        problems.extend(self.unreported_problems(is_projection));
         problems.retain(|problem| !exempt.contains(&problem.name));
         if problems.is_empty() {
             Ok(())

@@ -1,15 +1,21 @@
-//! Erases every aggregate whose events have redacted fields.
+//! Erases every aggregate whose events have redacted fields, and finds the readers that ignore an erasure.
 
 use std::collections::BTreeSet;
 
-use super::{error::cannot_check, outbox::Outbox};
+use super::{
+    error::cannot_check,
+    outbox::Outbox,
+    problem::{Problem, ProblemKind},
+    worker::Worker,
+};
 use crate::{
     admin::{
         AdminError,
-        erasure::{EraseOptions, erase},
+        erasure::{EraseOptions, erase, list},
         repair::Audit,
     },
     aggregate::with_tenant,
+    db::StoreError,
     event::TENANT_HEADER,
     telemetry::chain,
 };
@@ -43,4 +49,28 @@ pub(super) async fn erase_all(outbox: &Outbox, unchecked: &[String]) -> anyhow::
         }
     }
     Ok(has_erased)
+}
+
+/// Returns a problem for each reader that may keep the values that an erasure in `outboxes` has cleared.
+pub(super) async fn ignored_erasures(outboxes: &[Outbox], workers: &[Worker]) -> Result<Vec<Problem>, StoreError> {
+    let mut cleared = BTreeSet::new();
+    for outbox in outboxes {
+        for entry in StoreError::unless_denied(list(outbox.db()).await)?.unwrap_or_default() {
+            for event_type in entry.erasure.cleared.keys() {
+                cleared.insert((entry.erasure.sequence_name.clone(), event_type.clone()));
+            }
+        }
+    }
+    let problem_of = |worker: &Worker| {
+        let record = worker.stepper().record();
+        let (_, event_type) = cleared.iter().find(|(sequence_name, event_type)| {
+            record.coverage.reads(sequence_name) && record.keeps_erased_values(event_type)
+        })?;
+        let message = format!(
+            "it may keep the erased values of `{event_type}`; add a handler for `Erased` that clears them, or call \
+             `stores_no_personal_data()` on its builder"
+        );
+        Some(Problem { name: worker.name().to_owned(), kind: ProblemKind::IgnoresErasure, message })
+    };
+    Ok(workers.iter().filter_map(problem_of).collect())
 }

@@ -122,8 +122,8 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 /// 2. It compares the documents that each index has sent with a fresh load, as JSON. It ignores the order of arrays,
 ///    the effect of [`now`](crate::now), and fields that differ between two loads.
 /// 3. It rebuilds each projection over a year later, and compares its tables.
-/// 4. It erases each aggregate whose events have redacted fields, in its tenant, except running sagas. Each projection
-///    must then finish another rebuild.
+/// 4. It erases each aggregate whose events have redacted fields, in its tenant, except running sagas. No reader may
+///    [ignore](crate::testing::ProblemKind::IgnoresErasure) that, and each projection must then finish another rebuild.
 ///
 /// The comparison detects a handler that reads the clock or a random value, and a reset that forgets an
 /// [unmanaged table](crate::consumer::ConsumerBuilder::unmanaged_tables). Unless the table is declared or

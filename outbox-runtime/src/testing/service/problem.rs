@@ -32,6 +32,10 @@ pub enum ProblemKind {
     Waiting,
     /// A projection lacks earlier events.
     NeedsRebuild,
+    /// A consumer or projection handles a type that an erasure has cleared, and has neither a handler for
+    /// [`Erased`](crate::event::Erased) nor
+    /// [`stores_no_personal_data`](crate::consumer::ConsumerBuilder::stores_no_personal_data).
+    IgnoresErasure,
 }
 
 impl fmt::Display for Problem {
@@ -44,6 +48,7 @@ impl fmt::Display for Problem {
             ProblemKind::Stuck => "is stuck",
             ProblemKind::Waiting => "is waiting",
             ProblemKind::NeedsRebuild => "needs a rebuild",
+            ProblemKind::IgnoresErasure => "ignores an erasure",
         };
         write!(f, "`{}` {state}: {}", self.name, self.message)
     }

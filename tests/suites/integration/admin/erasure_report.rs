@@ -205,8 +205,11 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     within(running).await.unwrap().unwrap();
 
     db.run("DELETE FROM outbox_events").await;
+    let text = outbox_unfinished(&db, &command[..5]).await.stdout;
+    assert!(text.contains(": needs a handler\n  may keep the erased values; add a handler for `Erased`"), "{text}");
+    run_and_stop(consumer().stores_no_personal_data(), &[]).await;
     let text = outbox_ok(&db, &command[..5]).await.stdout;
-    assert!(text.contains(": finished\n  has no handler for outbox.erased"), "{text}");
+    assert!(text.contains(": finished\n  omitted"), "{text}");
     let omitted = format!("\n  omitted the effects of donor.enrolled {}\n\n", events[0].context.event_id);
     for part in ["by ada: requested", "Cleared in donor.enrolled: address", "types: donor.thanked", &omitted] {
         assert!(text.contains(part), "{text}");
@@ -301,7 +304,7 @@ async fn report_names_a_removed_consumer_whose_saga_has_buffered_events(db: Test
     enrol(&db).await;
     outbox_ok(&db, &erase_command(&["donor", "1"])).await;
     let mailer = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));
-    run_and_stop(mailer(), &publish(&db, 4).await).await;
+    run_and_stop(mailer().stores_no_personal_data(), &publish(&db, 4).await).await;
     db.run("UPDATE outbox_consumer_erasures SET next_pass_at = NULL").await;
     let command = ["erasures", "donor", "1"];
     let text = outbox_unfinished(&db, &command).await.stdout;

@@ -7,6 +7,7 @@ mod decoding;
 mod disk;
 mod doctor;
 pub mod erasure;
+mod erasure_readers;
 mod erasure_report;
 pub mod fanout;
 mod periodic;

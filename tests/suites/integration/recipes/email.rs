@@ -47,6 +47,7 @@ fn mail(consumer: ConsumerBuilder, smtp: Smtp) -> ConsumerBuilder {
         .unordered()
         .inbox_retention(Duration::from_hours(30 * 24))
         .skip_effects_for_erased_events()
+        .stores_no_personal_data()
         .effects(move |event: MemberEvent, _: Delivery, effects: Effects| send(smtp, event, effects))
 }
 
@@ -144,6 +145,17 @@ async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     assert_eq!(server.received("To"), ["ada@example.com"; 2]);
     let key = uuid::Uuid::new_v5(&transcript.events::<Envelope>()[0].context.event_id, b"send/mail");
     assert_eq!(server.received("Message-ID")[0], format!("<{key}@shop.example>"));
+}
+
+#[databases(extended(postgres))]
+async fn erased_member_gets_no_email(db: TestDb) {
+    let server = Server::start().await;
+    let app = server.deploy(&db).await;
+    register(&db, "ada@example.com").await;
+    transact(&db.conn, async |tx| anyhow::Ok(Member::erase(tx, 1).await?)).await.unwrap();
+    app.settle().await.unwrap();
+    assert_eq!(server.received("To"), [""; 0]);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_omissions WHERE only_effects").await, 1);
 }
 
 #[databases(extended(postgres))]

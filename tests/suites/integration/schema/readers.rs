@@ -17,7 +17,7 @@ use super::{LockDir, assert_contains, git_baseline::git, single_problem, values:
 revision!(sold: #[event(type = "read.sold", version = 1)] { cents: u8 });
 revision!(paid: #[event(type = "read.paid", version = 1)] { cents: u8 });
 revision!(added: #[event(type = "read.added", version = 1)] { cents: u8 });
-revision!(closed: #[event(type = "read.closed", version = 1, redact(email))] { email: String });
+revision!(closed: #[event(type = "read.closed", version = 1, redact(farewell))] { farewell: String });
 revision!(bought: #[event(type = "read.bought", version = 1, formerly = "read.sold")] { cents: u8 });
 
 macro_rules! entity {

@@ -4,6 +4,7 @@ use anyhow::Result;
 use outbox_runtime::{
     aggregate::with_tenant,
     consumer::{ExternalIndex, IndexWrite},
+    event::Erased,
     now,
     prelude::*,
     testing::{TestError, TestService, explore, should_fail},
@@ -136,10 +137,14 @@ async fn rebuild_must_survive_the_erasure_of_every_tenant(kind: Kind) {
         tx.execute_unprepared(&format!("INSERT INTO emails VALUES ('{}')", event.email)).await?;
         Ok(())
     }
+    async fn forget(_: Erased, _: Delivery, tx: &Tx) -> Result<()> {
+        tx.execute_unprepared("DELETE FROM emails").await?;
+        Ok(())
+    }
     async fn test(kind: Kind, constraint: &str) -> Result<TestDb> {
         let db = database(kind).await;
         db.run(&format!("CREATE TABLE emails (email varchar(100) {constraint})")).await;
-        let app = deploy(&db, [report(&db).table("emails").on(add)]).await?;
+        let app = deploy(&db, [report(&db).table("emails").on(add).on(forget)]).await?;
         for id in [1_i64, 2] {
             let enrol = transact(&db.conn, async move |tx: &Tx| {
                 Patron::append(tx, id, Enrolled { email: format!("{id}@example.com") }).await?;
@@ -152,6 +157,25 @@ async fn rebuild_must_survive_the_erasure_of_every_tenant(kind: Kind) {
     }
     assert_fails(explore(|| test(kind, "UNIQUE")).await, "empty values: failed to rebuild projection `report`");
     explore(|| test(kind, "")).seeds(2).await.unwrap();
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_of_a_redacted_type_must_not_ignore_its_erasure(kind: Kind) {
+    async fn test(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerBuilder) -> Result<TestDb> {
+        let db = database(kind).await;
+        let app = deploy(&db, [configure(consumer(&db, "welcome").on(note_id::<Enrolled>))]).await?;
+        let enrol = transact(&db.conn, async |tx: &Tx| {
+            Patron::append(tx, 1, Enrolled { email: "ana@example.com".into() }).await?;
+            anyhow::Ok(())
+        });
+        enrol.await?;
+        app.settle().await?;
+        Ok(db)
+    }
+    assert_fails(explore(|| test(kind, |consumer| consumer)).await, "`welcome` ignores an erasure");
+    explore(|| test(kind, |consumer| consumer)).unchecked("welcome").seeds(1).await.unwrap();
+    explore(|| test(kind, ConsumerBuilder::stores_no_personal_data)).seeds(1).await.unwrap();
+    explore(|| test(kind, |consumer| consumer.on(note_id::<Erased>))).seeds(1).await.unwrap();
 }
 
 #[databases(sqlite)]

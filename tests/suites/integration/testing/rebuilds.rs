@@ -208,7 +208,7 @@ async fn projection_that_handles_an_erasure_equals_its_rebuild(kind: Kind) {
 async fn projection_that_keeps_erased_data_is_detected(kind: Kind) {
     let db = database(kind).await;
     let scenario = async {
-        let app = deploy(&db, [report(&db).on(note_email)]).await.unwrap();
+        let app = deploy(&db, [report(&db).on(note_email).stores_no_personal_data()]).await.unwrap();
         enrol_and_erase(&db, &app).await;
     };
     let (live, rebuilt) = mismatch(check_after(&["notes.place"], scenario).await, "notes");

@@ -54,6 +54,12 @@ impl Coverage {
         [event_type, ANY_EVENT_TYPE].into_iter().filter_map(|name| self.event_types.get(name)).min().copied()
     }
 
+    /// Returns since when it has a handler for [`Erased`]. A handler of every type does not count, because it was
+    /// probably not written to clear anything.
+    pub(crate) fn erasure_handler_since(&self) -> Option<DateTime<Utc>> {
+        self.event_types.get(Erased::TYPE).copied()
+    }
+
     /// With `needs_history`, a type that is new also becomes one of the [added types](Self::added_types).
     pub(super) fn add_event_type(&mut self, event_type: &str, needs_history: bool, now: DateTime<Utc>) {
         if needs_history && !self.handles(event_type) {

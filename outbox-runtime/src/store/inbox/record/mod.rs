@@ -2,8 +2,8 @@
 //!
 //! [`Record`] has the state through which every reader begins and changes its input. Each other topic is a *part* with
 //! private fields in its own file. A transition that concerns one part is a method of that part, and one that concerns
-//! several is a method of `Record`. Apart from the catch-up and the new handlers, the parts share one JSON object, so a
-//! field can move between them without affecting another release.
+//! several is a method of `Record`. The flattened parts share one JSON object, so a field can move between them without
+//! affecting another release.
 //!
 //! A consumer's first name is its identity. A rename stores only an alias, so old and new releases share one inbox and
 //! group, and the same idempotency keys.
@@ -17,6 +17,7 @@ mod catch_up;
 mod coverage;
 mod index;
 mod new_handlers;
+mod personal_data;
 mod progress;
 mod projection;
 mod verification;
@@ -32,6 +33,7 @@ pub(crate) use self::{
     coverage::BEGINNING,
     index::Fill,
     new_handlers::{PassedEvents, Search, Searches, covers_type},
+    personal_data::PersonalData,
     projection::RebuildRequest,
     verification::{ExpiredEvents, Losses, add_loss},
 };
@@ -108,6 +110,8 @@ pub(crate) struct Record {
     pub(crate) catch_up: CatchUp,
     #[serde(skip_serializing_if = "NewHandlers::is_empty")]
     pub(crate) new_handlers: NewHandlers,
+    #[serde(skip_serializing_if = "PersonalData::is_empty")]
+    pub(crate) personal_data: PersonalData,
     #[serde(flatten)]
     pub(crate) coverage: Coverage,
     #[serde(flatten)]
@@ -319,6 +323,11 @@ impl Record {
         let awaits_fill = |name: &str| self.is_index() && self.coverage.added_types().contains(name);
         let stored = self.coverage.event_types();
         [event_type, ANY_EVENT_TYPE].into_iter().any(|name| stored.contains_key(name) && !awaits_fill(name))
+    }
+
+    /// Returns whether the reader may keep the values that an erasure has cleared in the events of this type.
+    pub(crate) fn keeps_erased_values(&self, event_type: &str) -> bool {
+        self.coverage.erasure_handler_since().is_none() && self.personal_data.may_store(&self.coverage, event_type)
     }
 
     pub(crate) fn set_lost_messages(&mut self, now: DateTime<Utc>) {
@@ -684,6 +693,20 @@ mod tests {
                 assert_eq!(written.get(field), Some(&value));
             }
         }
+        Ok(())
+    }
+
+    #[test]
+    fn exemption_covers_only_its_types_and_can_be_withdrawn() -> serde_json::Result<()> {
+        let stored = json!({
+            "event_types": { "paid": BEGINNING, "moved": BEGINNING },
+            "personal_data": { "exempt_types": ["paid"] },
+        });
+        let written = rewrite(&stored, |record| {
+            assert_eq!(["paid", "moved", "other"].map(|name| record.keeps_erased_values(name)), [false, true, false]);
+            record.personal_data = PersonalData::default();
+        })?;
+        assert!(serde_json::from_value::<Record>(written)?.keeps_erased_values("paid"));
         Ok(())
     }
 
