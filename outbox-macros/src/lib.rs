@@ -278,8 +278,9 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///   - A `#[sea_orm(ignore)]` field of the root or a child, whose value a save may discard. Only this entry has an effect
 ///     in production.
 ///   - `delete`, for deleting the root.
-/// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods for timers fail outside `with_tenant`,
-///   where they would use another sequence. It applies to every aggregate with this `name` in the program.
+/// - `tenant`: gives each tenant its own aggregates, which can only be used inside `with_tenant`. With
+///   `tenant = false`, an ID names the same aggregate for all tenants, and `with_tenant` is ignored. An aggregate with
+///   neither is refused inside `with_tenant`. This applies to every aggregate with this `name` in the program.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 #[proc_macro_attribute]
 pub fn aggregate(args: TokenStream, item: TokenStream) -> TokenStream {

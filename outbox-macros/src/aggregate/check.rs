@@ -41,7 +41,7 @@ pub(super) struct Aggregate {
     pub(super) version: Option<Version>,
     pub(super) generated: Vec<Ident>,
     pub(super) silent: Vec<silent::Entry>,
-    pub(super) requires_tenant: bool,
+    pub(super) tenant: Option<bool>,
     pub(super) krate: TokenStream,
 }
 
@@ -111,7 +111,7 @@ pub(super) fn check(target: &mut Target, args: Args, errors: &Diagnostics) -> Op
             (None, None) => name.clone(),
         },
         name,
-        requires_tenant: args.requires_tenant,
+        tenant: args.tenant,
         events,
         set: builder.build(&krate),
         event_derives: args.event_derives,

@@ -2,7 +2,7 @@
 
 use proc_macro2::{Ident, TokenStream};
 use syn::{
-    Attribute, LitStr, Meta, Path, Type,
+    Attribute, LitBool, LitStr, Meta, Path, Type,
     parse::{ParseStream, Parser as _},
 };
 
@@ -56,7 +56,7 @@ pub(super) struct Args {
     pub(super) sequence: Option<LitStr>,
     pub(super) generated: Vec<Ident>,
     pub(super) silent: Vec<silent::Entry>,
-    pub(super) requires_tenant: bool,
+    pub(super) tenant: Option<bool>,
     pub(super) krate: Option<Path>,
     /// All keys present, including those with invalid values.
     pub(super) seen_keys: Vec<&'static str>,
@@ -107,7 +107,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 }
                 "generated" => generated.set(key, generated_list(key, input, errors)?, errors),
                 "silent" => silent.set(key, silent::parse(key, input, errors)?, errors),
-                "tenant" => tenant.set(key, key.flag(input).map(|()| key.span)?, errors),
+                "tenant" => tenant.set(key, tenant_value(input)?, errors),
                 _ => krate.set(key, key.path(input, CRATE_EXAMPLE)?, errors),
             }
             Ok(())
@@ -126,11 +126,22 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         sequence: sequence.into_inner(),
         generated: generated.into_inner().unwrap_or_default(),
         silent: silent.into_inner().unwrap_or_default(),
-        requires_tenant: tenant.into_inner().is_some(),
+        tenant: tenant.into_inner(),
         krate: krate.into_inner(),
         // If the attribute failed to parse, do not also report its keys as missing.
         seen_keys: seen_keys.unwrap_or_else(|| KEYS.to_vec()),
     }
+}
+
+/// Parses the optional value of `tenant`.
+fn tenant_value(input: ParseStream<'_>) -> syn::Result<bool> {
+    if input.is_empty() || input.peek(syn::Token![,]) {
+        return Ok(true);
+    }
+    if input.parse::<Option<syn::Token![=]>>()?.is_some() && input.peek(LitBool) {
+        return Ok(input.parse::<LitBool>()?.value);
+    }
+    Err(input.error("expected `tenant` or `tenant = false`; the tenant itself is set by `with_tenant`"))
 }
 
 pub(super) fn children_args(attribute: &Attribute, errors: &Diagnostics) -> ChildrenArgs {

@@ -59,7 +59,7 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
 ///
 /// # Errors
 /// Returns [`AdminError::Refused`] if the aggregate belongs to a shared sequence, has a timer or
-/// has already moved, if its required tenant is missing, or if the target has another aggregate with this ID. Returns
+/// has already moved, if the tenant scope is wrong, or if the target has another aggregate with this ID. Returns
 /// [`AdminError::Store`] if a statement fails.
 #[doc(alias("shard", "move"))]
 pub async fn copy_sequence<A: Append>(
@@ -78,7 +78,11 @@ pub async fn copy_sequence<A: Append>(
         return Err(refuse("other aggregates share it, and it can continue in only one outbox".to_owned()));
     }
     let id = key::encode(A::__NAME, id.into()).map_err(|error| refuse(error.to_string()))?;
-    let id = propagation::tenant_sequence_id(&id);
+    let id = propagation::tenant_sequence_id(A::__NAME, &id);
+    // A sequence from before the aggregate required a tenant can still move.
+    if !propagation::is_tenant_missing(A::__NAME) {
+        propagation::check_tenant(A::__NAME).map_err(|problem| refuse(problem.to_owned()))?;
+    }
     let Some(source) = producer::lock_sequence(from, name, &id).await.map_err(StoreError::from)? else {
         if propagation::is_tenant_missing(A::__NAME) {
             return Err(refuse("the aggregate requires a tenant; use `with_tenant`".to_owned()));

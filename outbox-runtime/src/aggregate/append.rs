@@ -24,7 +24,7 @@ use crate::{
     db::ConnectionRef,
     event::{AggregateDescriptor, DomainEvent, EventOf},
     store::outbox::{append::NewEvent, timers::Timer},
-    telemetry::{propagation, span},
+    telemetry::span,
 };
 
 /// Stores an aggregate's events without loading or saving a root. Implemented by [`aggregate`](macro@crate::aggregate).
@@ -146,7 +146,7 @@ pub trait Append: Sized {
     ///
     /// # Errors
     ///
-    /// Returns a [`SaveError`] if the key is invalid, a required tenant is missing or the query fails.
+    /// Returns a [`SaveError`] if the key is invalid, the tenant scope is wrong or the query fails.
     fn timers_for<C: OutboxTransaction>(tx: &C, id: Self::Key) -> BoxFuture<'_, Result<Vec<Timer>, SaveError>> {
         timers::list(tx.connection_kind(), Self::__NAME, Self::__SEQUENCE_NAME, id.into())
     }
@@ -171,16 +171,18 @@ pub trait Append: Sized {
     /// Erase at `READ COMMITTED`. A higher level fails with [`SaveError::Refused`] on PostgreSQL. On MySQL, it
     /// takes gap locks, so relays wait for the transaction before they hold or skip an event.
     ///
-    /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). If the aggregate has
+    /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). With
+    /// `tenant = false`, this also erases the sequences that the ID had under tenants before that declaration, and
+    /// appends the event to each. It scans the index of the type's sequences to find them. If the aggregate has
     /// [moved](crate::admin::copy_sequence), erase it in each outbox that has held it; only the current one appends
     /// the event. Erasing it in any other outbox prevents a later move there.
     ///
     /// # Errors
     ///
     /// Returns [`SaveError::Refused`] if an event has a type or version that this program does not declare, if no
-    /// erased value decodes, or if the aggregate is declared with `tenant` and the ID has unerased events from before
-    /// that. Nothing is then erased. Otherwise fails like [`append`](Self::append). An error or a cancellation has the
-    /// same effect on the transaction as there.
+    /// erased value decodes, if the aggregate is declared with `tenant` and the ID has unerased events from before
+    /// that, or if it has no such declaration and the ID has events of a tenant. Nothing is then erased. Otherwise
+    /// fails like [`append`](Self::append). An error or a cancellation has the same effect on the transaction as there.
     #[doc(alias("GDPR", "forget", "anonymize"))]
     fn erase<C: OutboxTransaction>(tx: &C, id: Self::Key) -> BoxFuture<'_, Result<Erasure, SaveError>> {
         let id: ValueTuple = id.into();
@@ -277,9 +279,6 @@ pub(crate) fn build_appended(
         let pending = emit();
         pending.check(aggregate, &Placeholders::default())?;
         built.extend(build_events(aggregate, sequence_name, &[pending], &key::encode(aggregate, id)?)?);
-    }
-    if propagation::is_tenant_missing(aggregate) {
-        return Err(SaveError::tenant_required(aggregate));
     }
     Ok(built)
 }

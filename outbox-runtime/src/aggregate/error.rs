@@ -101,7 +101,7 @@ pub enum SaveError {
     /// retries it if another transaction may have changed a child.
     ///
     /// For example, the root was deleted, its last save may have rolled back, or the same transaction has changed its
-    /// row in another way. The tenant may be missing, or an erasure may be unable to clear an event. The message gives
+    /// row in another way. The tenant may be wrong, or an erasure may be unable to clear an event. The message gives
     /// the reason and the remedy.
     #[error("{0}")]
     Refused(String),
@@ -195,10 +195,8 @@ impl SaveError {
         ))
     }
 
-    pub(crate) fn tenant_required(aggregate: &str) -> Self {
-        Self::Refused(format!(
-            "cannot use aggregate `{aggregate}` without a tenant; use `with_tenant`, or `--tenant` on the command line"
-        ))
+    pub(crate) fn tenant(aggregate: &str, problem: &str) -> Self {
+        Self::Refused(format!("cannot use aggregate `{aggregate}`: {problem}"))
     }
 }
 
@@ -262,7 +260,7 @@ pub enum LoadError {
     #[error("{0}")]
     Invalid(String),
     /// The [`Tx`](crate::Tx) has an open savepoint, whose rollback would release the row lock. Or `history` was called
-    /// without a required tenant, or for an aggregate in a shared sequence.
+    /// in the wrong tenant scope, or for an aggregate in a shared sequence.
     #[error("{0}")]
     Refused(String),
     /// The transaction of a `read` or of `transact` could not begin or commit.

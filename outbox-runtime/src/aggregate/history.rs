@@ -1,16 +1,20 @@
 //! Reads the stored events of one aggregate.
 
-use sea_orm::sea_query::ValueTuple;
+use futures_util::future::BoxFuture;
+use sea_orm::{DbErr, sea_query::ValueTuple};
 
 use super::{
-    OutboxConnection,
+    ConnectionKind, OutboxConnection,
     append::Append,
     error::{LoadError, SaveError},
     key,
 };
 use crate::{
-    event::{DecodeError, EventContext, EventSet, is_shared_sequence},
-    store::outbox::history::read_sequence,
+    event::{DecodeError, EventContext, EventSet, Tenancy, headers::tenant_prefix, is_shared_sequence},
+    store::outbox::{
+        history::{SequencePage, read_merged, read_sequence},
+        tenants::{self, Search},
+    },
     telemetry::propagation,
 };
 
@@ -21,9 +25,11 @@ const MAX_LIMIT: u32 = 1_000;
 #[non_exhaustive]
 pub struct History<E> {
     /// The events, newest first, including unpublished ones. Skipped events and erasure markers are omitted, so a page
-    /// can be empty without being the last.
+    /// can be empty without being the last. With `tenant = false`, the events that were saved under tenants before that
+    /// declaration come last, and their sequence numbers can repeat.
     pub entries: Vec<HistoryEntry<E>>,
-    /// The `before` argument for the next page, or `None` if the log has no older events.
+    /// The `before` argument for the next page, or `None` if the log has no older events. It is not always a sequence
+    /// number.
     pub next: Option<i64>,
     /// Whether events in this page's range have expired, or are in another outbox because the aggregate has moved. The
     /// range of the last page extends to the aggregate's first event.
@@ -60,9 +66,7 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
         )));
     }
     let id = aggregate_id(aggregate, id.into())?;
-    let sequence_id = propagation::tenant_sequence_id(&id);
-    let db = db.connection_kind();
-    let read = read_sequence(&db, A::__SEQUENCE_NAME, &sequence_id, before, limit.clamp(1, MAX_LIMIT));
+    let read = read_page(db.connection_kind(), aggregate, A::__SEQUENCE_NAME, &id, before, limit.clamp(1, MAX_LIMIT));
     let page = read.await.map_err(|source| LoadError::Db { aggregate, source })?;
     let mut entries = Vec::new();
     for stored in page.events {
@@ -80,18 +84,48 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
     Ok(History { entries, next: page.next, has_expired: page.has_gaps })
 }
 
-/// Encodes the aggregate's ID. Fails if the current tenant is invalid, or is required and missing.
+/// Reads the aggregate's sequence. With `tenant = false`, the sequences that it had under tenants follow.
+///
+/// Their numbers repeat, so a page within them is identified by `-1 - offset`.
+fn read_page<'a>(
+    db: ConnectionKind<'a>,
+    aggregate: &'static str,
+    sequence_name: &'static str,
+    id: &'a str,
+    before: Option<i64>,
+    limit: u32,
+) -> BoxFuture<'a, Result<SequencePage, DbErr>> {
+    Box::pin(async move {
+        let sequence_id = propagation::tenant_sequence_id(aggregate, id);
+        let mut page = read_sequence(&db, sequence_name, &sequence_id, before, limit).await?;
+        if page.next.is_some() || Tenancy::of(aggregate) != Tenancy::Ignored {
+            return Ok(page);
+        }
+        let found = tenants::with_events(&db, sequence_name, id, Search::Remembered).await?;
+        let sequence_ids: Vec<String> = found.iter().map(|tenant| tenant_prefix(tenant) + id).collect();
+        if sequence_ids.is_empty() {
+            return Ok(page);
+        }
+        let offset = -1 - before.unwrap_or(-1).min(-1);
+        let room = (limit as usize).saturating_sub(page.events.len());
+        let earlier = read_merged(&db, sequence_name, &sequence_ids, id, offset, room).await?;
+        page.events.extend(earlier.events);
+        page.next = earlier.next.map(|offset| -1 - offset);
+        page.has_gaps |= earlier.has_gaps;
+        Ok(page)
+    })
+}
+
+/// Encodes the aggregate's ID. Fails if the current tenant is invalid, or contradicts the aggregate's declaration.
 fn aggregate_id(aggregate: &'static str, id: ValueTuple) -> Result<String, LoadError> {
     let invalid =
         |problem| LoadError::Invalid(format!("cannot read the history of aggregate `{aggregate}`: {problem}"));
     // Ignoring an invalid tenant would return the events of another aggregate.
     let scope = propagation::headers();
     scope.validate(&scope).map_err(|error| invalid(error.to_string()))?;
-    if propagation::is_tenant_missing(aggregate) {
-        return Err(LoadError::Refused(format!(
-            "cannot read the history of aggregate `{aggregate}` without a tenant; wrap the call in `with_tenant`"
-        )));
-    }
+    propagation::check_tenant(aggregate).map_err(|problem| {
+        LoadError::Refused(format!("cannot read the history of aggregate `{aggregate}`: {problem}"))
+    })?;
     key::encode(aggregate, id).map_err(|error| match error {
         SaveError::Key { problem, .. } => invalid(problem),
         error => invalid(error.to_string()),

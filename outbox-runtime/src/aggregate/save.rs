@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
-    event::{MAX_AGGREGATE_ID, with_tenant_prefix},
+    event::{MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy, with_tenant_prefix},
     sort,
     store::outbox::{
         append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
@@ -291,9 +291,7 @@ fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>)
             return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
         }
     }
-    if propagation::is_tenant_missing(aggregate) {
-        return Err(SaveError::tenant_required(aggregate));
-    }
+    check_tenant(aggregate)?;
     if tx.is_some_and(Tx::has_open_savepoint) {
         return Err(SaveError::savepoint_open(aggregate));
     }
@@ -404,12 +402,21 @@ pub(super) fn build_events(
     pending: &[PendingEvent],
     aggregate_id: &str,
 ) -> Result<Vec<NewEvent>, SaveError> {
+    let tenancy = Tenancy::of(aggregate);
     pending
         .iter()
         .map(|event| {
             let event_type = event.event_type();
             let event_id = event.event_id();
             let payload = event.build().map_err(|source| SaveError::Payload { event_type, event_id, source })?;
+            let mut headers =
+                event.build_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?;
+            if tenancy == Tenancy::Ignored {
+                headers.remove(TENANT_HEADER);
+            }
+            // The event may have been emitted in another scope.
+            let has_tenant = headers.contains_key(TENANT_HEADER);
+            tenancy.check(has_tenant).map_err(|problem| SaveError::tenant(aggregate, problem))?;
             let new_event = NewEvent {
                 event_id,
                 sequence_name,
@@ -418,7 +425,7 @@ pub(super) fn build_events(
                 event_type,
                 schema_version: event.schema_version(),
                 payload,
-                headers: event.build_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?,
+                headers,
                 occurred_at: event.occurred_at(),
             };
             let length = new_event.sequence_id().chars().count();
@@ -431,12 +438,15 @@ pub(super) fn build_events(
         .collect()
 }
 
-/// Identifies an aggregate of the current tenant.
+/// Fails if the declaration of `aggregate` does not allow its use in the current scope.
+pub(super) fn check_tenant(aggregate: &str) -> Result<(), SaveError> {
+    propagation::check_tenant(aggregate).map_err(|problem| SaveError::tenant(aggregate, problem))
+}
+
+/// Identifies an aggregate in the current scope.
 pub(super) fn timer_owner(aggregate: &'static str, sequence_name: &'static str, id: &str) -> Result<Owner, SaveError> {
-    if propagation::is_tenant_missing(aggregate) {
-        return Err(SaveError::tenant_required(aggregate));
-    }
-    Ok(Owner::new(aggregate, sequence_name, propagation::tenant_sequence_id(id)))
+    check_tenant(aggregate)?;
+    Ok(Owner::new(aggregate, sequence_name, propagation::tenant_sequence_id(aggregate, id)))
 }
 
 pub(super) fn build_timers(

@@ -22,6 +22,8 @@ pub struct AggregateDescriptor {
     pub(crate) formerly: &'static [&'static str],
     /// Whether the aggregate is declared with `tenant`.
     pub(crate) requires_tenant: bool,
+    /// Whether the aggregate is declared with `tenant = false`.
+    pub(crate) ignores_tenant: bool,
 }
 
 inventory::collect!(AggregateDescriptor);
@@ -29,7 +31,7 @@ inventory::collect!(AggregateDescriptor);
 impl AggregateDescriptor {
     #[doc(hidden)]
     pub const fn __new(name: &'static str, sequence_name: &'static str, rust_path: &'static str) -> Self {
-        Self { name, sequence_name, rust_path, formerly: &[], requires_tenant: false }
+        Self { name, sequence_name, rust_path, formerly: &[], requires_tenant: false, ignores_tenant: false }
     }
 
     #[doc(hidden)]
@@ -38,13 +40,60 @@ impl AggregateDescriptor {
     }
 
     #[doc(hidden)]
-    pub const fn __tenant(self) -> Self {
-        Self { requires_tenant: true, ..self }
+    pub const fn __tenant(self, tenant: bool) -> Self {
+        Self { requires_tenant: tenant, ignores_tenant: !tenant, ..self }
     }
 
     /// Returns all aggregates linked into the program, in unspecified order.
     pub fn all() -> impl Iterator<Item = &'static Self> {
         inventory::iter::<Self>.into_iter()
+    }
+}
+
+/// What the program declares about the tenants of an aggregate type.
+#[cfg(feature = "_database")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tenancy {
+    /// No `#[aggregate]` has this name. It may belong to a saga or to another program.
+    Unknown,
+    Undeclared,
+    /// `tenant`
+    Required,
+    /// `tenant = false`
+    Ignored,
+    /// Two aggregates with this name have opposite declarations.
+    Conflicting,
+}
+
+#[cfg(feature = "_database")]
+impl Tenancy {
+    pub(crate) fn of(aggregate: &str) -> Self {
+        let declarations = AggregateDescriptor::all().filter(|known| known.name == aggregate);
+        let merged = declarations
+            .map(|known| (known.requires_tenant, known.ignores_tenant))
+            .reduce(|one, other| (one.0 || other.0, one.1 || other.1));
+        match merged {
+            None => Self::Unknown,
+            Some((false, false)) => Self::Undeclared,
+            Some((true, false)) => Self::Required,
+            Some((false, true)) => Self::Ignored,
+            Some((true, true)) => Self::Conflicting,
+        }
+    }
+
+    /// Returns the problem if an aggregate cannot be used with, or else without, a tenant.
+    pub(crate) fn check(self, has_tenant: bool) -> Result<(), &'static str> {
+        match self {
+            Self::Required if !has_tenant => {
+                Err("it requires a tenant; use `with_tenant`, or `--tenant` on the command line")
+            }
+            Self::Undeclared if has_tenant => Err(
+                "it is used inside `with_tenant`, but declares no tenancy; add `tenant` to its `#[aggregate(…)]` if \
+                 each one belongs to one tenant, or `tenant = false` if an ID names the same one for all tenants",
+            ),
+            Self::Conflicting => Err("its name is declared with both `tenant` and `tenant = false`; remove one"),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -35,7 +35,7 @@ mod validate;
 #[doc(hidden)]
 pub use aggregates::AggregateDescriptor;
 #[cfg(feature = "_database")]
-pub(crate) use aggregates::names_of;
+pub(crate) use aggregates::{Tenancy, names_of};
 pub use cloudevents::{CloudEventError, CloudEventMessage, CloudEvents};
 #[cfg(any(feature = "_database", feature = "schema-lock"))]
 pub(crate) use decode::ANY_EVENT_TYPE;

@@ -11,7 +11,8 @@ use std::sync::{
 use uuid::Uuid;
 
 use crate::event::{
-    AggregateDescriptor, COMMAND_HEADER, CORRELATION_HEADER, HeaderBuilder, Headers, TENANT_HEADER, with_tenant_prefix,
+    AggregateDescriptor, COMMAND_HEADER, CORRELATION_HEADER, HeaderBuilder, Headers, TENANT_HEADER, Tenancy,
+    with_tenant_prefix,
 };
 
 tokio::task_local! {
@@ -90,9 +91,9 @@ pub async fn in_reply_to<F: Future>(command: Uuid, future: F) -> F::Output {
 /// tenants. In the sequence's ID, a tenant's `~` becomes `~0` and its `/` becomes `~1`. Each tenant also has its
 /// own keys in [`transact_once`](crate::transact_once).
 ///
-/// Wrap every change of a tenant's aggregate: an event outside the scope belongs to another sequence, and is not
-/// ordered with the others. Declare the aggregate with `#[aggregate(tenant)]` to make such a change fail. The tenant is
-/// scoped like [`with_headers`], so handlers and spawned tasks do not inherit it.
+/// This applies to aggregates that are declared with `#[aggregate(tenant)]`, which cannot be used outside the scope.
+/// One with `tenant = false` ignores the scope, and any other is refused inside it. The tenant is scoped like
+/// [`with_headers`], so handlers and spawned tasks do not inherit it.
 pub async fn with_tenant<F: Future>(tenant: impl Into<String>, future: F) -> F::Output {
     let mut scope = read_scope(HeaderBuilder::clone);
     let tenant: String = tenant.into();
@@ -103,8 +104,11 @@ pub async fn with_tenant<F: Future>(tenant: impl Into<String>, future: F) -> F::
     SCOPE.scope(scope, future).await
 }
 
-/// Returns the sequence ID of an aggregate of the current scope's tenant, if there is one.
-pub(crate) fn tenant_sequence_id(aggregate_id: &str) -> String {
+/// Returns the sequence ID of an aggregate in the current scope.
+pub(crate) fn tenant_sequence_id(aggregate: &str, aggregate_id: &str) -> String {
+    if Tenancy::of(aggregate) == Tenancy::Ignored {
+        return aggregate_id.to_owned();
+    }
     read_scope(|scope| with_tenant_prefix(aggregate_id, scope.headers()).into_owned())
 }
 
@@ -121,6 +125,11 @@ pub(crate) fn requires_tenant(aggregate: &str) -> bool {
 /// Returns whether `aggregate` is declared with `tenant`, but the current scope has none.
 pub(crate) fn is_tenant_missing(aggregate: &str) -> bool {
     requires_tenant(aggregate) && !read_scope(|scope| scope.headers().contains_key(TENANT_HEADER))
+}
+
+/// Returns the problem if the declaration of `aggregate` does not allow its use in the current scope.
+pub(crate) fn check_tenant(aggregate: &str) -> Result<(), &'static str> {
+    Tenancy::of(aggregate).check(read_scope(|scope| scope.headers().contains_key(TENANT_HEADER)))
 }
 
 /// Runs `future` in a new scope that records the given event as the cause of every event that it emits.

@@ -242,7 +242,7 @@ impl MockDatabaseTrait for Driver {
 }
 
 fn uses_outbox(sql: &str) -> bool {
-    [" outbox_events ", " outbox_sequences ", " outbox_pending ", " outbox_timers "]
+    [" outbox_events ", " outbox_sequences ", " outbox_pending ", " outbox_timers ", "FROM outbox_meta"]
         .iter()
         .any(|table| sql.contains(table))
 }

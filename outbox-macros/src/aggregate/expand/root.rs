@@ -128,7 +128,7 @@ fn version_items(Aggregate { krate, .. }: &Aggregate, Version { field, column }:
 pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { root, name, sequence_name, former_names, krate, .. } = aggregate;
     let formerly = (!former_names.is_empty()).then(|| quote!(.__formerly(&[#(#former_names),*])));
-    let tenant = aggregate.requires_tenant.then(|| quote!(.__tenant()));
+    let tenant = aggregate.tenant.map(|tenant| quote!(.__tenant(#tenant)));
     quote! {
         #krate::__private::inventory::submit! {
             #krate::event::AggregateDescriptor::__new(

@@ -67,7 +67,8 @@ pub struct Erasure {
     pub is_known: bool,
     /// The number of the aggregate's events in the log, including those that had nothing to erase.
     pub events: u64,
-    /// The IDs of the appended [`Erased`] events: one, or in a shared sequence one per name of the aggregate. Empty in
+    /// The IDs of the appended [`Erased`] events: one, or in a shared sequence one per name of the aggregate. With
+    /// `tenant = false`, each tenant under which the ID has earlier events or timers gets as many. Empty in
     /// a dry run, if the sequence has moved to another outbox, and for an unknown ID of an unforced `outbox erase`.
     pub markers: Vec<Uuid>,
     /// The fields that this or an earlier erasure has cleared in logged events and timers, by event type. `*` stands
@@ -146,6 +147,8 @@ pub(crate) struct Cleared {
     pub(crate) marker: Option<Erased>,
     /// The number of the last event that a shared sequence has for this ID without a tenant, or 0.
     pub(crate) last_without_tenant: i64,
+    /// The other tenants for which a shared sequence has events of this ID.
+    pub(crate) other_tenants: BTreeSet<String>,
 }
 
 /// The erasure of one aggregate, within a transaction.
@@ -187,6 +190,7 @@ impl AggregateErasure<'_> {
         let mut names = BTreeSet::from([self.aggregate_type.to_owned(), self.sequence_name.to_owned()]);
         let mut after = 0_i64;
         let mut last_without_tenant = 0;
+        let mut other_tenants = BTreeSet::new();
         loop {
             let rows = self.lock_page(after).await?;
             for row in &rows {
@@ -197,7 +201,9 @@ impl AggregateErasure<'_> {
                     if !is_shared_sequence(self.sequence_name) {
                         return Err(Self::collision(row));
                     }
-                    if !headers.contains_key(TENANT_HEADER) {
+                    if let Some(tenant) = headers.get(TENANT_HEADER) {
+                        other_tenants.insert(tenant.clone());
+                    } else {
                         last_without_tenant = after;
                     }
                     continue;
@@ -212,10 +218,10 @@ impl AggregateErasure<'_> {
             }
         }
         self.erase_audit_reasons(&names, last_without_tenant).await?;
-        let Some(sequence) = sequence else { return Ok(Cleared { marker: None, last_without_tenant }) };
+        let Some(sequence) = sequence else { return Ok(Cleared { marker: None, last_without_tenant, other_tenants }) };
         self.erase_timers(&mut payloads).await?;
         let marker = (sequence.moved_after != Some(sequence.last_sequence)).then_some(payloads.marker);
-        Ok(Cleared { marker, last_without_tenant })
+        Ok(Cleared { marker, last_without_tenant, other_tenants })
     }
 
     /// Returns whether the ID has had events without a tenant since their last erasure under one of `names`.
@@ -356,7 +362,7 @@ impl AggregateErasure<'_> {
         let [payload, headers] = ["payload", "headers"].map(|column| as_text(self.dialect, column));
         let select = format!(
             "SELECT timer_id, name, event_type, schema_version, {payload} AS payload, {headers} AS headers
-             FROM outbox_timers WHERE {FILTER} {}",
+             FROM outbox_timers WHERE {FILTER} AND aggregate_id = $3 {}",
             self.dialect.for_update()
         );
         let update = format!(
@@ -364,7 +370,8 @@ impl AggregateErasure<'_> {
              WHERE {FILTER} AND name = $3"
         );
         for key in Owner::new(self.aggregate_type, self.sequence_name, key).keys() {
-            for row in self.query(&select, key.to_vec()).await?.decode::<TimerRow>()? {
+            let selection: Vec<Value> = key.iter().cloned().chain([Value::from(&self.aggregate_id)]).collect();
+            for row in self.query(&select, selection).await?.decode::<TimerRow>()? {
                 let headers: Headers = serde_json::from_str(&row.headers).unwrap_or_else(|_| tenant.clone());
                 let original = parse(&row.payload);
                 let event = payloads.erase(row.timer_id, &row.event_type, row.schema_version, &original, &headers)?;

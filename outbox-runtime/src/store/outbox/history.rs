@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     db::{
-        Dialect, FromRow, Row as _, StoreError,
+        Decode as _, Dialect, FromRow, Params, Row as _, StoreError,
         autocommit::{self, Plan},
         dialect::mysql,
         with_timeout, without_deadlines,
@@ -369,6 +369,63 @@ pub(crate) async fn read_sequence(
     let next = events.last().filter(|_| rows.len() > events.len()).map(|event| event.context.aggregate_sequence);
     let has_gaps = usize::try_from(newest - next.unwrap_or(1) + 1) != Ok(events.len());
     Ok(SequencePage { events, next, has_gaps })
+}
+
+/// Events of one aggregate in several sequences, newest first and with repairs applied.
+#[derive(Debug, Default)]
+pub(crate) struct MergedPage {
+    pub(crate) events: Vec<Envelope>,
+    /// The `offset` of the next page, if the log has older events.
+    pub(crate) next: Option<i64>,
+    /// Whether this is the last page, and the log lacks an event of the sequences.
+    pub(crate) has_gaps: bool,
+}
+
+/// Returns `limit` events of the aggregate `id` in the sequences `sequence_ids`, after the newest `offset`.
+///
+/// Erasure markers are not counted, so that an erasure does not shift the pages.
+pub(crate) async fn read_merged(
+    db: &impl ConnectionTrait,
+    name: &str,
+    sequence_ids: &[String],
+    id: &str,
+    offset: i64,
+    limit: usize,
+) -> Result<MergedPage, DbErr> {
+    let dialect = dialect_of(db)?;
+    let mut params = Params(vec![name.into()]);
+    let list: Vec<String> = sequence_ids.iter().map(|sequence_id| params.bind(sequence_id)).collect();
+    let selection = format!("sequence_name = $1 AND sequence_id IN ({})", list.join(", "));
+    let count = format!(
+        "SELECT 1 FROM outbox_sequences s WHERE {selection} AND last_sequence > (
+           SELECT count(*) FROM outbox_events e WHERE e.sequence_name = $1 AND e.sequence_id = s.sequence_id)"
+    );
+    let find_gaps = dialect.statement(count, params.0.clone());
+    // The payloads are too large to sort. `COALESCE` keeps the planner from following the age index.
+    let sql = format!(
+        "SELECT sequence_id, aggregate_sequence FROM outbox_events
+         WHERE {selection} AND aggregate_id = {} AND event_type <> 'outbox.erased'
+         ORDER BY COALESCE(recorded_at, occurred_at) DESC, sequence_id DESC, aggregate_sequence DESC
+         LIMIT {} OFFSET {offset}",
+        params.bind(id),
+        limit + 1
+    );
+    let mut places = db.query_all_raw(dialect.statement(sql, params.0)).await?.decode::<(String, i64)>()?;
+    let next = (places.len() > limit).then(|| offset.saturating_add(limit.try_into().unwrap_or(i64::MAX)));
+    places.truncate(limit);
+    let mut found = HashMap::new();
+    for sequence_id in sequence_ids {
+        let numbers: BTreeSet<i64> =
+            places.iter().filter(|place| place.0 == *sequence_id).map(|place| place.1).collect();
+        let Some((&first, &last)) = numbers.first().zip(numbers.last()) else { continue };
+        let length = u32::try_from(last - first + 1).unwrap_or(u32::MAX);
+        for event in read_sequence(db, name, sequence_id, Some(last + 1), length).await?.events {
+            found.insert((sequence_id.clone(), event.context.aggregate_sequence), event);
+        }
+    }
+    let events: Vec<Envelope> = places.iter().filter_map(|place| found.remove(place)).collect();
+    let has_gaps = next.is_none() && db.query_one_raw(find_gaps).await?.is_some();
+    Ok(MergedPage { events, next, has_gaps })
 }
 
 /// Sorts each aggregate's events by sequence, within the places that they occupy. Equal times or a clock step can

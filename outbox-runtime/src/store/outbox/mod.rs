@@ -79,4 +79,5 @@ pub(crate) mod route;
 pub(crate) mod search;
 pub(crate) mod segments;
 pub(crate) mod subscriptions;
+pub(crate) mod tenants;
 pub(crate) mod timers;

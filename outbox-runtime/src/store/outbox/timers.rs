@@ -3,6 +3,8 @@
 //! A transaction that needs both locks takes the sequence's before the timer's. Every timer has a sequence row, so that
 //! lock also orders a timer against an erasure or a move of its aggregate.
 
+use std::collections::BTreeSet;
+
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
 use serde_json::json;
@@ -12,10 +14,12 @@ use super::{
     append::{INSERT_SEQUENCE, NewEvent, OWN_ID, dialect_of},
     producer::ensure_sequence_sql,
     repair::audit_entry,
+    tenants::{self, Search},
 };
 use crate::{
     db::{Decode as _, Dialect, FromRow, Params, Row as _, StoreError, autocommit, execute_audited},
     event::{
+        Tenancy,
         headers::{tenant_of, tenant_prefix},
         is_shared_sequence, names_of, sequence_id,
     },
@@ -77,13 +81,44 @@ pub(crate) struct Owner {
     names: Vec<String>,
     /// The aggregate's ID, with the prefix of its tenant.
     key: String,
+    /// The ID of an aggregate with `tenant = false`. A timer of another aggregate can have the same key, and its own
+    /// can have the keys of [tenants].
+    id: Option<String>,
 }
 
 impl Owner {
     pub(crate) fn new(aggregate: &'static str, sequence_name: &'static str, key: String) -> Self {
         let names =
             if is_shared_sequence(sequence_name) { names_of(aggregate, sequence_name) } else { vec![sequence_name] };
-        Self { sequence_name: sequence_name.to_owned(), names: names.into_iter().map(str::to_owned).collect(), key }
+        let names = names.into_iter().map(str::to_owned).collect();
+        let id = (Tenancy::of(aggregate) == Tenancy::Ignored).then(|| key.clone());
+        Self { sequence_name: sequence_name.to_owned(), names, key, id }
+    }
+
+    /// Returns the tenants under which an aggregate without a tenant has timers.
+    pub(crate) async fn tenants(&self, tx: &impl ConnectionTrait, search: Search) -> Result<BTreeSet<String>, DbErr> {
+        let mut found = BTreeSet::new();
+        for name in &self.names {
+            found.extend(tenants::with_timers(tx, name, &self.key, search).await?);
+        }
+        Ok(found)
+    }
+
+    /// Returns the owners of the timers that were scheduled before the aggregate had `tenant = false`, in lock order.
+    async fn earlier(&self, tx: &impl ConnectionTrait) -> Result<Vec<Self>, DbErr> {
+        if self.id.is_none() {
+            return Ok(Vec::new());
+        }
+        let found = self.tenants(tx, Search::Remembered).await?;
+        Ok(found.iter().map(|tenant| Self { key: tenant_prefix(tenant) + &self.key, ..self.clone() }).collect())
+    }
+
+    /// Returns the condition for its timers with one of its [`keys`](Self::keys), and with `name` if there is one.
+    fn condition(&self, key: [Value; 2], name: Option<&String>) -> (String, Vec<Value>) {
+        let mut params = Params(key.into());
+        let name = params.and("name =", name);
+        let id = params.and("aggregate_id =", self.id.as_ref());
+        (format!("owner = $1 AND aggregate_key = $2{name}{id}"), params.0)
     }
 
     fn sequence(&self) -> [Value; 2] {
@@ -121,6 +156,18 @@ pub(super) fn upsert_sequence_sql(dialect: Dialect) -> String {
 
 /// Applies `change`, and returns whether it has cancelled a timer.
 pub(crate) async fn apply(tx: &impl ConnectionTrait, owner: &Owner, change: &TimerChange) -> Result<bool, DbErr> {
+    let mut has_cancelled = apply_to(tx, owner, change).await?;
+    for earlier in owner.earlier(tx).await? {
+        let cancellation = match change {
+            TimerChange::Schedule(timer) => TimerChange::Cancel(timer.name.clone()),
+            cancellation => cancellation.clone(),
+        };
+        has_cancelled |= apply_to(tx, &earlier, &cancellation).await?;
+    }
+    Ok(has_cancelled)
+}
+
+async fn apply_to(tx: &impl ConnectionTrait, owner: &Owner, change: &TimerChange) -> Result<bool, DbErr> {
     let dialect = dialect_of(tx)?;
     let update = |set| format!("UPDATE outbox_sequences SET {set} WHERE sequence_name = $1 AND sequence_id = $2");
     let (lock, name) = match change {
@@ -133,16 +180,37 @@ pub(crate) async fn apply(tx: &impl ConnectionTrait, owner: &Owner, change: &Tim
     if let TimerChange::Schedule(timer) = change
         && let Some(key) = keys.next()
     {
+        if let Some(id) = owner.id.as_ref().filter(|id| id.contains('/')) {
+            check_unused(tx, dialect, key.clone(), &timer.name, id).await?;
+        }
         upsert(tx, dialect, key, owner.sequence(), timer).await?;
     }
-    let filter = if name.is_some() { "AND name = $3" } else { "" };
-    let delete = format!("DELETE FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 {filter}");
     let mut deleted = 0;
     for key in keys {
-        let statement = dialect.statement(&delete, key.into_iter().chain(name.map(Value::from)));
+        let (condition, values) = owner.condition(key, name);
+        let statement = dialect.statement(format!("DELETE FROM outbox_timers WHERE {condition}"), values);
         deleted += tx.execute_raw(statement).await?.rows_affected();
     }
     Ok(deleted > 0)
+}
+
+/// Fails if a timer of the text ID `acme/1` would replace one that the ID `1` has under the tenant `acme`.
+async fn check_unused(
+    tx: &impl ConnectionTrait,
+    dialect: Dialect,
+    [owner, key]: [Value; 2],
+    name: &str,
+    id: &str,
+) -> Result<(), DbErr> {
+    let sql =
+        "SELECT 1 FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 AND name = $3 AND aggregate_id <> $4";
+    if tx.query_one_raw(dialect.statement(sql, [owner, key, name.into(), id.into()])).await?.is_none() {
+        return Ok(());
+    }
+    Err(DbErr::Custom(format!(
+        "cannot schedule timer `{name}`: it would replace a timer that another ID has under a tenant; schedule that \
+         one again first"
+    )))
 }
 
 async fn upsert(
@@ -188,9 +256,13 @@ pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &st
     let dialect = dialect_of(tx)?;
     let mut timers = Vec::<Timer>::new();
     // A writer may not read errors, which can quote payloads.
-    let sql = format!("{SELECT}, NULL AS last_error FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 {lock}");
-    for key in owner.keys() {
-        timers.extend(tx.query_all_raw(dialect.statement(&sql, key)).await?.decode::<Timer>()?);
+    let select = format!("{SELECT}, NULL AS last_error FROM outbox_timers");
+    let mut keys = owner.keys();
+    keys.extend(owner.earlier(tx).await?.iter().flat_map(Owner::keys));
+    for key in keys {
+        let (condition, values) = owner.condition(key, None);
+        let statement = dialect.statement(format!("{select} WHERE {condition} {lock}"), values);
+        timers.extend(tx.query_all_raw(statement).await?.decode::<Timer>()?);
     }
     sort::by_key(&mut timers, |timer| (timer.due_at, timer.timer_id));
     Ok(timers)

@@ -1,0 +1,153 @@
+//! Finds the sequences and timers that an aggregate without a tenant once had under tenants.
+//!
+//! Suppose that an older release saved member 42 inside `with_tenant`, and that the member now has `tenant = false`.
+//! Its earlier events are in the sequences `acme/42` and `globex/42`. No index finds a key by its end, and tenants sort
+//! between the plain IDs, so only a scan of the type's keys reveals them. This release creates no such keys. A process
+//! therefore scans once, remembers the tenants, and afterwards looks up one key for each. Usually there are none.
+//!
+//! The text ID `acme/42` has the same key as the ID `42` of `acme`. Only a row's `aggregate_id` tells them apart.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use sea_orm::{ConnectionTrait, DbErr, Value};
+
+use super::append::dialect_of;
+use crate::{
+    db::{Decode as _, Dialect, Params},
+    event::headers::{tenant_of, tenant_prefix},
+};
+
+/// With more tenants, a scan replaces the lookups.
+const MAX_TENANTS: usize = 10_000;
+/// Limits the number of lists for text IDs.
+const MAX_SLASHES: usize = 4;
+
+/// The producer ID, the table, the name within it, and the number of slashes in an ID.
+type ListKey = (String, &'static str, String, usize);
+
+/// The escaped tenants in the keys of each aggregate type. A text ID can add a false one.
+static TENANTS: Mutex<BTreeMap<ListKey, Arc<[String]>>> = Mutex::new(BTreeMap::new());
+
+/// A table whose primary key starts with the columns `name` and `key`.
+#[derive(Clone, Copy)]
+struct Keys {
+    table: &'static str,
+    name: &'static str,
+    key: &'static str,
+    /// Excludes rows whose key cannot contain a tenant.
+    filter: &'static str,
+}
+
+const SEQUENCES: Keys = Keys { table: "outbox_sequences", name: "sequence_name", key: "sequence_id", filter: "" };
+const TIMERS: Keys =
+    Keys { table: "outbox_timers", name: "owner", key: "aggregate_key", filter: "AND aggregate_key <> aggregate_id" };
+
+/// How to find the tenants of an aggregate type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Search {
+    /// Reuses this process's first scan.
+    Remembered,
+    /// Also finds the tenants that an older release or `outbox_append` has added since.
+    Scan,
+}
+
+/// Returns the tenants under which `id` has had events. Not for a shared sequence.
+pub(crate) async fn with_events(
+    db: &impl ConnectionTrait,
+    sequence_name: &str,
+    id: &str,
+    search: Search,
+) -> Result<BTreeSet<String>, DbErr> {
+    let event = "SELECT 1 FROM outbox_events e WHERE e.sequence_name = $1 AND e.sequence_id = k.sequence_id";
+    // Consumers may have copies of expired events, so a sequence counts unless the log shows another owner.
+    let condition =
+        format!("k.last_sequence > 0 AND (NOT EXISTS ({event}) OR EXISTS ({event} AND e.aggregate_id = $2))");
+    SEQUENCES.find(db, sequence_name, id, search, &condition).await
+}
+
+/// Returns the tenants under which `id` has timers with this `owner`.
+pub(super) async fn with_timers(
+    db: &impl ConnectionTrait,
+    owner: &str,
+    id: &str,
+    search: Search,
+) -> Result<BTreeSet<String>, DbErr> {
+    TIMERS.find(db, owner, id, search, "k.aggregate_id = $2").await
+}
+
+/// Returns whether `outbox_aggregates` requires a tenant for this type, or `None` if it lacks the type.
+pub(crate) async fn is_required(db: &impl ConnectionTrait, aggregate_type: &str) -> Result<Option<bool>, DbErr> {
+    let sql = "SELECT requires_tenant FROM outbox_aggregates WHERE aggregate_type = $1";
+    db.query_one_raw(dialect_of(db)?.statement(sql, [aggregate_type.into()])).await?.decode()
+}
+
+impl Keys {
+    /// Returns the tenants under which `id` has a row `k` that satisfies `condition`. That can use the name as `$1` and
+    /// the ID as `$2`. Takes no locks.
+    async fn find(
+        self,
+        db: &impl ConnectionTrait,
+        name: &str,
+        id: &str,
+        search: Search,
+        condition: &str,
+    ) -> Result<BTreeSet<String>, DbErr> {
+        let dialect = dialect_of(db)?;
+        let Self { table, name: name_column, key, .. } = self;
+        let known = if search == Search::Remembered { Some(self.tenants(db, name, id).await?) } else { None };
+        let mut params = Params(vec![name.into(), id.into()]);
+        let selection = match known.filter(|known| known.len() <= MAX_TENANTS) {
+            Some(known) if known.is_empty() => return Ok(BTreeSet::new()),
+            Some(known) => {
+                let keys: Vec<String> = known.iter().map(|tenant| params.bind(format!("{tenant}/{id}"))).collect();
+                format!("k.{key} IN ({})", keys.join(", "))
+            }
+            None => {
+                let length = id.chars().count() + 1;
+                let end = params.bind(format!("/{id}"));
+                if dialect == Dialect::Sqlite {
+                    format!("substr(k.{key}, -{length}) = {end}")
+                } else {
+                    format!("right(k.{key}, {length}) = {end}")
+                }
+            }
+        };
+        let sql = format!("SELECT k.{key} FROM {table} k WHERE k.{name_column} = $1 AND {selection} AND {condition}");
+        let keys = db.query_all_raw(dialect.statement(sql, params.0)).await?.decode::<String>()?;
+        // The scan also returns the ID `a/42` of `acme`, whose prefix is not a tenant's.
+        let tenant = |key: &String| tenant_of(key, id).filter(|tenant| tenant_prefix(tenant) + id == *key);
+        Ok(keys.iter().filter_map(tenant).collect())
+    }
+
+    /// Returns the escaped tenants that may have IDs like `id`, up to one more than [`MAX_TENANTS`].
+    async fn tenants(self, db: &impl ConnectionTrait, name: &str, id: &str) -> Result<Arc<[String]>, DbErr> {
+        let dialect = dialect_of(db)?;
+        let Self { table, name: name_column, key, filter } = self;
+        let producer = db.query_one_raw(dialect.statement("SELECT producer_id FROM outbox_meta", [])).await?;
+        let Some(producer) = producer.decode::<String>()? else { return Ok(Arc::default()) };
+        // The first part of a composite key is not a tenant.
+        let slashes = id.matches('/').count().min(MAX_SLASHES);
+        let list = (producer, table, name.to_owned(), slashes);
+        let known = TENANTS.lock().unwrap_or_else(PoisonError::into_inner).get(&list).cloned();
+        if let Some(known) = known {
+            return Ok(known);
+        }
+        let tenant = match dialect {
+            Dialect::Postgres => format!("split_part({key}, '/', 1)"),
+            Dialect::MySql => format!("SUBSTRING_INDEX({key}, '/', 1)"),
+            Dialect::Sqlite => format!("substr({key}, 1, instr({key}, '/') - 1)"),
+        };
+        let sql = format!(
+            "SELECT DISTINCT {tenant} AS tenant FROM {table} WHERE {name_column} = $1 AND {key} LIKE $2 {filter}
+             LIMIT {}",
+            MAX_TENANTS + 1
+        );
+        let values = [Value::from(name), Value::from("%/".repeat(slashes + 1) + "%")];
+        let found: Arc<[String]> = db.query_all_raw(dialect.statement(sql, values)).await?.decode::<String>()?.into();
+        TENANTS.lock().unwrap_or_else(PoisonError::into_inner).insert(list, Arc::clone(&found));
+        Ok(found)
+    }
+}
