@@ -49,6 +49,9 @@ pub struct Rang {
 #[aggregate(name = "alarm", key = i64, formerly = "buzzer", events(Rang))]
 pub struct Alarm;
 
+#[aggregate(name = "tenant_alarm", key = i64, events(Rang), tenant)]
+pub struct TenantAlarm;
+
 #[aggregate(name = "bell", key = i64, sequence = "tower", formerly = "gong", events(Rang))]
 pub struct Bell;
 
@@ -543,12 +546,12 @@ async fn save_with_events_changes_timers(db: TestDb) {
 #[databases(sqlite, postgres, extended(mariadb))]
 async fn tenants_have_separate_timers_and_sequences(db: TestDb) {
     for tenant in ["acme", "a/b~1", "gone"] {
-        with_tenant(tenant, schedule::<Alarm>(&db, 1, "wake", later(), rang(1))).await;
-        let timers = with_tenant(tenant, timers_of::<Alarm>(&db, 1)).await;
+        with_tenant(tenant, schedule::<TenantAlarm>(&db, 1, "wake", later(), rang(1))).await;
+        let timers = with_tenant(tenant, timers_of::<TenantAlarm>(&db, 1)).await;
         assert!(matches!(&timers[..], [timer] if timer.tenant.as_deref() == Some(tenant)), "{timers:?}");
     }
-    assert!(!cancel::<Alarm>(&db, 1, "wake").await);
-    assert!(with_tenant("gone", cancel::<Alarm>(&db, 1, "wake")).await);
+    assert!(!with_tenant("other", cancel::<TenantAlarm>(&db, 1, "wake")).await);
+    assert!(with_tenant("gone", cancel::<TenantAlarm>(&db, 1, "wake")).await);
     fire(&db).await;
     assert_eq!(logged(&db, "number").await, [(1, 1), (1, 1)]);
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);

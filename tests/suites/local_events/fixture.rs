@@ -22,7 +22,7 @@ pub struct Paid {
     pub note: String,
 }
 
-#[aggregate(name = "patron", key = i64, events(ResetRequested, Paid))]
+#[aggregate(name = "patron", key = i64, events(ResetRequested, Paid), tenant)]
 pub struct Patron;
 
 pub fn reset() -> ResetRequested {

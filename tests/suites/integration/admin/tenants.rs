@@ -1,6 +1,5 @@
 //! A statement that selects by an ID or a key leaves the rows of other tenants alone.
 
-use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     RetryPolicy,
     admin::{
@@ -20,24 +19,20 @@ use outbox_runtime::{
     transport::PublishError,
 };
 use outbox_test_support::{
-    Failed, TestDb,
+    TestDb,
     consumer::AUDIT,
-    fixtures::patient::{Admitted, Guest, Patient, admitted},
+    fixtures::{
+        patient::{Admitted, Guest, admitted},
+        unchecked::{append_as, as_tenant, schedule_as},
+    },
     publisher::{Failing, Recorder},
     relay::long_lease_relay,
     saga::{Orchestrator, envelope, find, placed, saga},
 };
 
-use super::erasure::Outpatient;
+use super::erasure::{Companion, Resident};
 
 const ERASED: &str = "[erased]";
-
-async fn as_tenant<T>(tenant: Option<&str>, future: impl Future<Output = T>) -> T {
-    match tenant {
-        Some(tenant) => with_tenant(tenant, future).await,
-        None => future.await,
-    }
-}
 
 /// Erases the ID 1 of one tenant, or the one without a tenant.
 async fn erase(db: &TestDb, tenant: Option<&str>, name: &str) {
@@ -55,14 +50,10 @@ async fn erasure_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
     let relay = relay.retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
     let quarantined = "FROM outbox_holds WHERE state = 'quarantined'";
     for tenant in tenants {
-        let saved = transact(&db.conn, async |tx: &Tx| {
-            Patient::append(tx, 1_i64, admitted(1)).await?;
-            // Outpatients share a sequence, whose ID names no tenant.
-            Outpatient::append(tx, 1_i64, admitted(1)).await?;
-            Patient::schedule_timer_for(tx, 1_i64, "readmit", Utc::now() + TimeDelta::days(1), admitted(1)).await?;
-            Ok::<(), Failed>(())
-        });
-        as_tenant(tenant, saved).await.unwrap();
+        append_as::<Resident>(&db, tenant, 1, admitted(1)).await;
+        // Companions share a sequence, whose ID names no tenant.
+        append_as::<Companion>(&db, tenant, 1, admitted(1)).await;
+        schedule_as::<Resident>(&db, tenant, 1, "readmit", admitted(1)).await;
         db.until(&format!("SELECT count(*) {quarantined}"), 2).await;
         let actor = format!("{tenant:?}");
         let audit = Audit::new(&actor, "typo");
@@ -77,7 +68,7 @@ async fn erasure_clears_only_the_audit_reasons_of_its_tenant(db: TestDb) {
 
     let mut expected = Vec::new();
     for tenant in tenants {
-        for (name, entries) in [("patient", 2), ("outpatient", 1)] {
+        for (name, entries) in [("resident", 2), ("companion", 1)] {
             erase(&db, tenant, name).await;
             expected.extend(vec![format!("{tenant:?}"); entries]);
             let mut erased = db.texts(&format!("SELECT actor FROM outbox_audit WHERE reason = '{ERASED}'")).await;
@@ -127,7 +118,7 @@ async fn id_that_starts_with_a_tenant_selects_none_of_its_events(db: TestDb) {
 async fn search_distinguishes_a_tenant_with_a_trailing_space(db: TestDb) {
     let tenants = ["café", "café "];
     for tenant in tenants {
-        let saved = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?));
+        let saved = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Companion::append(tx, 1_i64, admitted(1)).await?));
         with_tenant(tenant, saved).await.unwrap();
     }
     for (tenant, sequence) in tenants.into_iter().zip(1_i64..) {
@@ -177,14 +168,11 @@ async fn each_tenant_and_idempotency_key_has_its_own_response(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn invalid_tenant_does_not_select_the_rows_without_a_tenant(db: TestDb) {
     respond(&db, None, "k", 1).await.unwrap();
-    let scheduled = transact(&db.conn, async |tx: &Tx| {
-        anyhow::Ok(Patient::schedule_timer_for(tx, 1_i64, "readmit", Utc::now(), admitted(1)).await?)
-    });
-    scheduled.await.unwrap();
+    schedule_as::<Resident>(&db, None, 1, "readmit", admitted(1)).await;
     for tenant in ["a\0".to_owned(), "a".repeat(1_025)] {
         let result = respond(&db, Some(&tenant), "k", 2).await;
         let cancel =
-            transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::cancel_timer_for(tx, 1_i64, "readmit").await?));
+            transact(&db.conn, async |tx: &Tx| anyhow::Ok(Resident::cancel_timer_for(tx, 1_i64, "readmit").await?));
         // PostgreSQL refuses U+0000.
         let is_cancelled = with_tenant(tenant, cancel).await.unwrap_or(false);
         assert_eq!((is_invalid_key(&result), is_cancelled, db.rows("outbox_timers").await), (true, false, 1));

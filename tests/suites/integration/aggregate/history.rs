@@ -10,8 +10,9 @@ use outbox_test_support::{
     database_transport::{open, raise},
     fixtures::{
         ledger::Wallet,
-        patient::{Guest, Patient, PatientEvent, admit, erase},
+        patient::{Guest, GuestEvent, Patient, PatientEvent, admit, admitted, erase},
         tally::{self, Closed, Opened, Paid, Raised, Tally, TallyEvent},
+        unchecked::append_as,
     },
 };
 use sea_orm::DbErr;
@@ -125,18 +126,18 @@ async fn split_event_from_before_a_rename_stays_on_one_page(db: TestDb) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn tenant_reads_only_its_own_events(db: TestDb) {
+    append_as::<Guest>(&db, None, "1".to_owned(), admitted(0)).await;
     let tx = db.begin().await;
-    Chit::append(&NotCancelSafe(&tx), 1_i64, Paid { total: 0 }).await.unwrap();
     let tenants = [("acme", 1), ("Acme", 2), ("a/b", 3)];
-    for (tenant, total) in tenants {
-        with_tenant(tenant, Chit::append(&NotCancelSafe(&tx), 1_i64, Paid { total })).await.unwrap();
+    for (tenant, ward) in tenants {
+        with_tenant(tenant, Guest::append(&NotCancelSafe(&tx), "1".to_owned(), admitted(ward))).await.unwrap();
     }
-    for (tenant, total) in tenants {
-        let page = with_tenant(tenant, Chit::history(&tx, 1, None, 10)).await.unwrap();
+    for (tenant, ward) in tenants {
+        let page = with_tenant(tenant, Guest::history(&tx, "1".to_owned(), None, 10)).await.unwrap();
         assert_eq!(outline(&page), (vec![1], None, false));
-        assert!(matches!(&page.entries[0].event, Ok(ChitEvent::Paid(paid)) if paid.total == total), "{page:?}");
+        assert!(matches!(&page.entries[0].event, Ok(GuestEvent::Admitted(event)) if event.ward == ward), "{page:?}");
     }
-    let invalid = with_tenant("\0", Chit::history(&tx, 1, None, 10)).await;
+    let invalid = with_tenant("\0", Guest::history(&tx, "1".to_owned(), None, 10)).await;
     assert_error!(invalid, Err(LoadError::Invalid), "cannot read the history");
     tx.rollback().await.unwrap();
 }
@@ -149,7 +150,7 @@ async fn shared_sequence_missing_tenant_and_invalid_key_are_refused(db: TestDb) 
         "{error:?}"
     );
     let error = Guest::history(&db.conn, "ada".to_owned(), None, 10).await.unwrap_err();
-    assert_error!(error, LoadError::Refused, "without a tenant", "`guest`");
+    assert_error!(error, LoadError::Refused, "requires a tenant", "`guest`");
     let error = with_tenant("acme", Guest::history(&db.conn, "\0".to_owned(), None, 10)).await.unwrap_err();
     assert_error!(error, LoadError::Invalid, "cannot read the history");
 }

@@ -13,11 +13,13 @@ use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
     cli::{outbox, outbox_ok},
     consumer::{Added, Broker, add, event, make_ledger, until},
-    fixtures::patient::admit,
+    fixtures::{patient::admitted, unchecked::append_as},
     wait::within,
 };
 use regex::Regex;
 use serde_json::json;
+
+use crate::admin::erasure::Resident;
 
 const SOURCES: [&str; 4] =
     ["outbox-runtime/src", "outbox-runtime/cli/src", "outbox-runtime/dashboard/src", "examples/operations/alerts.yml"];
@@ -214,10 +216,10 @@ async fn revealed_errors_include_their_cause(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn suggestions_include_the_tenant(db: TestDb) {
-    outbox_runtime::aggregate::with_tenant("acme", admit(&db, 1, &[1])).await;
-    let erased = outbox_ok(&db, &["erase", "patient", "1", "--tenant=acme", "--actor=ada", "--reason=x", "-y"]).await;
-    let command = suggestions(&erased.stdout.replace("TYPE", "patient").replace("TENANT", "acme")).remove(0);
+    append_as::<Resident>(&db, Some("acme"), 1, admitted(1)).await;
+    let erased = outbox_ok(&db, &["erase", "resident", "1", "--tenant=acme", "--actor=ada", "--reason=x", "-y"]).await;
+    let command = suggestions(&erased.stdout.replace("TYPE", "resident").replace("TENANT", "acme")).remove(0);
     let report = run_binary(&db, &command).await;
     assert_eq!(report.status.code(), Some(5), "{command}: {report:?}");
-    assert!(report.stdout.starts_with(b"Erasure of patient 1 of tenant acme"), "{report:?}");
+    assert!(report.stdout.starts_with(b"Erasure of resident 1 of tenant acme"), "{report:?}");
 }

@@ -14,14 +14,17 @@ use outbox_test_support::{
     TestDb,
     cli::{CliOutput, outbox, outbox_ok},
     consumer::Broker,
-    fixtures::patient::{Admitted, Patient, admit, admitted, publish},
+    fixtures::{
+        patient::{Admitted, Patient, admit, admitted, publish},
+        unchecked::append_as,
+    },
     publisher::{Failing, Recorder},
     relay::long_lease_relay,
     wait::within,
 };
 use serde_json::{Value, json};
 
-use crate::admin::erasure::{Outpatient, Resident};
+use crate::admin::erasure::{Companion, Outpatient, Resident};
 
 /// `patient` is also the aggregate's name, and the last one must be escaped and is not ASCII.
 const TENANTS: [&str; 4] = ["acme", "ACME", "patient", "acme/~é"];
@@ -43,7 +46,7 @@ fn sequence_id(tenant: &str) -> String {
 /// Admits patient 1 of each tenant, and patient 2 without one.
 async fn admit_patients(db: &TestDb) {
     for tenant in TENANTS {
-        with_tenant(tenant, admit(db, 1, &[1])).await;
+        append_as::<Patient>(db, Some(tenant), 1, admitted(1)).await;
     }
     admit(db, 2, &[1]).await;
 }
@@ -95,19 +98,17 @@ async fn id_without_a_tenant_is_refused_if_its_type_requires_one(db: TestDb) {
 
 #[databases(sqlite, postgres, extended(mariadb))]
 async fn list_of_a_tenants_aggregate_warns_of_events_without_a_tenant(db: TestDb) {
-    let append = || {
-        Box::pin(transact(&db.conn, async |tx: &Tx| {
-            Outpatient::append(tx, 1_i64, admitted(1)).await?;
-            anyhow::Ok(Patient::append(tx, 1_i64, admitted(1)).await?)
-        }))
+    let append = async |tenant: Option<&str>| {
+        append_as::<Outpatient>(&db, tenant, 1, admitted(1)).await;
+        append_as::<Patient>(&db, tenant, 1, admitted(1)).await;
     };
     // Outpatients share a sequence.
     let lists = ["patient", "outpatient"].map(|name| format!("events list --aggregate-type {name} --aggregate-id 1"));
-    with_tenant("acme", append()).await.unwrap();
+    append(Some("acme")).await;
     for list in &lists {
         assert_eq!(run(&db, &format!("{list} --tenant acme")).await.stderr, "");
     }
-    append().await.unwrap();
+    append(None).await;
     for list in &lists {
         let output = run(&db, &format!("{list} --tenant acme")).await;
         assert!(output.stderr.contains("--no-tenant"), "{output:?}");
@@ -118,11 +119,11 @@ async fn list_of_a_tenants_aggregate_warns_of_events_without_a_tenant(db: TestDb
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn events_of_a_shared_sequence_are_listed_by_tenant(db: TestDb) {
     for tenant in TENANTS {
-        let append = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?));
+        let append = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Companion::append(tx, 1_i64, admitted(1)).await?));
         with_tenant(tenant, append).await.unwrap();
     }
     for (tenant, sequence) in TENANTS.into_iter().zip(1..) {
-        let command = format!("events list --aggregate-type outpatient --aggregate-id 1 --tenant {tenant}");
+        let command = format!("events list --aggregate-type companion --aggregate-id 1 --tenant {tenant}");
         assert_eq!(listed(&db, &command, "aggregate_sequence").await, json!([sequence]));
     }
 }
@@ -132,7 +133,7 @@ async fn timers_are_listed_by_tenant(db: TestDb) {
     for tenant in TENANTS {
         let schedule = transact(&db.conn, async |tx: &Tx| {
             anyhow::Ok(
-                Patient::schedule_timer_for(tx, 1_i64, "visit", Utc::now() + TimeDelta::days(1), admitted(1)).await?,
+                Resident::schedule_timer_for(tx, 1_i64, "visit", Utc::now() + TimeDelta::days(1), admitted(1)).await?,
             )
         });
         with_tenant(tenant, schedule).await.unwrap();

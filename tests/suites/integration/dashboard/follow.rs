@@ -5,11 +5,14 @@ use outbox_test_support::{
     cli::outbox_ok,
     consumer::{Broker, until},
     database_transport::subscribe,
+    fixtures::unchecked::{Unchecked, append_as},
     publisher::Recorder,
     relay::fast_relay,
 };
 
 use super::*;
+
+impl outbox_runtime::event::EventOf<Unchecked<Card>> for CardCharged {}
 
 /// Appends an event to `card` and returns its ID.
 async fn append(db: &TestDb, card: &str, sequence: i64) -> String {
@@ -165,7 +168,8 @@ async fn replay_command_of_a_gap_selects_its_tenant() {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn aggregate_link_lists_the_events_of_its_tenant(db: TestDb) {
     for tenant in ["acme", "zeta"] {
-        outbox_runtime::aggregate::with_tenant(tenant, append(&db, "a", 1)).await;
+        let event = CardCharged { cents: 1, number: String::new(), note: String::new() };
+        append_as::<Card>(&db, Some(tenant), "a".to_owned(), event).await;
     }
     let site = Site::start(&db.conn).await;
     let search = "events?aggregate_type=card&aggregate_id=a";

@@ -335,7 +335,7 @@ async fn split_shards_continue_their_halves(kind: Kind) {
 /// Appends an event of the tenant's tally 1, and returns its sequence number.
 async fn append_as(db: &TestDb, tenant: &str) -> Result<i64, SaveError> {
     let append = transact(&db.conn, async |tx: &Tx| {
-        let stored = Tally::append(tx, 1_i64, Raised { by: 1, total: 1 }).await?;
+        let stored = TenantTally::append(tx, 1_i64, Raised { by: 1, total: 1 }).await?;
         Ok::<_, SaveError>(stored.aggregate_sequence)
     });
     with_tenant(tenant, append).await
@@ -361,7 +361,7 @@ async fn poison_event_does_not_block_the_same_id_of_another_tenant(db: TestDb) {
     let inbox = Inbox::new().await;
     assert!(events.iter().all(|event| event.context.aggregate_id == "1"));
     let seen = inbox.consume(&events, 2).await;
-    assert!(seen[0].ends_with("/tally/zeta/1 1") && seen[1].ends_with("/tally/zeta/1 2"), "{seen:?}");
+    assert!(seen[0].ends_with("/tenant_tally/zeta/1 1") && seen[1].ends_with("/tenant_tally/zeta/1 2"), "{seen:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -392,14 +392,14 @@ async fn saga_belongs_to_the_tenant_of_its_start_event(db: TestDb) {
 async fn tenant_changes_only_its_own_timers(db: TestDb) {
     db.create_table(tally::Entity).await;
     let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
-    let mut tally = Tally::open(1, 0);
+    let mut tally = TenantTally::new(tally::Model { id: 1, total: 0, paid: false });
     tally.schedule_timer("raise", tomorrow, Raised { by: 1, total: 1 });
     with_tenant("acmé", tally.save(&db.conn)).await.unwrap();
     for (tenant, is_owner) in [("acm", false), ("acmé", true)] {
         let change = transact(&db.conn, async |tx: &Tx| {
-            let is_listed = !Tally::timers_for(tx, 1_i64).await?.is_empty();
-            let is_cancelled = Tally::cancel_timer_for(tx, 1_i64, "raise").await?;
-            Tally::schedule_timer_for(tx, 1_i64, "raise", tomorrow, Raised { by: 2, total: 2 }).await?;
+            let is_listed = !TenantTally::timers_for(tx, 1_i64).await?.is_empty();
+            let is_cancelled = TenantTally::cancel_timer_for(tx, 1_i64, "raise").await?;
+            TenantTally::schedule_timer_for(tx, 1_i64, "raise", tomorrow, Raised { by: 2, total: 2 }).await?;
             Ok::<_, SaveError>([is_listed, is_cancelled])
         });
         assert_eq!(with_tenant(tenant, change).await.unwrap(), [is_owner; 2]);
@@ -460,7 +460,7 @@ async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
     tx.rollback().await.unwrap();
     let options = erasure::EraseOptions::default();
     let erased = erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"), options).await;
-    assert!(format!("{erased:?}").contains("without a tenant; use `with_tenant`"), "{erased:?}");
+    assert!(format!("{erased:?}").contains("requires a tenant; use `with_tenant`"), "{erased:?}");
     assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_audit").await), (0, 0));
 
     let tx = db.begin().await;
@@ -535,7 +535,7 @@ async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
     append_as(&a, "acme").await.unwrap();
     let from = a.begin().await;
     let to = b.begin().await;
-    with_tenant("acme", admin::copy_sequence::<Tally>(&from, &to, 1)).await.unwrap();
+    with_tenant("acme", admin::copy_sequence::<TenantTally>(&from, &to, 1)).await.unwrap();
     to.commit().await.unwrap();
     from.commit().await.unwrap();
     append_as(&b, "acme").await.unwrap();
@@ -546,7 +546,7 @@ async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
     assert!(matches!(partial, Err(RebuildError::IncompleteHistory(_))), "{partial:?}");
     inbox.rebuild(&[&b, &a], identity).await.unwrap();
     let seen = inbox.0.texts("SELECT event FROM seen ORDER BY event").await;
-    assert_eq!(seen, ["a/tally/acme/1 1", "a/tally/acme/1 2", "b/tally/zeta/1 1"]);
+    assert_eq!(seen, ["a/tenant_tally/acme/1 1", "a/tenant_tally/acme/1 2", "b/tenant_tally/zeta/1 1"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

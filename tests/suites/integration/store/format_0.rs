@@ -22,7 +22,7 @@ use outbox_test_support::{
     Kind, TestDb, assert_error,
     cli::{outbox, outbox_ok},
     consumer::AUDIT,
-    fixtures::patient::{Patient, admitted},
+    fixtures::patient::admitted,
     released,
     saga::{Orchestrator, saga},
     wait::{until, within},
@@ -34,6 +34,7 @@ use super::{
     own_schema::{schemas_of, with_path},
     schema_version::{consumer_error, relay_error},
 };
+use crate::admin::erasure::Resident;
 
 /// Creates a database with the empty tables of a released format.
 pub(super) async fn of_format(kind: Kind, format: u16) -> TestDb {
@@ -198,7 +199,7 @@ async fn erasure_clears_audit_reasons_that_have_no_tenant(kind: Kind) {
     for (number, kind, aggregate_id) in [(1, "skip", "1"), (2, "skip", "2"), (3, "cancel_timer", "1")] {
         db.run(&format!(
             "INSERT INTO outbox_audit (audit_id, event_id, kind, actor, reason, aggregate_type, aggregate_id)
-             VALUES ({0}, {0}, '{kind}', '{number}', 'typo', 'patient', '{aggregate_id}')",
+             VALUES ({0}, {0}, '{kind}', '{number}', 'typo', 'resident', '{aggregate_id}')",
             id(number)
         ))
         .await;
@@ -215,8 +216,8 @@ async fn erasure_clears_audit_reasons_that_have_no_tenant(kind: Kind) {
     db.migrate().await;
     Orchestrator::start(&db.conn, saga()).await.stop().await;
     with_tenant("acme", async {
-        transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::append(tx, 1_i64, admitted(1)).await?)).await.unwrap();
-        for name in ["patient", "checkout"] {
+        transact(&db.conn, async |tx: &Tx| anyhow::Ok(Resident::append(tx, 1_i64, admitted(1)).await?)).await.unwrap();
+        for name in ["resident", "checkout"] {
             let options = EraseOptions { partial: true, ..EraseOptions::default() };
             erasure::erase(&db.conn, name, "1", AUDIT, options).await.unwrap();
         }

@@ -6,10 +6,12 @@ use anyhow::{Context as _, Result, ensure};
 use chrono::{DateTime, Utc};
 use outbox_runtime::{
     admin::repair::{self, Audit, Change, EventRepair, Reason, Target},
-    aggregate::with_tenant,
+    aggregate::{Append, IdempotencyKey, with_tenant},
+    event::EventOf,
     prelude::*,
     replay::{Replay, Selection},
     testing::LocalTransport,
+    transact_once,
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
@@ -74,11 +76,11 @@ async fn make_bookings_fail(db: &DatabaseConnection) -> Result<()> {
     extend(db, 4, 30).await?;
     extend(db, 4, 4).await?;
     // The relay quarantines one booking, and retries the other.
-    with_tenant(TENANT, book(db, 5, 500)).await?;
-    with_tenant(TENANT, extend(db, 5, 5)).await?;
+    append_for_tenant(db, 5, Booked { cents: 500 }).await?;
+    append_for_tenant(db, 5, Extended { nights: 5 }).await?;
     book(db, 6, 600).await?;
     extend(db, 6, 6).await?;
-    with_tenant(TENANT, book_once(db, Run::First, 1, 700)).await?;
+    with_tenant(TENANT, book_once_for_tenant(db)).await?;
     until(db, "outbox_holds", 2).await?;
 
     // A retry fails too, and leaves an audit entry.
@@ -113,7 +115,7 @@ async fn register_lodgers(db: &DatabaseConnection) -> Result<()> {
 /// Saves events and timers while no service is running.
 async fn leave_pending_work(db: &DatabaseConnection) -> Result<()> {
     extend(db, 1, 1).await?;
-    with_tenant(TENANT, extend(db, 1, 7)).await?;
+    append_for_tenant(db, 1, Extended { nights: 7 }).await?;
     book_once(db, Run::First, 8, 800).await?;
     extend(db, 8, 8).await?;
 
@@ -123,7 +125,7 @@ async fn leave_pending_work(db: &DatabaseConnection) -> Result<()> {
     register(db, 6, "fay@kept.example").await?;
 
     remind(db, 1, "breakfast", Utc::now()).await?;
-    with_tenant(TENANT, remind(db, 1, "checkout", Utc::now())).await?;
+    with_tenant(TENANT, remind_for_tenant(db)).await?;
     remind(db, 2, "jubilee", "2500-01-02T03:04:05Z".parse()?).await
 }
 
@@ -138,6 +140,52 @@ pub async fn extend(db: &DatabaseConnection, id: i64, nights: i64) -> Result<()>
 async fn remind(db: &DatabaseConnection, id: i64, topic: &'static str, due_at: DateTime<Utc>) -> Result<()> {
     transact(db, async |tx: &Tx| {
         Ok(Booking::schedule_timer_for(tx, id, topic, due_at, ReminderDue { topic: topic.into() }).await?)
+    })
+    .await
+}
+
+/// Formats 0 and 1 allowed bookings with and without a tenant. To store the same rows, this type uses their sequences
+/// under a name that no `#[aggregate]` declares.
+struct TenantBooking;
+
+impl Append for TenantBooking {
+    type Key = i64;
+    const __NAME: &'static str = "tenant_booking";
+    const __SEQUENCE_NAME: &'static str = "booking";
+}
+
+impl EventOf<TenantBooking> for Booked {}
+impl EventOf<TenantBooking> for Extended {}
+impl EventOf<TenantBooking> for ReminderDue {}
+
+async fn restore_name(tx: &Tx, table: &str) -> Result<()> {
+    let sql = format!("UPDATE {table} SET aggregate_type = 'booking' WHERE aggregate_type = 'tenant_booking'");
+    tx.execute_unprepared(&sql).await?;
+    Ok(())
+}
+
+async fn append_for_tenant(db: &DatabaseConnection, id: i64, event: impl EventOf<TenantBooking> + Clone) -> Result<()> {
+    let append = transact(db, async move |tx: &Tx| {
+        TenantBooking::append(tx, id, event).await?;
+        restore_name(tx, "outbox_events").await
+    });
+    with_tenant(TENANT, append).await
+}
+
+async fn book_once_for_tenant(db: &DatabaseConnection) -> Result<String> {
+    transact_once(db, IdempotencyKey::new("request-1", "700"), async |tx: &Tx| {
+        TenantBooking::append(tx, 1, Booked { cents: 700 }).await?;
+        restore_name(tx, "outbox_events").await?;
+        Ok("old booking 1".to_owned())
+    })
+    .await
+}
+
+async fn remind_for_tenant(db: &DatabaseConnection) -> Result<()> {
+    transact(db, async |tx: &Tx| {
+        TenantBooking::schedule_timer_for(tx, 1, "checkout", Utc::now(), ReminderDue { topic: "checkout".into() })
+            .await?;
+        restore_name(tx, "outbox_timers").await
     })
     .await
 }
