@@ -193,6 +193,8 @@ pub async fn history(
     inboxes: &[DatabaseConnection],
 ) -> Result<Vec<ErasureReport>, StoreError> {
     let mut entries = erasure::list(db, Some([aggregate_type, id])).await?;
+    // The erasure of an aggregate with `tenant = false` covers all tenants, and is recorded without one.
+    let tenant = tenant.filter(|_| crate::event::Tenancy::of(aggregate_type) != crate::event::Tenancy::Ignored);
     entries.retain(|entry| entry.tenant.as_deref() == tenant);
     let subscriptions = stats::subscriptions::list(db).await?;
     let mut unexamined: Vec<String> = subscriptions.into_iter().map(|subscription| subscription.consumer).collect();

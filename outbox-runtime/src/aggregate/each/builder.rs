@@ -163,6 +163,7 @@ impl<'a, A: Aggregate> ModifyEach<'a, A> {
                 "a tenant is required; await the call inside `with_tenant`, and select only that tenant's rows",
             );
         }
+        propagation::check_tenant(A::NAME)?;
         self.keyset.check()
     }
 

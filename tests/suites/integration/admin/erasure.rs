@@ -1144,20 +1144,23 @@ async fn installed_binary_refuses_to_erase_and_names_the_alternative() {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_affects_only_its_tenant_and_can_be_exported(db: TestDb) {
-    with_tenant("acme", admit(&db, 1, &[1])).await;
-    admit(&db, 1, &[2]).await;
+    use outbox_test_support::fixtures::unchecked::append_as;
+
+    let erase = || transact(&db.conn, async |tx: &Tx| anyhow::Ok(Resident::erase(tx, 1_i64).await?));
+    append_as::<Resident>(&db, Some("acme"), 1, admitted(1)).await;
+    append_as::<Resident>(&db, Some("zeta"), 1, admitted(2)).await;
     let intact = "SELECT sequence_id FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
-    assert!(with_tenant("a\0b", erase(&db.conn, 1)).await.is_err());
-    with_tenant("acme", erase(&db.conn, 1)).await.unwrap();
-    assert_eq!(db.texts(intact).await, ["1"]);
+    assert!(with_tenant("a\0b", erase()).await.is_err());
+    with_tenant("acme", erase()).await.unwrap();
+    assert_eq!(db.texts(intact).await, ["zeta/1"]);
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), outbox_ok(&db, &["erasures", "--json"]).await.stdout).unwrap();
-    for target in [&["--from", file.path().to_str().unwrap()][..], &["patient", "1", "--tenant", "acme"]] {
-        with_tenant("acme", admit(&db, 1, &[1])).await;
+    for target in [&["--from", file.path().to_str().unwrap()][..], &["resident", "1", "--tenant", "acme"]] {
+        append_as::<Resident>(&db, Some("acme"), 1, admitted(1)).await;
         let args = [&["erase", "--actor", "ada", "--reason", "requested", "--yes"][..], target].concat();
         outbox_ok(&db, &args).await;
-        assert_eq!(db.texts(intact).await, ["1"]);
+        assert_eq!(db.texts(intact).await, ["zeta/1"]);
     }
 }
 
@@ -1222,14 +1225,14 @@ async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
     let clinic = Clinic::new(kind).await;
     for (tenant, ward) in [("acme", 1), ("acme", 2), ("zeta", 3), ("zeta", 4)] {
         let saved = transact(&db.conn, async |tx: &Tx| {
-            Outpatient::append(tx, 1_i64, admitted(ward)).await?;
+            Companion::append(tx, 1_i64, admitted(ward)).await?;
             Ok::<(), Failed>(())
         });
         with_tenant(tenant, saved).await.unwrap();
     }
     let mut events = publish(&db, 4).await;
     let erased =
-        with_tenant("acme", erasure::erase(&db.conn, "outpatient", "1", AUDIT, erasure::EraseOptions::default())).await;
+        with_tenant("acme", erasure::erase(&db.conn, "companion", "1", AUDIT, erasure::EraseOptions::default())).await;
     assert_eq!(erased.unwrap().events, 2);
 
     // One event of the other tenant arrives before the marker, and one after it.

@@ -45,6 +45,7 @@ mod silent;
 mod sqlite_recovery;
 mod streams;
 mod structs;
+mod tenancy;
 mod transact;
 mod unsaved;
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use outbox_runtime::{
     admin::{self, repair::Reason},
-    aggregate::with_tenant,
     consumer::Next,
     prelude::*,
 };
@@ -13,7 +12,8 @@ use outbox_test_support::{
     cli::outbox,
     consumer::{fast_retries, until},
     database_transport::publish_to_feed,
-    projection::{Joined, catch_up, caught_up, join, rebuild_running, start},
+    fixtures::unchecked::append_as,
+    projection::{Joined, User, catch_up, caught_up, join, rebuild_running, start},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionSession as _, TransactionTrait as _};
 use tokio::time::sleep;
@@ -97,8 +97,11 @@ async fn backlog_that_a_rebuild_has_applied_is_dropped_in_batches(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn batch_never_spans_tenants(db: TestDb) {
     backlog(&db).await;
-    with_tenant("a", join(&db, 101..=120)).await;
-    with_tenant("b", join(&db, 201..=220)).await;
+    for (tenant, users) in [("a", 101..=120), ("b", 201..=220)] {
+        for user in users {
+            append_as::<User>(&db, Some(tenant), user, Joined { user }).await;
+        }
+    }
     publish_to_feed(&db).await;
     catch_up(&db, seen(&db.conn).on(note).batch_key(|_| Some(String::new()))).await;
     let pairs = "SELECT count(*) FROM seen a JOIN seen b ON a.batch = b.batch";

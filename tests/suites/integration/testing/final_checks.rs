@@ -17,10 +17,10 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, EntityTrait as _, QueryOrder as _};
 use serde_json::{Value, json};
 
-use super::{
-    fixture::*,
-    rebuilds::{Enrolled, Patron},
-};
+use super::{fixture::*, rebuilds::Enrolled};
+
+#[aggregate(name = "tenant_patron", key = i64, events(Enrolled), tenant)]
+pub struct TenantPatron;
 
 #[track_caller]
 fn assert_fails(result: Result<(), TestError>, part: &str) {
@@ -147,7 +147,7 @@ async fn rebuild_must_survive_the_erasure_of_every_tenant(kind: Kind) {
         let app = deploy(&db, [report(&db).table("emails").on(add).on(forget)]).await?;
         for id in [1_i64, 2] {
             let enrol = transact(&db.conn, async move |tx: &Tx| {
-                Patron::append(tx, id, Enrolled { email: format!("{id}@example.com") }).await?;
+                TenantPatron::append(tx, id, Enrolled { email: format!("{id}@example.com") }).await?;
                 anyhow::Ok(())
             });
             with_tenant(format!("tenant-{id}"), enrol).await?;
