@@ -50,6 +50,7 @@ impl From<IdempotencyError> for ApiError {
     fn from(error: IdempotencyError) -> Self {
         let status = match error {
             IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
+            IdempotencyError::Erased { .. } => StatusCode::GONE,
             IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             IdempotencyError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
             // A retry would fail in the same way.

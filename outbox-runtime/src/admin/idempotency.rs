@@ -4,17 +4,15 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
+pub use crate::store::outbox::idempotency::IDEMPOTENCY_KEY_RETENTION;
 use crate::{
     db::{StoreError, autocommit},
     store::outbox::idempotency,
 };
 
-/// The recommended minimum retention of idempotency keys: 24 hours.
-pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
-
 /// Deletes up to 1,000 idempotency keys older than `age` by the database clock, and returns the number deleted.
 ///
-/// The keys and responses stored by [`transact_once`](crate::transact_once) are never deleted automatically. Call this
+/// The keys stored by [`transact_once`](crate::transact_once) are never deleted automatically. Call this
 /// periodically, repeating until it returns 0. A request whose key was deleted runs again if it is retried, so `age`
 /// must exceed the clients' retry window.
 ///

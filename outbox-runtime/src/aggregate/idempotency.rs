@@ -77,6 +77,7 @@ impl IdempotencyKey {
 /// - A concurrent request with the same key holds a pooled connection while it waits for the first. It then returns the
 ///   stored response, or runs `work` if the first request failed.
 /// - Reusing a key for a different request fails with [`IdempotencyError::Reused`].
+/// - After an erasure, responses that are a day old are cleared. A retry then fails with [`IdempotencyError::Erased`].
 /// - Retrying is safe after a crash or a `COMMIT` with an unknown outcome.
 /// - An `Err` from `work` rolls back and is not stored, so a retry runs `work` again. To store a rejection, return it
 ///   as the response, for example `Ok(Err(rejection))`.
@@ -167,6 +168,9 @@ where
             if stored.fingerprint != fingerprint {
                 return Err(IdempotencyError::Reused { key }.into());
             }
+            if stored.response == idempotency::CLEARED {
+                return Err(IdempotencyError::Erased { key }.into());
+            }
             let response = serde_json::from_str(&stored.response);
             return response.map_err(|source| IdempotencyError::Changed { key, source }.into());
         }
@@ -202,6 +206,7 @@ fn encode_response<T: Serialize + DeserializeOwned>(response: &T) -> serde_json:
 /// fn http_status(error: &IdempotencyError) -> u16 {
 ///     match error {
 ///         IdempotencyError::Key { .. } => 400,
+///         IdempotencyError::Erased { .. } => 410,
 ///         IdempotencyError::Reused { .. } => 422,
 ///         IdempotencyError::Store(_) => 503, // The client should retry.
 ///         // Retrying cannot help. After `Changed`, the original request has committed.
@@ -216,6 +221,14 @@ pub enum IdempotencyError {
     #[error("idempotency key `{key}` was already used for a different request; use a new key")]
     #[non_exhaustive]
     Reused {
+        /// The idempotency key.
+        key: String,
+    },
+    /// The original request has committed, but its response was
+    /// [cleared](crate::retention::CleanupConfig::erased_response_retention) because it preceded an erasure.
+    #[error("the request with idempotency key `{key}` has already committed, and its response has been erased")]
+    #[non_exhaustive]
+    Erased {
         /// The idempotency key.
         key: String,
     },

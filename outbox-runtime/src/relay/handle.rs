@@ -28,7 +28,7 @@ use crate::{
     db::{Dialect, RelayPool, StoreError, copy, with_deadlines},
     event::check_emitted_events,
     notify::ListenerState,
-    retention::{CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention},
+    retention::{CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention, responses},
     settings::apply_settings,
     store::{
         cleanup::lease::CleanupTask,
@@ -508,10 +508,11 @@ impl RelayBuilder {
         let cleanup =
             cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, gate.clone(), shutdown.clone()));
         let signals = Signals::new(shutdown.clone(), notifications, conflicts);
+        let clearing = responses::spawn(db.clone(), config.retention.cleanup);
         let stop_timers =
             timers::spawn(db, shutdown.child_token(), None, move || Box::pin(Arc::clone(&executor).next_timer()));
         let task = crate::task::spawn(async move {
-            let _guards = (in_use, schemas, monitor);
+            let _guards = (clearing, in_use, schemas, monitor);
             let result = driver.run(&publisher, publish_timeout, gate, signals).await;
             stop_timers.await;
             result

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use crate::{
     db::tick::CHORE_INTERVAL,
     settings::{apply_settings, optional_duration},
+    store::outbox::idempotency::IDEMPOTENCY_KEY_RETENTION,
 };
 
 /// Controls how often cleanup runs and how much load it causes. The defaults suit a busy database.
@@ -23,11 +24,17 @@ pub struct CleanupConfig {
     pub(super) interval: Duration,
     pub(super) delete_batch_size: u32,
     pause_factor: u32,
+    pub(super) erased_response_retention: Duration,
 }
 
 impl Default for CleanupConfig {
     fn default() -> Self {
-        Self { interval: Duration::from_mins(1), delete_batch_size: 1_000, pause_factor: 4 }
+        Self {
+            interval: Duration::from_mins(1),
+            delete_batch_size: 1_000,
+            pause_factor: 4,
+            erased_response_retention: IDEMPOTENCY_KEY_RETENTION,
+        }
     }
 }
 
@@ -58,6 +65,16 @@ impl CleanupConfig {
         self
     }
 
+    /// Sets the age at which a response of [`transact_once`](crate::transact_once) is cleared if it precedes an
+    /// erasure. Defaults to [24 hours](crate::admin::IDEMPOTENCY_KEY_RETENTION), and should cover the clients' retries.
+    ///
+    /// Every service or relay that fires timers clears responses, even without a retention, so the shortest setting
+    /// applies. It checks once an hour, or more often for a shorter age.
+    pub fn erased_response_retention(mut self, age: Duration) -> Self {
+        self.erased_response_retention = age;
+        self
+    }
+
     /// Returns the interval after a pass that has deleted nothing.
     pub(super) fn idle_interval(&self) -> Duration {
         CHORE_INTERVAL.min(self.interval * 10).max(self.interval)
@@ -76,11 +93,13 @@ pub(crate) struct CleanupSettings {
     interval: Option<Duration>,
     delete_batch_size: Option<u32>,
     pause_factor: Option<u32>,
+    #[serde(deserialize_with = "optional_duration")]
+    erased_response_retention: Option<Duration>,
 }
 
 impl CleanupSettings {
     pub(crate) fn apply_to(self, mut config: CleanupConfig) -> CleanupConfig {
-        apply_settings!(config, self, [interval, delete_batch_size, pause_factor]);
+        apply_settings!(config, self, [interval, delete_batch_size, pause_factor, erased_response_retention]);
         config
     }
 }

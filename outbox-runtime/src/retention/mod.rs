@@ -9,6 +9,7 @@ mod inherited;
 mod log;
 mod pass;
 pub(crate) mod policy;
+pub(crate) mod responses;
 mod runner;
 pub(crate) mod status;
 

@@ -27,7 +27,7 @@ use crate::{
     consumer::{ConsumerBuilder, ConsumerError},
     recurring::Declaration,
     relay::{RelayError, RelayStatus},
-    retention::LogRetention,
+    retention::{CleanupConfig, LogRetention},
     store::{
         migrations::{check_outbox, pin_schemas},
         outbox::subscriptions::feed_state,
@@ -70,7 +70,10 @@ pub(super) struct Components {
     pub(super) duties: Vec<Result<(DatabaseConnection, Duty), RelayError>>,
     /// The current and first names of the consumers.
     pub(super) names: HashSet<String>,
-    /// Notifiers, timer tasks and cleanup, which cannot fail once they have started.
+    /// The databases whose timers the service fires without a relay.
+    pub(super) timers: Vec<DatabaseConnection>,
+    pub(super) cleanup: CleanupConfig,
+    /// Notifiers and cleanup, which cannot fail once they have started.
     pub(super) helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
     /// The first mistake in the builder's calls.
     pub(super) error: Option<ServiceError>,
@@ -102,7 +105,7 @@ impl Components {
     pub(super) fn add_timers(&mut self, db: DatabaseConnection) {
         #[cfg(feature = "testing")]
         self.duties.push(Ok((db.clone(), Duty::Timers)));
-        self.helpers.push(Box::pin(start_timers(db)));
+        self.timers.push(db);
     }
 
     /// Refuses a relay and a subscription that exclude each other. The relay starts last, so neither would notice.
@@ -225,6 +228,10 @@ impl Components {
             }
             for start in self.helpers {
                 let stop = start.await?;
+                supervisor.helpers.push(stop);
+            }
+            for db in self.timers {
+                let stop = Box::pin(start_timers(db, self.cleanup)).await?;
                 supervisor.helpers.push(stop);
             }
             let consumers_started = CancellationToken::new();

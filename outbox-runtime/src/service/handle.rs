@@ -273,7 +273,8 @@ impl ServiceBuilder {
         self
     }
 
-    /// Sets the interval, batch size and throttling of the log's cleanup. See [`CleanupConfig`] for the defaults.
+    /// Sets the interval, batch size and throttling of the log's cleanup, and the age at which an erasure clears
+    /// responses. See [`CleanupConfig`] for the defaults.
     pub fn cleanup_config(self, config: CleanupConfig) -> Self {
         self.set_retention("cleanup_config", |settings| settings.cleanup = config)
     }
@@ -486,6 +487,7 @@ impl ServiceBuilder {
                 let problem = "`publish_to` needs the relay that `without_relay` omits; remove one of these calls";
                 return Err(ServiceError::InvalidConfig(problem.into()));
             }
+            self.components.cleanup = self.retention.cleanup;
             let db = self.components.outbox.clone();
             if let Some(db) = &db
                 && !linked_types().is_empty()

@@ -14,6 +14,7 @@ use crate::{
     admin::periodic::{self, Target},
     db::{Dialect, Probe},
     recurring::{Declaration, Runner, StartError},
+    retention::{CleanupConfig, responses},
     store::{
         migrations::{check_outbox, pin_schemas},
         outbox::firing,
@@ -27,16 +28,19 @@ pub(super) async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceEr
     Ok(Box::pin(std::future::ready(Ok(()))))
 }
 
-pub(super) async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
+/// Also clears the responses that precede an erasure, as a relay does.
+pub(super) async fn start_timers(db: DatabaseConnection, cleanup: CleanupConfig) -> Result<Stop, ServiceError> {
     check_outbox(&db).await?;
     let schemas = pin_schemas(&db).await?;
     let mut probe = Probe::new(&db, timers::MAX_POLL_INTERVAL);
     probe.set(firing::watch(Dialect::of(&db)?));
+    let clearing = responses::spawn(db.clone(), cleanup);
     let stop_timers = timers::spawn(db.clone(), CancellationToken::new(), Some(probe), move || {
         let db = db.clone();
         Box::pin(async move { firing::next_due(&db).await })
     });
     Ok(Box::pin(async move {
+        drop(clearing);
         stop_timers.await;
         drop(schemas);
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection};
 
 use crate::db::{
@@ -9,11 +10,20 @@ use crate::db::{
     dialect::{json_list, millis, mysql::BINARY},
 };
 
+/// The recommended minimum retention of idempotency keys: 24 hours.
+pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
+
+/// Replaces a cleared response. It is not JSON, so format 1 also fails a retry. With `NULL`, the request would run again.
+pub(crate) const CLEARED: &str = "[erased]";
+
+/// An erasure is recorded before it commits, so a request that begins shortly afterwards can still read the old data.
+const ERASURE_MARGIN: TimeDelta = TimeDelta::minutes(5);
+
 /// The committed result of an earlier request with the same key.
 #[derive(Debug)]
 pub(crate) struct StoredResponse {
     pub(crate) fingerprint: String,
-    /// JSON text.
+    /// JSON text, or [`CLEARED`].
     pub(crate) response: String,
 }
 
@@ -95,4 +105,91 @@ pub(crate) async fn delete_expired(db: &DatabaseConnection, retention: Duration)
         ),
     };
     autocommit::execute(db, &dialect.statement(delete, [retention.into(), keys])).await
+}
+
+/// Returns the condition that a response may contain personal data. A number may, because it can be a phone number.
+fn has_content() -> String {
+    format!(r#"response NOT IN ('{CLEARED}', 'null', 'true', 'false', '""', '[]', '{{}}', '{{"Ok":null}}')"#)
+}
+
+/// The times that decide which responses are due to be cleared.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeline {
+    pub(crate) now: DateTime<Utc>,
+    pub(crate) oldest_key: Option<DateTime<Utc>>,
+    /// The responses up to this time may contain erased data. `None` if nothing has been erased.
+    pub(crate) erased_until: Option<DateTime<Utc>>,
+}
+
+/// Reads no response, so a role needs that privilege only once there is something to clear.
+pub(crate) async fn timeline(db: &DatabaseConnection) -> Result<Timeline, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT {} AS read_at, (SELECT min(recorded_at) FROM outbox_idempotency_keys) AS oldest_key,
+           (SELECT max(repaired_at) FROM outbox_audit WHERE kind = 'erase') AS erased_at",
+        dialect.now()
+    );
+    let (now, oldest_key, erased_at): (DateTime<Utc>, Option<DateTime<Utc>>, Option<DateTime<Utc>>) =
+        autocommit::fetch_one(db, &dialect.statement(sql, [])).await?;
+    Ok(Timeline { now, oldest_key, erased_until: erased_at.map(|at| at + ERASURE_MARGIN) })
+}
+
+/// Returns the time of the newest response that may still contain the data of the erasure at `erased_at`.
+pub(crate) async fn newest_uncleared(
+    db: &DatabaseConnection,
+    erased_at: DateTime<Utc>,
+) -> Result<Option<DateTime<Utc>>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let newest = |filter: &str| {
+        let sql = format!(
+            "SELECT recorded_at FROM outbox_idempotency_keys WHERE recorded_at <= $1 AND {filter}
+             ORDER BY recorded_at DESC LIMIT 1"
+        );
+        dialect.statement(sql, [dialect.timestamp(erased_at + ERASURE_MARGIN)])
+    };
+    // The operators of a service without keys need no privilege to read responses.
+    if autocommit::query_one(db, &newest("1 = 1")).await?.is_none() {
+        return Ok(None);
+    }
+    autocommit::fetch_optional(db, &newest(&has_content())).await
+}
+
+/// Clears the responses of the first `limit` keys that were claimed after `after` and no later than `until`. Returns
+/// the time that it has reached, which is `until` after the last batch.
+pub(crate) async fn clear_batch(
+    db: &DatabaseConnection,
+    after: DateTime<Utc>,
+    until: DateTime<Utc>,
+    limit: u32,
+) -> Result<DateTime<Utc>, StoreError> {
+    const RANGE: &str = "FROM outbox_idempotency_keys WHERE recorded_at > $1 AND recorded_at <= $2";
+    let dialect = Dialect::of(db)?;
+    let between = |sql: String, end| dialect.statement(sql, [dialect.timestamp(after), dialect.timestamp(end)]);
+    let last = format!("SELECT recorded_at {RANGE} ORDER BY recorded_at LIMIT 1 OFFSET {}", limit.saturating_sub(1));
+    let end: DateTime<Utc> = autocommit::fetch_optional(db, &between(last, until)).await?.unwrap_or(until);
+    let select = format!("SELECT idempotency_key {RANGE} AND {}", has_content());
+    let keys: Vec<String> = autocommit::fetch_all(db, &between(select, end)).await?;
+    if keys.is_empty() {
+        return Ok(end);
+    }
+    let keys = json_list(keys.into_iter().map(serde_json::Value::String));
+
+    // Check the age again: a key may have been deleted and reused. On MySQL, a range would wait for running requests.
+    let set = format!("SET response = '{CLEARED}' WHERE recorded_at <= $1");
+    let update = match dialect {
+        Dialect::Postgres => format!(
+            "UPDATE outbox_idempotency_keys {set}
+               AND idempotency_key = ANY (ARRAY(SELECT json_array_elements_text(CAST($2 AS json))))"
+        ),
+        Dialect::MySql => format!(
+            "UPDATE JSON_TABLE($2, '$[*]' COLUMNS (idempotency_key varchar(255) {BINARY} PATH '$')) j
+             STRAIGHT_JOIN outbox_idempotency_keys k FORCE INDEX (PRIMARY) ON k.idempotency_key = j.idempotency_key
+             {set}"
+        ),
+        Dialect::Sqlite => {
+            format!("UPDATE outbox_idempotency_keys {set} AND idempotency_key IN (SELECT value FROM json_each($2))")
+        }
+    };
+    autocommit::execute(db, &dialect.statement(update, [dialect.timestamp(end), keys])).await?;
+    Ok(end)
 }

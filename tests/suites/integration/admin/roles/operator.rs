@@ -226,9 +226,12 @@ async fn report_erasure(fixture: &RoleFixture, db: &DatabaseConnection) {
     let id = uuid::Uuid::now_v7();
     Order::place_as(id, 1).save(owner).await.unwrap();
     let id = id.to_string();
+    let key = "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response) VALUES ('new', '', '1')";
+    fixture.db.run(key).await;
     erasure::erase(owner, "order", &id, AUDIT, erasure::EraseOptions::default()).await.unwrap();
     let reports = erasure::history(db, "order", &id, None, std::slice::from_ref(db)).await.unwrap();
     assert!(!reports[0].consumers.is_empty());
+    assert!(reports[0].newest_response.is_some());
 }
 
 async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {

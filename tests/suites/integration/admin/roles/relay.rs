@@ -13,6 +13,7 @@ use outbox_runtime::{
     Envelope, Relay, Service,
     admin::{
         Sampler,
+        erasure::{self, EraseOptions},
         repair::{self, RepairFilter, Target},
     },
     notify::Notifications,
@@ -122,6 +123,21 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     assert_eq!((owner.rows("outbox_events").await, owner.rows("outbox_published").await), (0, 0));
 }
 
+/// Exercises the clearing of a response that precedes an erasure.
+async fn clear_response(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    let owner = &fixture.db;
+    owner
+        .run("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response) VALUES ('a', '', '1')")
+        .await;
+    let id = uuid::Uuid::now_v7();
+    Order::place_as(id, 1).save(&owner.conn).await.unwrap();
+    erasure::erase(&owner.conn, "order", &id.to_string(), RETRY, EraseOptions::default()).await.unwrap();
+    let config = CleanupConfig::default().erased_response_retention(Duration::ZERO);
+    let relay = fast_relay(db, Recorder::new()).cleanup_config(config).start().await.unwrap();
+    owner.until("SELECT count(*) FROM outbox_idempotency_keys WHERE response = '1'", 0).await;
+    relay.stop().await.unwrap();
+}
+
 #[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
@@ -130,19 +146,25 @@ async fn relay_privileges_are_sufficient_and_minimal() {
         publish_events(fixture, client).await;
         wake_on_notification(fixture, client).await;
     };
-    let denied = ["DELETE FROM outbox_events", "INSERT INTO outbox_repairs (actor) VALUES ('x')"];
+    let denied = [
+        "DELETE FROM outbox_events",
+        "INSERT INTO outbox_repairs (actor) VALUES ('x')",
+        "SELECT response FROM outbox_idempotency_keys",
+    ];
     assert_sufficient("outbox_relay", basic_workload, &denied).await;
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         advertise_retention(fixture, client).await;
         publish_events(fixture, client).await;
         run_cleanup(fixture, client).await;
+        clear_response(fixture, client).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",
         "UPDATE outbox_timers SET payload = '{}'",
         "UPDATE outbox_pending SET lane = 0",
         "DELETE FROM outbox_sequences",
-        "SELECT response FROM outbox_idempotency_keys",
+        "DELETE FROM outbox_idempotency_keys",
+        "SELECT reason FROM outbox_audit",
         "SELECT envelope FROM outbox_consumer_parked",
         "DELETE FROM outbox_consumer_processed",
         "SELECT last_sequence FROM outbox_consumer_positions",
