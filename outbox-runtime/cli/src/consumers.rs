@@ -163,6 +163,9 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     let plan = describe(command, action, &name);
     let json = json!({ "consumer": name, "action": action, "dry_run": args.mode.dry_run });
     if args.mode.dry_run {
+        if matches!(command, Remove { delete_inbox: false, .. }) {
+            InboxPolicy::Keep.check(db, &name).await?;
+        }
         return Ok(Output::new(format!("Would {plan}."), json));
     }
     confirm(&format!("Really {plan}?"), args.yes)?;
@@ -236,7 +239,7 @@ fn check_applies(command: &ConsumersCommand, name: &str, found: Option<&Consumer
     use ConsumersCommand::{Fill, Pause, Remove, Resume, Start};
 
     match (command, found) {
-        (Pause(_) | Resume(_) | Remove { delete_inbox: false, .. }, None) => Err(AdminError::unknown_consumer(name)),
+        (Pause(_) | Resume(_), None) => Err(AdminError::unknown_consumer(name)),
         // The removal itself first asks a quiet instance whether it is alive.
         (Remove { consumer, .. }, Some(found)) if consumer.args.mode.dry_run && !found.instances.is_empty() => {
             Err(AdminError::consumer_running(name))

@@ -255,11 +255,11 @@ pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Resu
     let examined: Vec<String> = inboxes.iter().map(admin::unstable::database_name).collect();
     let unexamined = &newest.unexamined;
     let mut text = format!("Erasure of {target}\n\n{}\n\nInboxes examined: {}", sections.join("\n\n"), join(&examined));
-    if newest.entry.erasure.markers.is_empty() && !newest.is_finished() {
+    if newest.entry.erasure.markers.is_empty() && !newest.entry.erasure.is_known {
         text.push_str("\nNothing was erased; check the ID, the tenant and the database");
     } else if !unexamined.is_empty() {
         let _ = write!(text, "\nConsumers not examined: {}; add --inbox with their databases", join(unexamined));
-    } else if newest.consumers.is_empty() && !newest.is_finished() {
+    } else if newest.consumers.is_empty() && !newest.entry.erasure.markers.is_empty() {
         text.push_str("\nNo consumer was examined; add --inbox with the databases of the consumers");
     }
     let _ = write!(text, "\nNot covered: {OUT_OF_REACH}");
@@ -284,6 +284,11 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
         lines.push("No consumer was notified, because this outbox did not own the sequence.".to_owned());
     }
     lines.extend(report.unpublished.iter().map(|marker| format!("Not yet published: `outbox.erased` {marker}")));
+    if let Some(newest) = report.newest_response {
+        let due = format_time(newest + admin::IDEMPOTENCY_KEY_RETENTION);
+        lines.push(format!("Responses of `transact_once` may contain the data, by default until {due}"));
+        lines.push("  a service or relay then clears them within an hour; if they remain, check its log".to_owned());
+    }
     let mut consumers = Vec::new();
     for found in &report.consumers {
         let state = match found.state {
@@ -331,6 +336,7 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
         "erased_at": time, "actor": entry.actor, "reason": entry.reason, "is_known": erasure.is_known,
         "events": erasure.events, "cleared": erasure.cleared, "unchanged": erasure.unchanged,
         "markers": erasure.markers, "unpublished": report.unpublished, "consumers": consumers,
+        "newest_response": report.newest_response.map(format_time),
     });
     (lines.iter().map(String::as_str).map(escape).collect::<Vec<_>>().join("\n"), json)
 }

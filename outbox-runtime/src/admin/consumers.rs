@@ -10,7 +10,7 @@ use crate::{
     store::{
         inbox::{
             documents::{Documents, FailingDocument},
-            instances,
+            instances, lookup,
             record::{Record, Stage},
             registry::{self, Entry, Registry},
             repair::{self, audit_statement},
@@ -20,6 +20,7 @@ use crate::{
         outbox::{cursors, subscriptions},
         stats::consumers::list,
     },
+    telemetry::shell_word,
     transport::StartFrom,
 };
 
@@ -27,13 +28,28 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InboxPolicy {
-    /// Keeps it, so that the consumer continues without repeating an event if it starts again. Until then, an erasure
-    /// does not clear its copies, and is not reported as finished.
+    /// Keeps it, so that the consumer continues without repeating an event or a successful call if it starts again.
+    /// Until then, no erasure is reported as finished. The consumer must have no parked events.
     Keep,
     /// Deletes its start, positions, processed and parked events, and effects. A later consumer of that name is new.
-    /// Saga instances and their buffered events remain. So does the audit log, but its entries for parked events lose
-    /// their payloads and reasons, which no later erasure would reach.
+    /// Saga instances and their buffered events remain, and so does the audit log.
     Delete,
+}
+
+impl InboxPolicy {
+    /// Refuses a removal that would keep parked events, because no erasure would reach them.
+    #[doc(hidden)]
+    pub async fn check(self, db: &DatabaseConnection, name: &str) -> Result<(), AdminError> {
+        let entry = find(db, name).await?;
+        if self == Self::Delete || entry.record.is_index() || lookup::count_parked(db, &entry.name).await? == 0 {
+            return Ok(());
+        }
+        let quoted = shell_word(name);
+        Err(AdminError::Refused(format!(
+            "cannot remove consumer `{name}`: no erasure would reach its parked events; repair those in \
+             `outbox parked list --consumer {quoted}` while it runs, or pass `--delete-inbox` to delete them"
+        )))
+    }
 }
 
 /// Pauses a consumer until it is [resumed](resume_consumer), even across restarts, and records this in the audit log.
@@ -178,11 +194,14 @@ async fn find_index(db: &DatabaseConnection, name: &str) -> Result<String, Admin
 /// A projection's tables keep their rows, but no longer have an owner. The inbox of an external index is always
 /// deleted, because its documents may be gone when it returns.
 ///
+/// No later erasure would reach the consumer's effect responses, errors, or the payloads and reasons of its repairs, so
+/// they are always cleared. A projection that returns therefore repeats none of its repairs in a rebuild.
+///
 /// An idle instance that runs alone writes no heartbeats, so its crash may not have been noticed. This call then asks
 /// it for one, and succeeds when it is repeated 30 seconds later.
 ///
 /// # Errors
-/// Returns [`AdminError::InUse`] until all instances count as stopped,
+/// Returns [`AdminError::InUse`] until all instances count as stopped, [`AdminError::Refused`] if parked events would remain,
 /// [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
 pub async fn remove_consumer(
     db: &DatabaseConnection,
@@ -207,6 +226,7 @@ pub async fn remove_consumer(
     if is_leased || list(db).await?.iter().any(|consumer| consumer.name == name && !consumer.instances.is_empty()) {
         return Err(AdminError::consumer_running(&name));
     }
+    inbox.check(db, &name).await?;
     if subscription.is_some() {
         unsubscribe(db, &name, audit).await?;
     }

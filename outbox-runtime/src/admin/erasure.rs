@@ -2,6 +2,7 @@
 //!
 //! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
 
+use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
@@ -23,7 +24,7 @@ use crate::{
             sagas::{self, Sagas},
         },
         migrations::Schema,
-        outbox::{append::intern, erasure, log::is_pending, names, route::Route},
+        outbox::{append::intern, erasure, idempotency, log::is_pending, names, route::Route},
         stats::{self, database::database_name},
     },
     telemetry::propagation,
@@ -56,6 +57,9 @@ pub struct ErasureReport {
     pub consumers: Vec<ConsumerErasure>,
     /// The consumers on the database transport that no examined inbox contains. A broker's consumers are unknown.
     pub unexamined: Vec<String>,
+    /// The time of the newest response of [`transact_once`](crate::transact_once) that may contain the erased data.
+    /// Each is cleared once it is [old enough](crate::retention::CleanupConfig::erased_response_retention).
+    pub newest_response: Option<DateTime<Utc>>,
 }
 
 impl ErasureReport {
@@ -64,7 +68,12 @@ impl ErasureReport {
     /// Returns `false` if a consumer is [unexamined](Self::unexamined) or
     /// [needs a handler](ConsumerErasure::needs_handler), or if none was examined. An erasure without markers notifies
     /// no consumer and is finished only if the ID was [known](Erasure::is_known).
+    ///
+    /// No erasure is finished while it has a [response](Self::newest_response) left to clear.
     pub fn is_finished(&self) -> bool {
+        if self.newest_response.is_some() {
+            return false;
+        }
         if self.entry.erasure.markers.is_empty() {
             return self.entry.erasure.is_known;
         }
@@ -216,7 +225,8 @@ pub async fn history(
             consumers.extend(examine(inbox, &entry.erasure, earlier_markers).await?);
         }
         earlier_markers += entry.erasure.markers.len();
-        reports.push(ErasureReport { entry, unpublished, consumers, unexamined: unexamined.clone() });
+        let newest_response = idempotency::newest_uncleared(db, entry.erased_at).await?;
+        reports.push(ErasureReport { entry, unpublished, consumers, unexamined: unexamined.clone(), newest_response });
     }
     Ok(reports)
 }

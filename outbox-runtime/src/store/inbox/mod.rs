@@ -7,7 +7,7 @@
 //!
 //! The tables are written here and in `store/cleanup`, `store/migrations` and `store/copy.rs`. `TestService` also
 //! writes them through `store/stepping.rs`. Before you change one, consider each of its writers below. An *erasure
-//! pass* is a consumer's part of an erasure. Removing a consumer can also delete its rows (`removal` in `repair.rs`).
+//! pass* is a consumer's part of an erasure. Removing a consumer clears or deletes its rows (`removal` in `repair.rs`).
 //!
 //! - `outbox_consumer_positions` has the first owed and the last applied number of each sequence. It also has the time
 //!   of the latest event, which distinguishes an expired duplicate from a reused number. Deliveries and operators write

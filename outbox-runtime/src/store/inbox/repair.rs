@@ -157,8 +157,8 @@ pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> 
 
 /// Returns the statements that remove a stopped consumer. Its repairs and erasures always stay.
 ///
-/// Only a consumer clears its own copies after an erasure. Deleting its inbox therefore also clears the envelopes of
-/// its repairs, and their reasons, which may quote an event.
+/// Only a consumer clears its own copies after an erasure. A removal therefore clears its responses, its errors, and
+/// the envelopes and reasons of its repairs. A kept inbox still has the state of each call, so none is repeated.
 pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> Vec<Statement> {
     let tables: &[&str] = if deletes_inbox {
         &[
@@ -175,14 +175,18 @@ pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> 
             "registry",
         ]
     } else {
-        &["tables", "instances"]
+        &["attempts", "tables", "instances"]
     };
     let delete = |table| {
         dialect.statement(format!("DELETE FROM outbox_consumer_{table} WHERE consumer_name = $1"), [consumer.into()])
     };
-    let clear = "UPDATE outbox_consumer_repairs SET original = '[null]', replacement = NULL, reason = $2
-                 WHERE consumer_name = $1 AND aggregate_key IS NOT NULL";
-    let clear = deletes_inbox.then(|| dialect.statement(clear, [consumer.into(), ERASED_TEXT.into()]));
+    let clear = [
+        "UPDATE outbox_consumer_effects SET response = NULL, last_error = $2 WHERE consumer_name = $1",
+        // The filter of `retry_all` can quote an error.
+        "UPDATE outbox_consumer_repairs SET original = '[null]', replacement = NULL, reason = $2
+         WHERE consumer_name = $1 AND (aggregate_key IS NOT NULL OR kind = 'retry_all')",
+    ];
+    let clear = clear.map(|sql| dialect.statement(sql, [consumer.into(), ERASED_TEXT.into()]));
     tables.iter().map(delete).chain(clear).chain([registry::set_paused(dialect, consumer, false)]).collect()
 }
 

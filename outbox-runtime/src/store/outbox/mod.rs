@@ -11,8 +11,8 @@
 //!   write it.
 //! - `outbox_timers` has the timers that have not fired, and the next occurrence of each recurring event. The
 //!   application schedules and cancels them, and the timer task fires them. Erasures and operators also write it.
-//! - `outbox_idempotency_keys` has stored responses. `transact_once` writes them, and
-//!   `admin::delete_expired_idempotency_keys` deletes them.
+//! - `outbox_idempotency_keys` has stored responses. `transact_once` writes them, `retention/responses.rs` clears them
+//!   after an erasure, and `admin::delete_expired_idempotency_keys` deletes them.
 //! - `outbox_aggregates` has the declared aggregate types. `migrate` and the SQL function `outbox_declare_aggregate`
 //!   write it.
 //! - `outbox_local_types` has the event types that are withheld from brokers. `migrate` inserts them, as do services,

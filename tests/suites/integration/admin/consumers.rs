@@ -184,11 +184,15 @@ async fn removal_ends_reports_and_subscription_and_can_delete_the_inbox(db: Test
     drop(broker);
     within(running).await.unwrap().unwrap();
 
+    assert_error!(remove(InboxPolicy::Keep).await, Err(AdminError::Refused), "--delete-inbox");
+    assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_consumer_parked").await), (1, 1));
+    db.run("DELETE FROM outbox_consumer_parked").await;
+
     for (inbox, kept) in [(InboxPolicy::Keep, 1), (InboxPolicy::Delete, 0)] {
         remove(inbox).await.unwrap();
         let health = admin::consumer_health(&db.conn).await.unwrap();
         assert_eq!(health.iter().map(|consumer| consumer.name.as_str()).collect::<Vec<_>>(), ["other"]);
-        assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_consumer_parked").await), (0, kept));
+        assert_eq!(db.rows("outbox_subscriptions").await, 0);
         for table in ["outbox_consumer_registry", "outbox_consumer_positions", "outbox_consumer_processed"] {
             assert_eq!(db.rows(table).await, 1 + kept, "{table}");
         }

@@ -495,7 +495,7 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
+async fn removal_clears_copies_and_refuses_to_keep_parked_events(kind: Kind) {
     let db = TestDb::new(kind).await;
     let clinic = Clinic::new(kind).await;
     admit(&db, 1, &[2, 2]).await;
@@ -505,14 +505,24 @@ async fn removed_consumer_is_reported_until_its_copies_are_deleted(kind: Kind) {
     clinic.consume(&[], &["2 quarantined 1"]).await;
     clinic.repair(&events[1], replace(&admitted(3))).await;
     let remove = |inbox| remove_consumer(&clinic.db.conn, "clinic", inbox, AUDIT);
-    remove(InboxPolicy::Keep).await.unwrap();
-
-    erase(&db.conn, 1).await.unwrap();
-    publish(&db, 1).await;
+    assert_error!(remove(InboxPolicy::Keep).await, Err(AdminError::Refused), "parked events");
+    let preview = outbox(&clinic.db, &["consumers", "remove", "clinic", "--reason", "retired", "--dry-run"]).await;
+    assert!(preview.stderr.contains("--delete-inbox"), "{preview:?}");
     assert_eq!(
         leaks(&clinic.db).await,
         ["outbox_consumer_attempts", "outbox_consumer_effects", "outbox_consumer_parked", "outbox_consumer_repairs"]
     );
+
+    clinic.db.run("DELETE FROM outbox_consumer_parked").await;
+    let calls = "SELECT state FROM outbox_consumer_effects ORDER BY event_id, step";
+    let states = clinic.db.texts(calls).await;
+    remove(InboxPolicy::Keep).await.unwrap();
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    // These keep the consumer from repeating a call if it returns.
+    assert_eq!(clinic.db.texts(calls).await, states);
+
+    erase(&db.conn, 1).await.unwrap();
+    publish(&db, 1).await;
     let report = outbox_unfinished(&db, &["erasures", "patient", "1", "--inbox", &clinic.db.url, "--json"]).await;
     assert_eq!(report.json()["erasures"][0]["consumers"][0]["state"], "not_received");
 

@@ -14,6 +14,7 @@ mod periodic;
 mod producer_id;
 pub mod repair_inbox;
 pub mod repair_outbox;
+mod responses;
 mod roles;
 pub mod sampler;
 pub mod slots;

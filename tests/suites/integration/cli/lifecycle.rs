@@ -134,8 +134,14 @@ async fn stopped_consumer_is_removed_and_its_inbox_is_deleted_on_request(db: Tes
          FROM outbox_consumer_processed",
     )
     .await;
-    for (flags, expected) in [("--delete-inbox --dry-run", (2, 3)), ("--yes", (1, 3)), ("--delete-inbox --yes", (1, 0))]
-    {
+    let steps = [
+        ("--delete-inbox --dry-run", (2, 3)),
+        ("--yes", (1, 3)),
+        // An earlier release may have left copies, so a removed consumer can be removed again.
+        ("--yes", (1, 3)),
+        ("--delete-inbox --yes", (1, 0)),
+    ];
+    for (flags, expected) in steps {
         assert_eq!(control(&db, &format!("remove billing {flags}")).await.json()["action"], "remove");
         assert_eq!(
             (db.rows("outbox_subscriptions").await, db.rows("outbox_consumer_processed").await),

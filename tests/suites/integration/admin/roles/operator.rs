@@ -170,6 +170,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     assert!(matches!(refused, Err(admin::AdminError::InUse(_))), "{refused:?}");
     age(&fixture.db, "outbox_consumer_instances", "expires_at", 1, "1 = 1").await;
     age(&fixture.db, "outbox_consumer_instances", "heartbeat_at", 1, "1 = 1").await;
+    fixture.db.run("DELETE FROM outbox_consumer_parked").await;
     admin::unstable::remove_consumer(db, "billing", admin::unstable::InboxPolicy::Keep, AUDIT).await.unwrap();
 }
 
