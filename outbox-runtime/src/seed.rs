@@ -95,7 +95,7 @@ pub(crate) struct Plan {
     pub(crate) is_active: bool,
     /// How often the run has reached each hazard.
     pub(crate) encounters: HashMap<Hazard, u64>,
-    /// The highest number of readers during an `elapse`.
+    /// The highest number of readers during an `elapse`, or when a handler has erased an aggregate.
     pub(crate) readers: usize,
     /// The faults that are not in the trace yet.
     pub(crate) notes: Vec<String>,

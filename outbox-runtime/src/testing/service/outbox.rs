@@ -1,15 +1,16 @@
 //! Publishes the events of one database, through its real feed, to the simulated broker, or both.
 
-use std::{mem, sync::Arc};
+use std::{collections::HashMap, mem, sync::Arc};
 
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-use super::{error::TestError, queue::Message, recorder::Recorder};
+use super::{error::TestError, queue::Message, recorder::Recorder, schedule::Schedule, worker::Worker};
 use crate::{
     database_transport::page,
     db::StoreError,
-    event::{LOCAL_EVENT, has_redacted_fields},
+    event::{LOCAL_EVENT, has_redacted_fields, is_erasure},
+    seed,
     service::Duty,
     store::{
         outbox::{
@@ -31,11 +32,13 @@ pub(super) struct Outbox {
     last: Option<Batch>,
     /// The events that await the broker.
     unpublished: Vec<Message>,
+    /// Whether an erasure has changed the log since the queued events were read.
+    has_erased: bool,
 }
 
 impl Outbox {
     pub(super) fn new(db: DatabaseConnection) -> Self {
-        Self { db, duties: Vec::new(), last: None, unpublished: Vec::new() }
+        Self { db, duties: Vec::new(), last: None, unpublished: Vec::new(), has_erased: false }
     }
 
     pub(super) fn db(&self) -> &DatabaseConnection {
@@ -86,6 +89,7 @@ impl Outbox {
             messages = self.read(Route::Feed, &ids).await?;
         }
         for message in messages {
+            self.has_erased |= is_erasure(&message.event);
             recorder.record_event(&message.event, emitter)?;
         }
         Ok(true)
@@ -119,6 +123,35 @@ impl Outbox {
             stepping::date_batches(&self.db, start).await?;
         }
         self.read_feed(start).await
+    }
+
+    /// Reads the queued events again after an erasure, because a late consumer finds them erased.
+    ///
+    /// After an erasure `by_handler`, an exploration also runs the seeds that put each reader last.
+    pub(super) async fn update_queues(
+        &mut self,
+        workers: &mut [Worker],
+        schedule: &Schedule,
+        by_handler: bool,
+    ) -> Result<(), StoreError> {
+        if !mem::take(&mut self.has_erased) {
+            return Ok(());
+        }
+        if by_handler {
+            let count = workers.len();
+            seed::with_plan(|plan| plan.readers = plan.readers.max(count));
+        }
+        for worker in workers {
+            let route = if worker.feed().is_some() { Route::Feed } else { Route::Relay };
+            for queue in worker.unread(schedule.is_relay_late()) {
+                let ids: Vec<_> = queue.event_ids().collect();
+                let messages = self.read(route, &ids).await?;
+                let logged: HashMap<_, _> =
+                    messages.into_iter().map(|Message { event, .. }| (event.context.event_id, event)).collect();
+                queue.replace(&logged);
+            }
+        }
+        Ok(())
     }
 
     /// Begins to publish through the feed, and returns its events from the position `start`.

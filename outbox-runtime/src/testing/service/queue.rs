@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::{recorder::Recorder, schedule::Candidate};
 use crate::{
     consumer::base::{config::Config, types::key_of},
-    event::Envelope,
+    event::{Envelope, erase_headers},
 };
 
 #[derive(Clone)]
@@ -42,6 +42,22 @@ impl Queue {
 
     pub(super) fn contains(&self, event_id: Uuid) -> bool {
         self.0.iter().any(|queued| queued.message.event.context.event_id == event_id)
+    }
+
+    pub(super) fn event_ids(&self) -> impl Iterator<Item = Uuid> {
+        self.0.iter().map(|queued| queued.message.event.context.event_id)
+    }
+
+    /// Replaces each event that is in `logged`. Keeps the library's headers, because a replay adds its own.
+    pub(super) fn replace(&mut self, logged: &HashMap<Uuid, Arc<Envelope>>) {
+        for Queued { message, .. } in &mut self.0 {
+            let Some(current) = logged.get(&message.event.context.event_id) else { continue };
+            let mut reserved = message.event.context.headers.clone();
+            erase_headers(&mut reserved);
+            let mut event = Envelope::clone(current);
+            event.context.headers.extend(reserved);
+            message.event = Arc::new(event);
+        }
     }
 
     pub(super) fn push(&mut self, message: Message, recorder: &mut Recorder) {

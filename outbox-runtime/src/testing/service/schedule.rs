@@ -53,6 +53,16 @@ impl Schedule {
         matches!(self.strategy, Strategy::NewestFirst | Strategy::NewestSequenceFirst | Strategy::Random)
     }
 
+    /// Returns whether an erasure precedes the publication of the events that are queued on the broker. A broker keeps
+    /// the original of an event that it has already received, so an exploration needs both cases.
+    pub(super) fn is_relay_late(&self) -> bool {
+        match self.strategy {
+            Strategy::Alternating { .. } => false,
+            Strategy::Random => self.seed.is_multiple_of(2),
+            _ => true,
+        }
+    }
+
     /// Returns the worker and index of the chosen candidate.
     pub(super) fn choose(&mut self, candidates: &[Candidate<'_>]) -> Option<(usize, usize)> {
         let all = candidates.iter();

@@ -144,6 +144,16 @@ impl Worker {
         }
     }
 
+    /// Returns the queues of the events that the consumer has yet to read from a log. With `relay_is_late`, this
+    /// includes the events that it receives through the broker.
+    pub(super) fn unread(&mut self, relay_is_late: bool) -> Vec<&mut Queue> {
+        let mut queues = vec![&mut self.history];
+        if relay_is_late || self.feed.is_some() {
+            queues.push(&mut self.live);
+        }
+        queues
+    }
+
     /// Approximates the topic filters of the real source, which are unknown.
     fn is_routed(&self, event: &Envelope) -> bool {
         let config = &self.instance().config;

@@ -1,6 +1,14 @@
 //! Late readers expose mistakes, and do not fail correct applications.
 
-use outbox_runtime::{RetryPolicy, consumer::effects::CallError, now, prelude::*, testing::explore};
+use outbox_runtime::{
+    RetryPolicy,
+    consumer::effects::CallError,
+    event::Erased,
+    now,
+    prelude::*,
+    testing::{TestService, explore},
+    with_headers,
+};
 use outbox_test_support::{
     Kind, TestDb,
     fixtures::{
@@ -10,7 +18,11 @@ use outbox_test_support::{
     test_service::{DAY, HOUR, calls, deploy},
 };
 
-use super::{fixture::*, mistakes::assert_found};
+use super::{
+    fixture::*,
+    mistakes::assert_found,
+    rebuilds::{Enrolled, Patron},
+};
 
 #[stage(extended)]
 #[tokio::test]
@@ -159,4 +171,77 @@ async fn seeds_for_unused_features_are_skipped() {
     .await
     .unwrap();
     assert_eq!(runs.all().len(), 6);
+}
+
+const ORIGINAL: &str = "ada@example.com, true";
+const ERASED: &str = ", false";
+
+/// Notes the address, and whether the event has its custom header.
+async fn note_address(event: Enrolled, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    write_note(tx, format!("{}, {}", event.email, delivery.headers().contains_key("session"))).await
+}
+
+fn audit(db: &TestDb) -> ConsumerBuilder {
+    consumer(db, "audit").on(note_address).on(note_id::<Erased>)
+}
+
+async fn enrol(db: &TestDb) -> anyhow::Result<()> {
+    let enrolling = transact(&db.conn, async |tx: &Tx| {
+        Patron::append(tx, 1, Enrolled { email: "ada@example.com".into() }).await?;
+        anyhow::Ok(())
+    });
+    with_headers([("session", "secret")], enrolling).await
+}
+
+async fn erase(tx: &Tx) -> anyhow::Result<()> {
+    Patron::erase(tx, 1).await?;
+    Ok(())
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn late_reader_receives_erased_events_unless_the_broker_has_the_original(kind: Kind) {
+    let cases = [(false, 0, ORIGINAL), (false, 1, ERASED), (false, 7, ERASED), (true, 1, ERASED), (true, 7, ORIGINAL)];
+    for (has_broker, seed, expected) in cases {
+        explore(async || {
+            let db = database(kind).await;
+            let app = if has_broker {
+                let service = on_broker(&db, "audit");
+                TestService::new(service.consumer("audit", |audit| audit.on(note_address).on(note_id::<Erased>)))
+                    .await?
+            } else {
+                deploy(&db, [audit(&db)]).await?
+            };
+            enrol(&db).await?;
+            app.elapse(HOUR).await?;
+            transact(&db.conn, async |tx: &Tx| erase(tx).await).await?;
+            app.settle().await?;
+            assert_eq!(notes(&db).await, [expected, "1"], "broker: {has_broker}");
+            Ok(db)
+        })
+        .seed(seed)
+        .await
+        .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn erasure_by_a_handler_overtakes_another_reader_in_some_seeds() {
+    async fn close(_: Opened, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+        erase(tx).await
+    }
+    let runs = Requests::default();
+    explore(async || {
+        let db = database(Kind::Sqlite).await;
+        let app = deploy(&db, [audit(&db), consumer(&db, "closing").on(close)]).await?;
+        enrol(&db).await?;
+        open(&db, 1).await;
+        app.settle().await?;
+        runs.add(&notes(&db).await[0]);
+        Ok(db)
+    })
+    .await
+    .unwrap();
+    // Seeds 7 to 10 run although the test never calls `elapse`. Seed 9 puts `audit` last.
+    let runs = runs.all();
+    assert_eq!((runs.len(), runs[0].as_str(), runs[6].as_str()), (10, ORIGINAL, ERASED), "{runs:?}");
 }
