@@ -268,6 +268,9 @@ impl Change {
         if self.loaded.is_none() {
             return Err(failure(WriteError::NotFound { hook_ran_sql: false }));
         }
+        if !self.is_mock && self.writer.columns.has_counted_key(&self.given) {
+            check_key_not_reused(self.table, tx).await?;
+        }
         let has_children = self.writes_children();
         let partial = move |error| SaveFailure::from_write(aggregate, error, has_children);
         // Only an event or a timer can outlive the row with an outdated value.
@@ -306,6 +309,19 @@ impl Change {
         let copy = LoadedCopy { table, writer: *writer, loaded, version_check: self.version_check(), row, plans };
         copy.check(self.comparison, tx).await
     }
+}
+
+/// Fails if a new root could get the key of a deleted one, and with it that root's events.
+async fn check_key_not_reused(table: &Table, tx: ConnectionRef<'_>) -> Result<(), SaveError> {
+    let &Table { aggregate, name, entity, .. } = table;
+    if entity.table().reuses_keys(&tx).await.map_err(|source| SaveError::Db { aggregate, source })? {
+        return Err(SaveError::Refused(format!(
+            "cannot delete aggregate `{aggregate}`: SQLite could give its key, and with it its events, to a new row \
+             of `{name}`; add `AUTOINCREMENT` to the key as described under \"Deleting\" in the guide, or declare \
+             `auto_increment = false` if the application assigns every key"
+        )));
+    }
+    Ok(())
 }
 
 /// Refreshes `root` as a save would, without a database. It keeps its events and timers, whose closures have run.

@@ -221,6 +221,12 @@ impl Columns {
         })
     }
 
+    /// Returns whether the key is a single integer that the database generates.
+    pub(super) fn has_counted_key(&self, row: &UntypedRow) -> bool {
+        let &[key] = self.key.as_slice() else { return false };
+        (self.is_auto_increment || self.generated.contains(&key)) && integer(&row.get(key)).is_some()
+    }
+
     /// Returns whether an integer key that the application assigns has a placeholder. SQLite would invent a value.
     pub(super) fn has_borrowed_key(&self, row: &UntypedRow) -> bool {
         let &[key] = self.key.as_slice() else { return false };

@@ -1,6 +1,6 @@
 //! The name of an entity's table, and the facts about it that only the database's catalogue has.
 
-use sea_orm::{ConnectionTrait, DbBackend, DbErr, EntityName, sea_query::Expr};
+use sea_orm::{ConnectionTrait, DbBackend, DbErr, EntityName, Statement, sea_query::Expr};
 
 use super::Dialect;
 
@@ -45,6 +45,39 @@ impl TableId {
             ),
         };
         Ok(db.query_one_raw(statement).await?.is_some())
+    }
+
+    /// Returns whether the table can generate the key of a deleted row again.
+    ///
+    /// SQLite generates the highest key plus one, unless the table has a counter in `sqlite_sequence`. The first insert
+    /// into a table with `AUTOINCREMENT` creates that counter. The other databases always store one.
+    pub(crate) async fn reuses_keys(&self, db: &impl ConnectionTrait) -> Result<bool, DbErr> {
+        // A key is the rowid if it needs no index. An unqualified name is first looked up in `temp`, which is number 1.
+        const FIND: &str = "
+            SELECT d.name,
+              c.pk > 0 AND NOT EXISTS (SELECT 1 FROM pragma_index_list($1, d.name) WHERE origin = 'pk'),
+              EXISTS (SELECT 1 FROM pragma_table_info('sqlite_sequence', d.name))
+            FROM pragma_database_list d CROSS JOIN pragma_table_info($1, d.name) c
+            WHERE d.name = COALESCE($2, d.name) COLLATE NOCASE ORDER BY d.seq <> 1, d.seq, c.pk DESC LIMIT 1";
+        if db.get_database_backend() != DbBackend::Sqlite {
+            return Ok(false);
+        }
+        let dialect = Dialect::Sqlite;
+        let find = dialect.statement(FIND, [self.name.into(), self.schema.clone().into()]);
+        let Some(row) = db.query_one_raw(find).await? else { return Ok(false) };
+        let is_rowid: bool = row.try_get_by_index(1)?;
+        let has_counters: bool = row.try_get_by_index(2)?;
+        if !is_rowid || !has_counters {
+            return Ok(is_rowid);
+        }
+        let schema = dialect.quote(&row.try_get_by_index::<String>(0)?);
+        let sql = format!(
+            "SELECT 1 FROM {schema}.{}
+             WHERE NOT EXISTS (SELECT 1 FROM {schema}.sqlite_sequence WHERE name = ? COLLATE NOCASE) LIMIT 1",
+            dialect.quote(self.name)
+        );
+        let lacks_counter = Statement::from_sql_and_values(DbBackend::Sqlite, sql, [self.name.into()]);
+        Ok(db.query_one_raw(lacks_counter).await?.is_some())
     }
 
     /// Returns an entry for a `RETURNING` clause, which is true if a trigger may have effects that the clause omits.

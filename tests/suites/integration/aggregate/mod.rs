@@ -36,6 +36,7 @@ mod reading;
 mod relations;
 mod reparenting;
 mod retry;
+mod reused_keys;
 mod rollback;
 mod root_reuse;
 mod round_trips;
