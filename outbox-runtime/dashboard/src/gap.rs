@@ -21,7 +21,7 @@ use uuid::Uuid;
 use super::{
     consumers,
     html::{number, parked_event_url},
-    page::{Context, PageError, PageResult, chain},
+    page::{Context, PageError, PageResult},
 };
 
 /// Must be shorter than the timeout of a request.
@@ -148,8 +148,7 @@ pub(super) async fn replay(
         Ok(outcome) if !outcome.held.is_empty() => (Some(outcome.sent), "The others have not been published yet."),
         Ok(outcome) => (Some(outcome.sent), ""),
         Err(error) => {
-            // The error can quote stored data, so only the log has it.
-            tracing::warn!(error = chain(&error), "replay failed");
+            tracing::warn!(error = admin::unstable::logged_error(&error), "replay failed");
             (None, "The replay failed. The server's log has the details.")
         }
     };

@@ -160,8 +160,7 @@ pub(super) enum PageError {
 
 impl PageError {
     fn unavailable(error: &(dyn Error + 'static)) -> Self {
-        // The causes can quote stored data, so only the log has them.
-        tracing::warn!(error = chain(error), "dashboard request failed");
+        tracing::warn!(error = admin::unstable::logged_error(error), "dashboard request failed");
         Self::Unavailable(error.to_string())
     }
 

@@ -17,7 +17,7 @@ use tokio::{sync::Semaphore, time::timeout};
 use super::{
     database::Database,
     html::{badge, duration, number, table},
-    page::{chain, document},
+    page::document,
 };
 
 const REFRESH_SECONDS: u8 = 30;
@@ -75,8 +75,8 @@ async fn check(shards: Arc<Shards>, database: Arc<Database>) -> Markup {
     match timeout(CHECK_TIMEOUT, summarize(&db)).await {
         Ok(Ok(cells)) => cells,
         Ok(Err(error)) => {
-            // The causes can quote stored data, so only the log has them.
-            tracing::warn!(database = database.name(), error = chain(&error), "dashboard request failed");
+            let logged = admin::unstable::logged_error(&error);
+            tracing::warn!(database = database.name(), error = logged, "dashboard request failed");
             unavailable(&error.to_string())
         }
         Err(_) => unavailable(&format!("no response within {CHECK_TIMEOUT:?}")),

@@ -1,12 +1,12 @@
 //! Errors from database operations and transactions.
 
-use std::{error::Error, sync::Arc};
+use std::{error::Error, iter::successors, sync::Arc};
 
-use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
+use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr, RuntimeErr, SqlxError};
 
 use super::classify::{
-    is_connection_lost, is_permission_denied, is_prepared_statement_conflict, is_rolled_back,
-    is_startup_parameter_refused, is_transient, may_lack_producer_id,
+    database_error, is_connection_lost, is_invalid_data, is_permission_denied, is_prepared_statement_conflict,
+    is_raised_by_trigger, is_rolled_back, is_startup_parameter_refused, is_transient, may_lack_producer_id,
 };
 use crate::event::{BoxError, chain, strip_value};
 
@@ -31,6 +31,24 @@ pub(crate) fn setup_hint(error: &DbErr) -> &'static str {
     } else {
         ""
     }
+}
+
+/// Formats an error and its sources for the log. If the message of a database or of a column's decoder may quote a
+/// value, returns only the kind of that error.
+pub fn logged_error(error: &(dyn Error + 'static)) -> String {
+    let mut causes = successors(Some(error), |&cause| cause.source());
+    causes.find_map(|cause| describe_without_values(cause.downcast_ref()?)).unwrap_or_else(|| chain(error))
+}
+
+/// Returns `None` if the message of `error` quotes no value.
+fn describe_without_values(error: &DbErr) -> Option<String> {
+    if let Some(found) = database_error(error).filter(|_| is_invalid_data(error) || is_raised_by_trigger(error)) {
+        let constraint = found.constraint().map(|name| format!(" in `{name}`")).unwrap_or_default();
+        return Some(format!("database error {} ({:?}){constraint}", found.code().unwrap_or_default(), found.kind()));
+    }
+    let DbErr::Query(RuntimeErr::SqlxError(source)) = error else { return None };
+    let SqlxError::ColumnDecode { index, .. } = &**source else { return None };
+    Some(format!("column {index} does not decode"))
 }
 
 /// An error reading or writing the outbox or inbox tables.

@@ -50,6 +50,7 @@ use crate::{
             instances::ConsumerState,
             record::{BEGINNING, Record},
             registry::Entry,
+            states::Refusal,
         },
         outbox::subscriptions,
         stats::database,
@@ -186,6 +187,8 @@ pub(crate) struct TurnState {
     confirmed: Option<Entry>,
     /// When a reset for this version may be attempted again after a refusal.
     pub(crate) refused_until: Option<Instant>,
+    /// Whether that refusal is an error of the reset, which may quote the application's rows.
+    has_failed_reset: bool,
     checks: StandbyChecks,
     pub(crate) upkeep: Upkeep,
 }
@@ -391,7 +394,7 @@ impl<'a> Lifecycle<'a> {
         &self,
         action: Action,
         reader: &mut Reader<'_>,
-        TurnState { facts, upkeep, refused_until, checks, .. }: &mut TurnState,
+        TurnState { facts, upkeep, refused_until, has_failed_reset, checks, .. }: &mut TurnState,
         Loaded { entry, halt, logs }: &mut Loaded,
     ) -> Result<ControlFlow<()>, TurnError> {
         let instance @ Instance { name, db, config, store, status, presence, shutdown, .. } = self.instance;
@@ -415,6 +418,7 @@ impl<'a> Lifecycle<'a> {
                 let refusal = rebuild::run(self.processor, self.findings.feed.as_ref(), entry).await?;
                 if let Some(refusal) = refusal.filter(|_| config.version() > entry.record.projection.version()) {
                     status.set_refusal(Some(refusal.to_string()));
+                    *has_failed_reset = matches!(refusal, Refusal::Reset(_));
                     // The attempt may have deleted a large inbox before it was rolled back.
                     *refused_until = Some(Instant::now() + presence.reset_window().max(began.elapsed() * 20));
                 }
@@ -437,6 +441,9 @@ impl<'a> Lifecycle<'a> {
             }
             Action::Disconnect => timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await.unwrap_or_default(),
             Action::Report(state) => match instance.version_problem(&entry.record) {
+                Some(_) if *has_failed_reset && config.version() > entry.record.projection.version() => {
+                    status.set_other_version("the reset for this version has failed; `outbox doctor` shows the error");
+                }
                 Some(problem) => status.set_other_version(&problem),
                 None => status.set_state(state, entry),
             },
