@@ -39,7 +39,7 @@ pub(crate) use deadline::{with_deadlines, without_deadlines};
 pub(crate) use dedicated::RelayPool;
 pub(crate) use dialect::Dialect;
 pub(crate) use error::{POOL_FUNCTION_HINT, setup_hint, wrap_in_db_err};
-pub use error::{StoreError, TxError};
+pub use error::{StoreError, TxError, logged_error};
 pub(crate) use params::{Insert, Params};
 pub use pooler::is_behind_pooler;
 pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare, is_blocked_by_handler};

@@ -26,7 +26,7 @@ pub use super::{
     subscriptions::{retire_feed, retire_relay, subscriptions, unsubscribe},
 };
 pub use crate::{
-    db::is_behind_pooler,
+    db::{is_behind_pooler, logged_error},
     event::headers::{MISSED_HEADER, tenant_of, tenant_prefix},
     settings::parse_duration,
     store::{

@@ -10,7 +10,7 @@ use sea_orm::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    failure::{Failure, redacted_cause},
+    failure::Failure,
     hook::PageHook,
     keyset::Keyset,
     report::{ModifyEachError, Page, Progress, Rejection},
@@ -276,9 +276,9 @@ impl<'a, A: Aggregate> ModifyEach<'a, A> {
     }
 
     fn report(&self, page: Page<KeyOf<A>>, progress: &mut Progress<KeyOf<A>>) {
-        for Rejection { key, error } in &page.rejections {
-            let cause = redacted_cause(&**error);
-            tracing::warn!(aggregate = A::NAME, ?key, %error, cause, "row rejected in `modify_each`; continuing");
+        // The errors are omitted, because they can quote the row's values.
+        for Rejection { key, .. } in &page.rejections {
+            tracing::warn!(aggregate = A::NAME, ?key, "row rejected in `modify_each`; continuing");
         }
         progress.record(page);
         if let Some(callback) = &self.on_progress {

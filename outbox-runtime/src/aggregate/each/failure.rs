@@ -6,12 +6,11 @@ use sea_orm::DbErr;
 
 use crate::{
     aggregate::{
-        error::{LoadError, SaveError, find_cause},
+        error::{LoadError, SaveError},
         root::Aggregate,
         transact::FromTxError,
     },
     db::{TxError, database_error, is_invalid_data, is_outage, is_raised_by_trigger, setup_hint},
-    telemetry::chain,
 };
 
 /// The reason a page did not commit.
@@ -68,32 +67,4 @@ fn is_caused_by_row(error: &DbErr) -> bool {
     }
     // The remaining errors of the client come from decoding a row or from an entity's hook.
     database_error(error).is_none() || is_invalid_data(error) || is_raised_by_trigger(error)
-}
-
-/// Describes the source of a rejection for the log. Omits the messages of databases and decoders, which quote values.
-pub(super) fn redacted_cause(error: &(dyn Error + 'static)) -> Option<String> {
-    let Some(source) = find_cause::<DbErr>(error) else {
-        return error.downcast_ref::<SaveError>()?.source().map(chain);
-    };
-    Some(match (database_error(source), source) {
-        (Some(found), _) => {
-            let constraint = found.constraint().map(|name| format!(" in `{name}`")).unwrap_or_default();
-            format!("database error {} ({:?}){constraint}", found.code().unwrap_or_default(), found.kind())
-        }
-        (None, DbErr::Query(_) | DbErr::Type(_) | DbErr::Json(_) | DbErr::TryIntoErr { .. }) => {
-            "a column does not decode".to_owned()
-        }
-        (None, _) => "the entity or one of its hooks returned an error".to_owned(),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn logged_cause_quotes_no_value() {
-        let error = LoadError::Db { aggregate: "order", source: DbErr::Type("unknown variant `Ada`".into()) };
-        assert_eq!(redacted_cause(&error).as_deref(), Some("a column does not decode"));
-    }
 }

@@ -13,7 +13,7 @@ pub struct Progress<K> {
     pub accepted: u64,
     /// The number of rejected rows.
     pub rejected: u64,
-    /// The first 100 rejected rows. Every rejection is also logged, and listed in its [`Page`].
+    /// The first 100 rejected rows. Every rejection is listed in its [`Page`], and its key is logged.
     pub rejections: Vec<Rejection<K>>,
     /// The key to [resume after](crate::aggregate::ModifyEach::resume_after): that of the last committed page, or else
     /// the one with which the call started.

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
     backoff::RetryPolicy,
-    db::StoreError,
+    db::{StoreError, logged_error},
     event::FOREIGN_PRODUCER,
     store::{
         inbox::{
@@ -24,7 +24,7 @@ use crate::{
         },
         parked::redacted_error,
     },
-    telemetry::{Health, chain, metrics},
+    telemetry::{Health, metrics},
     transport::Lag,
 };
 
@@ -593,7 +593,7 @@ impl StatusReporter {
         self.status.send_modify(|status| status.write_errors += 1);
         self.record_error("the database rejected a write for an event; the log has the details");
         metrics::count(&self.database(), metrics::CONSUMER_WRITE_ERRORS, &[("consumer", self.consumer())], 1);
-        let error = chain(error);
+        let error = logged_error(error);
         tracing::error!(
             consumer = &*self.consumer,
             ordering_key,

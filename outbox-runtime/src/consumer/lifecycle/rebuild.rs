@@ -64,7 +64,9 @@ pub(crate) fn run<'a>(
             // This precedes the end of the protection, so that no other instance serves the request without it.
             store.registry.update(db, &|stored| stored.record.projection.refuse_request(request.id, refusal)).await?;
             let error = format!("the requested rebuild was refused: {refusal}");
-            tracing::warn!(consumer = &**name, "{error}");
+            // The error of a reset may quote the application's rows, so only the requester receives it.
+            let logged = if matches!(refusal, Refusal::Reset(_)) { "the requested reset has failed" } else { &error };
+            tracing::warn!(consumer = &**name, "{logged}");
             processor.instance().status.record_error(&error);
         }
         *entry = store.registry.load(db).await?;

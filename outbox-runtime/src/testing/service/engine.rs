@@ -343,6 +343,7 @@ impl Engine {
                     }
                 }
             }
+            outbox.update_queues(&mut self.workers, &self.schedule, emitter.is_some()).await?;
         }
         Ok(())
     }

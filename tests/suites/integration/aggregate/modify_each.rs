@@ -6,7 +6,8 @@ use std::{
 };
 
 use outbox_runtime::{
-    TxError,
+    StoreError, TxError,
+    admin::unstable::logged_error,
     aggregate::{LoadError, ModifyEach, ModifyEachError, Page, Progress, SaveError, find_cause},
     prelude::*,
     testing::fault::{Fault, FaultPoint, arm},
@@ -28,7 +29,7 @@ use sea_orm::{
 };
 use tokio::sync::Notify;
 
-use super::in_tx;
+use super::{in_tx, pending_events::LogBuffer};
 use crate::aggregate::fixtures::guarded::{
     Guarded as _,
     plain::{self, Plain},
@@ -84,6 +85,29 @@ fn halted_at(error: &ModifyEachError<i64>) -> Option<i64> {
     let ModifyEachError::Stopped { progress, .. } = error else { panic!("{error:?}") };
     assert_eq!(progress.rejected, 0);
     progress.last_key
+}
+
+#[databases(sqlite)]
+async fn log_has_only_the_key_of_a_rejected_row(db: TestDb) {
+    insert_tallies(&db, 1).await;
+    let logs = LogBuffer::default();
+    let writer = logs.clone();
+    let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
+    let _guard = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
+    let reject = |_: &mut Tally| Err::<(), _>(anyhow::anyhow!("invalid address ada@example.com"));
+    let progress = Tally::modify_each(&db.conn, tally::Entity::find(), reject).await.unwrap();
+    assert_eq!(progress.rejections[0].error.to_string(), "invalid address ada@example.com");
+    let output = logs.take();
+    assert!(output.contains("key=1") && !output.contains("ada@"), "{output}");
+}
+
+#[databases(postgres, mariadb)]
+async fn logged_database_error_quotes_no_value(db: TestDb) {
+    db.run("CREATE TABLE ages (age integer)").await;
+    let source = db.conn.execute_unprepared("INSERT INTO ages VALUES ('ada@example.com')").await.unwrap_err();
+    assert!(source.to_string().contains("ada@"), "{source}");
+    let logged = logged_error(&StoreError::from(source));
+    assert!(logged.starts_with("database error ") && !logged.contains("ada@"), "{logged}");
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -105,7 +105,7 @@ async fn hook_error_rolls_back_save_and_keeps_events(db: TestDb) {
 
 /// Collects log output in memory.
 #[derive(Clone, Default)]
-struct LogBuffer(Arc<Mutex<Vec<u8>>>);
+pub(super) struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
 impl io::Write for LogBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -118,7 +118,7 @@ impl io::Write for LogBuffer {
 }
 
 impl LogBuffer {
-    fn take(&self) -> String {
+    pub(super) fn take(&self) -> String {
         String::from_utf8(std::mem::take(&mut self.0.lock().unwrap())).unwrap()
     }
 }
