@@ -310,13 +310,9 @@ async fn rebuild(
 
 async fn attempts(db: &DatabaseConnection, name: &str, event_id: Uuid, reveal: bool) -> Result<Output, CliError> {
     let name = names::check_consumer(db, name).await?;
-    let mut attempts = admin::unstable::attempts(db, &name, event_id).await?;
-    if !reveal {
-        for attempt in &mut attempts {
-            attempt.error = admin::unstable::redacted_error(Some(&attempt.event_type), &attempt.error);
-        }
-    }
-    Ok(history(attempts))
+    history(&admin::unstable::attempts(db, &name, event_id).await?, &|attempt| {
+        Ok(if reveal { attempt.error.text().to_owned() } else { attempt.error.redacted(Some(&attempt.event_type)) })
+    })
 }
 
 async fn documents(db: &DatabaseConnection, name: &str, limit: u32, reveal: bool) -> Result<Output, CliError> {
@@ -326,7 +322,7 @@ async fn documents(db: &DatabaseConnection, name: &str, limit: u32, reveal: bool
     for admin::unstable::FailingDocument { id, attempts, error, .. } in
         admin::unstable::failing_documents(db, &name, limit).await?
     {
-        let error = if reveal { error } else { admin::unstable::redacted_error(None, &error) };
+        let error = if reveal { error.text().to_owned() } else { error.redacted(None) };
         entries.push(json!({ "id": id, "attempts": attempts, "error": error }));
         rows.push(vec![id, attempts.to_string(), error]);
     }
@@ -335,20 +331,24 @@ async fn documents(db: &DatabaseConnection, name: &str, limit: u32, reveal: bool
     Ok(Output::new(text, entries.into()))
 }
 
-/// Renders failed attempts. The caller must have redacted their errors.
-pub(super) fn history(attempts: Vec<admin::unstable::Attempt>) -> Output {
+/// Renders failed attempts. `visible_error` returns the form of an attempt's error to print.
+pub(super) fn history(
+    attempts: &[admin::unstable::Attempt],
+    visible_error: &dyn Fn(&admin::unstable::Attempt) -> Result<String, CliError>,
+) -> Result<Output, CliError> {
     let mut rows = Vec::new();
     let mut entries = Vec::new();
-    for admin::unstable::Attempt { number, at, instance_id, label, error, .. } in attempts {
+    for attempt @ admin::unstable::Attempt { number, at, instance_id, label, .. } in attempts {
+        let error = visible_error(attempt)?;
         entries.push(json!({ "number": number, "at": at, "instance_id": instance_id, "label": label, "error": error }));
-        rows.push(vec![number.to_string(), format_time(at), instance_name(instance_id, label.as_deref()), error]);
+        rows.push(vec![number.to_string(), format_time(*at), instance_name(*instance_id, label.as_deref()), error]);
     }
     let text = if rows.is_empty() {
         "No failed attempts are recorded. They are kept for up to seven days.".to_owned()
     } else {
         table(&["ATTEMPT", "TIME", "INSTANCE", "ERROR"], rows)
     };
-    Output::new(text, entries.into())
+    Ok(Output::new(text, entries.into()))
 }
 
 /// Appends the end of the ID to the label, because several instances can run on one host.

@@ -9,7 +9,7 @@ use outbox_runtime::{
         Consumption, DecodeReport, Schema, check_events,
         repair::Target,
         unstable::{
-            MISSED_HEADER, consumptions,
+            MISSED_HEADER, StoredError, consumptions,
             events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
             installed_schemas, redacted_error, tenant_of,
         },
@@ -153,8 +153,8 @@ pub(super) async fn run(
         }
         EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
             Some((mut event, stored)) => {
-                event.error =
-                    event.error.as_deref().map(|error| visible_error(&event.event_type, error, display)).transpose()?;
+                let error = event.error.as_deref().map(StoredError::without_kind);
+                event.error = error.map(|error| visible_error(&event.event_type, &error, display)).transpose()?;
                 let superseded_in = superseding_consumers(db, &event, &stored).await?;
                 show(&event, &stored, &superseded_in, display)
             }

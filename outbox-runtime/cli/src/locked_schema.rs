@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use jsonschema::Validator;
 use outbox_runtime::{
-    admin::unstable::redacted_error,
+    admin::unstable::StoredError,
     event::{EventDescriptor, redacted, redacted_by_schema},
 };
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -90,18 +90,18 @@ pub(super) fn visible_payload(
 }
 
 /// Returns the form of an event's stored error to print. It is hidden if it may quote a value that is hidden.
-pub(super) fn visible_error(event_type: &str, error: &str, display: &DisplayArgs) -> Result<String, CliError> {
+pub(super) fn visible_error(event_type: &str, error: &StoredError, display: &DisplayArgs) -> Result<String, CliError> {
     if display.reveal {
-        return Ok(error.to_owned());
+        return Ok(error.text().to_owned());
     }
     let versions = locked_versions(event_type, display)?;
     let is_locked = !versions.is_empty() && versions.values().all(|locked| locked.redaction.is_some());
     Ok(if has_rules(&versions) {
-        redacted_error(None, error)
+        error.redacted(None)
     } else if is_locked && EventDescriptor::find(event_type).is_none() {
-        error.to_owned()
+        error.text().to_owned()
     } else {
-        redacted_error(Some(event_type), error)
+        error.redacted(Some(event_type))
     })
 }
 

@@ -13,7 +13,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError,
         repair::{self, Audit, Change, EventRepair, ParkedEvent, Reason, RepairFilter, Replacement, Target},
-        unstable::{ParkedCount, redacted_error, shell_word, tenant_of},
+        unstable::{ParkedCount, StoredError, shell_word, tenant_of},
     },
     event::{Erased, EventDescriptor, Payload as _},
 };
@@ -318,14 +318,11 @@ fn describe_parked(consumer: &str, parked: &[ParkedCount], subcommand: &str) -> 
     format!("Consumer `{name}` has {events}; run `outbox parked {subcommand} --consumer {quoted}`.")
 }
 
-/// Redacts errors, each paired with its event type. Returns whether any was hidden.
-fn redact_errors<'a>(errors: impl Iterator<Item = (&'a str, &'a mut Option<String>)>) -> bool {
-    let mut is_hidden = false;
-    for (event_type, error) in errors {
-        let visible = error.as_deref().map(|error| redacted_error(Some(event_type), error));
-        is_hidden |= visible != *error;
-        *error = visible;
-    }
+/// Replaces `shown` with the redacted form of `stored`. Returns whether that hides the error.
+fn redact_error(shown: &mut Option<String>, stored: Option<&StoredError>, event_type: &str) -> bool {
+    let visible = stored.map(|error| error.redacted(Some(event_type)));
+    let is_hidden = visible != *shown;
+    *shown = visible;
     is_hidden
 }
 
@@ -337,7 +334,10 @@ async fn groups(
     reveal: bool,
 ) -> Result<Output, CliError> {
     let mut groups = repair::groups(db, target, filter, limit).await?;
-    let is_hidden = !reveal && redact_errors(groups.iter_mut().map(|group| (&*group.event_type, &mut group.error)));
+    let mut is_hidden = false;
+    for group in groups.iter_mut().filter(|_| !reveal) {
+        is_hidden |= redact_error(&mut group.error, group.stored_error.as_ref(), &group.event_type);
+    }
     if groups.is_empty() {
         return nothing_found(db, target, filter, "groups").await;
     }
@@ -379,7 +379,10 @@ async fn list(
     reveal: bool,
 ) -> Result<Output, CliError> {
     let mut events = repair::search(db, target, filter, page.after, page.limit).await?;
-    let is_hidden = !reveal && redact_errors(events.iter_mut().map(|event| (&*event.event_type, &mut event.error)));
+    let mut is_hidden = false;
+    for event in events.iter_mut().filter(|_| !reveal) {
+        is_hidden |= redact_error(&mut event.error, event.stored_error.as_ref(), &event.event_type);
+    }
     let Some(last) = events.last() else { return nothing_found(db, target, filter, "list").await };
     let rows = events.iter().map(|event| {
         vec![
@@ -409,7 +412,8 @@ async fn show(
     display: &DisplayArgs,
 ) -> Result<Output, CliError> {
     let mut event = find(db, target, event_id).await?;
-    let error = event.error.as_deref().map(|error| locked_schema::visible_error(&event.event_type, error, display));
+    let error =
+        event.stored_error.as_ref().map(|error| locked_schema::visible_error(&event.event_type, error, display));
     event.error = error.transpose()?;
     let envelope = repair::envelope(db, target, event_id).await?;
     let headers = json!(envelope.as_ref().filter(|_| target != Target::Outbox).map(|found| &found.context.headers));
@@ -437,11 +441,10 @@ async fn show(
     );
     let mut history = Value::Null;
     if let Target::Consumer(name) = target {
-        let mut attempts = admin::unstable::attempts(db, name, event_id).await?;
-        for attempt in &mut attempts {
-            attempt.error = locked_schema::visible_error(&attempt.event_type, &attempt.error, display)?;
-        }
-        let output = consumers::history(attempts);
+        let attempts = admin::unstable::attempts(db, name, event_id).await?;
+        let output = consumers::history(&attempts, &|attempt| {
+            locked_schema::visible_error(&attempt.event_type, &attempt.error, display)
+        })?;
         let _ = write!(text, "\n\n{}", output.text);
         history = output.json;
     }

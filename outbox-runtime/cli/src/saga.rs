@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use outbox_runtime::{
     admin::{
         sagas::{self, BufferedEvent, SagaFilter, SagaInstance, SagaSummary},
-        unstable::{redacted_error, shell_word},
+        unstable::shell_word,
     },
     saga::{Phase, Repair},
 };
@@ -163,7 +163,7 @@ async fn find(db: &DatabaseConnection, InstanceArgs { name, key }: &InstanceArgs
 async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> Result<Output, CliError> {
     let mut instances = sagas::list(db, filter, limit).await?;
     for instance in &mut instances {
-        instance.stuck_reason = instance.stuck_reason.as_deref().map(|reason| visible_reason(reason, false));
+        instance.stuck_reason = instance.stored_reason.as_ref().map(|reason| reason.redacted(None));
     }
     let Some(last) = instances.last() else {
         // A misspelt name must not look like a saga without problems.
@@ -220,22 +220,15 @@ fn buffered(events: &[BufferedEvent]) -> Output {
     Output::new(table(&["SAGA", "KEY", "EVENT", "TYPE", "DEADLINE", "ERROR"], rows), json.collect())
 }
 
-/// Hides the error of a saga's own code, which may quote its state.
-fn visible_reason(reason: &str, reveal: bool) -> String {
-    const PREFIX: &str = "cannot process the deadline: ";
-    match reason.strip_prefix(PREFIX) {
-        Some(error) if !reveal => format!("{PREFIX}{}", redacted_error(None, error)),
-        _ => reason.to_owned(),
-    }
-}
-
 fn show(instance: &SagaInstance, display: &DisplayArgs) -> Result<Output, CliError> {
     let SagaInstance { name, key, progress, .. } = instance;
     let state = progress
         .state()
         .map(|state| locked_schema::visible_payload(&state.event_type, state.schema_version, &state.payload, display));
     let state = state.transpose()?;
-    let stuck_reason = progress.stuck_reason().map(|reason| visible_reason(reason, display.reveal));
+    let stuck_reason = progress
+        .stored_reason()
+        .map(|reason| if display.reveal { reason.text().to_owned() } else { reason.redacted(None) });
     let fields = [
         ("saga", Some(format!("{name} {key}"))),
         ("phase", Some(progress.phase().to_string())),

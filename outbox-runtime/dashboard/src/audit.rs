@@ -9,9 +9,8 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, badge, empty, event_count, event_url, short_id, table, time, url},
+    html::{PAGE_SIZE, badge, empty, event_count, event_url, message, short_id, table, time, url},
     page::{Context, PageError, PageResult},
-    payload::{Visibility, library_message},
 };
 
 const CHUNK_SIZE: u32 = 1_000;
@@ -24,8 +23,6 @@ pub(super) struct Cursor {
     /// Gives each skip its own row.
     #[serde(default)]
     unfold: bool,
-    #[serde(default)]
-    reveal: bool,
 }
 
 /// One entry, or adjacent skips with the same consumer, actor and reason.
@@ -97,10 +94,8 @@ fn page_url(before: Option<Uuid>, unfold: bool) -> String {
 
 pub(super) async fn show(
     Extension(context): Extension<Context>,
-    Query(Cursor { before, unfold, reveal }): Query<Cursor>,
+    Query(Cursor { before, unfold }): Query<Cursor>,
 ) -> PageResult {
-    let visibility = Visibility::new(&context, reveal, "audit errors")?;
-    let this_page = page_url(before, unfold);
     let (entries, next) = read(&context, before, unfold).await?;
     let rows = html! {
         @for row in &entries {
@@ -110,14 +105,13 @@ pub(super) async fn show(
                 td { (entry.actor) }
                 td { (badge("note", entry.kind.replace('_', " "))) }
                 td { (row.subject()) }
-                td { (library_message(&context, &entry.reason, visibility)) }
+                td { (message(&entry.reason)) }
             }
         }
     };
     let body = html! {
         @if entries.is_empty() { (empty("No repairs yet", "Repairs from the dashboard, the command line and the API appear here.")) }
         @else { (table(&["Time", "Actor", "Action", "Subject", "Reason"], &rows)) }
-        @if context.access.may_reveal() && !entries.is_empty() { p { (visibility.link(&context, &this_page)) } }
         @if next.is_some() { p { a.button href=(page_url(next, unfold)) { "Next page" } } }
     };
     Ok(context.page("audit", "Audit log", &body))

@@ -12,14 +12,17 @@ use outbox_runtime::{
     admin::{
         self, Schema,
         repair::{self, Reason, Target},
-        unstable::events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
+        unstable::{
+            StoredError,
+            events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
+        },
     },
 };
 use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, event_url, parked_event_url, state_badge, tenant_suffix, time, url},
+    html::{PAGE_SIZE, empty, event_url, message, parked_event_url, state_badge, tenant_suffix, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     trail::{ORIGIN_HEADERS, Trail, event_table, origin},
@@ -235,9 +238,9 @@ pub(super) async fn show(
             dt { "State in the outbox" } dd { (state_badge(&event.state)) }
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } (tenant_suffix(&event.sequence_id, &event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
             dt { "Recorded" } dd { (time(event.recorded_at)) }
-            @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::event_error(&context, &event.event_type, error, visibility)) } }
+            @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::event_error(&context, &event.event_type, &StoredError::without_kind(error), visibility)) } }
             @if let Some(repair) = &stored.repair {
-                dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason, visibility)) }
+                dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (message(&repair.reason)) }
             }
             (origin(id, &stored.headers))
             @for (name, value) in stored.headers.as_object().into_iter().flatten().filter(|(name, _)| !ORIGIN_HEADERS.contains(&name.as_str())) {

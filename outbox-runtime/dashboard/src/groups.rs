@@ -188,8 +188,8 @@ fn section(
                 td {
                     (reason_badge(&event.reason)) " "
                     @if event.reason == Reason::Gap { (describe_gap(event)) }
-                    @else if let Some(error) = event.error.as_ref().filter(|_| context.access.may_reveal()) {
-                        samp { (visibility.error(&event.event_type, error).chars().take(200).collect::<String>()) }
+                    @else if let Some(error) = event.stored_error.as_ref().filter(|_| context.access.may_reveal()) {
+                        samp { (visibility.error(Some(&event.event_type), error).chars().take(200).collect::<String>()) }
                     }
                 }
                 td { (time(event.since)) }
@@ -231,7 +231,7 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visib
         article.card {
             h3 { (group.event_type) " " (reason_badge(&group.reason)) }
             p { a href=(href) { (event_count(total)) } " since " (time(group.since)) ". " (describe(&group.reason)) }
-            @if let Some(error) = &group.error {
+            @if let Some(error) = &group.stored_error {
                 p {
                     (payload::event_error(context, &group.event_type, error, visibility))
                     @if !context.access.may_reveal() { " Error group " code { (group.error_group) } }

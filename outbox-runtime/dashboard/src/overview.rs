@@ -22,7 +22,7 @@ use super::{
     consumers as health,
     html::{badge, duration, empty, event_count, message, number, parked_event_url, table, time, url},
     page::{Context, PageResult},
-    payload::{Visibility, library_message},
+    payload::{Visibility, condition},
 };
 
 const REFRESH_SECONDS: u8 = 5;
@@ -130,7 +130,7 @@ pub(super) async fn show(
                 tr {
                     td { (if finding.severity == Severity::Good { badge("good", "passed") } else { badge("note", "note") }) }
                     td { (finding.subject) }
-                    td { (library_message(&context, &finding.found, visibility)) @if !finding.remedy.is_empty() { p.muted { (message(&finding.remedy)) } } }
+                    td { (condition(&context, finding, visibility)) @if !finding.remedy.is_empty() { p.muted { (message(&finding.remedy)) } } }
                 }
             }
         }))
@@ -154,7 +154,7 @@ fn issue(context: &Context, finding: &Finding, visibility: Visibility) -> Markup
     };
     html! {
         div.notice.(tone) {
-            p { strong { (label) ": " } (library_message(context, &finding.found, visibility)) }
+            p { strong { (label) ": " } (condition(context, finding, visibility)) }
             p {
                 @if let Some((consumer, id)) = &finding.parked_event {
                     a href=(parked_event_url(consumer, *id)) { "Open the event" } " · "

@@ -71,7 +71,7 @@ fn explanation(context: &Context, event: &ParkedEvent, envelope: Option<&Envelop
             @if event.reason != Reason::Gap || event.missing_events() > 0 { (describe(&event.reason)) }
         }
         @if let Some(error) = decode_error { p { (message(&payload::describe(&error, Visibility::Redacted))) } }
-        @else if let Some(error) = &event.error { p { (payload::event_error(context, &event.event_type, error, visibility)) } }
+        @else if let Some(error) = &event.stored_error { p { (payload::event_error(context, &event.event_type, error, visibility)) } }
     }
 }
 

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use outbox_runtime::{
     Envelope,
-    admin::unstable::{catalogue, events::unparsed, redacted_error},
+    admin::unstable::{Finding, StoredError, catalogue, events::unparsed},
     event::{DecodeError, EventDescriptor, redacted},
 };
 use serde_json::Value;
@@ -36,9 +36,9 @@ impl Visibility {
         Ok(Self::Revealed)
     }
 
-    /// Returns the form of an event's error that a user with the reveal permission sees.
-    pub(super) fn error(self, event_type: &str, error: &str) -> String {
-        if self == Self::Revealed { error.to_owned() } else { redacted_error(Some(event_type), error) }
+    /// Returns the form of an error that a user with the reveal permission sees.
+    pub(super) fn error(self, event_type: Option<&str>, error: &StoredError) -> String {
+        if self == Self::Revealed { error.text().to_owned() } else { error.redacted(event_type) }
     }
 
     /// Renders the link that reveals the payloads on the page at `url`, if the user may follow it.
@@ -121,25 +121,24 @@ pub(super) fn stored_error(context: &Context, error: &str) -> Markup {
 }
 
 /// Renders the [`stored_error`] of an event. If it may quote redacted fields, it must be revealed like the payload.
-pub(super) fn event_error(context: &Context, event_type: &str, error: &str, visibility: Visibility) -> Markup {
-    stored_error(context, &visibility.error(event_type, error))
+pub(super) fn event_error(context: &Context, event_type: &str, error: &StoredError, visibility: Visibility) -> Markup {
+    stored_error(context, &visibility.error(Some(event_type), error))
 }
 
-/// Renders a library message. Any error that it quotes is a [`stored_error`] that must be revealed.
-pub(super) fn library_message(context: &Context, text: &str, visibility: Visibility) -> Markup {
-    const PRECEDE_AN_ERROR: [&str; 6] = [
-        "cannot publish:",
-        "lanes to others:",
-        "cannot be read:",
-        "not checked:",
-        "cannot process the deadline:",
-        "panicked",
-    ];
-    let end = PRECEDE_AN_ERROR.iter().filter_map(|words| Some(text.find(words)? + words.len())).min();
-    let (own, quoted) = end.and_then(|end| text.split_at_checked(end)).unwrap_or((text, ""));
-    let quoted = quoted.trim_start_matches([':', ' ']);
-    let shown = if visibility == Visibility::Revealed { quoted.to_owned() } else { redacted_error(None, quoted) };
-    html! { (message(own)) @if !quoted.is_empty() { " " (stored_error(context, &shown)) } }
+/// Renders why a saga is stuck. Only the library's own explanation is shown without being revealed.
+pub(super) fn stuck_reason(context: &Context, reason: &StoredError, visibility: Visibility) -> Markup {
+    if reason.redacted(None) == reason.text() {
+        message(reason.text())
+    } else {
+        stored_error(context, &visibility.error(None, reason))
+    }
+}
+
+/// Renders the condition that a check has found. Any error that it quotes is a [`stored_error`] that must be revealed.
+pub(super) fn condition(context: &Context, finding: &Finding, visibility: Visibility) -> Markup {
+    let (own, quoted) = finding.split_error();
+    let shown = visibility.error(None, &StoredError::without_kind(quoted));
+    html! { (message(own)) @if !quoted.is_empty() { (stored_error(context, &shown)) } }
 }
 
 pub(super) fn json(value: &Value) -> Markup {

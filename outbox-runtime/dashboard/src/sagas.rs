@@ -17,7 +17,7 @@ use outbox_runtime::{
 use serde::Deserialize;
 
 use super::{
-    html::{PAGE_SIZE, badge, empty, submit, table, time, url},
+    html::{PAGE_SIZE, badge, empty, message, submit, table, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
 };
@@ -150,7 +150,6 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let visibility = Visibility::new(&context, *reveal, format_args!("{name}/{key}"))?;
     let instance = find(&context, name, key).await?;
     let progress = &instance.progress;
-    let text = |text: &str| payload::library_message(&context, text, visibility);
     let tenant = instance.headers.get(TENANT_HEADER).map_or("", String::as_str);
     let repairs: Vec<_> = REPAIRS.iter().filter(|(repair, ..)| progress.repair_obstacle(*repair).is_none()).collect();
     let body = html! {
@@ -159,7 +158,9 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
                 "A consumer will " (repair) " this saga shortly. " a href=(saga_url(name, key)) { "Refresh" }
             }
         }
-        @if let Some(reason) = progress.stuck_reason() { p.notice.problem { strong { "Stuck: " } (text(reason)) } }
+        @if let Some(reason) = progress.stored_reason() {
+            p.notice.problem { strong { "Stuck: " } (payload::stuck_reason(&context, reason, visibility)) }
+        }
         ol.steps aria-label="Steps" {
             @for step in progress.steps() {
                 li aria-current=[(step == progress.step() && !progress.phase().is_finished()).then_some("step")] { (step) }
@@ -167,7 +168,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
         }
         dl {
             dt { "Phase" } dd { (phase_badge(progress.phase(), progress.stuck_reason().is_some())) }
-            @if let Some(cause) = progress.cause() { dt { "Cause" } dd { (text(&cause.to_string())) } }
+            @if let Some(cause) = progress.cause() { dt { "Cause" } dd { (message(&cause.to_string())) } }
             dt { "Started" } dd { (time(instance.started_at)) }
             @if let Some(deadline) = instance.deadline { dt { "Deadline" } dd { (time(deadline)) } }
             dt { "Commands" }
@@ -176,7 +177,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
         h2 { "History" @if progress.state().is_none() { (visibility.link(&context, &saga_url(name, key))) } }
         (table(&["Time", "Phase", "Step", "Change"], &html! {
             @for entry in progress.history() {
-                tr { td { (time(entry.at)) } td { (entry.phase) } td { (entry.step) } td { (text(&entry.description())) } }
+                tr { td { (time(entry.at)) } td { (entry.phase) } td { (entry.step) } td { (message(&entry.description())) } }
             }
         }))
         @if let Some(state) = progress.state() {

@@ -11,19 +11,16 @@ use super::{error::AdminError, repair::Audit};
 use crate::{
     backoff::Backoff,
     db::{ConnectionRef, Dialect, StoreError, TxError, begin, is_outage, is_transient, read_committed},
-    store::{
-        inbox::{
-            Inbox,
-            erasure::Omission,
-            halts::{self, Halt},
-            lookup,
-            record::{ConsumerProgress, RebuildRequest, Record, Stage},
-            registry::{self, Entry, Registry},
-            repair::audit_statement,
-            states::{Kind, Refusal},
-            versions::Fleet,
-        },
-        parked::redacted_error,
+    store::inbox::{
+        Inbox,
+        erasure::Omission,
+        halts::{self, Halt},
+        lookup,
+        record::{ConsumerProgress, RebuildRequest, Record, Stage},
+        registry::{self, Entry, Registry},
+        repair::audit_statement,
+        states::{Kind, Refusal},
+        versions::Fleet,
     },
     telemetry::quiet,
 };
@@ -357,7 +354,7 @@ impl<'a> Watch<'a> {
 
 async fn halted(db: &DatabaseConnection, store: &Inbox, halt: &Halt) -> Result<RebuildError, StoreError> {
     let problem = match &halt.last_error {
-        Some(error) => redacted_error(halt.event_type.as_deref(), error),
+        Some(error) => error.redacted(halt.event_type.as_deref()),
         None => format!("it is parked as `{}`", halt.reason.as_str()),
     };
     let problem = match store.erasures.omissions(db).await?.last() {

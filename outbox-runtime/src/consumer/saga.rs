@@ -41,8 +41,8 @@ use crate::{
     clock,
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
-        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, ExternalStep,
-        HeaderBuilder, Headers, MAX_AGGREGATE_ID, TENANT_HEADER, local, with_tenant_prefix,
+        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, ErrorKind, ExternalStep,
+        HeaderBuilder, Headers, MAX_AGGREGATE_ID, StoredError, TENANT_HEADER, local, with_tenant_prefix,
     },
     notify::signal,
     saga::{
@@ -56,7 +56,6 @@ use crate::{
             sagas::{Registration, SagaInstance, Sagas},
         },
         outbox::append::{NewEvent, append},
-        parked::redacted_error,
     },
     telemetry::{chain, metrics, propagation, quiet, shell_word},
 };
@@ -508,7 +507,8 @@ impl SagaRunner {
     ) -> Result<Option<i64>, DbErr> {
         let Transition { progress, message, timeout } = transition;
         self.store.update(tx, key, &progress, &headers, timeout).await?;
-        if let Some(reason) = progress.stuck_reason() {
+        if let Some(reason) = progress.stored_reason() {
+            let reason = reason.redacted(None);
             let consumer = &*self.consumer;
             let saga = self.saga.name();
             tracing::error!(consumer, saga, key, reason, "saga is stuck; inspect it with `outbox saga show NAME KEY`");
@@ -574,15 +574,14 @@ impl SagaRunner {
                 Ok(Deadline::NotDue) => continue,
                 Ok(Deadline::Failed(reason)) => Some(reason),
                 Err(error) if is_temporary(db, &error) => return Err(error),
-                Err(error) => Some(chain(&error)),
+                Err(error) => Some(StoredError::new(ErrorKind::Database, &chain(&error))),
             };
             // The problem may affect only this instance, which must not stay at the front of the queue.
             if let Some(reason) = reason {
                 let consumer = &*self.consumer;
                 let saga = self.saga.name();
-                let error = redacted_error(None, &reason);
+                let error = reason.redacted(None);
                 tracing::warn!(consumer, saga, key, error, "cannot process saga deadline; postponing it");
-                let reason = format!("cannot process the deadline: {}", reason.replace('\0', "\u{fffd}"));
                 match timer {
                     Timer::Instance => self.store.postpone(db, &key, &reason, self.upgrade_retry_interval).await?,
                     // The full error may quote another event of the key, whose erasure would not find it.
@@ -647,7 +646,7 @@ impl SagaRunner {
         let parked = self.store.parked_events(tx, &self.consumer, types, BATCH + 1).await?;
         if parked.len() > usize::from(BATCH) {
             let reason = "too many events are parked to search them for this key; see `outbox parked list`";
-            return Ok(Some(Deadline::Failed(reason.to_owned())));
+            return Ok(Some(Deadline::explained(reason)));
         }
         let found = parked.iter().flatten().find(|event| !is_foreign(event, headers) && self.may_have_key(event, key));
         Ok(found.map(|event| Deadline::parked(event.context.event_id)))
@@ -687,7 +686,7 @@ impl SagaRunner {
             return Ok(Deadline::Failed(failure.describe()));
         }
         if let Some(error) = unreadable(&locked.events) {
-            return Ok(Deadline::Failed(error.to_string()));
+            return Ok(Deadline::explained(&error.to_string()));
         }
         self.commit_key(tx, key, locked).await?;
         Ok(Deadline::Handled)
@@ -726,12 +725,17 @@ enum Deadline {
     /// A reply or another instance came first.
     NotDue,
     /// The transition must wait, or this deployment cannot compute it, for the given reason.
-    Failed(String),
+    Failed(StoredError),
 }
 
 impl Deadline {
+    /// `reason` must quote no state or payload.
+    fn explained(reason: &str) -> Self {
+        Self::Failed(StoredError::new(ErrorKind::Library, reason))
+    }
+
     fn parked(event_id: Uuid) -> Self {
-        Self::Failed(format!(
+        Self::explained(&format!(
             "event {event_id} is parked and may belong to this saga instance; see `outbox parked list`"
         ))
     }

@@ -29,6 +29,8 @@ mod redact;
 mod revert;
 #[cfg(feature = "_schemas")]
 mod show;
+#[cfg(feature = "_database")]
+mod stored_error;
 mod upcaster;
 mod validate;
 
@@ -83,6 +85,11 @@ pub use redact::{redacted, redacted_by_schema};
 pub(crate) use revert::{INVALID_CHANGE, remove_name};
 #[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
+#[cfg(feature = "_database")]
+#[doc(hidden)]
+pub use stored_error::StoredError;
+#[cfg(feature = "_database")]
+pub(crate) use stored_error::{ErrorKind, error_group};
 pub(crate) use upcaster::ExternalStep;
 pub use upcaster::UpcasterError;
 #[doc(hidden)]

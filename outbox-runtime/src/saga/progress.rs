@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::event::{ERASED_TEXT, Envelope};
+use crate::event::{ERASED_TEXT, Envelope, ErrorKind, StoredError};
 
 /// The number of unhandled replies and unused events that an instance's history records.
 const MAX_UNHANDLED_ENTRIES: usize = 16;
@@ -232,7 +232,7 @@ pub struct Progress {
     pub(super) history: Vec<HistoryEntry>,
     /// Stored in its own column, which can be set even if the rest cannot be decoded.
     #[serde(skip)]
-    pub(crate) stuck_reason: Option<String>,
+    pub(crate) stuck_reason: Option<StoredError>,
     /// Whether this is a [placeholder](Self::placeholder).
     #[serde(skip)]
     pub(crate) is_corrupt: bool,
@@ -243,7 +243,7 @@ impl Progress {
     pub(crate) fn placeholder(phase: Phase, step: String) -> Self {
         let plan =
             vec![PlannedStep { name: step, kind: StepKind::Irreversible, is_wait: false, unrelated_reply: None }];
-        let stuck_reason = (!phase.is_finished()).then(|| CORRUPT.to_owned());
+        let stuck_reason = (!phase.is_finished()).then(|| StoredError::new(ErrorKind::Library, CORRUPT));
         Self { phase, stuck_reason, is_corrupt: true, ..Self::new(plan, None) }
     }
 
@@ -285,7 +285,13 @@ impl Progress {
 
     /// Returns why the saga instance cannot continue on its own, if it is stuck.
     pub fn stuck_reason(&self) -> Option<&str> {
-        self.stuck_reason.as_deref()
+        self.stuck_reason.as_ref().map(StoredError::text)
+    }
+
+    /// Returns the same reason with its kind, for the command line and the dashboard.
+    #[doc(hidden)]
+    pub fn stored_reason(&self) -> Option<&StoredError> {
+        self.stuck_reason.as_ref()
     }
 
     /// Returns why the saga instance is being, or has been, compensated.
@@ -355,10 +361,10 @@ impl Progress {
         }
     }
 
-    /// Makes the instance wait for a late reply or a repair.
+    /// Makes the instance wait for a late reply or a repair. `reason` must quote no state or payload.
     pub(super) fn mark_stuck(&mut self, reason: String, at: DateTime<Utc>) {
-        self.record(at, HistoryChange::Stuck(reason.clone()));
-        self.stuck_reason = Some(reason);
+        self.stuck_reason = Some(StoredError::new(ErrorKind::Library, &reason));
+        self.record(at, HistoryChange::Stuck(reason));
     }
 
     pub(super) fn discard_request(&mut self, at: DateTime<Utc>) {

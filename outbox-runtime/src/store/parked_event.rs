@@ -3,10 +3,13 @@
 use std::fmt;
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ColIdx, QueryResult, TryGetError};
+use sea_orm::{ColIdx, DbErr, QueryResult, TryGetError};
 use uuid::Uuid;
 
-use crate::db::{Column, FromRow};
+use crate::{
+    db::{Column, FromRow, Row as _},
+    event::StoredError,
+};
 
 /// Selects parked events. The default matches all of them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,8 +57,12 @@ pub struct Group {
     #[row("group_name")]
     pub error_group: String,
     /// The first 2,000 characters of one of the errors.
-    #[row("example")]
+    #[row(try_with = error_text)]
     pub error: Option<String>,
+    /// The same error with its kind, for the command line and the dashboard.
+    #[doc(hidden)]
+    #[row("last_error")]
+    pub stored_error: Option<StoredError>,
     /// When the oldest event was held or parked, by the database clock.
     #[row("oldest")]
     pub since: DateTime<Utc>,
@@ -92,8 +99,12 @@ pub struct ParkedEvent {
     #[row("attempt_count")]
     pub attempts: u32,
     /// The first 2,000 characters of the last error from publishing, decoding or handling the event.
-    #[row("last_error")]
+    #[row(try_with = error_text)]
     pub error: Option<String>,
+    /// The same error with its kind, for the command line and the dashboard.
+    #[doc(hidden)]
+    #[row("last_error")]
+    pub stored_error: Option<StoredError>,
     /// When the event was held or parked, by the database clock.
     pub since: DateTime<Utc>,
     /// The last sequence of the aggregate that the consumer has applied, if any. Always `None` for the outbox.
@@ -175,4 +186,15 @@ impl Column for Reason {
     fn read(row: &QueryResult, index: impl ColIdx) -> Result<Self, TryGetError> {
         Ok(Self::from_stored(&String::read(row, index)?))
     }
+}
+
+impl Column for StoredError {
+    fn read(row: &QueryResult, index: impl ColIdx) -> Result<Self, TryGetError> {
+        Ok(Self::decode(&String::read(row, index)?))
+    }
+}
+
+/// Reads the column `last_error` without its kind.
+pub(super) fn error_text(row: &QueryResult) -> Result<Option<String>, DbErr> {
+    Ok(row.get::<Option<StoredError>>("last_error")?.map(StoredError::into_text))
 }

@@ -1,18 +1,19 @@
 //! The statements of a test that runs a service step by step. They assume that no other process uses the tables.
 
 use chrono::{DateTime, Utc};
-use sea_orm::{DatabaseConnection, Value};
+use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
 use uuid::Uuid;
 
 use super::{
-    inbox::tables::Table,
+    inbox::{sagas::decode_reason, tables::Table},
     outbox::{
         completion::delete_by_id,
         route::{Route, rows_in_feed},
         timers::NOT_RECURRING,
     },
+    parked_event::error_text,
 };
-use crate::db::{Dialect, FromRow, StoreError, autocommit};
+use crate::db::{Dialect, FromRow, Row as _, StoreError, autocommit};
 
 /// A timer, a saga's deadline, or the next call for a document.
 #[derive(Debug, FromRow)]
@@ -22,9 +23,15 @@ pub(crate) struct Deadline {
     /// The aggregate's ID, the saga's key or the document's ID.
     pub(crate) subject: String,
     pub(crate) due_at: Option<DateTime<Utc>>,
+    #[row(try_with = deadline_error)]
     pub(crate) last_error: Option<String>,
     /// A timer's original due time, the time of a saga's first failure, or since when a document is stale.
     pub(crate) since: DateTime<Utc>,
+}
+
+/// The decoding of a saga's reason also accepts the errors of timers and documents.
+fn deadline_error(row: &QueryResult) -> Result<Option<String>, DbErr> {
+    Ok(row.get::<Option<String>>("last_error")?.map(|stored| decode_reason(&stored).into_text()))
 }
 
 #[derive(Clone, Debug, FromRow)]
@@ -37,6 +44,7 @@ pub(crate) struct Parked {
     pub(crate) reason: String,
     pub(crate) attempt_count: u32,
     pub(crate) retry_at: Option<DateTime<Utc>>,
+    #[row(try_with = error_text)]
     pub(crate) last_error: Option<String>,
     pub(crate) since: DateTime<Utc>,
     pub(crate) changed_at: DateTime<Utc>,

@@ -39,8 +39,8 @@ pub(super) fn add_outbox_advice(findings: &mut [Finding], status: &Status, input
 pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     let ConsumerHealth { name, instances, .. } = consumer;
     let mut findings = Vec::new();
-    let mut report = |severity, found: String, remedy: &str| {
-        findings.push(finding("consumer health", severity, format!("consumer `{name}` {found}"), remedy));
+    let describe = |severity, found: String, remedy: &str| {
+        finding("consumer health", severity, format!("consumer `{name}` {found}"), remedy)
     };
     let quoted = shell_word(name);
     let check_logs = "check its last error with `outbox consumers list`, and its logs";
@@ -49,25 +49,34 @@ pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         let severity = if stopped_for < HEARTBEAT_TIMEOUT { Severity::Note } else { Severity::Problem };
         let remedy =
             format!("start it. If it is no longer needed, run `outbox consumers remove {quoted} --reason TEXT`");
-        report(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
+        findings.push(describe(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy));
     }
     if let Some(paused_for) = consumer.paused_for {
         let remedy = format!("run `outbox consumers resume {quoted} --reason TEXT` before a broker's retention ends");
-        report(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy);
+        findings.push(describe(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy));
     }
     let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
     if let Some(problem) = started.find_map(|instance| instance.problem.as_ref()) {
         let ready = consumer.ready_instances();
         let total = instances.len();
-        let describe = |(age, error): &(Duration, String)| format!("; last error, {} s ago: {error}", age.as_secs());
-        let error = consumer.last_error.as_ref().map(describe).unwrap_or_default();
-        report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}{error}"), check_logs);
+        let found = format!("has {ready} of {total} instances ready: {problem}");
+        findings.push(match &consumer.last_error {
+            Some((age, error)) => {
+                let found = format!("{found}; last error, {} s ago", age.as_secs());
+                describe(Severity::Warning, found, check_logs).quoting(error)
+            }
+            None => describe(Severity::Warning, found, check_logs),
+        });
     }
     let lag = consumer.lag.unwrap_or(0);
     let is_blocked = matches!(consumer.state, ConsumerState::Halted | ConsumerState::Waiting);
     match consumer.state {
         ConsumerState::Stalled => {
-            report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
+            findings.push(describe(
+                Severity::Warning,
+                format!("is {lag} events behind and is making no progress"),
+                check_logs,
+            ));
         }
         _ if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() && !is_blocked => {
             let remedy = if consumer.is_projection || consumer.is_index {
@@ -76,7 +85,11 @@ pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
                 "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`"
             };
             let cause = consumer.unbatched_reason.as_ref().map(|why| format!(" and does not batch, because {why}"));
-            report(Severity::Warning, format!("is {lag} events behind{}", cause.unwrap_or_default()), remedy);
+            findings.push(describe(
+                Severity::Warning,
+                format!("is {lag} events behind{}", cause.unwrap_or_default()),
+                remedy,
+            ));
         }
         _ => {}
     }
@@ -85,7 +98,7 @@ pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
             "recover the events with `outbox verify --consumer {quoted} --repair --reason TEXT`, and raise the \
              broker's retention. This warning ends after an hour"
         );
-        report(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), &remedy);
+        findings.push(describe(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), &remedy));
     }
     if findings.is_empty() {
         let ready = consumer.ready_instances();

@@ -44,9 +44,26 @@ pub struct Finding {
     pub remedy: String,
     /// The consumer and the ID of the parked event that causes the condition, if a single event does.
     pub parked_event: Option<(String, Uuid)>,
+    /// The offset in `found` of the error that it quotes.
+    error_start: Option<usize>,
 }
 
 impl Finding {
+    /// Splits [`found`](Self::found) into the library's words and the error that they quote, which may contain data.
+    /// The second part is empty if there is no such error.
+    pub fn split_error(&self) -> (&str, &str) {
+        let start = self.error_start.unwrap_or(self.found.len());
+        self.found.split_at_checked(start).unwrap_or(("", self.found.as_str()))
+    }
+
+    /// Appends an error of a database, a publisher or application code.
+    pub(super) fn quoting(mut self, error: &str) -> Self {
+        self.found.push_str(": ");
+        self.error_start = Some(self.found.len());
+        self.found.push_str(error);
+        self
+    }
+
     /// Describes the event at which the projection `name` is halted. Returns `None` for any other `progress`.
     pub fn for_halted_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
         let ConsumerProgress::Halted { event_id, reason, age, is_erasure } = progress else { return None };
@@ -102,11 +119,11 @@ pub(super) fn passed(subject: &'static str, found: impl Into<String>) -> Finding
 }
 
 pub(super) fn finding(subject: &'static str, severity: Severity, found: impl Into<String>, remedy: &str) -> Finding {
-    Finding { subject, severity, found: found.into(), remedy: remedy.to_owned(), parked_event: None }
+    Finding { subject, severity, found: found.into(), remedy: remedy.to_owned(), parked_event: None, error_start: None }
 }
 
 /// A missing privilege or a timeout on a large log must not hide the other findings.
 pub(super) fn not_checked(subject: &'static str, error: &StoreError) -> Finding {
-    let found = format!("not checked: {}", telemetry::chain(error));
-    finding(subject, Severity::Note, found, "check again as `outbox_operator`, without a statement timeout")
+    let remedy = "check again as `outbox_operator`, without a statement timeout";
+    finding(subject, Severity::Note, "not checked", remedy).quoting(&telemetry::chain(error))
 }

@@ -154,11 +154,11 @@ fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
         finding("relays", Severity::Problem, found, &remedy)
     } else if relay.is_standby {
         let remedy = "check this relay's broker address, network and credentials. It claims lanes again automatically";
-        finding("relays", Severity::Warning, format!("relay {id} has left its lanes to others: {error}"), remedy)
+        finding("relays", Severity::Warning, format!("relay {id} has left its lanes to others"), remedy).quoting(error)
     } else {
         let remedy = "fix the cause, and publishing resumes automatically. If only some events fail, find them with \
             `outbox events list --state retrying`";
-        finding("relays", Severity::Problem, format!("relay {id} cannot publish: {error}"), remedy)
+        finding("relays", Severity::Problem, format!("relay {id} cannot publish"), remedy).quoting(error)
     })
 }
 

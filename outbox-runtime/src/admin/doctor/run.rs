@@ -191,8 +191,9 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
             }
             // Continue, because other findings usually show the cause, such as a missing table or privilege.
             Err(error) => {
-                let found = format!("the tables cannot be read: {}", telemetry::chain(&error));
-                findings.push(finding("relays", Severity::Problem, found, "fix the other findings, then check again"));
+                let remedy = "fix the other findings, then check again";
+                let unreadable = finding("relays", Severity::Problem, "the tables cannot be read", remedy);
+                findings.push(unreadable.quoting(&telemetry::chain(&error)));
             }
         }
         if has_outbox {

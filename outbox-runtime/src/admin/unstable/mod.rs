@@ -27,7 +27,10 @@ pub use super::{
 };
 pub use crate::{
     db::{is_behind_pooler, logged_error},
-    event::headers::{MISSED_HEADER, tenant_of, tenant_prefix},
+    event::{
+        StoredError,
+        headers::{MISSED_HEADER, tenant_of, tenant_prefix},
+    },
     settings::parse_duration,
     store::{
         inbox::{

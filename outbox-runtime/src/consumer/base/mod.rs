@@ -5,6 +5,7 @@ pub(crate) mod calls;
 pub(crate) mod config;
 pub(crate) mod default_batches;
 pub(crate) mod delivery;
+pub(crate) mod effect_error;
 pub(crate) mod error;
 pub(crate) mod key;
 pub(crate) mod memory;

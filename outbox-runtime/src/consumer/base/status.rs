@@ -17,12 +17,9 @@ use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
     backoff::RetryPolicy,
     db::{StoreError, logged_error},
-    event::FOREIGN_PRODUCER,
-    store::{
-        inbox::{
-            ParkReason, effects::EffectState, instances::ConsumerState, record::ConsumerProgress, registry::Entry,
-        },
-        parked::redacted_error,
+    event::{FOREIGN_PRODUCER, StoredError},
+    store::inbox::{
+        ParkReason, effects::EffectState, instances::ConsumerState, record::ConsumerProgress, registry::Entry,
     },
     telemetry::{Health, metrics},
     transport::Lag,
@@ -545,7 +542,7 @@ impl StatusReporter {
 
     fn log(&self, outcome: &Outcome) {
         match outcome {
-            Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_deref()),
+            Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_ref()),
             Outcome::Unhandled {
                 info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, ..
             } => {
@@ -602,10 +599,10 @@ impl StatusReporter {
         );
     }
 
-    fn log_parked(&self, reason: ParkReason, info: &AttemptInfo, error: Option<&str>) {
+    fn log_parked(&self, reason: ParkReason, info: &AttemptInfo, error: Option<&StoredError>) {
         let consumer = &*self.consumer;
         let AttemptInfo { event_id, producer_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
-        let error = error.map(|error| redacted_error(Some(info.attempted_type()), error)).unwrap_or_default();
+        let error = error.map(|error| error.redacted(Some(info.attempted_type()))).unwrap_or_default();
         if !matches!(reason, ParkReason::Gap | ParkReason::BehindParked) {
             self.record_error(&format!("event {event_id} was parked with reason `{}`", reason.into_str()));
         }

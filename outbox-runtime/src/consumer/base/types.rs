@@ -1,21 +1,20 @@
 //! The inputs and results of an attempt to process an event.
 
-use std::{any::Any, sync::Arc, time::Duration};
+use std::{any::Any, error::Error, sync::Arc, time::Duration};
 
+use sea_orm::{ConnAcquireErr, DbErr, RuntimeErr, TransactionError};
 use uuid::Uuid;
 
 use super::{
-    error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay, safe_text},
+    effect_error::EffectError,
+    error::{ConsumerError, HandlerError, causes, into_boxed, is_permanent, outage_delay, safe_text},
     outcome::EffectOutcomes,
     suspects::Precaution,
 };
 use crate::{
-    db::StoreError,
-    event::{BoxError, DecodeError, Envelope, OrderingKey},
-    store::{
-        inbox::{ParkReason, ParkedEntry},
-        parked::handler_error,
-    },
+    db::{StoreError, TxError},
+    event::{BoxError, DecodeError, Envelope, ErrorKind, OrderingKey, StoredError},
+    store::inbox::{ParkReason, ParkedEntry},
     telemetry::chain,
 };
 
@@ -172,7 +171,7 @@ pub(crate) enum Outcome {
         reason: ParkReason,
         is_new: bool,
         is_failure: bool,
-        error: Option<String>,
+        error: Option<StoredError>,
     },
     /// No parked event could make progress.
     Unchanged,
@@ -210,12 +209,17 @@ pub(crate) struct HandlerTimeout {
     pub(crate) hint: String,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the handler panicked: {0}")]
+struct HandlerPanic(String);
+
 /// A failure caused by the event or by application code.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The payload could not be decoded.
     Decode(DecodeError),
     /// The broker's message is malformed, the consumer does not accept its origin, or it crashes or blocks the process.
+    /// The text is never redacted.
     Unreadable(String),
     /// A saga instance has a state version or a step that this deployment does not know.
     NeedsUpgrade { reason: String },
@@ -230,7 +234,7 @@ impl Failure {
 
     pub(crate) fn from_panic(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
-        Self::Handler(format!("the handler panicked: {}", text.unwrap_or("non-string panic payload")).into())
+        Self::Handler(Box::new(HandlerPanic(text.unwrap_or("non-string panic payload").to_owned())))
     }
 
     /// Returns whether a retry by this deployment would fail too.
@@ -271,15 +275,56 @@ impl Failure {
         }
     }
 
-    /// Formats the error with its sources.
-    pub(crate) fn describe(&self) -> String {
+    /// Formats the error with its sources, and records its kind.
+    pub(crate) fn describe(&self) -> StoredError {
         match self {
-            Self::Decode(error) => chain(error),
-            Self::Unreadable(message) | Self::NeedsUpgrade { reason: message } => message.clone(),
-            Self::Handler(error) if self.is_timeout() => chain(&**error),
-            Self::Handler(error) => handler_error(chain(&**error), safe_text(&**error).as_deref()),
+            Self::Decode(error) => {
+                let kind = match error {
+                    DecodeError::UnknownType { .. }
+                    | DecodeError::NewerVersion { .. }
+                    | DecodeError::OlderVersion { .. }
+                    | DecodeError::BadVersion { .. }
+                    | DecodeError::Payload { .. } => ErrorKind::Library,
+                    DecodeError::Upcast { .. } => ErrorKind::Other,
+                };
+                StoredError::new(kind, &chain(error))
+            }
+            Self::Unreadable(text) | Self::NeedsUpgrade { reason: text } => StoredError::new(ErrorKind::Library, text),
+            Self::Handler(error) if self.is_timeout() => StoredError::new(ErrorKind::Library, &chain(&**error)),
+            Self::Handler(error) => describe_handler_error(&**error),
         }
     }
+}
+
+/// Describes an error of application code. Its kind is only a label, because each of these kinds is hidden.
+fn describe_handler_error(error: &(dyn Error + 'static)) -> StoredError {
+    let text = chain(error);
+    // `SaveError` is transparent and belongs to another layer, so these two errors have no type or source to find.
+    let is_pool_write = [TxError::Nested, TxError::InEffects].iter().any(|refusal| text.contains(&chain(refusal)));
+    let is_database = |cause: &(dyn Error + 'static)| {
+        cause.is::<DbErr>()
+            || cause.is::<RuntimeErr>()
+            || cause.is::<ConnAcquireErr>()
+            || cause.is::<TransactionError<DbErr>>()
+    };
+    let kind = if error.is::<HandlerPanic>() {
+        ErrorKind::Panic
+    } else if is_pool_write {
+        ErrorKind::PoolWrite
+    } else if causes(error).any(|cause| matches!(cause.downcast_ref::<TxError>(), Some(TxError::Unsaved { .. }))) {
+        ErrorKind::UnsavedRoot
+    } else if is_permanent(error) {
+        ErrorKind::Permanent
+    } else if outage_delay(error).is_some() {
+        ErrorKind::Unavailable
+    } else if causes(error).any(<dyn Error>::is::<EffectError>) {
+        ErrorKind::ExternalCall
+    } else if causes(error).any(is_database) {
+        ErrorKind::Database
+    } else {
+        ErrorKind::Other
+    };
+    StoredError::new(kind, &text).with_safe_text(&safe_text(error).unwrap_or_default())
 }
 
 #[derive(Debug)]
@@ -374,4 +419,35 @@ pub(crate) enum Abort {
     /// The instance has stopped taking work while the job was suspended. The source repeats its delivery.
     Abandoned,
     Fatal(ConsumerError),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consumer::base::error::{permanent, unavailable};
+
+    #[test]
+    fn kind_depends_on_the_type_of_an_error_and_not_on_its_text() {
+        let unsaved = TxError::Unsaved { aggregate: "order", aggregate_id: None };
+        let timeout = HandlerTimeout { limit: Duration::ZERO, hint: String::new() };
+        for (failure, kind) in [
+            (Failure::from_panic(&"secret"), ErrorKind::Panic),
+            (Failure::Handler(Box::new(unsaved)), ErrorKind::UnsavedRoot),
+            (Failure::from_handler(permanent("secret")), ErrorKind::Permanent),
+            (Failure::from_handler(unavailable("secret")), ErrorKind::Unavailable),
+            (Failure::from_handler(EffectError::Interrupted { step: "a".into() }.into()), ErrorKind::ExternalCall),
+            (Failure::from_handler(DbErr::Custom("secret".into()).into()), ErrorKind::Database),
+            (Failure::Handler(Box::new(timeout)), ErrorKind::Library),
+            (Failure::Decode(DecodeError::unknown_type("a")), ErrorKind::Library),
+            (Failure::Unreadable("crashed".into()), ErrorKind::Library),
+        ] {
+            let error = failure.describe();
+            assert_eq!(error.kind(), Some(kind), "{failure:?}");
+            for imitation in [error.text().to_owned(), error.encode()] {
+                let stored = Failure::from_handler(HandlerError::msg(imitation)).describe().encode();
+                assert_eq!(StoredError::decode(&stored).kind(), Some(ErrorKind::Other), "{stored}");
+            }
+        }
+        assert_eq!(Failure::from_handler(TxError::Nested.into()).describe().kind(), Some(ErrorKind::PoolWrite));
+    }
 }

@@ -21,8 +21,7 @@ use crate::{
         instance::{shared::Instance, startup::declare_personal_data},
     },
     db::{Probe, StoreError, Tx, is_invalid_data, read_committed},
-    event::{BoxError, DecodeError, Envelope},
-    store::parked::handler_error,
+    event::{BoxError, DecodeError, Envelope, ErrorKind, StoredError},
     telemetry::{chain, quiet, shell_word},
 };
 
@@ -59,7 +58,7 @@ pub(crate) async fn rejection(
 
 /// Returns the error to store if a handler has halted its projection by rejecting an erased event. The remedy is safe
 /// text, because the other errors of such an event are redacted.
-pub(crate) fn describe_halt(instance: &Instance, event: &Envelope, failure: &Failure) -> Option<String> {
+pub(crate) fn describe_halt(instance: &Instance, event: &Envelope, failure: &Failure) -> Option<StoredError> {
     let Failure::Handler(error) = failure else { return None };
     if !instance.config.keeps_feed_order() || !event.is_erased() || classify(failure).is_none() {
         return None;
@@ -68,8 +67,11 @@ pub(crate) fn describe_halt(instance: &Instance, event: &Envelope, failure: &Fai
     let quoted = shell_word(&instance.name);
     let skip = format!("`outbox parked skip {event_id} --consumer {quoted} --reason TEXT`");
     let own = safe_text(&**error).unwrap_or_default();
-    let remedy = format!("erased event: check `is_erased` in the handler, or run {skip}. {own}");
-    Some(handler_error(chain(&**error), Some(remedy.trim_end_matches(['.', ' ']))))
+    let remedy = format!("erased event: check `is_erased` in the handler, or run {skip}");
+    let safe = format!("{remedy}. {own}");
+    let kind = failure.describe().kind().unwrap_or(ErrorKind::Other);
+    let text = format!("{remedy}: {}", chain(&**error));
+    Some(StoredError::new(kind, &text).with_safe_text(safe.trim_end_matches(['.', ' '])))
 }
 
 pub(crate) fn classify(failure: &Failure) -> Option<Rejection> {

@@ -31,7 +31,7 @@ use crate::{
         },
     },
     db::{StoreError, Tx, default_options},
-    event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, stands_for_erasure},
+    event::{Envelope, ErrorKind, SKIPPED_EVENT, StoredError, UNREADABLE_EVENT, is_erasure, stands_for_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{
         Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange,
@@ -432,7 +432,9 @@ impl<'a> InboxTx<'a> {
                 return Ok(Plan::Commit(Outcome::DUPLICATE));
             }
             DeliveryDecision::BeforeStart => return Ok(Plan::Commit(Outcome::BeforeStart(AttemptInfo::new(event, 0)))),
-            DeliveryDecision::MayHaveExpired => (ParkReason::Quarantined, Some(MAY_HAVE_EXPIRED.to_owned())),
+            DeliveryDecision::MayHaveExpired => {
+                (ParkReason::Quarantined, Some(StoredError::new(ErrorKind::Library, MAY_HAVE_EXPIRED)))
+            }
             DeliveryDecision::Conflict => (ParkReason::SequenceConflict, None),
             DeliveryDecision::Blocked => (ParkReason::BehindParked, None),
             // The attempt quarantines the event for its producer, which is a more useful reason than a gap.
@@ -718,6 +720,8 @@ impl<'a> InboxTx<'a> {
             Ok(envelope) => envelope,
             Err(found) => {
                 let error = chain(&StoreError::Corrupt { table: "outbox_consumer_parked", found });
+                // The message of the JSON parser may quote the envelope.
+                let error = StoredError::new(ErrorKind::Other, &error);
                 return Ok(Plan::Commit(self.quarantine(info, error).await?));
             }
         };
@@ -754,7 +758,7 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Quarantines a parked event that must not be attempted. Uses no attempt and keeps the envelope.
-    async fn quarantine(self, info: AttemptInfo, error: String) -> Result<Outcome, DbErr> {
+    async fn quarantine(self, info: AttemptInfo, error: StoredError) -> Result<Outcome, DbErr> {
         let reason = ParkReason::Quarantined;
         let error = Some(error);
         let state = ParkState { reason, attempts: info.attempt.saturating_sub(1), retry_after: None, error };
@@ -779,9 +783,10 @@ fn identify(event: &Envelope) -> (AggregateKey, Uuid, i64) {
     (key_of(event), event.context.event_id, event.context.aggregate_sequence)
 }
 
-fn gap_error(position: i64, sequence: i64) -> String {
+fn gap_error(position: i64, sequence: i64) -> StoredError {
     let missing = position.saturating_add(1);
     let remedy =
         if position == 0 { "; replay the earlier events or set `ConsumerBuilder::join_mid_stream`" } else { "" };
-    format!("received sequence {sequence}, but sequence {missing} is missing{remedy}")
+    let text = format!("received sequence {sequence}, but sequence {missing} is missing{remedy}");
+    StoredError::new(ErrorKind::Library, &text)
 }

@@ -38,7 +38,7 @@ use crate::{
         instance::{retry::MAX_OUTAGE_DELAY, shared::Instance},
     },
     db::{Probe, StoreError, TransactionGuard, TxError, begin, copy, in_effects, read_committed, without_deadlines},
-    event::is_sensitive,
+    event::{StoredError, is_sensitive},
     store::{
         inbox::{
             documents::{Marked, Postponement},
@@ -46,7 +46,6 @@ use crate::{
             registry::Entry,
         },
         outbox::subscriptions,
-        parked::redacted_error,
         row_security::Restriction,
     },
     telemetry::{chain, quiet, span},
@@ -462,13 +461,13 @@ impl Sender {
     }
 
     /// Hides an error like that of an event, if any of the index's events has redacted fields.
-    fn redact(&self, error: &str) -> String {
+    fn redact(&self, error: &StoredError) -> String {
         let is_own = |name: &&&str| !name.starts_with("outbox.");
         let types = &self.instance.config.event_types;
         if types.iter().filter(is_own).any(|name| is_sensitive(name)) {
-            redacted_error(None, error)
+            error.redacted(None)
         } else {
-            error.into()
+            error.text().to_owned()
         }
     }
 

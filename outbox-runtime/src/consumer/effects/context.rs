@@ -26,11 +26,11 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 use uuid::Uuid;
 
-use super::error::{CallError, EffectError};
 use crate::{
     consumer::{
         base::{
             calls::CallGuard,
+            effect_error::{CallError, EffectError},
             error::HandlerError,
             types::{Abort, AttemptError, key_of},
         },

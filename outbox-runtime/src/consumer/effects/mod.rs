@@ -5,11 +5,12 @@
 //! is made, so that a recorded success is not repeated after a crash.
 
 mod context;
-mod error;
 mod step;
 
 pub(super) use context::EffectContext;
-pub use error::{CallError, EffectError};
 pub use step::{Effects, MAX_EFFECT_RESPONSE};
 
-pub use super::base::outcome::EffectOutcome;
+pub use super::base::{
+    effect_error::{CallError, EffectError},
+    outcome::EffectOutcome,
+};

@@ -7,12 +7,12 @@ use tokio::time::timeout_at;
 use tracing::Instrument as _;
 use uuid::Uuid;
 
-use super::{
-    context::{Claim, EffectContext, StepStart, Takeover},
-    error::{CallError, EffectError},
-};
+use super::context::{Claim, EffectContext, StepStart, Takeover};
 use crate::{
-    consumer::base::error::safe,
+    consumer::base::{
+        effect_error::{CallError, EffectError},
+        error::safe,
+    },
     event::ERASED_TEXT,
     store::inbox::effects::StoredResponse,
     telemetry::{chain, span},

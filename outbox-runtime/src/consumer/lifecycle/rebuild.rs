@@ -239,12 +239,9 @@ async fn call(reset: &ResetFn, tx: &Tx) -> Result<(), String> {
         interrupted.disarm();
         result.map_err(Failure::from_handler)
     };
-    AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic))).map_err(
-        |failure| match failure {
-            Failure::Handler(error) => chain(&*error),
-            other => other.describe(),
-        },
-    )?;
+    let result =
+        AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)));
+    result.map_err(|failure| failure.describe().into_text())?;
     // The callback may have ignored a failed statement, or exceeded the server's idle timeout.
     tx.execute_unprepared(PROBE).await.map_err(|error| chain(&error))?;
     tx.check_committable().await.map_err(|error| chain(&error))

@@ -235,7 +235,7 @@ impl Stepper {
                 continue;
             }
             let is_permanent = prior.failed().is_some_and(|failed| failed.failure.is_permanent());
-            let error = prior.failed().map(|failed| failed.failure.describe()).unwrap_or_default();
+            let error = prior.failed().map(|failed| failed.failure.describe().into_text()).unwrap_or_default();
             // After a fault, the effects closure runs again, as it does after a crash.
             prior = match (next, probe.end_attempt(&error)) {
                 (_, Some(Intervention::DiscardedFailure)) => break Outcome::Unchanged,

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     db::{Decode as _, FromRow, StoreError, Tx, autocommit},
-    event::Envelope,
+    event::{Envelope, StoredError},
 };
 
 const KEPT_PER_EVENT: i32 = 5;
@@ -20,7 +20,7 @@ const RETENTION: Duration = Duration::from_hours(7 * 24);
 const DELETE_BATCH: u64 = 1_000;
 
 /// A consumer's failed attempt to process an event. Returned by [`attempts`].
-#[derive(Clone, derive_more::Debug, PartialEq, Eq, FromRow)]
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Attempt {
     /// The number of the attempt. Retries during an outage or at a start share one, and a repair restarts the count.
@@ -36,10 +36,8 @@ pub struct Attempt {
     pub label: Option<String>,
     /// The type of the event.
     pub event_type: String,
-    /// The full text, which may quote the payload. Show it through
-    /// [`redacted_error`](crate::admin::unstable::redacted_error).
-    #[debug(skip)]
-    pub error: String,
+    /// The error, which may quote the payload.
+    pub error: StoredError,
 }
 
 /// Returns up to five of a consumer's latest failed attempts at an event, oldest first, even if a retry has succeeded.
@@ -68,7 +66,13 @@ impl Attempts {
     }
 
     /// Stores a failure. The transaction must hold the position lock.
-    pub(crate) async fn record(&self, tx: &Tx, event: &Envelope, attempt: u32, error: &str) -> Result<(), DbErr> {
+    pub(crate) async fn record(
+        &self,
+        tx: &Tx,
+        event: &Envelope,
+        attempt: u32,
+        error: &StoredError,
+    ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let context = &event.context;
         let slot = self.next_slot(tx, context.event_id).await?;
@@ -80,7 +84,7 @@ impl Attempts {
             .value("instance_id", dialect.uuid(self.instance_id))
             .value("attempt_number", i32::try_from(attempt).unwrap_or(i32::MAX))
             .value("event_type", storable(&event.event_type, 255))
-            .value("error", error)
+            .value("error", error.encode())
             .value("instance_label", LABEL.clone())
             .expr("failed_at", dialect.now())
             .after("expires_at", Some(RETENTION))

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::scope::ConsumerScope;
 use crate::{
     db::{Decode as _, Dialect, FromRow, Insert, StoreError, Subquery, autocommit, dialect::millis},
-    event::ERASED_TEXT,
+    event::{ERASED_TEXT, StoredError},
     sort::{self, CollectMap as _},
     store::outbox::feed::random_id,
 };
@@ -22,7 +22,6 @@ const TABLE: &str = "outbox_consumer_documents";
 /// The time between the two calls that send the documents of an erasure.
 const REPEAT_DELAY: Duration = Duration::from_mins(5);
 const MAX_ROWS_PER_INSERT: usize = 256;
-const MAX_ERROR_CHARS: usize = 2_000;
 const SUCCEEDED: &str = "is_retry = false, attempt_count = 0, last_error = NULL";
 
 /// A document that an index has failed to load or send. It is retried until that succeeds.
@@ -34,7 +33,7 @@ pub struct FailingDocument {
     /// The number of failed calls that contained only this document.
     pub attempts: u32,
     /// The last error, which may quote the document.
-    pub error: String,
+    pub error: StoredError,
 }
 
 /// A summary of the [failing documents](FailingDocument) of an index.
@@ -73,7 +72,7 @@ impl Marked {
 
 /// The result of a failed call for one document.
 pub(crate) struct Postponement {
-    pub(crate) error: String,
+    pub(crate) error: StoredError,
     pub(crate) delay: Duration,
     /// Whether the index has rejected the document, which then no longer holds back the progress.
     pub(crate) is_rejected: bool,
@@ -240,7 +239,6 @@ impl Documents {
         failure: &Postponement,
     ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
-        let error: String = failure.error.chars().filter(|c| *c != '\0').take(MAX_ERROR_CHARS).collect();
         let repeat_in = row.next_repeat().filter(|_| failure.is_deleted);
         let stale_since =
             if failure.is_rejected { "NULL".to_owned() } else { format!("COALESCE(stale_since, {})", dialect.now()) };
@@ -250,7 +248,7 @@ impl Documents {
             .value("mark", row.mark)
             .value("is_retry", true)
             .value("attempt_count", i32::try_from(row.attempt_count).unwrap_or(i32::MAX).saturating_add(1))
-            .value("last_error", error)
+            .value("last_error", failure.error.encode())
             .expr("stale_since", &stale_since)
             .after("due_at", Some(failure.delay.min(repeat_in.unwrap_or(Duration::MAX))));
         // The deletion counts as one of an erasure's two calls.

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::{parked::HAS_OWN_PROBLEM, record::ConsumerProgress, registry::Entry, scope::ConsumerScope};
 use crate::{
     db::{FromRow, StoreError, autocommit},
-    event::{Erased, Payload as _},
+    event::{Erased, Payload as _, StoredError},
     store::parked_event::Reason,
 };
 
@@ -20,7 +20,7 @@ pub(crate) struct Halt {
     pub(crate) ordering_key: String,
     pub(crate) aggregate_sequence: i64,
     pub(crate) reason: Reason,
-    pub(crate) last_error: Option<String>,
+    pub(crate) last_error: Option<StoredError>,
     /// `None` if no retry is scheduled.
     pub(crate) due_in: Option<Duration>,
     age: Duration,

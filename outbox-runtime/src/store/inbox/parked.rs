@@ -15,8 +15,7 @@ use crate::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, Subquery, TxError, autocommit, begin,
         dialect::mysql, read_committed,
     },
-    event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, MISSED_HEADER, reply_to},
-    store::parked::error_group,
+    event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, MISSED_HEADER, StoredError, reply_to},
 };
 
 /// Why an event is parked.
@@ -58,7 +57,7 @@ pub(crate) struct ParkState {
     pub(crate) attempts: u32,
     /// The delay until the event is due, or `None` to schedule no retry.
     pub(crate) retry_after: Option<Duration>,
-    pub(crate) error: Option<String>,
+    pub(crate) error: Option<StoredError>,
 }
 
 /// A parked event, with the columns needed to retry it.
@@ -264,8 +263,8 @@ impl ParkedEvents {
         row.value("reason", state.reason.into_str())
             .value("attempt_count", i32::try_from(state.attempts).unwrap_or(i32::MAX))
             .after("retry_at", state.retry_after)
-            .value("last_error", state.error.clone())
-            .value("error_group", state.error.as_deref().map(error_group))
+            .value("last_error", state.error.as_ref().map(StoredError::encode))
+            .value("error_group", state.error.as_ref().map(StoredError::group))
     }
 
     pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {

@@ -16,7 +16,7 @@ use crate::{
         Column, Decode as _, Dialect, FromRow, Insert, Params, Row as _, StoreError, Subquery, autocommit,
         dialect::millis,
     },
-    event::{ERASED_TEXT, Envelope, Headers, TENANT_HEADER},
+    event::{ERASED_TEXT, Envelope, ErrorKind, Headers, StoredError, TENANT_HEADER},
     saga::{Phase, Progress},
 };
 
@@ -25,6 +25,9 @@ const COLUMNS: &str = "saga_name, saga_key, phase, step, record, stuck_reason, r
 /// Matches the saga's name without using the primary key. A plan made for an empty table could otherwise read all
 /// instances of the saga instead of a range of the intended index.
 pub(super) const NAME_FILTER: &str = "substr(saga_name, 1) = $1";
+
+/// Precedes each stuck reason that may quote data. Formats 0 and 1 show any reason that starts differently.
+const HIDDEN_REASON: &str = "cannot process the deadline: ";
 
 /// A stored saga instance.
 #[derive(Clone, Debug, PartialEq)]
@@ -61,7 +64,12 @@ pub struct SagaSummary {
     /// See [`Progress::step`].
     pub step: String,
     /// The first 2,000 characters of [`Progress::stuck_reason`].
+    #[row(try_with = reason_text)]
     pub stuck_reason: Option<String>,
+    /// The same reason with its kind, for the command line and the dashboard.
+    #[doc(hidden)]
+    #[row(try_with = stored_reason)]
+    pub stored_reason: Option<StoredError>,
     /// See [`SagaInstance::started_at`].
     pub started_at: DateTime<Utc>,
     /// See [`SagaInstance::deadline`].
@@ -205,7 +213,7 @@ impl Sagas {
             if progress.stuck_reason().is_some() { &format!("COALESCE(stuck_since, {now})") } else { "NULL" };
         let update = self
             .row(key, progress, headers, timeout)?
-            .value("stuck_reason", progress.stuck_reason.clone())
+            .value("stuck_reason", progress.stuck_reason.as_ref().map(encode_reason))
             .expr("stuck_since", stuck_since)
             .expr("finished_at", if progress.phase().is_finished() { now } else { "NULL" })
             .expr("revision", "revision + 1")
@@ -353,7 +361,7 @@ impl Sagas {
         &self,
         db: &DatabaseConnection,
         key: &str,
-        reason: &str,
+        reason: &StoredError,
         delay: Duration,
     ) -> Result<(), StoreError> {
         let dialect = self.scope.dialect();
@@ -364,7 +372,7 @@ impl Sagas {
                deadline = {deadline}
              WHERE saga_name = $1 AND saga_key = $2 AND deadline <= {now}"
         );
-        let statement = self.scope.key_statement(sql, key, [reason.into(), millis(delay).into()]);
+        let statement = self.scope.key_statement(sql, key, [encode_reason(reason).into(), millis(delay).into()]);
         autocommit::execute(db, &statement).await.map(drop)
     }
 
@@ -468,9 +476,10 @@ pub(crate) async fn list(
     let stuck = if filter.stuck { " AND stuck_since IS NOT NULL" } else { "" };
     let limit = params.bind(i64::from(limit));
     let sql = format!(
-        "SELECT saga_name, saga_key, phase, step, substr(stuck_reason, 1, 2000) AS stuck_reason, started_at, deadline
+        "SELECT saga_name, saga_key, phase, step, substr(stuck_reason, 1, {}) AS stuck_reason, started_at, deadline
          FROM outbox_consumer_sagas WHERE (saga_name, saga_key) > ({after_name}, {after_key})
-           {name}{phase}{stuck} ORDER BY saga_name, saga_key LIMIT {limit}"
+           {name}{phase}{stuck} ORDER BY saga_name, saga_key LIMIT {limit}",
+        HIDDEN_REASON.len() + StoredError::MAX_STORED_CHARS
     );
     autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await
 }
@@ -493,6 +502,28 @@ pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems
 /// Returns the value of the `record` column.
 fn encode(progress: &Progress, headers: &Headers) -> Result<String, DbErr> {
     serde_json::to_string(&StoredProgress { progress, headers }).map_err(|error| DbErr::Json(error.to_string()))
+}
+
+/// Returns the value of the `stuck_reason` column.
+fn encode_reason(reason: &StoredError) -> String {
+    match reason.kind() {
+        // A reason without a kind is stored as it was read.
+        None | Some(ErrorKind::Library) => reason.encode(),
+        Some(_) => format!("{HIDDEN_REASON}{}", reason.encode()),
+    }
+}
+
+pub(crate) fn decode_reason(stored: &str) -> StoredError {
+    let encoded = stored.strip_prefix(HIDDEN_REASON).map(StoredError::decode);
+    encoded.filter(|reason| reason.kind().is_some()).unwrap_or_else(|| StoredError::decode(stored))
+}
+
+fn stored_reason(row: &QueryResult) -> Result<Option<StoredError>, DbErr> {
+    Ok(row.get::<Option<String>>("stuck_reason")?.as_deref().map(decode_reason))
+}
+
+fn reason_text(row: &QueryResult) -> Result<Option<String>, DbErr> {
+    Ok(stored_reason(row)?.map(StoredError::into_text))
 }
 
 /// Returns the consumers whose inbox is deleted, but whose buffered events no other consumer has taken over.
@@ -520,7 +551,7 @@ impl FromRow for SagaInstance {
                 (Progress::placeholder(row.get("phase")?, row.get("step")?), Headers::new())
             };
         if progress.stuck_reason.is_none() {
-            progress.stuck_reason = row.get("stuck_reason")?;
+            progress.stuck_reason = stored_reason(row)?;
         }
         Ok(Self {
             name: row.get("saga_name")?,

@@ -12,7 +12,7 @@ use crate::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TransactionGuard, TxError, autocommit, begin,
         read_committed,
     },
-    event::{Envelope, Headers, TENANT_HEADER, headers::tenant_of},
+    event::{Envelope, Headers, StoredError, TENANT_HEADER, headers::tenant_of},
     store::{
         parked::{Selection, TRACKED_TYPE},
         parked_event::ParkedEvent,
@@ -56,7 +56,8 @@ pub(crate) async fn find_corrupt(db: &DatabaseConnection, event_id: Uuid) -> Res
          FROM outbox_events WHERE event_id = $1"
     );
     let event = autocommit::fetch_optional(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
-    Ok(event.map(|event: ParkedEvent| ParkedEvent { error: Some(problem), ..event }))
+    let stored_error = Some(StoredError::without_kind(&problem));
+    Ok(event.map(|event: ParkedEvent| ParkedEvent { error: Some(problem), stored_error, ..event }))
 }
 
 /// Resets the event's attempt count and makes it due, if it is quarantined or being retried.

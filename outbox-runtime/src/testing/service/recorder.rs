@@ -114,12 +114,13 @@ impl Recorder {
         let Some(event) = info.event.clone() else { return };
         let label = self.label(&event);
         let (text, error) = if let Outcome::Parked { reason, error, .. } = outcome {
+            let error = error.as_ref().map(|error| error.text().to_owned());
             let text =
                 format!("  {consumer} parked {label} as {}{}", reason.into_str(), error_suffix(error.as_deref()));
             if error.is_none() {
                 return self.note(text);
             }
-            (text, error.clone())
+            (text, error)
         } else {
             self.progress += 1;
             (format!("  {consumer} applied {label}"), None)

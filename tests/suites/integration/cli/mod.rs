@@ -13,6 +13,7 @@ pub mod projections;
 mod rebuild;
 mod retire;
 pub mod shards;
+mod stored_errors;
 pub mod subscriptions;
 pub mod suggestions;
 mod tenants;

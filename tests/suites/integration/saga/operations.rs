@@ -158,3 +158,29 @@ async fn stuck_and_overdue_sagas_and_unhandled_events_are_reported() {
     let problems: Vec<_> = problems.map(|finding| &finding.found).collect();
     assert_eq!(problems, ["saga `checkout` has 1 stuck instance", "saga `checkout` has 2 overdue instances"]);
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn stuck_reason_is_hidden_unless_it_is_stored_as_an_explanation(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.fail_refund(1).await;
+    shop.stop().await;
+    let listed = outbox_ok(&db, &words("saga list --json")).await.json();
+    assert_eq!(listed[0]["stuck_reason"], "the compensation of step `charge` failed");
+
+    for stored in [
+        "Lovelace",
+        "cannot process the deadline: the process crashed Lovelace",
+        "cannot process the deadline: [safe: [panic] Lovelace",
+    ] {
+        db.run(&format!("UPDATE outbox_consumer_sagas SET stuck_reason = '{stored}'")).await;
+        // A repair rewrites the row. Format 1 hides the reason only if it keeps its start.
+        sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Retry, AUDIT).await.unwrap();
+        assert_eq!(db.texts("SELECT stuck_reason FROM outbox_consumer_sagas").await, [stored]);
+        for command in ["saga list --json", "saga show checkout 1"] {
+            let text = outbox_ok(&db, &words(command)).await.stdout;
+            assert!(text.contains("[redacted: error group ") && !text.contains("Lovelace"), "{text}");
+        }
+        let revealed = outbox_ok(&db, &words("saga show checkout 1 --reveal")).await.stdout;
+        assert!(revealed.contains("Lovelace") && !revealed.contains("[safe"), "{revealed}");
+    }
+}

@@ -161,14 +161,16 @@ pub async fn parked(db: &DatabaseConnection, aggregate: &str) -> Vec<String> {
 }
 
 pub async fn last_errors(db: &DatabaseConnection, aggregate: &str) -> Vec<String> {
-    column(
+    let stored: Vec<String> = column(
         db,
         &format!(
             "SELECT COALESCE(last_error, '') FROM outbox_consumer_parked \
         WHERE aggregate_id = '{aggregate}' ORDER BY aggregate_sequence"
         ),
     )
-    .await
+    .await;
+    let text = |stored: &String| Some(stored.strip_prefix("[safe: [")?.split_once("] ")?.1.to_owned());
+    stored.iter().map(|stored| text(stored).unwrap_or_else(|| stored.clone())).collect()
 }
 
 /// Returns the aggregate's last applied sequence, or `None` if it has no position.

@@ -115,8 +115,8 @@ async fn rejected_document_is_reported_and_delays_no_other(db: TestDb) {
     let failing = admin::unstable::failing_documents(&db.conn, NAME, 100).await.unwrap();
     let [failing] = failing.as_slice() else { panic!("{failing:?}") };
     assert_eq!((health.failing_documents, failing.id.as_str()), (1, "7"));
-    assert!(failing.error.contains("invalid_document_geo_field"), "{failing:?}");
-    assert!(!failing.error.contains(INVALID_LATITUDE), "{failing:?}");
+    assert!(failing.error.text().contains("invalid_document_geo_field"), "{failing:?}");
+    assert!(!failing.error.text().contains(INVALID_LATITUDE), "{failing:?}");
 
     change(&db, 7, "Hopper", LATITUDE).await;
     until_health(&db, |health| health.failing_documents == 0).await;
@@ -135,7 +135,10 @@ async fn restart_of_the_server_loses_and_rejects_nothing(db: TestDb) {
     erase(&db, 2).await;
     let health = until_health(&db, |health| health.failing_documents > 0).await;
     let failing = admin::unstable::failing_documents(&db.conn, NAME, 100).await.unwrap();
-    assert!(!failing.is_empty() && failing.iter().all(|document| !document.error.contains("permanent")), "{failing:?}");
+    assert!(
+        !failing.is_empty() && failing.iter().all(|document| !document.error.text().contains("permanent")),
+        "{failing:?}"
+    );
     assert!(matches!(health.progress, ConsumerProgress::Filling { .. }), "{health:?}");
 
     server.restart().await;

@@ -40,11 +40,11 @@ impl CallError {
         self.is_rejection
     }
 
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         chain(&*self.source)
     }
 
-    pub(super) fn into_source(self) -> BoxError {
+    pub(crate) fn into_source(self) -> BoxError {
         self.source
     }
 }
