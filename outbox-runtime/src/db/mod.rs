@@ -21,6 +21,7 @@ pub(crate) mod reads;
 mod row;
 mod schemas;
 mod service_pool;
+mod sql;
 mod table_id;
 pub(crate) mod tick;
 mod timeout;

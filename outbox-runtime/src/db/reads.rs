@@ -10,6 +10,11 @@
 
 use std::{cell::RefCell, collections::BTreeSet};
 
+use super::{
+    dialect::Dialect,
+    sql::tokens::{Token, Tokens},
+};
+
 tokio::task_local! {
     static TABLES: RefCell<UsedTables>;
 }
@@ -35,92 +40,73 @@ pub(crate) async fn observe<T>(future: impl Future<Output = T>) -> (T, UsedTable
 }
 
 /// Does nothing outside [`observe`].
-pub(super) fn record(sql: &str) {
+pub(super) fn record(sql: &str, dialect: Dialect) {
     let _ = TABLES.try_with(|tables| {
         let mut tables = tables.borrow_mut();
-        tables.read.extend(scan(sql));
-        tables.written.extend(scan_writes(sql));
+        tables.read.extend(scan(sql, dialect));
+        tables.written.extend(scan_writes(sql, dialect));
     });
 }
 
 /// Returns the name after each `FROM` and `JOIN`.
-fn scan(sql: &str) -> Vec<String> {
-    let sql = sql.to_lowercase();
-    let mut tokens = tokenize(&sql).into_iter().peekable();
+fn scan(sql: &str, dialect: Dialect) -> Vec<String> {
+    let mut tokens = tokenize(sql, dialect).peekable();
     let mut names = Vec::new();
     while let Some(token) = tokens.next() {
-        if matches!(token, "from" | "join") {
-            let mut name = tokens.find(|token| !matches!(*token, "(" | "only"));
-            while tokens.next_if_eq(&".").is_some() {
+        if token.is_any(&["from", "join"]) {
+            let mut name = tokens.find(|token| !token.is_any(&["(", "only"]));
+            while tokens.next_if(|token| token.is(".")).is_some() {
                 name = tokens.next();
             }
-            names.extend(name.filter(|name| *name != "select").map(unquote));
+            names.extend(name.filter(|name| !name.is("select")).and_then(lowercase_name));
         }
     }
     names
 }
 
 /// Returns the target of each `INSERT INTO`, `UPDATE` and `DELETE FROM`.
-fn scan_writes(sql: &str) -> Vec<Write> {
-    const MODIFIERS: [&str; 9] = ["or", "abort", "fail", "ignore", "replace", "rollback", "low_priority", "only", "["];
-    let sql = format!(";{}", sql.to_lowercase());
-    let mut tokens = tokenize(&sql);
-    tokens.retain(|token| !MODIFIERS.contains(token));
+fn scan_writes(sql: &str, dialect: Dialect) -> Vec<Write> {
+    const MODIFIERS: [&str; 8] = ["or", "abort", "fail", "ignore", "replace", "rollback", "low_priority", "only"];
+    let mut tokens = vec![Token::Word(";")];
+    tokens.extend(tokenize(sql, dialect).filter(|token| !token.is_any(&MODIFIERS)));
     let mut rest = tokens.as_slice();
     let mut names = Vec::new();
     while let [previous, tail @ ..] = rest {
         rest = tail;
-        let (keyword, schema, name) = match tail {
-            [keyword, schema, ".", name, ..] => (keyword, Some(*schema), name),
+        let (keyword, schema, name) = match *tail {
+            [keyword, schema, Token::Word("."), name, ..] => (keyword, Some(schema), name),
             [keyword, name, ..] => (keyword, None, name),
             _ => break,
         };
-        let is_write = match *keyword {
-            // `REPLACE INTO` has lost its first word.
-            "into" => matches!(*previous, "insert" | "merge" | ";"),
-            // After a word, it belongs to a lock or an upsert. On MySQL, a derived table can precede the target.
-            "update" => matches!(*previous, ";" | "(" | ")") && !matches!(*name, "(" | "json_table"),
-            "from" => *previous == "delete",
-            _ => false,
-        };
-        if is_write {
-            names.push(Write { table: unquote(name), schema: schema.map(unquote), is_insert: *keyword == "into" });
+        // `REPLACE INTO` has lost its first word.
+        let is_insert = keyword.is("into") && previous.is_any(&["insert", "merge", ";"]);
+        // After a word, it belongs to a lock or an upsert. On MySQL, a derived table can precede the target.
+        let is_update = keyword.is("update") && previous.is_any(&[";", "(", ")"]) && !name.is_any(&["(", "json_table"]);
+        if is_insert || is_update || (keyword.is("from") && previous.is("delete")) {
+            let schema = schema.and_then(lowercase_name);
+            names.extend(lowercase_name(name).map(|table| Write { table, schema, is_insert }));
         }
     }
     names
 }
 
-fn unquote(name: &str) -> String {
-    name.trim_matches(['"', '`']).to_owned()
+/// Reads `sql` as a server with the default settings does.
+fn tokenize(sql: &str, dialect: Dialect) -> impl Iterator<Item = Token<'_>> {
+    Tokens::readings(sql, dialect).take(1).flatten()
 }
 
-/// Splits `sql` into words, quoted text and single characters. Omits comments.
-fn tokenize(sql: &str) -> Vec<&str> {
-    const DELIMITERS: [(&str, &str); 5] = [("'", "'"), ("\"", "\""), ("`", "`"), ("--", "\n"), ("/*", "*/")];
-    let mut tokens = Vec::new();
-    let mut rest = sql.trim_start();
-    while let Some(first) = rest.chars().next() {
-        let delimited = DELIMITERS.iter().find_map(|&(open, close)| Some((rest.strip_prefix(open)?, close)));
-        let tail = match delimited {
-            Some((inner, close)) => inner.split_once(close).map_or("", |(_, tail)| tail),
-            None if is_word_character(first) => rest.trim_start_matches(is_word_character),
-            None => rest.strip_prefix(first).unwrap_or_default(),
-        };
-        if !rest.starts_with("--") && !rest.starts_with("/*") {
-            tokens.extend(rest.get(..rest.len() - tail.len()));
-        }
-        rest = tail.trim_start();
-    }
-    tokens
-}
-
-fn is_word_character(character: char) -> bool {
-    character.is_alphanumeric() || matches!(character, '_' | '$')
+fn lowercase_name(token: Token<'_>) -> Option<String> {
+    token.name().map(str::to_lowercase)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// SQLite accepts every kind of quoted name.
+    fn scan(sql: &str) -> Vec<String> {
+        super::scan(sql, Dialect::Sqlite)
+    }
 
     #[test]
     fn finds_targets_of_writes() {
@@ -128,11 +114,12 @@ mod tests {
             "INSERT INTO a SELECT * FROM b ON CONFLICT (id) DO UPDATE SET n = 1",
             "INSERT IGNORE INTO shop.`a` VALUES (1) ON DUPLICATE KEY UPDATE n = 1",
             "REPLACE INTO a VALUES (1)",
+            "DELETE FROM [a]",
             "UPDATE OR IGNORE a SET n = 1",
             "WITH c AS (SELECT 1 FROM b FOR UPDATE OF b) UPDATE ONLY a SET n = 1",
             "SELECT 1 FROM b FOR NO KEY UPDATE NOWAIT; DELETE FROM a",
         ] {
-            let tables: Vec<_> = scan_writes(sql).into_iter().map(|write| write.table).collect();
+            let tables: Vec<_> = scan_writes(sql, Dialect::Sqlite).into_iter().map(|write| write.table).collect();
             assert_eq!(tables, ["a"], "{sql}");
         }
     }
@@ -153,6 +140,12 @@ mod tests {
     fn ignores_text_comments_and_columns() {
         let sql = "SELECT 'it''s from a', \"from\" b, valid_from c -- from d\n FROM /* join e */ sales";
         assert_eq!(scan(sql), ["sales"]);
+    }
+
+    #[test]
+    fn follows_the_quotes_and_comments_of_the_dialect() {
+        assert_eq!(super::scan("SELECT $$it's$$ /* /* */ FROM a */ FROM b", Dialect::Postgres), ["b"]);
+        assert_eq!(super::scan("SELECT 'it\\'s' # FROM a\n FROM b /*! JOIN c */", Dialect::MySql), ["b", "c"]);
     }
 
     #[test]

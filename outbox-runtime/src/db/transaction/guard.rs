@@ -16,21 +16,17 @@ use tokio::{
     sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc},
 };
 
-use super::{
-    enclosing::own_query,
-    mysql::{Effect, effect_of},
-    postgres::changes_session,
-    spawn_on_drop::SpawnOnDrop,
-    sqlite,
-};
+use super::{enclosing::own_query, spawn_on_drop::SpawnOnDrop, sqlite};
 use crate::{
     db::{
         deadline,
         dedicated::PoolSelector,
+        dialect::Dialect,
         error::TxError,
         pooler,
         quota::WaiterPermit,
         schemas::{MARKER, Schemas},
+        sql::{Reach, Refusal, impact_of},
     },
     task::spawn_on,
 };
@@ -150,7 +146,7 @@ impl TransactionGuard {
         &self.top_level.discard
     }
 
-    /// Allows statements that commit implicitly on MySQL.
+    /// Exempts the library's DDL from [inspection](Self::inspect), which refuses it on MySQL.
     pub(crate) fn allow_ddl(self) -> Self {
         self.top_level.allows_ddl.store(true, Ordering::Release);
         self
@@ -161,46 +157,59 @@ impl TransactionGuard {
         Self { schemas: None, ..self }
     }
 
-    /// Refuses SQL that could end a MySQL transaction, and notes the settings that a PostgreSQL session would keep.
+    /// Refuses SQL that could end a MySQL transaction, and notes the state that the session would keep.
     fn inspect(&self, sql: &str, values: &[Value]) -> Result<(), DbErr> {
-        static WARNING: Once = Once::new();
-
-        let TopLevel { connection, allows_ddl, restores_search_path, discard, .. } = &*self.top_level;
+        let TopLevel { connection, allows_ddl, .. } = &*self.top_level;
         if connection.is_none() || sql.ends_with(MARKER) || allows_ddl.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.tx.get_database_backend() == DbBackend::Postgres {
-            let sets_path = |sql: &str| sql.contains("search_path") || sql.contains("set schema");
-            if self.schemas.is_some() && sets_path(&sql.to_ascii_lowercase()) {
-                restores_search_path.store(true, Ordering::Release);
+        let is_postgres = self.tx.get_database_backend() == DbBackend::Postgres;
+        let dialect = if is_postgres { Dialect::Postgres } else { Dialect::MySql };
+        let impact = impact_of(sql, dialect, &|index| matches!(values.get(index), Some(Value::Bool(Some(true)))));
+        let message = match impact.refusal.filter(|_| !is_postgres) {
+            Some(Refusal::Ends(keyword)) => format!(
+                "cannot run `{keyword}` in a transaction, because MySQL would end the transaction early; run it on \
+                 the pool, or use `DELETE` to empty a table"
+            ),
+            Some(Refusal::RunsOthers) => String::from(
+                "cannot run `CALL`, `EXECUTE` or a compound statement in a transaction, because it could commit; use \
+                 plain statements or `Tx::call_risking_partial_commit`",
+            ),
+            Some(Refusal::Unreadable) => String::from(
+                "cannot check whether this SQL would end the transaction; close its quotes and comments, bind its \
+                 values, and send one statement without `/*! */` comments",
+            ),
+            Some(Refusal::SelectsDatabase) if self.schemas.is_some() => String::from(
+                "cannot run `USE` in a handler, because prepared statements would keep the previous database; qualify \
+                 the table names instead",
+            ),
+            Some(Refusal::SelectsDatabase) | None => {
+                self.contain(impact.reach);
+                return Ok(());
             }
-            if changes_session(sql, values, self.schemas.is_some()) {
-                discard.store(true, Ordering::Release);
+        };
+        Err(DbErr::Custom(message))
+    }
+
+    /// Keeps a statement's changes to the session from reaching the pool's next user.
+    fn contain(&self, reach: Reach) {
+        static WARNING: Once = Once::new();
+
+        match reach {
+            Reach::Statement | Reach::Transaction => {}
+            Reach::SearchPath if self.schemas.is_some() => {
+                self.top_level.restores_search_path.store(true, Ordering::Release);
+            }
+            Reach::SearchPath | Reach::Session => {
+                self.top_level.discard.store(true, Ordering::Release);
                 WARNING.call_once(|| {
                     tracing::warn!(
-                        "a setting would outlast its transaction, so each such transaction closes its connection; \
-                         use `SET LOCAL`, or pass `true` as the last argument of `set_config`"
+                        "a setting, variable or temporary object could outlast its transaction, so each such \
+                         transaction closes its connection; on PostgreSQL, use `SET LOCAL`, or pass `true` as the last \
+                         argument of `set_config`"
                     );
                 });
             }
-            return Ok(());
-        }
-        match effect_of(sql) {
-            Effect::Ends(keyword) => Err(DbErr::Custom(format!(
-                "cannot run `{keyword}` in a transaction, because MySQL would end the transaction early; run it on \
-                 the pool, or use `DELETE` to empty a table"
-            ))),
-            Effect::Unknown => Err(DbErr::Custom(
-                "cannot run `CALL`, `EXECUTE` or a compound statement in a transaction, because it could commit; use \
-                 plain statements or `Tx::call_risking_partial_commit`"
-                    .into(),
-            )),
-            Effect::SelectsDatabase if self.schemas.is_some() => Err(DbErr::Custom(
-                "cannot run `USE` in a handler, because prepared statements would keep the previous database; qualify \
-                 the table names instead"
-                    .into(),
-            )),
-            Effect::SelectsDatabase | Effect::None => Ok(()),
         }
     }
 
@@ -212,8 +221,9 @@ impl TransactionGuard {
         Ok(statement)
     }
 
-    /// Runs a statement that [`inspect`](Self::inspect) may refuse.
+    /// Runs a MySQL statement that [`inspect`](Self::inspect) may refuse.
     pub(super) async fn query_unchecked(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        self.contain(impact_of(&statement.sql, Dialect::MySql, &|_| false).reach);
         self.run(|tx| async move { tx.query_all_raw(statement).await }).await
     }
 

@@ -26,7 +26,6 @@ use super::{
     enclosing::{Enclosing, check_not_nested},
     guard::{TransactionGuard, begin},
     liveness::{CancelGuard, Liveness, PROBE},
-    sharing::changes_transaction,
     unsaved::Unsaved,
     writes::Writes,
 };
@@ -34,8 +33,11 @@ use super::{
 use crate::db::reads;
 use crate::db::{
     classify::{is_outage, is_transient},
+    dialect::Dialect,
     error::TxError,
     failover::reconnect_if_read_only,
+    schemas::MARKER,
+    sql::{Reach, impact_of},
 };
 
 /// An open transaction, passed to [`transact`](crate::transact) closures and consumer handlers.
@@ -65,13 +67,13 @@ use crate::db::{
 ///
 /// # Session settings
 ///
-/// On PostgreSQL, a plain `SET` would reach the next user of the pool. After `SET`, `RESET` or a `set_config` that is
-/// not limited to the transaction, the connection is therefore closed, and the process logs one warning. Use
-/// `SET LOCAL` to avoid that cost. A handler's `search_path` is restored instead. Statements inside a database function
-/// are not detected.
+/// A session keeps its settings, variables, temporary tables and `PREPARE` statements for the next user of the pool. On
+/// PostgreSQL and MySQL, a transaction that creates such state therefore closes its connection when it ends, and the
+/// process logs one warning. On PostgreSQL, use `SET LOCAL` or `ON COMMIT DROP` to avoid that cost. A handler's
+/// `search_path` is restored instead. Session locks and statements inside a function, procedure or trigger are not
+/// detected.
 ///
-/// MySQL and MariaDB have no such limit. Their variables stay in the session, so set them in every transaction that
-/// reads them.
+/// SQL that cannot be tokenized also closes a PostgreSQL connection, and is refused on MySQL.
 ///
 /// # Streams
 ///
@@ -395,9 +397,13 @@ impl Tx {
 
     /// Checks a statement before it is sent, because a session's settings can survive a rollback.
     fn inspect(&self, sql: &str) -> Result<(), DbErr> {
+        let Ok(dialect) = Dialect::of(&self.inner) else { return Ok(()) };
         #[cfg(feature = "testing")]
-        reads::record(sql);
-        if self.state.is_shared.load(Ordering::Acquire) && changes_transaction(sql) {
+        reads::record(sql, dialect);
+        if self.state.is_shared.load(Ordering::Acquire)
+            && !sql.ends_with(MARKER)
+            && impact_of(sql, dialect, &|_| false).reach > Reach::Statement
+        {
             return self.check_not_shared();
         }
         Ok(())
@@ -472,7 +478,7 @@ impl Tx {
         let is_set = Statement::from_string(DbBackend::MySql, format!("SELECT 1 FROM DUAL WHERE {LIMIT} > 0"));
         if self.query_one_raw(is_set).await?.is_some() {
             self.discard_connection();
-            self.execute_unprepared(&format!("SET {LIMIT} = 0")).await?;
+            self.execute_unprepared(&format!("SET {LIMIT} = 0{MARKER}")).await?;
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ pub(crate) async fn location(db: &DatabaseConnection) -> Result<(String, String)
 
 /// Waits for open transactions that have appended events, and blocks further appends. Returns the current slot.
 async fn lock(db: &DatabaseConnection) -> Result<(TransactionGuard, Option<String>), StoreError> {
-    let tx = begin(db, read_committed(db)).await?;
+    let tx = begin(db, read_committed(db)).await?.allow_ddl();
     let lock = "SET LOCAL lock_timeout = '10s'; SET LOCAL idle_in_transaction_session_timeout = '10s';
                 LOCK TABLE outbox_pending";
     tx.execute_unprepared(lock).await?;

@@ -47,6 +47,7 @@ pub mod rollouts;
 pub mod roots;
 pub mod runner;
 pub mod scheduling;
+pub mod sessions;
 pub mod settings;
 pub mod split_effects;
 pub mod timeouts;

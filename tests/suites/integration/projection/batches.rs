@@ -151,6 +151,17 @@ async fn setting_ends_batches_even_if_its_refusal_is_ignored(db: TestDb) {
     assert_runs_singly(&db, projection, "setting").await;
 }
 
+#[databases(extended(postgres, mariadb))]
+async fn setting_inside_another_statement_ends_batches(db: TestDb) {
+    backlog(&db).await;
+    let sql = db.by_kind("", "/* /* */ */ SET LOCAL app.a = 'b'", "SELECT @a := 1");
+    let projection = seen(&db.conn).on(async move |event: Joined, delivery: Delivery, tx: &Tx| {
+        tx.execute_unprepared(sql).await?;
+        note(event, delivery, tx).await
+    });
+    assert_runs_singly(&db, projection, "setting").await;
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn savepoint_ends_batches_even_if_its_refusal_causes_a_panic(db: TestDb) {
     backlog(&db).await;
