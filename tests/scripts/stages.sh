@@ -381,7 +381,7 @@ stage_fuzz() {
   cargo fetch --quiet --locked --manifest-path tests/suites/fuzz/Cargo.toml --target "$host"
   require_crate cargo-fuzz@0.13.2
   cargo-fuzz build --fuzz-dir tests/suites/fuzz --sanitizer none --target "$host" --target-dir "$build"
-  for target in cloudevents lock_file upcast; do
+  for target in cloudevents lock_file sql upcast; do
     seeds=tests/suites/fuzz/seeds/$target
     [[ $target != lock_file ]] || seeds=examples/versioning/schemas
     mkdir -p "$artifacts" "$SCRATCH/corpus/$target"

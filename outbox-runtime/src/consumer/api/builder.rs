@@ -947,9 +947,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// does not if it has middleware, unmanaged tables or a rate limit, or if a declared table is a view or has
     /// row-level security, a trigger or a deferrable constraint. It checks the tables once a minute during a backlog.
     ///
-    /// In such a batch, savepoints, `SET`, `RESET`, `PRAGMA`, `set_config` and MySQL's procedure calls return an error.
-    /// The batch then rolls back without counting an attempt, and the instance stops batching. Statements inside a
-    /// database function are not detected.
+    /// In such a batch, savepoints, `PRAGMA`, MySQL's procedure calls and statements that change a setting or the
+    /// session return an error. The batch then rolls back without counting an attempt, and the instance stops batching.
+    /// Statements inside a database function are not detected.
     ///
     /// These batches are sized to take 100 milliseconds, and roll back between two handlers after a second. On SQLite,
     /// the times are 50 and 100 milliseconds, and a pause after each batch lets other writers proceed.

@@ -1,0 +1,1 @@
+UPDATE "orders" SET "total" = "total" - $1 WHERE "order_id" = $2

@@ -1,0 +1,1 @@
+SELECT $$it's$$, E'\'', set_config('app.tenant', $1, false) /* a /* b */ */; DO $a$ BEGIN SET LOCAL a.b = 1; END $a$
