@@ -358,7 +358,7 @@ pub(crate) struct Handlers {
     effects: Vec<Prepare<EffectsCall>>,
     has_split_effects: bool,
     /// The number of handlers that take only erasures. Those are never batched.
-    erasure_handlers: usize,
+    for_erasures: usize,
     pub(crate) index: Option<Arc<dyn AnyIndex>>,
     middleware: Vec<Middleware>,
     external_steps: Vec<ExternalStep>,
@@ -378,7 +378,7 @@ impl Handlers {
         #[cfg(feature = "testing")]
         self.readers.push(Reader::of::<E>(std::any::type_name_of_val(&handler)));
         let types = types_of::<E>();
-        self.erasure_handlers += usize::from(types.len() == 1 && types.contains(Erased::TYPE));
+        self.for_erasures += usize::from(types.len() == 1 && types.contains(Erased::TYPE));
         self.handler_types.extend(types);
         self.add_set::<E>();
         let handler = Arc::new(handler);
@@ -489,7 +489,7 @@ impl Handlers {
         }
         if self.on_batch.is_some()
             && self.index.is_none()
-            && (self.on_event.len() > 1 + self.erasure_handlers || !self.middleware.is_empty() || has_sagas)
+            && (self.on_event.len() > 1 + self.for_erasures || !self.middleware.is_empty() || has_sagas)
         {
             let problem = "`on_batch` cannot be combined with another handler, `middleware` or `saga`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use one `EventSet`, or separate consumers")));

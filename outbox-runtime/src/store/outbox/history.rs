@@ -394,8 +394,8 @@ pub(crate) async fn read_merged(
 ) -> Result<MergedPage, DbErr> {
     let dialect = dialect_of(db)?;
     let mut params = Params(vec![name.into()]);
-    let list: Vec<String> = sequence_ids.iter().map(|sequence_id| params.bind(sequence_id)).collect();
-    let selection = format!("sequence_name = $1 AND sequence_id IN ({})", list.join(", "));
+    let bound: Vec<String> = sequence_ids.iter().map(|sequence_id| params.bind(sequence_id)).collect();
+    let selection = format!("sequence_name = $1 AND sequence_id IN ({})", bound.join(", "));
     let count = format!(
         "SELECT 1 FROM outbox_sequences s WHERE {selection} AND last_sequence > (
            SELECT count(*) FROM outbox_events e WHERE e.sequence_name = $1 AND e.sequence_id = s.sequence_id)"

@@ -18,6 +18,7 @@ mod responses;
 mod roles;
 pub mod sampler;
 pub mod slots;
+mod tenancy;
 mod tenants;
 mod unhandled;
 pub mod verify;

@@ -46,7 +46,6 @@ mod silent;
 mod sqlite_recovery;
 mod streams;
 mod structs;
-mod tenancy;
 mod transact;
 mod unsaved;
 

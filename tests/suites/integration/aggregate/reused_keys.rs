@@ -77,7 +77,7 @@ async fn script_in_the_guide_starts_the_counter_above_deleted_keys() {
     let db = TestDb::new(Kind::Sqlite).await;
     db.run(REUSING_TABLE).await;
     let mut first = arrive(&db).await;
-    arrive(&db).await;
+    drop(arrive(&db).await);
     db.run("DELETE FROM campers WHERE id = 2").await;
 
     let (_, section) = include_str!("../../../../book/src/aggregates.md").split_once("## Deleting").unwrap();

@@ -2,7 +2,7 @@
 
 use outbox_runtime::{Consumer, Delivery, Tx, transact};
 use outbox_test_support::{
-    Failed, Kind, TestDb,
+    ConsumerBuilderExt as _, Failed, Kind, TestDb,
     consumer::{Added, Broker, event, until},
 };
 use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};

@@ -22,7 +22,7 @@ use outbox_test_support::{
     Kind, TestDb, assert_error,
     cli::{outbox, outbox_ok},
     consumer::AUDIT,
-    fixtures::patient::admitted,
+    fixtures::patient::{Admitted, admitted},
     released,
     saga::{Orchestrator, saga},
     wait::{until, within},
@@ -34,7 +34,9 @@ use super::{
     own_schema::{schemas_of, with_path},
     schema_version::{consumer_error, relay_error},
 };
-use crate::admin::erasure::Resident;
+
+#[aggregate(name = "resident", key = i64, events(Admitted), tenant)]
+pub struct Resident;
 
 /// Creates a database with the empty tables of a released format.
 pub(super) async fn of_format(kind: Kind, format: u16) -> TestDb {

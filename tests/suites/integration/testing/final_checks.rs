@@ -17,7 +17,10 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, EntityTrait as _, QueryOrder as _};
 use serde_json::{Value, json};
 
-use super::{fixture::*, rebuilds::Enrolled};
+use super::{
+    fixture::*,
+    rebuilds::{Enrolled, Patron},
+};
 
 #[aggregate(name = "tenant_patron", key = i64, events(Enrolled), tenant)]
 pub struct TenantPatron;

@@ -22,8 +22,7 @@ use outbox_test_support::{
 };
 use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 
-use super::in_tx;
-use crate::admin::erasure::{Outpatient, leaks};
+use super::erasure::{Outpatient, leaks};
 
 #[aggregate(name = "locum", events(Admitted), silent(delete), tenant = false)]
 #[derive(Clone, Debug)]
@@ -71,13 +70,19 @@ async fn undeclared_aggregate_is_refused_inside_with_tenant(db: TestDb) {
         assert_names_both_fixes(&Tally::history(&db.conn, 1, None, 1).await.map(drop));
         let unchanged = |_: &mut Tally| {};
         assert_names_both_fixes(&Tally::modify_each(&db.conn, tally::Entity::find(), unchanged).await.map(drop));
-        assert_names_both_fixes(&in_tx(&db, async |tx: &Tx| Ok(Patient::append(tx, 1, admitted(1)).await?)).await);
-        assert_names_both_fixes(&in_tx(&db, async |tx: &Tx| Ok(Patient::erase(tx, 1).await?)).await);
-        assert_names_both_fixes(&in_tx(&db, async |tx: &Tx| Ok(Patient::timers_for(tx, 1).await?)).await);
-        assert_names_both_fixes(&in_tx(&db, async |tx: &Tx| Ok(Patient::cancel_timer_for(tx, 1, "a").await?)).await);
+        assert_names_both_fixes(
+            &transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::append(tx, 1, admitted(1)).await?)).await,
+        );
+        assert_names_both_fixes(&transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::erase(tx, 1).await?)).await);
+        assert_names_both_fixes(
+            &transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::timers_for(tx, 1).await?)).await,
+        );
+        assert_names_both_fixes(
+            &transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::cancel_timer_for(tx, 1, "a").await?)).await,
+        );
         let schedule =
             async |tx: &Tx| anyhow::Ok(Patient::schedule_timer_for(tx, 1, "a", tomorrow(), admitted(1)).await?);
-        assert_names_both_fixes(&in_tx(&db, schedule).await);
+        assert_names_both_fixes(&transact(&db.conn, schedule).await);
         let tx = db.begin().await;
         assert_names_both_fixes(&admin::copy_sequence::<Patient>(&tx, &tx, 1).await);
         tx.rollback().await.unwrap();
@@ -102,7 +107,7 @@ async fn aggregate_without_tenants_has_one_sequence_in_every_scope(db: TestDb) {
         assert_eq!(db.texts("SELECT aggregate_key FROM outbox_timers").await, ["42"]);
     }
     assert_eq!(with_tenant("acme", Locum::history(&db.conn, 42, None, 9)).await.unwrap().entries.len(), 3);
-    with_tenant("acme", in_tx(&db, async |tx: &Tx| Ok(Locum::erase(tx, 42).await?))).await.unwrap();
+    with_tenant("acme", transact(&db.conn, async |tx: &Tx| anyhow::Ok(Locum::erase(tx, 42).await?))).await.unwrap();
     assert_eq!(db.texts("SELECT sequence_id FROM outbox_sequences").await, ["42"]);
     assert_eq!(leaks(&db).await, NOWHERE);
     for table in ["outbox_events", "outbox_timers"] {
@@ -118,7 +123,7 @@ async fn erasure_clears_earlier_sequences_and_notifies_each(kind: Kind) {
     }
     schedule_as::<Locum>(&db, Some("timer"), 42, "visit", admitted(1)).await;
     let mut events = publish(&db, 3).await;
-    let erased = in_tx(&db, async |tx: &Tx| Ok(Locum::erase(tx, 42).await?)).await.unwrap();
+    let erased = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Locum::erase(tx, 42).await?)).await.unwrap();
     assert_eq!((erased.events, erased.markers.len()), (3, 4));
     assert_eq!(leaks(&db).await, NOWHERE);
     let marked = sorted(&db, "SELECT sequence_id FROM outbox_events WHERE event_type = 'outbox.erased'").await;
@@ -170,16 +175,16 @@ async fn erasure_is_refused_if_the_earlier_tenants_may_have_other_aggregates(db:
     schedule_as::<Patient>(&db, Some("acme"), 2, "visit", admitted(1)).await;
     append_as::<Outpatient>(&db, Some("acme"), 1, admitted(1)).await;
     append_as::<Locum>(&db, Some("acme"), 1, admitted(1)).await;
-    assert_names_both_fixes(&in_tx(&db, async |tx: &Tx| Ok(Patient::erase(tx, 1).await?)).await);
-    assert_names_both_fixes(&in_tx(&db, async |tx: &Tx| Ok(Patient::erase(tx, 2).await?)).await);
-    assert_names_both_fixes(&in_tx(&db, async |tx: &Tx| Ok(Outpatient::erase(tx, 1).await?)).await);
+    assert_names_both_fixes(&transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::erase(tx, 1).await?)).await);
+    assert_names_both_fixes(&transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::erase(tx, 2).await?)).await);
+    assert_names_both_fixes(&transact(&db.conn, async |tx: &Tx| anyhow::Ok(Outpatient::erase(tx, 1).await?)).await);
 
     db.migrate().await;
     db.run("UPDATE outbox_aggregates SET requires_tenant = true WHERE aggregate_type = 'locum'").await;
-    let error = in_tx(&db, async |tx: &Tx| Ok(Locum::erase(tx, 1).await?)).await.unwrap_err();
+    let error = transact(&db.conn, async |tx: &Tx| anyhow::Ok(Locum::erase(tx, 1).await?)).await.unwrap_err();
     assert!(error.to_string().contains("was declared with `tenant`"), "{error}");
     assert_eq!((db.rows("outbox_audit").await, db.rows("outbox_events").await), (0, 3));
-    in_tx(&db, async |tx: &Tx| Ok(Patient::erase(tx, 3).await?)).await.unwrap();
+    transact(&db.conn, async |tx: &Tx| anyhow::Ok(Patient::erase(tx, 3).await?)).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -220,7 +225,10 @@ async fn earlier_timers_are_listed_cancelled_replaced_and_deleted(db: TestDb) {
     }
     schedule_as::<Locum>(&db, Some("acme"), 7, "a", admitted(1)).await;
     let keys = "SELECT aggregate_key FROM outbox_timers";
-    assert_eq!(in_tx(&db, async |tx: &Tx| Ok(Locum::timers_for(tx, 42).await?)).await.unwrap().len(), 4);
+    assert_eq!(
+        transact(&db.conn, async |tx: &Tx| anyhow::Ok(Locum::timers_for(tx, 42).await?)).await.unwrap().len(),
+        4
+    );
 
     let mut root = locum();
     root.emit(admitted(1));
@@ -249,7 +257,7 @@ async fn text_id_is_not_the_id_of_a_tenant(db: TestDb) {
     let replace = async |tx: &Tx| {
         anyhow::Ok(Courier::schedule_timer_for(tx, "acme/1".to_owned(), "visit", tomorrow(), admitted(2)).await?)
     };
-    let error = in_tx(&db, replace).await.unwrap_err();
+    let error = transact(&db.conn, replace).await.unwrap_err();
     assert!(format!("{error:?}").contains("would replace a timer"), "{error:?}");
     let intact = "SELECT aggregate_id FROM outbox_timers WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
     assert_eq!(sorted(&db, intact).await, ["1", "acme/2"]);
