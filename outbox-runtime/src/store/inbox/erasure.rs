@@ -129,11 +129,13 @@ pub(crate) async fn doubtful_omission(db: &DatabaseConnection, consumer: &str) -
 #[derive(Debug)]
 pub(crate) struct Erasures {
     scope: ConsumerScope,
+    /// Whether the consumer runs the effects of erased events.
+    pub(crate) runs_effects: bool,
 }
 
 impl Erasures {
     pub(super) fn new(scope: ConsumerScope) -> Self {
-        Self { scope }
+        Self { scope, runs_effects: false }
     }
 
     /// Records an [`Erased`] event, and clears what is stored for the earlier events of its aggregate. Requires the
@@ -176,15 +178,15 @@ impl Erasures {
         let erased = Erased::load(marker).unwrap_or_default();
         let is_new = !self.is_recorded(tx, marker).await?;
         self.record(tx, marker).await?;
-        let (has_parked, intact) = self.erase_parked(tx, marker, &erased, is_new).await?;
+        let (has_parked, unfinished) = self.erase_parked(tx, marker, &erased, is_new).await?;
         self.erase_repairs(tx, marker, &erased).await?;
         self.erase_buffered(tx, marker, &erased).await?;
-        // The effects of an intact event still run, and need the responses of their earlier steps.
-        let intact: Vec<String> = intact.iter().map(ToString::to_string).collect();
-        let spare = if intact.is_empty() {
+        // Effects that still run need the responses of their earlier steps.
+        let numbers: Vec<String> = unfinished.iter().map(ToString::to_string).collect();
+        let spare = if numbers.is_empty() {
             String::new()
         } else {
-            format!("AND NOT (state IN ('started', 'succeeded') AND aggregate_sequence IN ({}))", intact.join(", "))
+            format!("AND NOT (state IN ('started', 'succeeded') AND aggregate_sequence IN ({}))", numbers.join(", "))
         };
         let sql = format!(
             "UPDATE outbox_consumer_effects SET response = NULL, last_error = $4 \
@@ -346,7 +348,7 @@ impl Erasures {
 
     /// Erases the parked events that precede `marker`. If it `is_new`, the failed ones that it affects become due.
     ///
-    /// Returns whether there are any, and the sequences of those whose payload is intact.
+    /// Returns whether there are any, and the sequences of those whose effects will still run.
     async fn erase_parked(
         &self,
         tx: &Tx,
@@ -367,7 +369,8 @@ impl Erasures {
         let list = format!(
             "SELECT event_id FROM outbox_consumer_parked q WHERE {parked} AND aggregate_sequence < $3 {filter}"
         );
-        let select = "SELECT envelope FROM outbox_consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        let select = "SELECT envelope, reason <> 'quarantined' AS is_retried FROM outbox_consumer_parked
+                      WHERE consumer_name = $1 AND event_id = $2";
         let update = "UPDATE outbox_consumer_parked SET envelope = $3,
                         error_group = CASE WHEN error_group IS NOT NULL THEN $5 END,
                         last_error = CASE WHEN last_error IS NOT NULL THEN $4 END
@@ -381,7 +384,7 @@ impl Erasures {
             now = dialect.now()
         );
         let mut has_parked = false;
-        let mut intact = Vec::new();
+        let mut unfinished = Vec::new();
         // Envelopes are read one at a time, because there may be many large ones.
         for event_id in tx.query_all_raw(self.scope.key_statement(list, &key, values)).await?.decode::<Uuid>()? {
             let Some(row) = tx.query_one_raw(self.scope.event_statement(select, event_id, [])).await? else { continue };
@@ -396,12 +399,14 @@ impl Erasures {
             tx.execute_raw(self.scope.event_statement(update, event_id, values)).await?;
             has_parked = true;
             let Some(copy) = copy else { continue };
-            intact.extend((!copy.is_erased()).then_some(copy.context.aggregate_sequence));
+            if !copy.is_erased() || (self.runs_effects && row.get::<bool>("is_retried")?) {
+                unfinished.push(copy.context.aggregate_sequence);
+            }
             if is_new && self.is_omittable(tx, &copy).await? {
                 tx.execute_raw(self.scope.event_statement(&retry, event_id, [])).await?;
             }
         }
-        Ok((has_parked, intact))
+        Ok((has_parked, unfinished))
     }
 
     /// Erases the events that sagas have buffered. They stay buffered, because a payment must be used or refunded.

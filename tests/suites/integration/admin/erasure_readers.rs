@@ -1,5 +1,7 @@
 //! A reader chooses whether erased events run its effects, and cannot ignore an erasure without declaring that.
 
+use std::sync::{Arc, Mutex};
+
 use outbox_runtime::{
     admin::erasure,
     event::Erased,
@@ -10,10 +12,12 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     consumer::run_and_stop,
-    fixtures::patient::{Admitted, Fed, PatientEvent, admit, erase, original_and_marker},
+    fixtures::patient::{Admitted, Fed, PatientEvent, SECRET, admit, erase, original_and_marker},
     test_service::{HOUR, assert_problem, calls, deploy},
 };
 use sea_orm::ConnectionTrait as _;
+
+use super::erasure::leaks;
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "subscriber.closed", version = 1, redact(email))]
@@ -120,6 +124,34 @@ async fn erased_event_runs_its_effects_and_its_saga_unless_the_consumer_skips_th
         assert_eq!(db.rows("outbox_consumer_sagas").await == 0, is_skipped);
         assert_eq!(db.rows("outbox_consumer_omissions").await == 1, is_skipped);
     }
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn retried_effects_of_an_erased_event_keep_the_responses_that_they_need(db: TestDb) {
+    let cancelled = Arc::new(Mutex::new(Vec::new()));
+    let calls = Arc::clone(&cancelled);
+    let effects = move |_: Closed, delivery: Delivery, effects: Effects| {
+        let calls = Arc::clone(&calls);
+        async move {
+            let contract = effects.at_least_once("find", async || Ok(SECRET.to_owned())).await?;
+            let cancel = async move || {
+                if delivery.attempt() == 1 {
+                    return Err(CallError::from(std::io::Error::other("the provider is down")));
+                }
+                calls.lock().unwrap().push(contract);
+                Ok(())
+            };
+            effects.at_least_once("cancel", cancel).await?;
+            anyhow::Ok(())
+        }
+    };
+    let consumer = reader(&db).effects(effects).effects_for_erased_events().stores_no_personal_data();
+    let app = deploy(&db, [consumer]).await.unwrap();
+    close_and_erase(&db).await;
+    app.elapse(HOUR).await.unwrap();
+    assert_eq!(*cancelled.lock().unwrap(), [SECRET]);
+    assert_eq!((db.rows("outbox_consumer_omissions").await, leaks(&db).await), (0, Vec::new()));
+    assert_eq!(verdict(&db, "subscriber").await, FINISHED);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
