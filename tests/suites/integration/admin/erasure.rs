@@ -506,7 +506,8 @@ async fn removal_clears_copies_and_refuses_to_keep_parked_events(kind: Kind) {
     clinic.repair(&events[1], replace(&admitted(3))).await;
     let remove = |inbox| remove_consumer(&clinic.db.conn, "clinic", inbox, AUDIT);
     assert_error!(remove(InboxPolicy::Keep).await, Err(AdminError::Refused), "parked events");
-    let preview = outbox(&clinic.db, &["consumers", "remove", "clinic", "--reason", "retired", "--dry-run"]).await;
+    let preview =
+        outbox(&clinic.db, &["consumers", "remove", "clinic", "--actor=ada", "--reason=retired", "--dry-run"]).await;
     assert!(preview.stderr.contains("--delete-inbox"), "{preview:?}");
     assert_eq!(
         leaks(&clinic.db).await,

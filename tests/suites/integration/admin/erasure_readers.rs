@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use outbox_runtime::{
     admin::erasure,
+    consumer::effects::CallError,
     event::Erased,
     prelude::*,
     saga::Saga,

@@ -101,9 +101,9 @@ async fn listings_filters_and_groups_omit_the_stored_kind(db: TestDb) {
     let hidden = format!("[redacted: error group {}, kind: other] HTTP 503", group.error_group);
     assert_eq!(listed(&db, &[]).await, [hidden]);
 
-    for (part, events) in [("HTTP 503: declined", 1), ("safe", 0), ("other", 0), ("]", 0)] {
+    for (part, groups) in [("HTTP 503: declined", 1), ("safe", 0), ("other", 0), ("]", 0)] {
         let mut filter = RepairFilter::default();
         filter.error = Some(part);
-        assert_eq!(repair::count_parked(&db.conn, BILLING, &filter).await.unwrap().events, events, "{part}");
+        assert_eq!(repair::groups(&db.conn, BILLING, &filter, 10).await.unwrap().len(), groups, "{part}");
     }
 }

@@ -53,7 +53,10 @@ async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
     assert_eq!(db.rows("outbox_consumer_instances").await, 2);
     outbox_ok(&db, &remove("--yes")).await;
     assert!(findings(&db, Severity::Problem).await.is_empty());
-    assert!(outbox(&db, &remove("--yes")).await.stderr.contains("unknown consumer `billing`"));
+    let pause = ["consumers", "pause", "billing", "--actor", "ada", "--reason", "obsolete", "--yes"];
+    assert!(outbox(&db, &pause).await.stderr.contains("unknown consumer `billing`"));
+    // This clears the copies that a removal by an older release has kept.
+    outbox_ok(&db, &remove("--yes")).await;
     let entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["remove"]);
 }

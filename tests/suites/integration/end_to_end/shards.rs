@@ -590,10 +590,11 @@ async fn sql_append_continues_the_sequence_of_a_tenant() {
     let db = shard(Kind::Postgres, "a").await;
     append_as(&db, "acme/~").await.unwrap();
     admin::unstable::set_producer_id(&db.conn, "b").await.unwrap();
-    db.run(r#"SELECT outbox_append('tally', '1', 'tally.raised', 1, '{}', '{"outbox-tenant": "acme/~"}')"#).await;
+    db.run(r#"SELECT outbox_append('tenant_tally', '1', 'tally.raised', 1, '{}', '{"outbox-tenant": "acme/~"}')"#)
+        .await;
     let keys = "SELECT concat_ws(' ', producer_id, sequence_id, aggregate_sequence) FROM outbox_events ORDER BY 1";
     assert_eq!(db.texts(keys).await, ["a acme~1~0/1 1", "a acme~1~0/1 2"]);
-    let lane = lane_of("tally", "acme~1~0/1", 64).map(i32::from);
+    let lane = lane_of("tenant_tally", "acme~1~0/1", 64).map(i32::from);
     assert!(db.log().await.iter().all(|event| event.lane == lane));
 }
 
