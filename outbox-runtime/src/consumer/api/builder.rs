@@ -1298,7 +1298,7 @@ impl ConsumerBuilder {
         let release = config.release(&handlers.set_names);
         let mut store = Inbox::new(&db, &name, retry_order, config.handler_timeout, release, config.version())
             .map_err(ConsumerError::Tables)?;
-        store.erasures.runs_effects = config.effects_for_erased_events() != Some(false);
+        store.erasures.runs_effects = handlers.has_effects() && config.effects_for_erased_events() != Some(false);
         let (schemas, turn, suspects, tracked_version, shutdown) = Default::default();
         let instance = Instance {
             default_batches: DefaultBatches::new(db.get_database_backend() == DbBackend::Sqlite).into(),

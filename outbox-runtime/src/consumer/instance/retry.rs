@@ -39,6 +39,7 @@ use crate::{
         types::{Abort, AttemptError, AttemptInfo, FailedAttempt, Failure, PriorAttempt},
     },
     db::{self, ConnectionPermit, PROBE, StoreError},
+    event::ErrorKind,
     store::inbox::{ParkReason, ParkState},
     telemetry::chain,
 };
@@ -444,10 +445,12 @@ pub(crate) fn park_state_after(
         let attempts = attempt.saturating_sub(1);
         return ParkState { reason, attempts, retry_after, error: Some(failure.describe()) };
     }
+    let error = failure.describe();
     let delay = if config.retries_forever() {
         // A quarantine would free no other event, and would need an operator even after the cause has ended.
         Some(config.retries.bounded(config.retries.delay_forever(attempt).min(MAX_OUTAGE_DELAY)))
-    } else if is_erased {
+    } else if is_erased && error.kind() != Some(ErrorKind::ExternalCall) {
+        // A failed call never omits its event, so fewer retries would not let the erasure's marker follow sooner.
         config.retries.for_erased().delay_after(attempt)
     } else {
         config.retries.for_consumer().delay_after(attempt)
@@ -463,7 +466,7 @@ pub(crate) fn park_state_after(
         Some(delay) if !failure.is_permanent() => (ParkReason::Failing, attempt, Some(delay)),
         _ => (ParkReason::Quarantined, attempt, None),
     };
-    ParkState { reason, attempts, retry_after, error: Some(failure.describe()) }
+    ParkState { reason, attempts, retry_after, error: Some(error) }
 }
 
 #[cfg(test)]

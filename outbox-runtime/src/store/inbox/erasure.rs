@@ -369,8 +369,7 @@ impl Erasures {
         let list = format!(
             "SELECT event_id FROM outbox_consumer_parked q WHERE {parked} AND aggregate_sequence < $3 {filter}"
         );
-        let select = "SELECT envelope, reason <> 'quarantined' AS is_retried FROM outbox_consumer_parked
-                      WHERE consumer_name = $1 AND event_id = $2";
+        let select = "SELECT envelope FROM outbox_consumer_parked WHERE consumer_name = $1 AND event_id = $2";
         let update = "UPDATE outbox_consumer_parked SET envelope = $3,
                         error_group = CASE WHEN error_group IS NOT NULL THEN $5 END,
                         last_error = CASE WHEN last_error IS NOT NULL THEN $4 END
@@ -399,7 +398,7 @@ impl Erasures {
             tx.execute_raw(self.scope.event_statement(update, event_id, values)).await?;
             has_parked = true;
             let Some(copy) = copy else { continue };
-            if !copy.is_erased() || (self.runs_effects && row.get::<bool>("is_retried")?) {
+            if !copy.is_erased() || self.runs_effects {
                 unfinished.push(copy.context.aggregate_sequence);
             }
             if is_new && self.is_omittable(tx, &copy).await? {

@@ -899,10 +899,11 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
                 })
         };
         admit(&db, 1, &[ward]).await;
-        let mut events = publish(&db, 1).await;
+        clinic.run(consumer(), &publish(&db, 1).await, &["1 quarantined 1"]).await;
+        // An older release clears the responses of a parked event too.
+        clinic.db.run("UPDATE outbox_consumer_effects SET response = NULL, last_error = '[erased]'").await;
         erase(&db.conn, 1).await.unwrap();
-        events.extend(publish(&db, 1).await);
-        clinic.run(consumer(), &events, expected).await;
+        clinic.run(consumer(), &publish(&db, 1).await, expected).await;
         let called_once = "SELECT count(*) FROM outbox_consumer_effects WHERE attempt_count = 1";
         assert_eq!(clinic.db.count(called_once).await, 2);
     }
@@ -1034,9 +1035,9 @@ async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_mark
     assert_eq!(clinic.db.count("SELECT count(next_pass_at) FROM outbox_consumer_erasures").await, 0);
 }
 
-/// In ward 1, a step fails. In ward 2, the handler does.
+/// In ward 1, a step fails. In ward 2, the handler does. A release without the effects then needs no response.
 #[databases(extended(sqlite, postgres, mariadb))]
-async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_after_its_marker(kind: Kind) {
+async fn unordered_consumer_keeps_no_needless_outcome_of_an_event_that_is_quarantined_after_its_marker(kind: Kind) {
     for (ward, attempts) in [(1, 1), (1, 3), (2, 3)] {
         let clinic = Clinic::new(kind).await;
         let [original, marker] = original_and_marker(kind, ward).await;

@@ -3,8 +3,10 @@
 use std::sync::{Arc, Mutex};
 
 use outbox_runtime::{
-    admin::erasure,
-    consumer::effects::CallError,
+    admin::{
+        erasure,
+        repair::{self, RepairFilter, Target},
+    },
     event::Erased,
     prelude::*,
     saga::Saga,
@@ -12,7 +14,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     Kind, TestDb,
-    consumer::run_and_stop,
+    consumer::{AUDIT, run_and_stop},
     fixtures::patient::{Admitted, Fed, PatientEvent, SECRET, admit, erase, original_and_marker},
     test_service::{HOUR, assert_problem, calls, deploy},
 };
@@ -127,20 +129,18 @@ async fn erased_event_runs_its_effects_and_its_saga_unless_the_consumer_skips_th
     }
 }
 
-#[databases(sqlite, postgres, mariadb)]
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn retried_effects_of_an_erased_event_keep_the_responses_that_they_need(db: TestDb) {
-    let cancelled = Arc::new(Mutex::new(Vec::new()));
-    let calls = Arc::clone(&cancelled);
-    let effects = move |_: Closed, delivery: Delivery, effects: Effects| {
+    let contracts = Arc::new(Mutex::new(Vec::new()));
+    let calls = Arc::clone(&contracts);
+    let effects = move |_: Closed, _: Delivery, effects: Effects| {
         let calls = Arc::clone(&calls);
         async move {
             let contract = effects.at_least_once("find", async || Ok(SECRET.to_owned())).await?;
             let cancel = async move || {
-                if delivery.attempt() == 1 {
-                    return Err(CallError::from(std::io::Error::other("the provider is down")));
-                }
-                calls.lock().unwrap().push(contract);
-                Ok(())
+                let mut calls = calls.lock().unwrap();
+                calls.push(contract);
+                if calls.len() <= 27 { Err(std::io::Error::other("the provider is down").into()) } else { Ok(()) }
             };
             effects.at_least_once("cancel", cancel).await?;
             anyhow::Ok(())
@@ -149,8 +149,14 @@ async fn retried_effects_of_an_erased_event_keep_the_responses_that_they_need(db
     let consumer = reader(&db).effects(effects).effects_for_erased_events().stores_no_personal_data();
     let app = deploy(&db, [consumer]).await.unwrap();
     close_and_erase(&db).await;
+    // The event is quarantined after the usual number of attempts.
+    app.advance(24 * HOUR).await.unwrap_err();
+    assert_eq!(*contracts.lock().unwrap(), [SECRET; 27]);
+    assert!(!verdict(&db, "subscriber").await.0);
+
+    repair::retry_all(&db.conn, Target::Consumer("reader"), &RepairFilter::default(), AUDIT).await.unwrap();
     app.elapse(HOUR).await.unwrap();
-    assert_eq!(*cancelled.lock().unwrap(), [SECRET]);
+    assert_eq!(*contracts.lock().unwrap(), [SECRET; 28]);
     assert_eq!((db.rows("outbox_consumer_omissions").await, leaks(&db).await), (0, Vec::new()));
     assert_eq!(verdict(&db, "subscriber").await, FINISHED);
 }
