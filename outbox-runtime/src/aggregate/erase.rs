@@ -239,7 +239,7 @@ async fn covers_tenants(tx: ConnectionRef<'_>, aggregate: &'static str, tenancy:
         (Tenancy::Unknown, Some(_)) => "pass `--tenant` for each, and `--no-tenant` for the events without one",
         _ => {
             "add `tenant` to its `#[aggregate(…)]` if each one belongs to one tenant, or `tenant = false` if an ID \
-             names the same one for all tenants; to keep them, run `outbox erase` with `--no-tenant`"
+             names the same one for all tenants; to keep them, pass `--no-tenant` on the command line"
         }
     };
     Err(SaveError::Refused(format!(
