@@ -1,6 +1,9 @@
 //! A reader chooses whether erased events run its effects, and cannot ignore an erasure without declaring that.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering},
+};
 
 use outbox_runtime::{
     admin::{
@@ -132,15 +135,19 @@ async fn erased_event_runs_its_effects_and_its_saga_unless_the_consumer_skips_th
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn retried_effects_of_an_erased_event_keep_the_responses_that_they_need(db: TestDb) {
     let contracts = Arc::new(Mutex::new(Vec::new()));
-    let calls = Arc::clone(&contracts);
+    let is_up = Arc::new(AtomicBool::new(false));
+    let provider = (Arc::clone(&contracts), Arc::clone(&is_up));
     let effects = move |_: Closed, _: Delivery, effects: Effects| {
-        let calls = Arc::clone(&calls);
+        let (calls, is_up) = provider.clone();
         async move {
             let contract = effects.at_least_once("find", async || Ok(SECRET.to_owned())).await?;
             let cancel = async move || {
-                let mut calls = calls.lock().unwrap();
-                calls.push(contract);
-                if calls.len() <= 27 { Err(std::io::Error::other("the provider is down").into()) } else { Ok(()) }
+                calls.lock().unwrap().push(contract);
+                if is_up.load(Ordering::Relaxed) {
+                    Ok(())
+                } else {
+                    Err(std::io::Error::other("the provider is down").into())
+                }
             };
             effects.at_least_once("cancel", cancel).await?;
             anyhow::Ok(())
@@ -151,12 +158,14 @@ async fn retried_effects_of_an_erased_event_keep_the_responses_that_they_need(db
     close_and_erase(&db).await;
     // The event is quarantined after the usual number of attempts.
     app.advance(24 * HOUR).await.unwrap_err();
-    assert_eq!(*contracts.lock().unwrap(), [SECRET; 27]);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_parked WHERE attempt_count = 27").await, 1);
     assert!(!verdict(&db, "subscriber").await.0);
 
+    contracts.lock().unwrap().clear();
+    is_up.store(true, Ordering::Relaxed);
     repair::retry_all(&db.conn, Target::Consumer("reader"), &RepairFilter::default(), AUDIT).await.unwrap();
     app.elapse(HOUR).await.unwrap();
-    assert_eq!(*contracts.lock().unwrap(), [SECRET; 28]);
+    assert_eq!(*contracts.lock().unwrap(), [SECRET]);
     assert_eq!((db.rows("outbox_consumer_omissions").await, leaks(&db).await), (0, Vec::new()));
     assert_eq!(verdict(&db, "subscriber").await, FINISHED);
 }
