@@ -12,6 +12,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use sea_orm::{DbErr, SqlErr};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::erasure::{Rejection, classify, describe_halt};
@@ -260,6 +261,36 @@ impl<'a> InboxTx<'a> {
             let only_effects = rejection.is_none();
             tracing::warn!(consumer, %event_id, only_effects, "omitting an event of an erased aggregate");
             self.store.erasures.omit(self.tx, &ready.event, only_effects).await
+        })
+    }
+
+    /// Claims the retry of a parked event whose effects are about to run. Fails if another instance is making it.
+    ///
+    /// The position lock ends with this transaction, and the event stays due until its result is stored. Another
+    /// instance would otherwise repeat a call that has just failed, without a delay and without counting it.
+    pub(crate) fn claim_retry(self, event_id: Uuid) -> BoxFuture<'a, Result<(), AttemptError>> {
+        Box::pin(async move {
+            let Instance { config, presence, .. } = self.instance;
+            let journal = self.store.effects(event_id);
+            // A running instance can abandon an attempt. A closure spends at most `handler_timeout` outside its steps.
+            let limit = config.handler_timeout.saturating_add(config.lease);
+            if let Some(claimant) = journal.claimant(self.tx, limit).await?
+                && let Some(caller) = self.store.heartbeat.caller_in(self.tx, claimant).await?
+            {
+                let is_gone = caller.is_stopped || (caller.is_expired && presence.is_steady(Instant::now()));
+                if !is_gone {
+                    return Err(AttemptError::Contended(limit));
+                }
+            }
+            Ok(journal.claim_retry(self.tx).await?)
+        })
+    }
+
+    /// Ends the [claim](Self::claim_retry) of the `prior` attempt, whose result this transaction stores.
+    pub(crate) fn release_retry(self, prior: &'a PriorAttempt) -> BoxFuture<'a, Result<(), DbErr>> {
+        Box::pin(async move {
+            let Some(event) = prior.event() else { return Ok(()) };
+            self.store.effects(event.context.event_id).release_retry(self.tx).await
         })
     }
 

@@ -67,6 +67,8 @@ enum Ending {
     Commit(Outcome),
     /// It rolls back, and the next attempt follows this work.
     Prepare(Preparation),
+    /// It commits only its claim of a parked event's retry, and the next attempt follows this work.
+    Claim(Preparation),
 }
 
 /// Work that an event needs first, outside any transaction.
@@ -184,7 +186,7 @@ impl Processor {
         };
         let preparation = match self.run_transaction(item, prior, connection).await? {
             Ending::Commit(outcome) => return Ok(outcome),
-            Ending::Prepare(preparation) => preparation,
+            Ending::Prepare(preparation) | Ending::Claim(preparation) => preparation,
         };
         Err(match preparation {
             Preparation::ReadLog(event) => after_log_read(first_sequence::store(&self.instance, &event).await),
@@ -277,14 +279,20 @@ impl Processor {
         };
         let is_unhandled = matches!(item, WorkItem::Delivery(event)
             if matches!(prior, PriorAttempt::None) && self.records_as_unhandled(self.interest(event)));
-        let plan = InboxTx::new(&self.instance, &tx).plan(item, prior, is_unhandled).await;
-        let result = match plan {
+        let inbox = InboxTx::new(&self.instance, &tx);
+        let mut result = match inbox.plan(item, prior, is_unhandled).await {
             Ok(Plan::Commit(outcome)) => Ok(Ending::Commit(outcome)),
             Ok(Plan::ReadLog(event)) => Ok(Ending::Prepare(Preparation::ReadLog(event))),
             Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
             Err(error) => Err(error),
         };
+        if matches!((item, &result), (WorkItem::Parked(_), Ok(Ending::Commit(_))))
+            && self.has_effects()
+            && let Err(error) = inbox.release_retry(prior).await
+        {
+            result = Err(error.into());
+        }
         #[cfg(feature = "testing")]
         let result = match &result {
             Ok(Ending::Commit(outcome)) => self.instance.probe.veto(std::slice::from_ref(outcome)),
@@ -297,6 +305,11 @@ impl Processor {
                 let Err(error) = tx.finish().await else { return Ok(Ending::Commit(outcome)) };
                 is_transient |= error.is_transient(db);
                 classify_commit_error(outcome, error, is_transient)
+            }
+            Ok(claim @ Ending::Claim(_)) => {
+                let Err(error) = tx.finish().await else { return Ok(claim) };
+                is_transient |= error.is_transient(db);
+                error.into()
             }
             Ok(preparation) => {
                 tx.abort().await;
@@ -329,6 +342,11 @@ impl Processor {
                     return Err(classify_commit_error(outcome, TxError::from_commit(error), is_transient));
                 };
                 classify_commit_error(outcome, error, false)
+            }
+            Ok(Ending::Prepare(effects @ Preparation::Effects { .. })) => {
+                savepoint.rollback().await?;
+                InboxTx::new(&self.instance, tx).claim_retry(retry.ready.event.context.event_id).await?;
+                return Ok(Ending::Claim(effects));
             }
             Ok(preparation) => return Ok(preparation),
             Err(error) => error,

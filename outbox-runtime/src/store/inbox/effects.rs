@@ -2,6 +2,9 @@
 //!
 //! Writes commit immediately, because a call cannot be rolled back with the handler's transaction. A step whose
 //! `last_error` is [`ERASED_TEXT`] records the state of its outcome, but no response or error.
+//!
+//! A parked event becomes due in all instances at once, and no lock is held while its effects run. One instance
+//! therefore *claims* the retry with an additional row, which it deletes when it stores the result of the attempt.
 
 use std::time::Duration;
 
@@ -16,6 +19,9 @@ use crate::{
 
 /// Matches the row whose key is bound by [`EffectJournal::step_statement`].
 const MATCH_STEP: &str = "consumer_name = $1 AND event_id = $2 AND step = $3";
+
+/// The `step` of a retry's claim, which is not a valid step name.
+const RETRY_CLAIM: &str = "(retry)";
 
 /// The state of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
@@ -202,6 +208,43 @@ impl EffectJournal {
              WHERE consumer_name = $1 AND event_id = $2 AND last_error = '{ERASED_TEXT}'"
         );
         tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?.decode()
+    }
+
+    /// Returns the other instance that has claimed the event's retry, unless neither the claim nor a call has been
+    /// active within `limit`.
+    pub(crate) async fn claimant(&self, tx: &impl ConnectionTrait, limit: Duration) -> Result<Option<Uuid>, DbErr> {
+        let dialect = self.scope.dialect();
+        let sql = format!(
+            "SELECT instance_id FROM outbox_consumer_effects WHERE {MATCH_STEP} AND instance_id <> $4
+               AND (SELECT max(CASE s.state WHEN 'started' THEN s.busy_until ELSE s.ended_at END)
+                    FROM outbox_consumer_effects s WHERE s.consumer_name = $1 AND s.event_id = $2) > {}",
+            dialect.ago("$5")
+        );
+        let values = [dialect.uuid(self.instance_id), millis(limit).into()];
+        tx.query_one_raw(self.step_statement(sql, RETRY_CLAIM, values)).await?.decode()
+    }
+
+    /// Claims the event's retry for this instance. Requires the position lock.
+    pub(crate) async fn claim_retry(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let row = self.scope.event_row("outbox_consumer_effects", self.event_id);
+        // With this state and no aggregate, the queries for unfinished calls and erasures ignore the row.
+        let upsert = row
+            .value("step", RETRY_CLAIM)
+            .expr("state", "'succeeded'")
+            .value("instance_id", dialect.uuid(self.instance_id))
+            .value("call_id", dialect.uuid(Uuid::nil()))
+            .expr("busy_until", dialect.now())
+            .expr("ended_at", dialect.now())
+            .upsert(&["consumer_name", "event_id", "step"]);
+        tx.execute_raw(upsert).await.map(drop)
+    }
+
+    /// Deletes this instance's claim, if it has one.
+    pub(crate) async fn release_retry(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
+        let sql = format!("DELETE FROM outbox_consumer_effects WHERE {MATCH_STEP} AND instance_id = $4");
+        let values = [self.scope.dialect().uuid(self.instance_id)];
+        tx.execute_raw(self.step_statement(sql, RETRY_CLAIM, values)).await.map(drop)
     }
 
     /// Binds the step's primary key to `$1` to `$3`, and `values` from `$4` onwards.

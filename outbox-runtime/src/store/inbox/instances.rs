@@ -410,6 +410,15 @@ impl InstanceRow {
 
     /// Returns the heartbeat of another instance, or `None` if its row has been deleted.
     pub(crate) async fn caller(&self, db: &DatabaseConnection, id: Uuid) -> Result<Option<Caller>, StoreError> {
+        autocommit::fetch_optional(db, &self.select_caller(id)).await
+    }
+
+    /// Like [`caller`](Self::caller), in a transaction.
+    pub(crate) async fn caller_in(&self, tx: &impl ConnectionTrait, id: Uuid) -> Result<Option<Caller>, DbErr> {
+        tx.query_one_raw(self.select_caller(id)).await?.as_ref().map(Caller::from_row).transpose()
+    }
+
+    fn select_caller(&self, id: Uuid) -> Statement {
         let dialect = self.scope.dialect();
         let sql = format!(
             "SELECT state = 'stopped' AS is_stopped, {} AS is_expired, -{} AS silence
@@ -417,7 +426,7 @@ impl InstanceRow {
             self.expiry_condition(),
             dialect.millis_until(&last_beat(dialect))
         );
-        autocommit::fetch_optional(db, &self.scope.statement(sql, [dialect.uuid(id)])).await
+        self.scope.statement(sql, [dialect.uuid(id)])
     }
 
     fn expiry_condition(&self) -> String {

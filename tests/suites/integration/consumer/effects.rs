@@ -1,12 +1,16 @@
 //! External effects: each event is charged once despite crashes, timeouts and competing instances.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
 use outbox_runtime::{
-    Consumer, Delivery, Tx,
+    Consumer, Delivery, RetryPolicy, Tx,
     consumer::{
-        ConsumerError,
-        effects::{EffectError, EffectOutcome, Effects},
+        ConsumerBuilder, ConsumerError,
+        effects::{CallError, EffectError, EffectOutcome, Effects},
     },
     transport::Incoming,
 };
@@ -278,7 +282,7 @@ async fn idempotent_step_waits_for_the_call_of_another_instance(db: TestDb) {
         let mut reads = 0;
         while reads < 2 {
             reads += statements.try_iter().filter(|statement| statement.sql.contains("AS busy_for")).count();
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
     .await;
@@ -300,7 +304,7 @@ async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
         async move |event: Added, _: Delivery, effects: Effects| {
             // Only the first call hangs, so the second keeps the default timeout.
             let is_first = outcomes.lock().unwrap().is_empty();
-            let effects = if is_first { effects.timeout(std::time::Duration::from_secs(2)) } else { effects };
+            let effects = if is_first { effects.timeout(Duration::from_secs(2)) } else { effects };
             let key = effects.key("mail");
             let outcome = effects.at_least_once("mail", async || client.charge_always(key, event.amount).await).await;
             outcomes.lock().unwrap().push(match &outcome {
@@ -320,4 +324,132 @@ async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
     until(&mut status, |status| status.applied == 1).await;
     assert_eq!(*seen.lock().unwrap(), [TIMED_OUT, "1"]);
     assert_eq!(gateway.total(), 2, "both calls should have charged");
+}
+
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The times of the calls, by event and name.
+type CallTimes = HashMap<(Uuid, String), Vec<Instant>>;
+
+#[derive(Clone, Default)]
+struct CallLog(Arc<Mutex<CallTimes>>);
+
+impl CallLog {
+    fn record(&self, delivery: &Delivery, name: String) {
+        self.0.lock().unwrap().entry((delivery.event_id(), name)).or_default().push(Instant::now());
+    }
+
+    async fn failing_step(&self, effects: &Effects, delivery: &Delivery, step: &str) -> Result<(), EffectError> {
+        let (log, delivery, name) = (self.clone(), delivery.clone(), step.to_owned());
+        let call = async move || {
+            log.record(&delivery, name);
+            Err::<(), CallError>(CallError::rejected("declined"))
+        };
+        effects.at_least_once(step, call).await
+    }
+}
+
+/// Lets two instances fail at `events` events with two delays. Asserts that each call was made at the three attempts
+/// only, and returns the number of calls.
+async fn calls_of_two_instances(
+    db: &TestDb,
+    events: usize,
+    register: impl Fn(ConsumerBuilder, CallLog) -> ConsumerBuilder,
+) -> usize {
+    let log = CallLog::default();
+    let mut instances = Vec::new();
+    for _ in 0..2 {
+        let retries = RetryPolicy::default().delays([RETRY_DELAY; 2]);
+        let consumer = register(Consumer::builder(db.connect().await, "billing").retries(retries), log.clone());
+        let (broker, source) = Broker::new();
+        instances.push((broker, consumer.start(source).await.unwrap()));
+    }
+    // An instance makes an extra attempt at the failures that precede its start.
+    db.until("SELECT count(*) FROM outbox_consumer_instances", 2).await;
+    for index in 0..events {
+        instances[index % 2].0.settle(&event(&index.to_string(), 1)).await;
+    }
+    let quarantined = "SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'quarantined' AND attempt_count = 3";
+    db.until(quarantined, i64::try_from(events).unwrap()).await;
+    for (_broker, consumer) in instances {
+        consumer.stop().await.unwrap();
+    }
+    assert_eq!(db.count("SELECT count(*) FROM outbox_consumer_effects WHERE step = '(retry)'").await, 0);
+    let calls = log.0.lock().unwrap();
+    for (call, times) in &*calls {
+        assert_eq!(times.len(), 3, "{call:?}");
+        // The database's clock may count only milliseconds.
+        assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= RETRY_DELAY * 9 / 10), "{call:?} at {times:?}");
+    }
+    calls.values().map(Vec::len).sum()
+}
+
+#[databases(sqlite, postgres, extended(mariadb))]
+async fn two_instances_make_each_retry_of_a_call_once(db: TestDb) {
+    let calls = calls_of_two_instances(&db, 60, |consumer, log| {
+        consumer.effects(async move |_: Added, delivery: Delivery, effects: Effects| {
+            Ok(log.failing_step(&effects, &delivery, "mail").await?)
+        })
+    });
+    assert_eq!(calls.await, 180);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn two_instances_do_not_share_the_concurrent_steps_of_a_retry(db: TestDb) {
+    let calls = calls_of_two_instances(&db, 10, |consumer, log| {
+        consumer.effects(async move |_: Added, delivery: Delivery, effects: Effects| {
+            let (mail, text) = tokio::join!(
+                log.failing_step(&effects, &delivery, "mail"),
+                log.failing_step(&effects, &delivery, "text")
+            );
+            Ok(mail.and(text)?)
+        })
+    });
+    assert_eq!(calls.await, 60);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn retry_stays_claimed_while_its_closure_continues_after_the_call(db: TestDb) {
+    let calls = calls_of_two_instances(&db, 4, |consumer, log| {
+        consumer.effects(async move |_: Added, delivery: Delivery, effects: Effects| {
+            let result = log.failing_step(&effects, &delivery, "mail").await;
+            // The other instance checks the event several times meanwhile.
+            tokio::time::sleep(Duration::from_millis(600)).await;
+            Ok(result?)
+        })
+    });
+    assert_eq!(calls.await, 12);
+}
+
+#[databases(sqlite, postgres, extended(mariadb))]
+async fn two_instances_make_each_retry_of_a_handler_once(db: TestDb) {
+    let calls = calls_of_two_instances(&db, 20, |consumer, log| {
+        consumer.on(async move |_: Added, delivery: Delivery, _: &Tx| {
+            log.record(&delivery, "handler".to_owned());
+            Err(anyhow::anyhow!("declined"))
+        })
+    });
+    assert_eq!(calls.await, 60);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn retry_of_a_crashed_instance_is_taken_over(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    gateway.inject(Fault::Declines);
+    let breakpoint = Breakpoint::new(Point::Handler);
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(billing(db.connect().await, gateway.client(), breakpoint.clone(), source));
+    broker.settle(&event("a", 1)).await;
+    breakpoint.reached().await;
+    run.abort();
+    assert!(within(run).await.expect_err("aborted").is_cancelled());
+    assert_eq!(db.texts("SELECT step FROM outbox_consumer_effects WHERE step <> 'charge'").await, ["(retry)"]);
+    db.run("UPDATE outbox_consumer_instances SET expires_at = started_at").await;
+
+    let (_broker, source) = Broker::new();
+    tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+    db.until("SELECT count(*) FROM ledger", 1).await;
+    assert_eq!((gateway.total(), gateway.request_counts()), (1, (2, 0)));
+    assert_eq!(states(&db).await, ["succeeded"]);
 }
