@@ -1008,10 +1008,6 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// If another aggregate emits a handled type, the consumer reads that one too, starting with this event. It never
     /// stops reading an aggregate. A handler for [`Erased`](crate::event::Erased) receives the erasures of all
     /// aggregates, and does not make the consumer read their other events.
-    ///
-    /// Also list an aggregate of this program that has stored a handled type without declaring it, for example because
-    /// the type has moved to another aggregate. Otherwise a first start, or a handler that is added to a projection,
-    /// can overlook those earlier events. A rebuild always finds them.
     pub fn aggregates(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.config.aggregates = Some(names.into_iter().map(Into::into).collect());
         self

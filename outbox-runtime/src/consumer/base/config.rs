@@ -11,7 +11,7 @@ use crate::{
     backoff::RetryPolicy,
     event::{
         ANY_EVENT_TYPE, AggregateDescriptor, Envelope, Erased, EventContext, EventDescriptor, FOREIGN_PRODUCER,
-        MISSED_HEADER, Payload as _, TENANT_HEADER, emitters, is_shared_sequence,
+        MISSED_HEADER, Payload as _, TENANT_HEADER, emitters,
     },
     store::inbox::{
         record::{PersonalData, Record},
@@ -269,26 +269,6 @@ impl Config {
         let linked: Vec<_> = AggregateDescriptor::all().filter(|aggregate| is_read(aggregate.name)).collect();
         names.extend(linked.iter().map(|aggregate| aggregate.sequence_name.to_owned()));
         Some(names)
-    }
-
-    /// Returns the sequence names that a search for `event_types` can skip: those of the linked aggregates that declare
-    /// none of the types, and that neither this release nor `record` lists.
-    ///
-    /// The result is empty if a type could belong to any aggregate. This includes `Erased`, which none declares.
-    pub(crate) fn unrelated_aggregates(&self, record: &Record, event_types: &BTreeSet<String>) -> BTreeSet<String> {
-        let emitters: Vec<_> = event_types.iter().map(|name| emitters(name)).collect();
-        let is_unknown = emitters.is_empty() || emitters.iter().any(Vec::is_empty);
-        if is_unknown || self.has_unlisted_types || self.parks_unknown_types {
-            return BTreeSet::new();
-        }
-        let emitters = emitters.concat();
-        let mut related = record.coverage.sequence_names().unwrap_or_default();
-        related.extend(self.aggregates.iter().flatten().cloned());
-        let emitting = AggregateDescriptor::all().filter(|aggregate| emitters.contains(&aggregate.name));
-        related.extend(emitting.map(|aggregate| aggregate.sequence_name.to_owned()));
-        // A shared sequence can include the aggregates of other programs.
-        let linked = AggregateDescriptor::all().map(|aggregate| aggregate.sequence_name);
-        linked.filter(|name| !related.contains(*name) && !is_shared_sequence(name)).map(str::to_owned).collect()
     }
 
     /// Returns a hash that differs between releases that can apply different events. A needless difference costs one

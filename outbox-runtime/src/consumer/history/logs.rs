@@ -6,10 +6,7 @@ use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
 use crate::{
-    consumer::{
-        base::config::Config,
-        instance::{shared::Instance, startup::refuse_local_types},
-    },
+    consumer::instance::{shared::Instance, startup::refuse_local_types},
     db::{Dialect, StoreError, autocommit},
     event::{ANY_EVENT_TYPE, Erased, Payload as _},
     store::{
@@ -19,10 +16,9 @@ use crate::{
         },
         migrations::{Schema, check_revision},
         outbox::{
-            history::{self, MAX_CLOCK_SKEW, Range, Selection},
+            history::{self, MAX_CLOCK_SKEW, Range},
             local_types, producer,
             route::Route,
-            search::Scope,
             segments::{self, Segment},
         },
         stats::database,
@@ -147,13 +143,8 @@ impl Logs {
     }
 
     /// Fixes the end of each log that the catch-up has not begun to read. The subscription must exist, so that it
-    /// receives every event that commits later. Sets a reason to wait instead if needed events expire meanwhile.
-    pub(crate) async fn measure(
-        &self,
-        config: &Config,
-        record: &mut Record,
-        now: DateTime<Utc>,
-    ) -> Result<(), StoreError> {
+    /// receives every event that commits later.
+    pub(crate) async fn measure(&self, record: &mut Record, now: DateTime<Utc>) -> Result<(), StoreError> {
         let from = (record.start().unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
         for (id, db) in &self.all {
             record.catch_up.add_log(id);
@@ -161,16 +152,7 @@ impl Logs {
                 continue;
             }
             if self.feed.is_some() && self.all.len() == 1 {
-                let mut unread = segments::since(db, from).await?;
-                if let Some(rest) = skip_unrelated(db, config, record, &unread).await? {
-                    // Cleanup may have deleted an event before the search reached it. Later checks cover only `rest`.
-                    self.check(record).await?;
-                    if record.waiting().is_some() {
-                        return Ok(());
-                    }
-                    unread = rest;
-                }
-                record.catch_up.measure_feed(id, unread);
+                record.catch_up.measure_feed(id, segments::since(db, from).await?);
             } else {
                 record.catch_up.measure_by_time(id, Range::since(db, from).await?, now);
             }
@@ -181,22 +163,20 @@ impl Logs {
     /// Searches for earlier events of the types and logs that a projection has gained since its catch-up began.
     pub(crate) async fn find_unhandled(
         &self,
-        config: &Config,
         added: &BTreeSet<String>,
         record: &Record,
     ) -> Result<Vec<RebuildReason>, StoreError> {
         let mut reasons = Vec::new();
         for (id, db) in &self.all {
             let read_at = record.catch_up.finished_at().unwrap_or(record.created_at());
-            if !record.catch_up.has_log(id) && history::exists(db, Scope::All, "producer_id", id, read_at).await? {
+            if !record.catch_up.has_log(id) && history::exists(db, "producer_id", id, read_at).await? {
                 reasons.push(RebuildReason::AddedLog { producer_id: id.clone() });
             }
             for name in added {
                 let Some(since) = record.coverage.event_types().get(name) else { continue };
-                let unrelated = config.unrelated_aggregates(record, &BTreeSet::from([name.clone()]));
                 // Expiry is checked last, because cleanup can delete the only match during the search.
                 if name == ANY_EVENT_TYPE
-                    || history::exists(db, Scope::Except(&unrelated), "event_type", name, *since).await?
+                    || history::exists(db, "event_type", name, *since).await?
                     || history::expired(db, BEGINNING).await?.contains_key(name)
                 {
                     reasons.push(RebuildReason::AddedType { event_type: name.clone() });
@@ -210,30 +190,10 @@ impl Logs {
     pub(crate) async fn has_producer(&self, id: &str, now: DateTime<Utc>) -> Result<bool, StoreError> {
         let mut is_found = self.all.contains_key(id);
         for db in self.all.values() {
-            is_found = is_found || history::exists(db, Scope::All, "producer_id", id, now + MAX_CLOCK_SKEW).await?;
+            is_found = is_found || history::exists(db, "producer_id", id, now + MAX_CLOCK_SKEW).await?;
         }
         Ok(is_found)
     }
-}
-
-/// Returns the part of `unread` that a new reader needs, or `None` if it must read everything.
-async fn skip_unrelated(
-    db: &DatabaseConnection,
-    config: &Config,
-    record: &Record,
-    unread: &[Segment],
-) -> Result<Option<Vec<Segment>>, StoreError> {
-    // A rebuild does not rely on declarations, and any aggregate can have an erasure marker.
-    if record.projection.was_reset() || record.catch_up.is_repeated() || record.coverage.handles(Erased::TYPE) {
-        return Ok(None);
-    }
-    let Some(sequence_names) = record.coverage.sequence_names() else { return Ok(None) };
-    let selection = Selection { sequence_names, event_types: record.coverage.event_types().keys().cloned().collect() };
-    let unrelated = config.unrelated_aggregates(record, &selection.event_types);
-    if unrelated.is_empty() {
-        return Ok(None);
-    }
-    segments::trim(db, unread, &selection, &unrelated).await
 }
 
 /// Returns whether `db` has the outbox of this producer, and grants access to it.

@@ -326,9 +326,8 @@ pub(crate) async fn has_older_events(
 ) -> Result<bool, StoreError> {
     let selects = !config.has_unlisted_types && !config.parks_unknown_types && !record.coverage.handles(ANY_EVENT_TYPE);
     let event_types: BTreeSet<_> = record.coverage.event_types().keys().cloned().collect();
-    let unrelated = config.unrelated_aggregates(record, &event_types);
     let event_types = selects.then_some(&event_types);
-    history::has_older(log, Scope::Except(&unrelated), event_types, record.created_at()).await
+    history::has_older(log, Scope::All, event_types, record.created_at()).await
 }
 
 /// The events from before a consumer's creation in the outbox of its service, which a broker's new queue cannot show.

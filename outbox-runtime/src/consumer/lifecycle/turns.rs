@@ -575,7 +575,7 @@ impl<'a> Lifecycle<'a> {
             }
             logs.check(&mut planned).await?;
             if planned.waiting().is_none() {
-                logs.measure(&self.instance.config, &mut planned, entry.now).await?;
+                logs.measure(&mut planned, entry.now).await?;
             }
             if planned != before {
                 let store = |entry: &mut Entry| {

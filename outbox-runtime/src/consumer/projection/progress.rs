@@ -241,7 +241,7 @@ pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Re
     if added.is_empty() && logs.ids().all(|id| before.catch_up.has_log(&id)) {
         return Ok(());
     }
-    let reasons = logs.find_unhandled(&instance.config, &added, before).await?;
+    let reasons = logs.find_unhandled(&added, before).await?;
     let change = |stored: &mut Entry| {
         let record = &mut stored.record;
         // A search can take long, so an unrelated change of the record must not discard its result.

@@ -39,8 +39,7 @@ const MAX_PENDING_AGE: TimeDelta = TimeDelta::days(1);
 /// How far a producer's clock, by which a start selects events, may be ahead of its log's.
 pub(crate) const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
 /// The condition that the feed or a relay has delivered the event `e`.
-pub(super) const IS_PUBLISHED: &str =
-    "(SELECT p.in_feed FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT FALSE";
+const IS_PUBLISHED: &str = "(SELECT p.in_feed FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT FALSE";
 
 /// The events that follow `after` and were recorded no later than `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -553,16 +552,15 @@ pub(super) fn newest_published(dialect: Dialect) -> Statement {
     dialect.statement(sql, [])
 }
 
-/// Returns whether an event with `value` in `column` was recorded no later than `until`. May read all of `scope`.
+/// Returns whether an event with `value` in `column` was recorded no later than `until`. May read the whole log.
 pub(crate) async fn exists(
     db: &DatabaseConnection,
-    scope: Scope<'_>,
     column: &'static str,
     value: &str,
     until: DateTime<Utc>,
 ) -> Result<bool, StoreError> {
     let values = [value.into(), Dialect::of(db)?.timestamp(until)];
-    search::exists(db, scope, &format!("e.{column} = $1 AND e.recorded_at <= $2"), &values).await
+    search::exists(db, Scope::All, &format!("e.{column} = $1 AND e.recorded_at <= $2"), &values).await
 }
 
 async fn first_time(db: &DatabaseConnection, filter: &str) -> Result<Option<DateTime<Utc>>, StoreError> {

@@ -1,8 +1,7 @@
 //! Searches the log by columns that have no index, such as the event type.
 //!
 //! An index by event type would slow every save for the sake of a rare search, so the log has none. A search for a type
-//! reads the existing indexes instead. Each aggregate in the program declares its event types, so the search skips
-//! those that do not declare this one.
+//! reads all events instead, because an aggregate may have stored a type that it does not declare today.
 //!
 //! Each statement examines one page of an index, so a search finishes under a statement timeout however large the log
 //! is. It sees every event that was committed before it began, unless cleanup deletes that event meanwhile.
@@ -25,7 +24,6 @@ const PAGE_ROWS: u64 = 2_000;
 pub(crate) enum Scope<'a> {
     All,
     Only(&'a BTreeSet<String>),
-    Except(&'a BTreeSet<String>),
 }
 
 /// Returns whether an event `e` in `scope` satisfies `condition`, whose parameters are `values`.
@@ -37,19 +35,11 @@ pub(crate) async fn exists(
     condition: &str,
     values: &[Value],
 ) -> Result<bool, StoreError> {
-    let names = match scope {
-        Scope::Only(names) => Some(names.clone()),
-        Scope::Except(excluded) if !excluded.is_empty() => {
-            let logged = sequence_names(db, "outbox_events").await?;
-            (!logged.is_disjoint(excluded)).then(|| &logged - excluded)
-        }
-        Scope::All | Scope::Except(_) => None,
-    };
     // The order of IDs is close to that of the rows on disk, so it is the faster way to read everything.
-    let Some(names) = names else {
+    let Scope::Only(names) = scope else {
         return Ok(newest::<i64>(db, "e.aggregate_sequence", condition, values).await?.is_some());
     };
-    for name in &names {
+    for name in names {
         if exists_under(db, name, condition, values).await? {
             return Ok(true);
         }

@@ -6,12 +6,6 @@
 //!
 //! The feed orders the events that it has delivered. A relay may have published others before the feed began, or while
 //! it was retired. `outbox_feed_starts` gives each such period a place in the feed, and its events are read by time.
-//!
-//! A new consumer may need only a few events of a long log. If the aggregates that can have its types have few events,
-//! its first catch-up finds their IDs in the feed and begins at the first one (`trim`). Rebuilds and readers of
-//! `Erased` skip nothing.
-
-use std::collections::{BTreeSet, HashSet};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
@@ -20,24 +14,16 @@ use uuid::Uuid;
 
 use super::{
     feed::{self, END, HAS_FANOUT},
-    history::{self, IS_PUBLISHED, Range, Selection},
+    history::{self, Range},
     route::Route,
-    search,
 };
 use crate::db::{
-    Decode as _, Dialect, FromRow, StoreError, TransactionGuard,
+    Decode as _, Dialect, StoreError, TransactionGuard,
     autocommit::{self, Plan},
 };
 
 /// How many of the feed's last positions are searched for the newest event. Only late commits can follow it.
 const TAIL: i64 = 4_096;
-
-/// How many events one statement of [`trim`] examines. Shorter segments are not worth trimming.
-const PAGE_ROWS: usize = 2_000;
-/// How many events [`trim`] examines before it gives up. It keeps them in memory.
-const MAX_EXAMINED: usize = 100_000;
-/// How many of the feed's last positions [`trim`] searches. Unlike a catch-up, it saves no checkpoints.
-const MAX_SEARCHED: i64 = 256 * TAIL;
 
 const INSERT: &str = "INSERT INTO outbox_feed_starts (first_position, published_until)";
 
@@ -106,122 +92,6 @@ async fn position_at(
             return Ok(position);
         }
         end -= PAGE;
-    }
-    Ok(start)
-}
-
-/// An event that a catch-up may need.
-#[derive(FromRow)]
-struct Candidate {
-    sequence_id: String,
-    aggregate_sequence: i64,
-    event_id: Uuid,
-    event_type: String,
-    recorded_at: DateTime<Utc>,
-    is_published: bool,
-}
-
-/// Returns `segments` without the part that precedes every selected event, or `None` if finding that part would save
-/// little. Assumes that no selected event has one of the `unrelated` sequence names.
-///
-/// The reader must have subscribed before it measured `segments`, so that it receives every event that commits too late
-/// for this search.
-pub(crate) async fn trim(
-    db: &DatabaseConnection,
-    segments: &[Segment],
-    selection: &Selection,
-    unrelated: &BTreeSet<String>,
-) -> Result<Option<Vec<Segment>>, StoreError> {
-    let mut is_long = false;
-    let mut positions: Option<(i64, i64)> = None;
-    for segment in segments {
-        match *segment {
-            Segment::Time(range) => is_long |= range.prefix(db, PAGE_ROWS).await? != range,
-            Segment::Feed { next, end } => {
-                is_long |= end.abs_diff(next) > PAGE_ROWS as u64;
-                positions = Some((positions.map_or(next, |(start, _)| start), end));
-            }
-        }
-    }
-    if !is_long {
-        return Ok(None);
-    }
-    let Some(events) = find_selected(db, selection, unrelated).await? else { return Ok(None) };
-    let Some(oldest) = events.iter().map(|event| event.recorded_at).min() else { return Ok(Some(Vec::new())) };
-    let first = if let Some((start, end)) = positions { first_position(db, &events, start, end).await? } else { 0 };
-    let rest = segments.iter().filter_map(|segment| match *segment {
-        Segment::Time(Range { after, until }) => {
-            (oldest <= until).then(|| Segment::Time(Range::between(oldest.max(after.timestamp), until)))
-        }
-        Segment::Feed { next, end } => (first < end).then_some(Segment::Feed { next: next.max(first), end }),
-    });
-    Ok(Some(rest.collect()))
-}
-
-/// Returns all events of the sequence names that have a selected one, or `None` if there are too many to examine.
-async fn find_selected(
-    db: &DatabaseConnection,
-    selection: &Selection,
-    unrelated: &BTreeSet<String>,
-) -> Result<Option<Vec<Candidate>>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let sql = format!(
-        "SELECT e.sequence_id, e.aggregate_sequence, e.event_id, e.event_type, e.recorded_at,
-                {IS_PUBLISHED} AS is_published
-         FROM outbox_events e {} WHERE e.sequence_name = $1 AND {}
-         ORDER BY e.sequence_id, e.aggregate_sequence LIMIT {PAGE_ROWS}",
-        dialect.force_index("outbox_events_sequence"),
-        dialect.follows(["e.sequence_id", "e.aggregate_sequence"], ["$2", "$3"])
-    );
-    let mut selected = Vec::new();
-    let mut examined = 0;
-    for name in &search::sequence_names(db, "outbox_events").await? - unrelated {
-        let mut events: Vec<Candidate> = Vec::new();
-        let mut after = Some((String::new(), 0_i64));
-        while let Some((id, number)) = after {
-            let statement = dialect.statement(&sql, [name.as_str().into(), id.into(), number.into()]);
-            let page: Vec<Candidate> = autocommit::fetch_all(Plan::Custom(db), &statement).await?;
-            examined += page.len();
-            if examined > MAX_EXAMINED {
-                return Ok(None);
-            }
-            after = page.get(PAGE_ROWS - 1).map(|last| (last.sequence_id.clone(), last.aggregate_sequence));
-            events.extend(page);
-        }
-        if selection.sequence_names.contains(&name)
-            || events.iter().any(|event| selection.event_types.contains(&event.event_type))
-        {
-            selected.extend(events);
-        }
-    }
-    Ok(Some(selected))
-}
-
-/// Returns a position such that the feed has none of `events` between `start` and it. Searches backwards from `end`.
-async fn first_position(
-    db: &DatabaseConnection,
-    events: &[Candidate],
-    start: i64,
-    end: i64,
-) -> Result<i64, StoreError> {
-    let ids: HashSet<_> = events.iter().map(|event| event.event_id).collect();
-    let mut missing: HashSet<_> =
-        events.iter().filter(|event| event.is_published).map(|event| event.event_id).collect();
-    let mut first = end;
-    // The first page is read even if nothing is missing, because the last batch's events can still be in the queue.
-    // It extends beyond `end` to find the events that have been published since then.
-    let (mut from, mut until) = (end - TAIL, end + TAIL);
-    while end - from <= MAX_SEARCHED {
-        for (position, id) in feed::originals(db, from.max(start), until).await? {
-            if ids.contains(&id) {
-                missing.remove(&id);
-                first = first.min(position);
-            }
-        }
-        if missing.is_empty() || from <= start {
-            return Ok(first);
-        }
-        (from, until) = (from - TAIL, from);
     }
     Ok(start)
 }
