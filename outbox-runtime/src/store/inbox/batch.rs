@@ -144,7 +144,8 @@ impl Batches {
                LEFT JOIN LATERAL (SELECT ctid, xmin, first_sequence, last_sequence FROM outbox_consumer_positions
                  WHERE consumer_name = $1 AND ordering_key = r.key LIMIT 1) b ON true
                WHERE EXISTS (SELECT 1 FROM timeouts)
-                 AND (SELECT 1 FROM outbox_consumer_parked q WHERE {parked} LIMIT 1) IS NULL
+                 AND (SELECT 1 FROM outbox_consumer_parked q WHERE {parked}
+                      ORDER BY q.aggregate_sequence LIMIT 1) IS NULL
                  AND r.after = COALESCE(b.last_sequence, 0) AND (b.first_sequence > r.after + 1) IS NOT TRUE
                ORDER BY r.ord
              ), inserted AS (
@@ -211,7 +212,8 @@ impl Batches {
                 FROM outbox_consumer_positions p
                 WHERE p.consumer_name = $1 AND p.ordering_key = {key}
                 LIMIT 1) AS last_sequence,
-               (SELECT q.event_id FROM outbox_consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked
+               (SELECT q.event_id FROM outbox_consumer_parked q WHERE {parked}
+                ORDER BY q.aggregate_sequence LIMIT 1) IS NOT NULL AS has_parked
              FROM {table} ORDER BY {index}"
         );
         let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(&ranges, |_| (0, 0))])).await?;

@@ -283,7 +283,7 @@ impl ParkedEvents {
 
     /// Returns the aggregate's parked event with the lowest sequence.
     pub(crate) async fn head(&self, tx: &impl ConnectionTrait, key: &str) -> Result<Option<ParkedEntry>, StoreError> {
-        self.first(tx, key, "envelope", "ORDER BY aggregate_sequence").await
+        self.first(tx, key, "envelope", &self.lowest_sequence()).await
     }
 
     /// Returns whether any event is parked. With `until`, ignores those that were first parked later.
@@ -314,7 +314,21 @@ impl ParkedEvents {
         tx: &impl ConnectionTrait,
         key: &str,
     ) -> Result<Option<ParkedEntry>, StoreError> {
-        self.first(tx, key, "NULL AS envelope", "ORDER BY aggregate_sequence").await
+        self.first(tx, key, "NULL AS envelope", &self.lowest_sequence()).await
+    }
+
+    /// Returns the clauses with which [`first`](Self::first) selects the head.
+    fn lowest_sequence(&self) -> String {
+        let dialect = self.scope.dialect();
+        if dialect != Dialect::Postgres {
+            return "ORDER BY aggregate_sequence".to_owned();
+        }
+        // With the statistics of an empty table, PostgreSQL would sort all of the aggregate's events by their IDs too.
+        format!(
+            "AND aggregate_sequence = (SELECT q.aggregate_sequence FROM outbox_consumer_parked q WHERE {}
+               ORDER BY q.aggregate_sequence LIMIT 1) ORDER BY aggregate_sequence",
+            parked_for(dialect, "$2")
+        )
     }
 
     /// Returns the aggregate's first event according to `clauses`, which must end with an order.
@@ -456,7 +470,8 @@ impl ParkedEvents {
         // consumer's parked events for each scheduled retry.
         let is_head = format!(
             "(SELECT 1 FROM outbox_consumer_parked q WHERE {parked}
-               AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id) LIMIT 1) IS NULL"
+               AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id)
+               ORDER BY q.aggregate_sequence LIMIT 1) IS NULL"
         );
         match self.order {
             RetryOrder::Sequence => format!("{is_active} AND {is_head}"),

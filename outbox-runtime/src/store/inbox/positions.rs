@@ -223,7 +223,8 @@ impl Positions {
         let (time_column, time) = super::processed::test_time(self.scope.dialect());
         let sql = format!(
             "WITH ready AS MATERIALIZED (
-               {timeouts} AND NOT EXISTS (SELECT 1 FROM outbox_consumer_parked q WHERE {parked})
+               {timeouts}
+                 AND (SELECT 1 FROM outbox_consumer_parked q WHERE {parked} ORDER BY q.aggregate_sequence LIMIT 1) IS NULL
              ), advanced AS (
                {advance}
                RETURNING consumer_name

@@ -153,6 +153,9 @@ fn timeouts_sql(limit: Option<Duration>) -> String {
 
 /// Returns the condition that row `q` of `outbox_consumer_parked` belongs to the consumer and has the ordering key
 /// `key`, an SQL expression. On PostgreSQL, the collation selects the `outbox_consumer_parked_order` index.
+///
+/// A query for any one such row must have `ORDER BY q.aggregate_sequence`. If most rows belong to one aggregate,
+/// PostgreSQL otherwise expects an early match for every key, and scans the table.
 pub(super) fn parked_for(dialect: Dialect, key: &str) -> String {
     format!("q.consumer_name = $1{} AND q.ordering_key = {key}", dialect.bytewise())
 }

@@ -152,3 +152,44 @@ async fn polling_does_not_scan_future_retries() {
     let entries = db.count(&format!("SELECT max(idx_tup_read) {indexes}")).await;
     assert!(entries < PARKED, "{entries} index entries were read while no retry was due");
 }
+
+/// The statistics then suggest that every aggregate has parked events.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn backlog_of_one_aggregate_slows_down_neither_polls_nor_other_aggregates() {
+    const SCANNED: &str = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'outbox_consumer_parked'";
+    let db = TestDb::new(Kind::Postgres).await;
+    make_ledger(&db.conn).await;
+    db.run_and_flush(&format!(
+        "INSERT INTO outbox_consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
+           aggregate_sequence, envelope, reason, retry_at)
+         SELECT 'billing', gen_random_uuid(), '/ledger/stuck', 'ledger', 'stuck', n, '{{}}',
+           CASE n WHEN 1 THEN 'unavailable' ELSE 'behind_parked' END, CASE n WHEN 1 THEN now() + interval '1 hour' END
+         FROM generate_series(1, {PARKED}) n;
+         ANALYZE outbox_consumer_parked"
+    ))
+    .await;
+    let mut pool = db.connect_with(1).await;
+    let (sender, statements) = std::sync::mpsc::channel();
+    pool.set_metric_callback(move |info| drop(sender.send(info.statement.clone())));
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(Consumer::builder(pool.clone(), "billing").on(add::<1>).run(source));
+    for sequence in 1..=100 {
+        broker.settle(&event("a", sequence)).await;
+    }
+    drop(broker);
+    within(run).await.unwrap().unwrap();
+    pool.execute_unprepared("SELECT pg_stat_force_next_flush()").await.unwrap();
+    // Startup may read every parked event a few times.
+    let scanned = db.count(SCANNED).await;
+    assert!(scanned <= 10 * PARKED, "{scanned} rows were scanned for 100 deliveries");
+
+    let polls: Vec<_> = statements.try_iter().filter(|poll| poll.sql.contains("< (p.aggregate_sequence,")).collect();
+    assert!(!polls.is_empty());
+    for mut poll in polls {
+        poll.sql.insert_str(0, "EXPLAIN ");
+        let rows = db.conn.query_all_raw(poll).await.unwrap();
+        let plan: Vec<String> = rows.iter().map(|row| row.try_get_by_index(0).unwrap()).collect();
+        assert!(!plan.iter().any(|line| line.contains("Seq Scan on outbox_consumer_parked q")), "{plan:#?}");
+    }
+}
