@@ -134,7 +134,7 @@ pub(super) async fn show(
                 }
             }
         }))
-        p.muted { code { "outbox doctor" } " also reports the disk use and reads the whole log." }
+        p.muted { code { "outbox doctor" } " also reports the disk use and checks the log." }
     };
     Ok(context.refreshing_page("overview", "Overview", (!paused).then_some(REFRESH_SECONDS), &body))
 }

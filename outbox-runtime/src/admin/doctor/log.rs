@@ -14,7 +14,7 @@ use crate::{
     telemetry::shell_word,
 };
 
-/// The number of recent events whose sequences are compared with the log.
+/// The number of recent events whose sequence names and numbers are checked.
 const SEQUENCE_CHECK_EVENTS: u32 = 100_000;
 const MAX_LISTED_SEQUENCES: usize = 5;
 
@@ -46,7 +46,7 @@ pub(super) async fn check_local_types(db: &DatabaseConnection) -> Option<Finding
 }
 
 pub(super) async fn check_sequences(db: &DatabaseConnection) -> Finding {
-    match doctor::split_aggregates(db).await {
+    match doctor::split_aggregates(db, SEQUENCE_CHECK_EVENTS).await {
         Ok(split) if split.is_empty() => passed("sequences", "each aggregate type has one original name"),
         Ok(split) => {
             let found = format!("aggregate types {split:?} have several original names, which splits their sequences");

@@ -35,7 +35,7 @@ use crate::{
 
 /// Checks the schema, indexes, privileges, sequences, server settings, relays, consumers and sagas. Changes no data.
 ///
-/// It also looks for aggregates that were renamed without `formerly`, which reads the whole log.
+/// It also looks for aggregates that were renamed without `formerly`, in the newest events and a sample of older ones.
 /// Two notes report the disk use and the tables that retention never deletes from. On PostgreSQL, it lists the
 /// roles that can read or write the tables.
 ///

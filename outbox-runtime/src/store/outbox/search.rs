@@ -48,7 +48,7 @@ pub(crate) async fn exists(
 }
 
 /// Finds each sequence name in `table` with one index lookup, whereas `SELECT DISTINCT` can read the whole index.
-pub(super) async fn sequence_names(db: &DatabaseConnection, table: &str) -> Result<BTreeSet<String>, StoreError> {
+pub(crate) async fn sequence_names(db: &DatabaseConnection, table: &str) -> Result<BTreeSet<String>, StoreError> {
     let sql = format!("SELECT sequence_name FROM {table} WHERE sequence_name > $1 ORDER BY sequence_name LIMIT 1");
     let mut names = BTreeSet::new();
     let mut last = String::new();
@@ -115,21 +115,6 @@ pub(crate) async fn newest<T: FromRow + Send>(
         }
     }
     Ok(None)
-}
-
-/// Returns the distinct values of `columns` among the events `e` that satisfy `condition`.
-pub(crate) async fn distinct<T: FromRow + Ord + Send>(
-    db: &DatabaseConnection,
-    columns: &str,
-    condition: &str,
-) -> Result<BTreeSet<T>, StoreError> {
-    let columns = format!("DISTINCT {columns}");
-    let mut pages = Pages::new(db, condition, &[]);
-    let mut found = BTreeSet::new();
-    while let Some(rows) = pages.next::<T>(&columns, "").await? {
-        found.extend(rows);
-    }
-    Ok(found)
 }
 
 /// A pass through the whole log, from the highest ID to the lowest.

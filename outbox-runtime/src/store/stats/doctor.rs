@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, Value};
 
 use super::query::fetch;
 use crate::{
@@ -129,11 +129,32 @@ pub(crate) async fn sequences_behind(
     fetch(db, &sql, &[]).await
 }
 
-/// Returns the aggregate types that have several original names in the declarations and the log. Reads the whole log.
+/// Returns the aggregate types that have several original names in the declarations and the log.
 ///
-/// Joining or leaving a shared sequence also starts a new sequence, but deliberately.
-pub(crate) async fn split_aggregates(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    let mut known = search::distinct::<(String, String)>(db, "e.aggregate_type, e.sequence_name", "1 = 1").await?;
+/// Reads the newest `events` events, and a sample under each sequence name, so that old names are found too. Joining or
+/// leaving a shared sequence also starts a new sequence, but deliberately.
+pub(crate) async fn split_aggregates(db: &DatabaseConnection, events: u32) -> Result<BTreeSet<String>, StoreError> {
+    const SAMPLE: u32 = 1_000;
+
+    let dialect = Dialect::of(db)?;
+    let select = |index: &str, clauses: &str| {
+        format!(
+            "SELECT DISTINCT aggregate_type, sequence_name
+             FROM (SELECT aggregate_type, sequence_name FROM outbox_events {} {clauses}) part",
+            dialect.force_index(index)
+        )
+    };
+    let newest = select("PRIMARY", &format!("ORDER BY event_id DESC LIMIT {events}"));
+    let sample = select(
+        "outbox_events_sequence",
+        &format!("WHERE sequence_name = $1 ORDER BY sequence_id DESC, aggregate_sequence DESC LIMIT {SAMPLE}"),
+    );
+    let mut known = BTreeSet::new();
+    known.extend(fetch::<(String, String)>(db, &newest, &[]).await?);
+    for name in search::sequence_names(db, "outbox_events").await? {
+        let values = [Value::from(name)];
+        known.extend(fetch::<(String, String)>(db, &sample, &values).await?);
+    }
     known.extend(names::declared(db).await?);
     known.retain(|(_, original)| !is_shared_sequence(original));
     let is_split = |name: &String, original: &String| {

@@ -2,8 +2,13 @@
 
 use std::process::ExitCode;
 
-use outbox_runtime::admin::unstable::{Finding, Severity};
-use outbox_test_support::{Kind, TestDb, cli::outbox, fixtures::patient::admit};
+use outbox_runtime::admin::unstable::{Finding, Severity, examine};
+use outbox_test_support::{
+    Kind, TestDb,
+    cli::outbox,
+    fixtures::patient::admit,
+    load::{FillSpec, fill},
+};
 
 use super::disk::findings;
 
@@ -94,4 +99,28 @@ async fn roles_with_access_are_listed(db: TestDb) {
     assert_eq!(findings(&db, "access").await[0].severity, Severity::Good);
     let roles = roles.join(", ");
     db.run(&format!("DROP OWNED BY {roles}; DROP ROLE {roles}")).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn number_of_statements_does_not_grow_with_the_log(db: TestDb) {
+    let (pool, statements) = db.connect_recording().await;
+    let mut counts = Vec::new();
+    for (first_id, aggregates) in [(1, 10), (100, 1_000)] {
+        fill(&db, FillSpec::new(first_id, aggregates, 10)).await;
+        db.run("DELETE FROM outbox_pending").await;
+        examine(&pool).await.unwrap();
+        counts.push(statements.try_iter().filter(|statement| statement.sql.contains("FROM outbox_events")).count());
+    }
+    assert!(counts[0] > 0 && counts[0] == counts[1], "{counts:?}");
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn split_aggregate_is_reported_after_many_newer_events(db: TestDb) {
+    fill(&db, FillSpec::new(1, 1, 1)).await;
+    for table in ["outbox_events", "outbox_sequences"] {
+        db.run(&format!("UPDATE {table} SET sequence_name = 'counter'")).await;
+    }
+    fill(&db, FillSpec::new(2, 10_000, 10)).await;
+    let [finding]: [Finding; 1] = problems(&db, "sequences").await.try_into().unwrap();
+    assert!(finding.found.contains(r#"{"tally"} have several original names"#), "{finding:?}");
 }
