@@ -35,8 +35,8 @@ use crate::{
 /// Returns up to `limit` events that match `filter`.
 ///
 /// Events are ordered by ID, which is creation order apart from clock skew between producers. The newest event comes
-/// first, unless the filter selects only unpublished events. A filter that has no index can read the whole log, in
-/// statements that each examine 5,000 events.
+/// first, unless the filter selects only unpublished events. The history of one aggregate is ordered by its sequence. A
+/// filter that has no index can read the whole log, in statements that each examine 5,000 events.
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails.

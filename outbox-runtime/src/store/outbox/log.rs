@@ -140,7 +140,7 @@ impl LoggedEvent {
     }
 }
 
-/// Returns a page of events ordered by ID, which approximates creation order.
+/// Returns a page of events ordered by ID, which approximates creation order, or those of one sequence by number.
 ///
 /// Unless an index finds the events, it examines at most `max_scanned`. It then also returns the last ID examined.
 pub(crate) async fn list(
@@ -184,10 +184,6 @@ pub(crate) async fn list(
 pub(super) async fn fits_one_statement(db: &DatabaseConnection, name: Option<&str>) -> Result<bool, StoreError> {
     let Some(name) = name else { return Ok(false) };
     let dialect = Dialect::of(db)?;
-    // SQLite has no statement timeout, and might read all of these events again for each page.
-    if dialect == Dialect::Sqlite {
-        return Ok(true);
-    }
     let sql = format!(
         "SELECT aggregate_sequence FROM outbox_events WHERE sequence_name = $1
          ORDER BY sequence_id, aggregate_sequence LIMIT 1 OFFSET {MAX_SCANNED}"
@@ -206,7 +202,11 @@ async fn list_page(
     let dialect = Dialect::of(db)?;
     let mut query = LoggedEvent::select();
     let by_sequence = sequence_names.is_some();
-    query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
+    let is_one_sequence = filter.aggregate_id.is_some() && sequence_names.as_ref().is_some_and(|all| all.len() == 1);
+    // The `+` makes SQLite follow the range of IDs, instead of sorting all events with this name for each page.
+    let follows_ids = dialect == Dialect::Sqlite && max_scanned.is_some() && filter.aggregate_id.is_none();
+    let name = if follows_ids { Expr::cust("+s.sequence_name") } else { Expr::col(("s", "sequence_name")) };
+    query.and_where_option(sequence_names.map(|names| name.is_in(names)));
     let prefix = filter.tenant.map(tenant_prefix).unwrap_or_default();
     let sequence_id = filter.aggregate_id.filter(|_| by_sequence).map(|id| prefix + id);
     for (column, value) in [
@@ -228,7 +228,13 @@ async fn list_page(
     let is_descending = table == "outbox_events";
     let id = || Expr::col((if is_descending { "s" } else { "p" }, "event_id"));
     let order = || if is_descending { Order::Desc } else { Order::Asc };
-    let after = filter.after.map(|after| dialect.uuid(after));
+    // Only the order of numbers has an index within a sequence.
+    let by_number = is_one_sequence && is_descending;
+    let number = || Expr::col(("s", "aggregate_sequence"));
+    let previous = if let Some(after) = filter.after.filter(|_| by_number) { find(db, after).await? } else { None };
+    let previous = previous.filter(|event| Some(&event.sequence_id) == sequence_id.as_ref());
+    query.and_where_option(previous.as_ref().map(|event| number().lt(event.aggregate_sequence)));
+    let after = filter.after.filter(|_| previous.is_none()).map(|after| dialect.uuid(after));
     let range = Condition::all()
         .add_option(after.map(|after| if is_descending { id().lt(after) } else { id().gt(after) }))
         .add_option(filter.from.map(|from| id().gte(dialect.uuid(first_id_at(from)))))
@@ -263,7 +269,7 @@ async fn list_page(
     } else {
         query.cond_where(header_condition(dialect, filter, |name| header(dialect, name)));
     }
-    query.cond_where(range).order_by_expr(id(), order()).limit(u64::from(limit));
+    query.cond_where(range).order_by_expr(if by_number { number() } else { id() }, order()).limit(u64::from(limit));
     Ok((fetch(db, &query).await?, last_scanned))
 }
 

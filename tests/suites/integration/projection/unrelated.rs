@@ -121,6 +121,32 @@ async fn count_and_listing_by_aggregate_type_cover_every_page(db: TestDb) {
     assert_eq!(events::list(&db.conn, &filter, 5).await.unwrap().len(), 3);
 }
 
+#[databases(sqlite, postgres, extended(mariadb))]
+async fn page_of_an_aggregate_follows_an_index(db: TestDb) {
+    fill(&db, FillSpec::new(1, 1, 6_000)).await;
+    let (pool, statements) = db.connect_recording().await;
+    for aggregate_id in [Some("1"), None] {
+        let mut filter = EventFilter::default();
+        (filter.aggregate_type, filter.aggregate_id) = (Some("tally"), aggregate_id);
+        for expected in [[6_000, 5_999], [5_998, 5_997]] {
+            let page = events::list(&pool, &filter, 2).await.unwrap();
+            assert_eq!(page.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), expected);
+            filter.after = Some(page[1].event_id);
+        }
+    }
+    if db.kind == Kind::Sqlite {
+        let is_page = |sql: &str| sql.contains("outbox_status") && sql.contains("ORDER BY");
+        let pages: Vec<_> = statements.try_iter().filter(|statement| is_page(&statement.sql)).collect();
+        assert_eq!(pages.len(), 4);
+        for mut page in pages {
+            page.sql.insert_str(0, "EXPLAIN QUERY PLAN ");
+            let rows = db.conn.query_all_raw(page).await.unwrap();
+            let plan: Vec<String> = rows.iter().map(|row| row.try_get_by_index(3).unwrap()).collect();
+            assert!(!plan.iter().any(|line| line.contains("TEMP B-TREE")), "{plan:#?}");
+        }
+    }
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn new_projection_applies_the_events_of_a_type_that_has_moved_to_another_aggregate(db: TestDb) {
     make_ledger(&db.conn).await;
