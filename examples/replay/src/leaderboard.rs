@@ -27,8 +27,10 @@ pub fn configure_old(projection: ProjectionBuilder) -> ProjectionBuilder {
 }
 
 /// Configures the fix. Its higher version clears and refills the table once the old release has stopped.
+///
+/// With a `batch_size`, the rebuild takes many transactions, so queries see an incomplete table meanwhile.
 pub fn configure_new(projection: ProjectionBuilder) -> ProjectionBuilder {
-    projection.version(2).entity(Entity).on(score).batch_size(64)
+    projection.version(2).allow_incomplete_rebuild().entity(Entity).on(score).batch_size(64)
 }
 
 /// Scores a purchase with a deliberate bug: the cents are dropped.

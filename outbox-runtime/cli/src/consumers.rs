@@ -255,15 +255,18 @@ fn check_applies(command: &ConsumersCommand, name: &str, found: Option<&Consumer
 fn describe(command: &ConsumersCommand, action: &str, name: &str) -> String {
     use ConsumersCommand::{DropType, Fill, KeepTables, Rebuild, Remove, Start};
 
+    const DURING_REBUILD: &str =
+        "queries see the old rows if one transaction suffices, and otherwise incomplete tables";
+
     match command {
         Start { from: StartFrom::At(time), .. } => format!("start consumer `{name}` at {}", format_time(*time)),
         Start { from: StartFrom::Now, .. } => format!("start consumer `{name}` now, excluding all earlier events"),
         Start { .. } => format!("start consumer `{name}` at the beginning, processing all earlier events"),
         DropType { event_type, .. } => format!("let consumer `{name}` ignore `{event_type}` events"),
         Rebuild { accept_partial_history: true, .. } => {
-            format!("clear and rebuild projection `{name}`, losing the data of events that its logs lack")
+            format!("rebuild projection `{name}` ({DURING_REBUILD}), losing the data of events that its logs lack")
         }
-        Rebuild { .. } => format!("clear and rebuild projection `{name}`"),
+        Rebuild { .. } => format!("rebuild projection `{name}` ({DURING_REBUILD})"),
         KeepTables(_) => format!("give the tables of projection `{name}` to its running version without a rebuild"),
         Fill(_) => format!("send all documents of index `{name}` again"),
         Remove { delete_inbox: true, .. } => format!("remove consumer `{name}` and delete its inbox"),
@@ -280,7 +283,13 @@ async fn rebuild(
     json: Value,
 ) -> Result<Output, CliError> {
     let bar = ProgressBar::new(0);
-    let show = |progress: &ConsumerProgress| {
+    let obstacle = std::sync::OnceLock::new();
+    let show = |progress: &ConsumerProgress, reason: Option<&str>| {
+        if let Some(reason) = reason
+            && obstacle.set(reason.to_owned()).is_ok()
+        {
+            bar.println(format!("Queries see incomplete tables until the rebuild has finished, because {reason}."));
+        }
         if let ConsumerProgress::CatchingUp { read, total, .. } = *progress {
             bar.set_length(total.max(read));
             bar.set_position(read);
@@ -291,6 +300,9 @@ async fn rebuild(
     let RebuildReport { omitted, skipped, replaced, .. } = result?;
     let omitted: Vec<_> = omitted.iter().map(|omission| omission.event_id).collect();
     let mut text = format!("Projection `{name}` is rebuilt.");
+    if let Some(reason) = obstacle.get() {
+        let _ = write!(text, " Queries saw incomplete tables meanwhile, because {reason}.");
+    }
     for (label, events) in [("Omitted", &omitted), ("Skipped", &skipped), ("Replaced", &replaced)] {
         if !events.is_empty() {
             let _ = write!(text, "\n{label} events: {}", events.len());

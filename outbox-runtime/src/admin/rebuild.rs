@@ -28,6 +28,8 @@ use crate::{
 /// How long the instances may retry an event before the rebuild counts as halted.
 const HALTED_AFTER: Duration = Duration::from_secs(3);
 
+const KEEPS_OLD_ROWS: &str = "queries see the old rows, which are updated again if the request expires in ten minutes";
+
 /// The events that a [`Rebuild`] did not apply as they are in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -54,10 +56,13 @@ pub enum RebuildError {
     /// The logs lack events that the projection needs or has received. Nothing was changed.
     #[error("cannot rebuild: {0}")]
     IncompleteHistory(String),
-    /// The projection was reset, but an event remains parked. The rebuild continues once it succeeds or is repaired.
+    /// An event remains parked. The rebuild continues once it succeeds or is repaired.
+    ///
+    /// If a rebuild in one transaction has kept the old rows, the projection continues with them when the request
+    /// expires, ten minutes after it was made.
     #[error(
-        "the projection was reset, but its rebuild halted at event {event_id}: {problem}; fix the handler or repair \
-         the event, so that running instances continue"
+        "the rebuild halted at event {event_id}: {problem}; fix the handler or repair the event, so that running \
+         instances continue"
     )]
     #[non_exhaustive]
     Halted {
@@ -80,9 +85,12 @@ pub enum RebuildError {
 
 fn refused(refusal: Refusal) -> RebuildError {
     match refusal {
-        Refusal::Paused | Refusal::NoLog | Refusal::NoReset | Refusal::MissingHandler(_) | Refusal::Reset(_) => {
-            RebuildError::Refused(refusal.to_string())
-        }
+        Refusal::Paused
+        | Refusal::NoLog
+        | Refusal::NoReset
+        | Refusal::MissingHandler(_)
+        | Refusal::Reset(_)
+        | Refusal::FailedEvent(_) => RebuildError::Refused(refusal.to_string()),
         Refusal::IncompleteHistory(problem) => RebuildError::IncompleteHistory(problem),
         Refusal::NewerVersion(problem) => RebuildError::Refused(format!("cannot rebuild: {problem}")),
         Refusal::SeveralVersions(_) => RebuildError::NotReady(refusal.to_string()),
@@ -96,7 +104,10 @@ fn not_found(name: &str) -> RebuildError {
     ))
 }
 
-/// Makes a running instance clear a projection and apply its logs again. **The tables are incomplete meanwhile.**
+/// Makes a running instance clear a projection and apply its logs again.
+///
+/// The instance uses one transaction [if it can](crate::consumer::ConsumerBuilder::allow_incomplete_rebuild), so that
+/// queries see either the old rows or the new ones. **Otherwise the tables are incomplete meanwhile.**
 ///
 /// Exactly one version must be running, and it owns the tables afterwards. After a change of the code, raise the
 /// [version](crate::consumer::ConsumerBuilder::version) instead.
@@ -155,10 +166,11 @@ impl Rebuild {
     /// # Errors
     /// Fails like [`request`](Self::request), if an instance refuses the reset, or if the rebuild halts at an event.
     pub async fn run(&self, db: &DatabaseConnection, audit: Audit<'_>) -> Result<RebuildReport, RebuildError> {
-        self.run_with_progress(db, audit, |_| {}).await
+        self.run_with_progress(db, audit, |_, _| {}).await
     }
 
-    /// Like [`run`](Self::run), but calls `on_progress` several times per second after the reset.
+    /// Like [`run`](Self::run), but calls `on_progress` several times per second after the reset. If queries see
+    /// incomplete tables, its second argument is the reason.
     ///
     /// # Errors
     /// Fails like `run`.
@@ -167,7 +179,7 @@ impl Rebuild {
         &self,
         db: &DatabaseConnection,
         audit: Audit<'_>,
-        on_progress: impl Fn(&ConsumerProgress) + Send + Sync,
+        on_progress: impl Fn(&ConsumerProgress, Option<&str>) + Send + Sync,
     ) -> Result<RebuildReport, RebuildError> {
         let (name, id) = self.submit(db, audit).await?;
         Watch { db, store: Inbox::of(db, &name)?, id, on_progress: &on_progress, parked: None }.run().await
@@ -278,12 +290,14 @@ fn update<'a>(
     })
 }
 
+type OnProgress<'a> = &'a (dyn Fn(&ConsumerProgress, Option<&str>) + Sync);
+
 /// Follows one request.
 struct Watch<'a> {
     db: &'a DatabaseConnection,
     store: Inbox,
     id: Uuid,
-    on_progress: &'a (dyn Fn(&ConsumerProgress) + Sync),
+    on_progress: OnProgress<'a>,
     /// The event that the previous poll found in the way, and when it was first found.
     parked: Option<(Uuid, Instant)>,
 }
@@ -327,9 +341,18 @@ impl<'a> Watch<'a> {
             // A running instance may be in a slow reset. Otherwise it reports the expiry itself.
             let is_abandoned = request.has_expired(entry.now)
                 && !Fleet::load(&ConnectionRef::pool(db), name).await?.versions().contains(&request.version);
-            return if is_abandoned { Err(refused(Refusal::Expired)) } else { Ok(None) };
+            if is_abandoned {
+                return Err(refused(Refusal::Expired));
+            }
+            let Some(event_id) = record.projection.failed_event() else { return Ok(None) };
+            let Some(halt) = halts::at(db, name, event_id).await? else { return Ok(None) };
+            if !self.note_halt(previous, &halt) && halt.due_in <= Some(HALTED_AFTER) {
+                return Ok(None);
+            }
+            let problem = format!("{} ({KEEPS_OLD_ROWS})", describe(&halt));
+            return Err(RebuildError::Halted { event_id, problem });
         }
-        (self.on_progress)(&entry.progress());
+        (self.on_progress)(&entry.progress(), request.obstacle.as_deref());
         let is_live = record.stage() == Stage::Live;
         if is_live && !lookup::has_parked(db, name, record.catch_up.finished_at().unwrap_or(entry.now)).await? {
             return Ok(Some(report(db, &self.store, record).await?));
@@ -343,20 +366,29 @@ impl<'a> Watch<'a> {
             first = halts::first_gap(db, name).await?;
         }
         let Some(halt) = first else { return Ok(None) };
-        let since = previous.filter(|(id, _)| *id == halt.event_id).map_or_else(Instant::now, |(_, since)| since);
-        if needs_repair || since.elapsed() >= HALTED_AFTER {
+        if self.note_halt(previous, &halt) || needs_repair {
             return Err(halted(db, &self.store, &halt).await?);
         }
-        self.parked = Some((halt.event_id, since));
         Ok(None)
+    }
+
+    /// Notes that this poll has found `halt`, and returns whether the polls have found it for long enough.
+    fn note_halt(&mut self, previous: Option<(Uuid, Instant)>, halt: &Halt) -> bool {
+        let since = previous.filter(|(id, _)| *id == halt.event_id).map_or_else(Instant::now, |(_, since)| since);
+        self.parked = Some((halt.event_id, since));
+        since.elapsed() >= HALTED_AFTER
+    }
+}
+
+fn describe(halt: &Halt) -> String {
+    match &halt.last_error {
+        Some(error) => error.redacted(halt.event_type.as_deref()),
+        None => format!("it is parked as `{}`", halt.reason.as_str()),
     }
 }
 
 async fn halted(db: &DatabaseConnection, store: &Inbox, halt: &Halt) -> Result<RebuildError, StoreError> {
-    let problem = match &halt.last_error {
-        Some(error) => error.redacted(halt.event_type.as_deref()),
-        None => format!("it is parked as `{}`", halt.reason.as_str()),
-    };
+    let problem = describe(halt);
     let problem = match store.erasures.omissions(db).await?.last() {
         Some(Omission { event_id, .. }) => format!(
             "{problem} (the handler also rejected the erased event {event_id}, which only another rebuild retries)"

@@ -214,9 +214,15 @@ impl Components {
         Ok(Blueprint { db: self.outbox, duties, recurring: self.recurring, consumers })
     }
 
-    pub(super) fn start(self) -> BoxFuture<'static, Result<(ServiceStatus, SupervisorTask), ServiceError>> {
+    pub(super) fn start(mut self) -> BoxFuture<'static, Result<(ServiceStatus, SupervisorTask), ServiceError>> {
         Box::pin(async move {
             self.check_routes().await?;
+            // Consumers start concurrently, so another one could otherwise record this release before it is refused.
+            for AddedConsumer { builder, feed, .. } in &mut self.consumers {
+                if let Some(source) = builder.find_refusal(feed.as_ref()).await {
+                    return Err(ServiceError::Consumer { name: builder.name().to_owned(), source });
+                }
+            }
             if self.consumers.is_empty() {
                 self.connected.cancel();
             }

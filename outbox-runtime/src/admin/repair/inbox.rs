@@ -25,12 +25,14 @@ pub(super) fn apply<'a>(
     change: &'a Change,
 ) -> BoxFuture<'a, Result<(), AdminError>> {
     Box::pin(async move {
+        let entry = if matches!(change, Change::Skip) { registry::find(db, consumer).await? } else { None };
+        let stops_rebuild = entry.is_some_and(|entry| entry.record.projection.failed_event() == Some(request.event_id));
         let tx = begin(db, consumer, request, change).await?;
         let audit = request.audit;
         match change {
             Change::Retry => Ok(tx.retry(audit.actor, audit.reason).await?),
             Change::Replace(replacement) => replace(tx, replacement, audit).await,
-            Change::Skip => skip(tx, audit).await,
+            Change::Skip => skip(tx, stops_rebuild, audit).await,
             Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
             Change::Discard => Ok(tx.discard("discard", false, audit.actor, audit.reason).await?),
         }
@@ -47,13 +49,14 @@ async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) 
     Ok(tx.replace("replace", &envelope, audit.actor, audit.reason).await?)
 }
 
-async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
+/// An event that `stops_rebuild` always gets a marker, which the rebuild repeats. The position is that of the old rows.
+async fn skip(tx: ParkedRepair, stops_rebuild: bool, audit: Audit<'_>) -> Result<(), AdminError> {
     let marker = skip_marker(tx.row(), audit.reason);
     let row = tx.row();
     let is_foreign = marker.context.is_foreign();
     let has_rival = !is_foreign && tx.has_duplicate_sequence().await?;
     // A foreign event has no sequence to fill.
-    if is_foreign || has_rival || row.aggregate_sequence <= tx.position() {
+    if !stops_rebuild && (is_foreign || has_rival || row.aggregate_sequence <= tx.position()) {
         let is_unhandled = match row.reason {
             Reason::SequenceConflict => false,
             // This may be a duplicate whose inbox row has expired.

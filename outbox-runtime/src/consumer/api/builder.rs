@@ -37,7 +37,7 @@ use crate::{
         },
         effects::Effects,
         instance::{presence::Presence, shared::Instance},
-        lifecycle::turns,
+        lifecycle::{atomic::Declaration, turns},
     },
     db::{OutboxConnection, PoolShare, StoreError},
     event::{EventContext, EventSet},
@@ -402,7 +402,8 @@ impl<K: HasTables> ConsumerBuilder<K> {
     }
 
     /// Sets the version of the projection's code. Defaults to 1, which is also the minimum. Raise it to rebuild the
-    /// tables, which are **incomplete during the rebuild**.
+    /// tables in one transaction, so that queries see either the old rows or the new ones. If that is impossible, the
+    /// higher version fails to start, unless you [allow an incomplete rebuild](Self::allow_incomplete_rebuild).
     ///
     /// Only the version that owns the tables writes to them. Instances of other versions stand by and stay ready. A
     /// higher version rebuilds once the lower ones have been gone for 30 seconds, or for three [leases](Self::lease) if
@@ -424,6 +425,23 @@ impl<K: HasTables> ConsumerBuilder<K> {
     #[doc(alias = "rebuild")]
     pub fn version(mut self, version: u32) -> Self {
         self.config.edit_projection(|options| options.version = version);
+        self
+    }
+
+    /// Lets a higher [version](Self::version) empty the tables and then fill them gradually, if it cannot rebuild them
+    /// in one transaction. **Queries see incomplete tables meanwhile.**
+    ///
+    /// One transaction requires all of these:
+    ///
+    /// - The projection batches by default. It has no `batch_size`, batch handler, middleware, rate limit, unmanaged
+    ///   tables or `order_by_aggregate`, and its tables and handlers can share a transaction.
+    /// - It has no `batch_key` and no [`reset`](Self::reset) function.
+    /// - Its aggregates have at most 5,000 events in the log on SQLite, or 50,000 on other databases. These events take
+    ///   at most 32 MiB.
+    ///
+    /// The alternative is a new projection, with another name and new tables.
+    pub fn allow_incomplete_rebuild(mut self) -> Self {
+        self.config.edit_projection(|options| options.allows_incomplete_rebuild = true);
         self
     }
 
@@ -451,6 +469,8 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// # fn main() {}
     /// ```
     pub fn reset(mut self, reset: impl ResetHandler) -> Self {
+        // It could use `TRUNCATE`, after which an older snapshot sees no rows.
+        self.config.edit_projection(|options| options.atomic_obstacle = Some("it has its own `reset`"));
         self.handlers.set_reset(reset);
         self
     }
@@ -982,6 +1002,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// # }
     /// ```
     pub fn batch_key(mut self, key: impl Fn(&EventContext) -> Option<String> + Send + Sync + 'static) -> Self {
+        self.config.edit_projection(|options| options.atomic_obstacle = Some("it has a `batch_key`"));
         self.config.batch_key = Some(Arc::new(key));
         self
     }
@@ -1225,6 +1246,20 @@ impl ConsumerBuilder {
             }
             Ok(consumer)
         })
+    }
+
+    /// Returns the error with which a raised version would fail to start on `feed`. Leaves errors of the database to
+    /// that startup, which repeats the check.
+    pub(crate) async fn find_refusal(&mut self, feed: Option<&DatabaseConnection>) -> Option<ConsumerError> {
+        if self.config.version() <= 1 {
+            return None;
+        }
+        self.config.event_types.extend(self.handlers.event_types());
+        self.config.has_unlisted_types = self.handlers.has_unlisted_types;
+        let aggregates = self.config.resolve_aggregates();
+        let declaration =
+            Declaration { db: &self.db, name: &self.name, config: &self.config, aggregates: aggregates.as_ref(), feed };
+        declaration.find_refusal().await.ok().flatten()
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {

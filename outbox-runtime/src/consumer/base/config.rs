@@ -56,7 +56,10 @@ pub(crate) struct ProjectionOptions {
     #[cfg(feature = "schema-lock")]
     pub(crate) columns: Vec<(Table, String)>,
     pub(crate) has_unmanaged_tables: bool,
+    /// An option that prevents an atomic rebuild, and that the other settings do not show.
+    pub(crate) atomic_obstacle: Option<&'static str>,
     pub(crate) allows_log_expiry: bool,
+    pub(crate) allows_incomplete_rebuild: bool,
 }
 
 impl ProjectionOptions {
@@ -68,7 +71,9 @@ impl ProjectionOptions {
             #[cfg(feature = "schema-lock")]
             columns: Vec::new(),
             has_unmanaged_tables: false,
+            atomic_obstacle: None,
             allows_log_expiry: false,
+            allows_incomplete_rebuild: false,
         }
     }
 }
@@ -336,6 +341,21 @@ impl Config {
         } else {
             self.rate_limit.map(|_| "it has a rate limit")
         }
+    }
+
+    /// Describes the option that keeps a projection from being rebuilt in one transaction.
+    pub(crate) fn atomic_obstacle(&self) -> Option<&'static str> {
+        if !self.keeps_feed_order() {
+            Some("it has `order_by_aggregate`")
+        } else if self.batch_size.is_some() {
+            Some("it has a `batch_size` or a batch handler")
+        } else {
+            self.batching_obstacle().or(self.projection()?.atomic_obstacle)
+        }
+    }
+
+    pub(crate) fn allows_incomplete_rebuild(&self) -> bool {
+        self.projection().is_some_and(|options| options.allows_incomplete_rebuild)
     }
 
     /// Adds the tenant to the batch key, because a handler may select it for the whole transaction. Events without a

@@ -12,6 +12,9 @@ use tokio::time::Instant;
 
 use super::config::MAX_BATCH_SIZE;
 
+pub(crate) const HANDLER_OBSTACLE: &str =
+    "a handler changes a setting, creates a savepoint, or runs a procedure or `DO` block";
+
 const INITIAL_SIZE: usize = 16;
 /// A measurement justifies a batch of at most this many times its size.
 const GROWTH: usize = 4;
@@ -38,10 +41,11 @@ impl DefaultBatches {
     }
 
     pub(crate) fn obstacle(&self) -> Option<&str> {
-        if self.is_disabled {
-            return Some("a handler changes a setting, creates a savepoint, or runs a procedure or `DO` block");
-        }
-        self.table_obstacle.as_deref()
+        if self.is_disabled { Some(HANDLER_OBSTACLE) } else { self.table_obstacle.as_deref() }
+    }
+
+    pub(crate) fn is_disabled(&self) -> bool {
+        self.is_disabled
     }
 
     pub(crate) fn needs_check(&self, now: Instant) -> bool {

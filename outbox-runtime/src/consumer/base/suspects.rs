@@ -44,6 +44,7 @@ pub(crate) struct Suspects {
     running: HashSet<Uuid>,
     /// Counts the changes to `running`.
     version: u64,
+    is_suspended: bool,
 }
 
 /// Returns whether a peer's last act may have been a crash, before the liveness probe can show that. A crash loop with
@@ -74,9 +75,14 @@ impl Suspects {
         self.crashed_by.is_some()
     }
 
+    /// Sets whether events run without any precaution.
+    pub(crate) fn set_suspended(&mut self, is_suspended: bool) {
+        self.is_suspended = is_suspended;
+    }
+
     /// Returns the precaution that the event needs, unless it is already being tracked.
     pub(crate) fn precaution(&self, event: &EventContext) -> Option<Precaution> {
-        let crashed_by = self.crashed_by?;
+        let crashed_by = self.crashed_by.filter(|_| !self.is_suspended)?;
         let crashes = self.crashes.get(&event.event_id).copied().unwrap_or(0);
         if crashes >= MIN_CRASHES {
             return Some(Precaution::Isolate);

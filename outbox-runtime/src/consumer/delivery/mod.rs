@@ -11,6 +11,7 @@ pub(crate) mod inbox;
 pub(crate) mod index;
 pub(crate) mod isolation;
 pub(crate) mod processor;
+pub(crate) mod refill;
 pub(crate) mod sender;
 mod supersession;
 pub(crate) mod timeout;

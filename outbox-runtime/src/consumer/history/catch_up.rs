@@ -89,8 +89,7 @@ pub(crate) fn start<'a>(
     (LogSource { pages, page: Vec::new().into_iter() }, Box::pin(feed))
 }
 
-/// Returns the remaining events without saving a checkpoint, for a test that delivers them itself.
-#[cfg(feature = "testing")]
+/// Returns the remaining events without saving a checkpoint, for a caller that applies them itself.
 pub(crate) async fn peek(instance: &Instance, logs: &Logs, record: &Record) -> Result<Vec<Incoming>, StoreError> {
     const UNLIMITED: usize = tokio::sync::Semaphore::MAX_PERMITS;
     let (sender, mut pages) = mpsc::channel(UNLIMITED);

@@ -1,5 +1,6 @@
 //! The turns that an instance takes. `step` decides, and `turns` executes.
 
+pub(crate) mod atomic;
 pub(crate) mod beginning;
 mod preflight;
 pub(crate) mod rebuild;

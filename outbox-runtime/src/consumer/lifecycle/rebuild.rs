@@ -1,7 +1,8 @@
 //! Resets a projection in one transaction, for a request or a higher version. An ordinary catch-up follows.
+//! If possible, that transaction also applies the log, so that queries never see incomplete tables (`atomic.rs`).
 //!
 //! During a rollout, two versions of a projection run at once, and they would fill its tables differently. The record
-//! therefore names the one version that may write them. Instances of other versions write only their heartbeats.
+//! therefore names the one version that may write them. Instances of other versions stand by.
 //!
 //! Every reset is done by a running instance, either for a stored request or because its own version is higher. A
 //! canary must not clear tables that the lower version is still serving, and an outage must not make that version look
@@ -12,20 +13,21 @@
 //! disappear meanwhile, so the transaction checks it again under the row lock. It then stores the version with a new
 //! generation, which keeps the old version's running deliveries from committing.
 
-use std::{collections::BTreeSet, panic::AssertUnwindSafe};
+use std::{collections::BTreeSet, panic::AssertUnwindSafe, time::Duration};
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend};
 use tokio::time::Instant;
 
 use super::{
+    atomic::{self, Declaration, PastEvents, Refilled, Stop},
     beginning::restart,
     preflight::{self, Preflight, ResetError, Search, USE_TRUNCATE, into_refusal, owned},
     step::may_replace,
 };
 use crate::{
     consumer::{
-        base::types::Failure,
+        base::types::{FailedAttempt, Failure, Outcome},
         delivery::{handler::ResetFn, processor::Processor},
         history::logs::Logs,
         instance::shared::Instance,
@@ -45,6 +47,14 @@ use crate::{
     telemetry::chain,
 };
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Method {
+    AtomicIfPossible,
+    /// Leaves all events to the catch-up, so that a test can examine each step.
+    #[cfg(feature = "testing")]
+    ResetOnly,
+}
+
 /// Attempts the reset that `entry` calls for, and reads the row again. Returns the refusal, if there is one.
 ///
 /// Changes nothing if another transaction is in the way, or if the reset is no longer needed.
@@ -52,6 +62,7 @@ pub(crate) fn run<'a>(
     processor: &'a Processor,
     feed: Option<&'a DatabaseConnection>,
     entry: &'a mut Entry,
+    method: Method,
 ) -> BoxFuture<'a, Result<Option<Refusal>, StoreError>> {
     Box::pin(async move {
         let Instance { name, db, config, store, .. } = processor.instance();
@@ -59,8 +70,10 @@ pub(crate) fn run<'a>(
             *entry = store.registry.update(db, &|stored| stored.record.raise_unused_version(config.version())).await?;
             return Ok(None);
         }
-        let refusal = into_refusal(db, attempt(processor, feed, entry).await)?;
-        if let (Some(request), Some(refusal)) = (entry.record.projection.pending_request(config.version()), &refusal) {
+        let refusal = into_refusal(db, Box::pin(attempt(processor, feed, entry, method)).await)?;
+        if let (Some(request), Some(refusal)) = (entry.record.projection.pending_request(config.version()), &refusal)
+            && !matches!(refusal, Refusal::FailedEvent(_))
+        {
             // This precedes the end of the protection, so that no other instance serves the request without it.
             store.registry.update(db, &|stored| stored.record.projection.refuse_request(request.id, refusal)).await?;
             let error = format!("the requested rebuild was refused: {refusal}");
@@ -91,16 +104,28 @@ pub(super) async fn lower_versions(
     Ok(Fleet::load(db, name).await?.lower_versions(store.heartbeat.id(), config.version(), presence.reset_window()))
 }
 
-async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry: &Entry) -> Result<(), ResetError> {
-    let instance @ Instance { name, db, config, presence, .. } = processor.instance();
+async fn attempt(
+    processor: &Processor,
+    feed: Option<&DatabaseConnection>,
+    entry: &Entry,
+    method: Method,
+) -> Result<(), ResetError> {
+    let instance @ Instance { name, config, presence, .. } = processor.instance();
     // During another instance's slow reset, this one must neither scan the logs nor expire the request.
     if is_locked(instance).await? {
         return Ok(());
     }
-    let request = entry.record.projection.pending_request(config.version());
+    let loaded = &entry.record;
+    let request = loaded.projection.pending_request(config.version());
     if let Some(request) = request {
         check_request(instance, entry, request).await?;
     }
+    let retried = match atomic::find_failure(instance, loaded).await? {
+        Some(parked) if !atomic::may_retry(instance, &parked) => {
+            return Err(Refusal::FailedEvent(parked.event_id).into());
+        }
+        parked => parked.map(|parked| (parked.event_id, parked.attempts.saturating_add(1))),
+    };
     if let Some(log) = feed {
         subscriptions::protect_log(log, name, true).await?;
     }
@@ -109,20 +134,29 @@ async fn attempt(processor: &Processor, feed: Option<&DatabaseConnection>, entry
     if let Some(refusal) = obstacles.into_iter().next().or(in_logs) {
         return Err(refusal.into());
     }
-    let custom = processor.custom_reset();
-    let is_steady = presence.covers_reset_window(Instant::now());
-    let reset = Reset { instance, custom, loaded: &entry.record, request, logs, unneeded, is_steady };
-    let tx = Tx::open_without_calls(db, read_committed(db)).await.map_err(StoreError::from)?;
-    tx.refuse_appends();
-    let result = without_deadlines(reset.apply(&tx).boxed()).await;
-    if !matches!(result, Ok(true)) {
-        tx.abort().await;
-        return result.map(drop);
+    let may_be_incomplete = request.is_some() || config.allows_incomplete_rebuild();
+    let tolerance = if may_be_incomplete { 1 } else { atomic::TOLERANCE };
+    let needs_own_transaction = instance.default_batches().is_disabled();
+    let obstacle = Declaration::of(instance).find_obstacle(loaded, needs_own_transaction, tolerance).await?;
+    if let Some(obstacle) = obstacle.as_deref().filter(|_| !may_be_incomplete) {
+        return Err(Refusal::Reset(atomic::describe_refusal(obstacle)).into());
     }
-    tx.finish().await.map_err(StoreError::from)?;
-    *instance.last_failed() = None;
-    tracing::info!(consumer = &**name, version = config.version(), "projection was reset for a rebuild");
-    Ok(())
+    let is_atomic = obstacle.is_none() && method == Method::AtomicIfPossible;
+    let is_steady = presence.covers_reset_window(Instant::now());
+    let reset = Reset { processor, instance, loaded, request, logs, unneeded, obstacle, is_steady };
+    if !is_atomic {
+        return reset.run(None).boxed().await.map(drop);
+    }
+    let Some(mut events) = PastEvents::read(processor, &reset.logs, entry, request, retried).await? else {
+        return Ok(());
+    };
+    loop {
+        let began = Instant::now();
+        let Some(stop) = reset.run(Some(&*events)).boxed().await? else { return Ok(()) };
+        if !events.drop_unreached(instance, loaded, stop.index).await? {
+            return reset.record_failure(&events, &stop.failed, began.elapsed()).boxed().await;
+        }
+    }
 }
 
 async fn is_locked(instance: &Instance) -> Result<bool, StoreError> {
@@ -146,31 +180,65 @@ async fn check_request(instance: &Instance, entry: &Entry, request: &RebuildRequ
 
 /// The transaction of a reset. It must use no other connection, because the pool may have only one.
 struct Reset<'a> {
+    processor: &'a Processor,
     instance: &'a Instance,
-    custom: Option<&'a ResetFn>,
     /// The record on which the decision was based.
     loaded: &'a Record,
     request: Option<&'a RebuildRequest>,
     logs: Logs,
     unneeded: BTreeSet<String>,
+    /// Why the rebuild is not atomic.
+    obstacle: Option<String>,
     /// Read beforehand, because on SQLite the transaction blocks the heartbeat.
     is_steady: bool,
 }
 
 impl Reset<'_> {
-    /// Returns whether `tx` should commit.
-    async fn apply(&self, tx: &Tx) -> Result<bool, ResetError> {
+    /// Resets the projection and applies `events`. Returns the failure of an event, after which nothing has changed.
+    async fn run(&self, events: Option<&PastEvents>) -> Result<Option<Box<Stop>>, ResetError> {
+        let Instance { name, db, config, quota, status, .. } = self.instance;
+        // Several long rebuilds must not take all connections of the pool.
+        let _connection = if events.is_some() { Some(quota.acquire().await) } else { None };
+        let tx = Tx::open_without_calls(db, read_committed(db)).await.map_err(StoreError::from)?;
+        tx.refuse_appends();
+        let result = without_deadlines(self.apply(&tx, events).boxed()).await;
+        let outcomes = match result {
+            Ok(Refilled::Complete(outcomes)) => outcomes,
+            result => {
+                tx.abort().await;
+                return Ok(if let Refilled::Stopped(stop) = result? { Some(stop) } else { None });
+            }
+        };
+        tx.finish().await.map_err(StoreError::from)?;
+        *self.instance.last_failed() = None;
+        for mut outcome in outcomes {
+            if let Outcome::Applied { info, .. } = &mut outcome {
+                // The age of a past event must not count as lag.
+                info.event = None;
+            }
+            status.record(&outcome);
+        }
+        let (consumer, version, is_atomic) = (&**name, config.version(), events.is_some());
+        tracing::info!(consumer, version, is_atomic, "projection was reset for a rebuild");
+        Ok(None)
+    }
+
+    /// `tx` should commit only if the result is [`Refilled::Complete`].
+    async fn apply(&self, tx: &Tx, events: Option<&PastEvents>) -> Result<Refilled, ResetError> {
         let Instance { db, config, store, .. } = self.instance;
         tx.lift_mysql_time_limit().await?;
-        // Waiting for the transaction of a frozen instance would resemble an outage.
-        if !store.registry.try_exclude(tx, config.handler_timeout).await?
-            || !self.is_due(tx, &store.registry.get(tx).await?).await?
+        if !self.exclude(tx).await? {
+            return Ok(Refilled::Interrupted);
+        }
+        if let Some(events) = events
+            && events.is_outdated(self.instance, tx).await?
         {
-            return Ok(false);
+            return Ok(Refilled::Interrupted);
         }
         // The tables can have changed while the preflight was searching the logs.
         let mut obstacles = Vec::new();
-        preflight::check_tables(self.instance, tx, self.loaded, self.request, self.custom, &mut obstacles).await?;
+        let custom = self.processor.custom_reset();
+        preflight::check_tables(self.instance, tx, self.loaded, self.request, custom, &mut obstacles).await?;
         if let Some(refusal) = obstacles.into_iter().next() {
             return Err(refusal.into());
         }
@@ -178,22 +246,63 @@ impl Reset<'_> {
             store.registry.clear_progress(tx).await?;
             store.erasures.undo_omissions(tx).await?;
         }
-        if db.get_database_backend() == DbBackend::Postgres {
+        if events.is_none() && db.get_database_backend() == DbBackend::Postgres {
             // A policy could hide rows from the callback, and events would be added to them. This makes it fail.
             tx.execute_unprepared("SET LOCAL row_security = off").await?;
         }
         self.clear_tables(tx).await?;
+        let refilled = match events {
+            Some(events) => events.apply(self.processor, tx).await?,
+            None => Refilled::Complete(Vec::new()),
+        };
+        if !matches!(refilled, Refilled::Complete(_)) {
+            return Ok(refilled);
+        }
+        // The row is locked only now, so that a pause or the return of a lower version can still end the rebuild.
         let mut entry = store.registry.lock(tx).await?;
         if !self.is_due(tx, &entry).await? {
-            return Ok(false);
+            return Ok(Refilled::Interrupted);
         }
         let has_caught_up = entry.has_caught_up_once();
         entry.record.projection.set_has_caught_up(has_caught_up);
-        restart(config, self.request, self.logs.ids(), &mut entry.record, entry.now);
+        let served = self.request.map(|request| RebuildRequest { obstacle: self.obstacle.clone(), ..request.clone() });
+        restart(config, served.as_ref(), self.logs.ids(), &mut entry.record, entry.now);
         entry.record.projection.set_unneeded(self.unneeded.clone());
         store.registry.clear_applied_until(tx).await?;
         store.registry.take_over(tx, &mut entry, config.lease).await?;
-        Ok(true)
+        Ok(refilled)
+    }
+
+    /// Parks the event at which an atomic rebuild has rolled back, and returns that as the refusal.
+    async fn record_failure(
+        &self,
+        events: &PastEvents,
+        failed: &FailedAttempt,
+        elapsed: Duration,
+    ) -> Result<(), ResetError> {
+        let Instance { name, db, .. } = self.instance;
+        let tx = Tx::open(db, read_committed(db)).await.map_err(StoreError::from)?;
+        let result = match self.exclude(&tx).await {
+            Ok(true) => events.park(self.instance, &tx, self.loaded, failed, elapsed).await,
+            other => other,
+        };
+        if !matches!(result, Ok(true)) {
+            tx.abort().await;
+            return result.map(drop).map_err(ResetError::Store);
+        }
+        tx.finish().await.map_err(StoreError::from)?;
+        let event_id = failed.info.event_id;
+        *self.instance.last_failed() = Some((event_id, failed.failure.needs_upgrade()));
+        tracing::warn!(consumer = &**name, %event_id, "rebuild has failed at an event; keeping the old rows");
+        Err(Refusal::FailedEvent(event_id).into())
+    }
+
+    /// Keeps deliveries and other resets out until `tx` ends. Returns `false` if that would have to wait, or if the
+    /// reset is no longer needed. Waiting for the transaction of a frozen instance would resemble an outage.
+    async fn exclude(&self, tx: &Tx) -> Result<bool, StoreError> {
+        let Instance { config, store, .. } = self.instance;
+        Ok(store.registry.try_exclude(tx, config.handler_timeout).await?
+            && self.is_due(tx, &store.registry.get(tx).await?).await?)
     }
 
     /// Returns `false` after another instance's reset, a pause, a failover or the return of a lower version.
@@ -211,7 +320,7 @@ impl Reset<'_> {
     /// Fails unless the declared tables are empty and the projection's own afterwards.
     async fn clear_tables(&self, tx: &Tx) -> Result<(), ResetError> {
         let declared = self.instance.config.tables();
-        if let Some(custom) = self.custom {
+        if let Some(custom) = self.processor.custom_reset() {
             call(custom, tx).await.map_err(|error| {
                 let is_filtered = error.contains("row-level security");
                 Refusal::Reset(if is_filtered { format!("{error}; {USE_TRUNCATE}") } else { error })

@@ -16,6 +16,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::Instrument as _;
 
 use super::{
+    atomic::Declaration,
     beginning::Beginning,
     preflight::StandbyChecks,
     rebuild,
@@ -250,6 +251,9 @@ impl<'a> Lifecycle<'a> {
                 let _ = instance.feed.set(db.clone());
             }
             self.findings.feed = feed;
+            if let Some(error) = with_retry(instance, || Declaration::of(instance).find_refusal()).await? {
+                return Err(Abort::Fatal(error));
+            }
             let entry = startup::register(instance).await?;
             self.findings.is_registered = entry.record.is_supported() && instance.config.has_version_of(&entry.record);
             if instance.config.is_in_service && self.findings.feed.is_none() && entry.record.is_undecided() {
@@ -415,12 +419,15 @@ impl<'a> Lifecycle<'a> {
             Action::CheckReset => checks.run(self.processor, self.findings.feed.as_ref(), entry).await?,
             Action::Reset => {
                 let began = Instant::now();
-                let refusal = rebuild::run(self.processor, self.findings.feed.as_ref(), entry).await?;
+                let feed = self.findings.feed.as_ref();
+                let refusal = rebuild::run(self.processor, feed, entry, rebuild::Method::AtomicIfPossible).await?;
                 if let Some(refusal) = refusal.filter(|_| config.version() > entry.record.projection.version()) {
                     status.set_refusal(Some(refusal.to_string()));
                     *has_failed_reset = matches!(refusal, Refusal::Reset(_));
-                    // The attempt may have deleted a large inbox before it was rolled back.
-                    *refused_until = Some(Instant::now() + presence.reset_window().max(began.elapsed() * 20));
+                    // The attempt may have deleted a large inbox before it was rolled back. A failed event has its
+                    // own delay, which a repair ends.
+                    let delay = presence.reset_window().max(began.elapsed() * 20);
+                    *refused_until = (!matches!(refusal, Refusal::FailedEvent(_))).then(|| Instant::now() + delay);
                 }
             }
             Action::ClaimTables => facts.owns_tables = self.claim_tables(entry).await?,

@@ -345,6 +345,6 @@ impl Stepper {
             });
         };
         let mut entry = store.registry.update(db, &request).await?;
-        rebuild::run(&self.processor, self.findings.feed.as_ref(), &mut entry).await
+        rebuild::run(&self.processor, self.findings.feed.as_ref(), &mut entry, rebuild::Method::ResetOnly).await
     }
 }

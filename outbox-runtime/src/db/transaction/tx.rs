@@ -382,6 +382,11 @@ impl Tx {
         self.state.is_shared.store(true, Ordering::Release);
     }
 
+    /// Undoes [`share`](Self::share).
+    pub(crate) fn unshare(&self) {
+        self.state.is_shared.store(false, Ordering::Release);
+    }
+
     /// Returns whether [`share`](Self::share) has caused a refusal, which also prevents the commit.
     pub(crate) fn saw_unshareable_statement(&self) -> bool {
         self.state.saw_unshareable.load(Ordering::Acquire)

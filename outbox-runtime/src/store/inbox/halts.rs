@@ -40,15 +40,25 @@ pub(crate) async fn find(db: &DatabaseConnection, entry: &Entry) -> Result<Optio
 
 /// Returns the oldest event that is parked for a problem of its own.
 pub(crate) async fn first_failure(db: &DatabaseConnection, consumer: &str) -> Result<Option<Halt>, StoreError> {
-    first(db, consumer, HAS_OWN_PROBLEM).await
+    first(db, consumer, HAS_OWN_PROBLEM, None).await
+}
+
+/// Returns this event if it is parked.
+pub(crate) async fn at(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<Option<Halt>, StoreError> {
+    first(db, consumer, "consumer_name = $1 AND event_id = $2", Some(event_id)).await
 }
 
 /// Returns the oldest event that follows a gap.
 pub(crate) async fn first_gap(db: &DatabaseConnection, consumer: &str) -> Result<Option<Halt>, StoreError> {
-    first(db, consumer, "consumer_name = $1 AND reason = 'gap'").await
+    first(db, consumer, "consumer_name = $1 AND reason = 'gap'", None).await
 }
 
-async fn first(db: &DatabaseConnection, consumer: &str, filter: &str) -> Result<Option<Halt>, StoreError> {
+async fn first(
+    db: &DatabaseConnection,
+    consumer: &str,
+    filter: &str,
+    event_id: Option<Uuid>,
+) -> Result<Option<Halt>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let [due_in, since] = ["retry_at", "since"].map(|column| scope.dialect().millis_until(column));
     let sql = format!(
@@ -56,5 +66,5 @@ async fn first(db: &DatabaseConnection, consumer: &str, filter: &str) -> Result<
                 {due_in} AS due_in, -{since} AS age
          FROM outbox_consumer_parked WHERE {filter} ORDER BY since, aggregate_sequence LIMIT 1"
     );
-    autocommit::fetch_optional(db, &scope.statement(sql, [])).await
+    autocommit::fetch_optional(db, &scope.statement(sql, event_id.map(|id| scope.dialect().uuid(id)))).await
 }

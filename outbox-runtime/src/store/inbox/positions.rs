@@ -70,6 +70,16 @@ impl Positions {
             .get("last_sequence")
     }
 
+    /// Returns the sum of all positions, which grows as events are applied.
+    pub(crate) async fn total(&self, db: &impl ConnectionTrait) -> Result<i64, DbErr> {
+        let integer = if self.scope.dialect() == Dialect::MySql { "SIGNED" } else { "bigint" };
+        let sql = format!(
+            "SELECT CAST(COALESCE(sum(last_sequence), 0) AS {integer}) FROM outbox_consumer_positions
+             WHERE consumer_name = $1"
+        );
+        Ok(db.query_one_raw(self.scope.statement(sql, [])).await?.decode::<i64>()?.unwrap_or(0))
+    }
+
     /// Locks an existing position unless that would have to wait.
     ///
     /// Returns `false` only if another transaction has locked the position.

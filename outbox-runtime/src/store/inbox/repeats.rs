@@ -13,7 +13,7 @@ use super::{
     scope::{ConsumerScope, aggregate_key_of},
 };
 use crate::{
-    db::{FromRow, StoreError, autocommit},
+    db::{Decode as _, FromRow, StoreError, autocommit},
     event::{Envelope, Erased, Payload as _, erase_copy},
     sort::CollectMap as _,
 };
@@ -50,6 +50,13 @@ impl Repeats {
         let statement = self.scope.statement(sql, [self.scope.dialect().timestamp(since)]);
         let repairs: Vec<Repair> = autocommit::fetch_all(db, &statement).await?;
         Ok(repairs.into_iter().map(|repair| (repair.event_id, repair)).collect_map())
+    }
+
+    /// Returns the number of skips and replacements that have ever been made.
+    pub(crate) async fn count(&self, db: &impl ConnectionTrait) -> Result<i64, DbErr> {
+        let sql =
+            "SELECT count(*) FROM outbox_consumer_repairs WHERE consumer_name = $1 AND kind IN ('skip', 'replace')";
+        Ok(db.query_one_raw(self.scope.statement(sql, [])).await?.decode::<i64>()?.unwrap_or(0))
     }
 
     /// Returns the repaired event, or `None` if it is corrupt. `markers` are the later erasures in its sequence, which

@@ -9,6 +9,7 @@ use std::{fmt, mem::discriminant};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use uuid::Uuid;
 
 use crate::telemetry::shell_word;
 
@@ -326,6 +327,8 @@ pub(crate) enum Refusal {
     NewerVersion(String),
     Reset(String),
     SeveralVersions(Vec<u32>),
+    /// An atomic rebuild has rolled back at this event. This does not end a request, so it is never stored.
+    FailedEvent(Uuid),
     #[serde(untagged)]
     Unknown(Value),
 }
@@ -344,6 +347,9 @@ impl fmt::Display for Refusal {
             Self::Reset(error) => write!(f, "failed to reset the projection; nothing was changed: {error}"),
             Self::SeveralVersions(versions) => {
                 write!(f, "several versions are running: {versions:?}; finish the rollout first")
+            }
+            Self::FailedEvent(event_id) => {
+                write!(f, "event {event_id} has failed, so the old rows remain; fix the handler or repair the event")
             }
             Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
         }

@@ -118,10 +118,17 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let is_new = parked.insert(tx, erased.as_ref().unwrap_or(event), &state).await?;
     // A consumer that has passed the event without ordering may enforce the order by now.
     if is_new && (late || is_passed) {
-        let sql = "UPDATE outbox_consumer_parked SET late = true WHERE consumer_name = $1 AND event_id = $2";
-        tx.execute_raw(scope.event_statement(sql, context.event_id, [])).await?;
+        tx.execute_raw(scope.event_statement(MARK_LATE, context.event_id, [])).await?;
     }
     Ok(is_new)
+}
+
+const MARK_LATE: &str = "UPDATE outbox_consumer_parked SET late = true WHERE consumer_name = $1 AND event_id = $2";
+
+/// Lets a parked event bypass the ordering checks.
+pub(crate) async fn mark_late(tx: &Tx, consumer: &str, event_id: Uuid) -> Result<(), StoreError> {
+    tx.execute_raw(ConsumerScope::new(tx, consumer)?.event_statement(MARK_LATE, event_id, [])).await?;
+    Ok(())
 }
 
 /// Records events as skipped for good, unless they are applied or parked. Returns the number of changed events.

@@ -1,11 +1,13 @@
 //! Looks up in a log the events that a consumer or another log refers to.
 
+use std::collections::BTreeSet;
+
 use chrono::{DateTime, Utc};
-use sea_orm::DatabaseConnection;
+use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
 
 use super::verify::{Numbered, look_up};
-use crate::db::{FromRow, StoreError};
+use crate::db::{Dialect, FromRow, StoreError, autocommit};
 
 /// A log's records for one number of a sequence.
 #[derive(Clone, Debug, FromRow)]
@@ -47,4 +49,32 @@ pub(crate) async fn traces(
     );
     let found = look_up::<Trace>(db, name, events, &columns, "outbox_meta m ON true").await?;
     found.into_iter().collect::<Option<_>>().ok_or(StoreError::NotMigrated)
+}
+
+/// Returns the number and the stored size of the events with these sequence names, or of all events. Examines at most
+/// `limit` for each name.
+pub(crate) async fn measure(
+    db: &DatabaseConnection,
+    names: Option<BTreeSet<String>>,
+    limit: u64,
+) -> Result<(u64, u64), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let integer = if dialect == Dialect::MySql { "SIGNED" } else { "bigint" };
+    let filter = if names.is_some() { "WHERE e.sequence_name = $1" } else { "" };
+    let sql = format!(
+        "SELECT count(*), CAST(COALESCE(sum(t.size_bytes), 0) AS {integer})
+         FROM (SELECT e.size_bytes FROM outbox_events e {filter} LIMIT {limit}) t"
+    );
+    let parts: Vec<Option<Value>> = match names {
+        Some(names) => names.into_iter().map(|name| Some(name.into())).collect(),
+        None => vec![None],
+    };
+    let (mut events, mut bytes) = (0, 0);
+    for name in parts {
+        let statement = dialect.statement(&sql, name);
+        let (count, size): (i64, i64) = autocommit::fetch_one(autocommit::Plan::Custom(db), &statement).await?;
+        events += count.unsigned_abs();
+        bytes += size.unsigned_abs();
+    }
+    Ok((events, bytes))
 }

@@ -39,7 +39,8 @@ async fn rebuild_halts_at_an_erased_event_that_violates_a_constraint(db: TestDb)
     instance.stop().await.unwrap();
 
     let second = event_of(&db, 2).await;
-    let error = rebuild(&db, addresses(&db, false)).await.unwrap_err();
+    // An atomic rebuild would keep the old rows, in which the erasures are applied.
+    let error = rebuild(&db, addresses(&db, false).batch_size(1)).await.unwrap_err();
     assert!(matches!(error, RebuildError::Halted { event_id, .. } if event_id == second), "{error:?}");
     let skip = format!("`outbox parked skip {second} --consumer addresses --reason TEXT`");
     assert!(error.to_string().contains("`is_erased`") && error.to_string().contains(&skip), "{error}");

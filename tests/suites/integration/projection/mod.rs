@@ -1,5 +1,6 @@
 //! Projections, and how both kinds of consumer treat the events that precede them.
 
+mod atomic;
 mod batches;
 mod catch_up;
 mod completeness;

@@ -131,7 +131,7 @@ async fn running_instance_finishes_a_halted_rebuild_after_the_repair(db: TestDb)
     make_ledger(&db.conn).await;
     join(&db, 1..=3).await;
     catch_up(&db, journal(&db)).await;
-    let result = rebuild(&db, failing_with(&db, || permanent("injected failure"))).await;
+    let result = rebuild(&db, failing_with(&db, || permanent("injected failure")).batch_size(1)).await;
     let instance = start(&db, journal(&db)).await;
     let event = until_halted(&db, 2, Reason::Quarantined).await;
     assert!(matches!(result, Err(RebuildError::Halted { event_id, .. }) if event_id == event), "{result:?}");

@@ -86,7 +86,7 @@ async fn replicas_wait_only_for_the_first_catch_up(db: TestDb) {
     within(deploy(&db).await.stop()).await.unwrap();
 
     let declining = replacement(&db).on(async |_: Ordered, _: Delivery, _: &Tx| Err(permanent("declined")));
-    let instance = start(&db, declining).await;
+    let instance = start(&db, declining.batch_size(1)).await;
     caught_up(&instance).await;
     let error = within(Rebuild::new(NEW).run(&db.conn, AUDIT)).await.unwrap_err();
     assert!(matches!(error, RebuildError::Halted { .. }), "{error:?}");

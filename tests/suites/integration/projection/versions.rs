@@ -31,6 +31,8 @@ const PAST_WINDOW: Duration = Duration::from_secs(4);
 /// Counts each order `version` times, so that the model shows which version has written it.
 pub(super) fn release(db: &DatabaseConnection, version: u32) -> ProjectionBuilder {
     let projection = Projection::builder(db.clone(), "totals").table("totals").version(version);
+    // Some tests add an option that needs this. The others still rebuild in one transaction.
+    let projection = projection.allow_incomplete_rebuild();
     projection.on(async move |event: Activity, delivery: Delivery, tx: &Tx| {
         let Activity::Ordered(Ordered { user }) = event else { return apply(event, delivery, tx).await };
         tx.execute_unprepared(&format!("UPDATE totals SET orders = orders + {version} WHERE id = {user}")).await?;
@@ -214,7 +216,7 @@ async fn frozen_lower_version_commits_nothing_after_the_reset(db: TestDb) {
 async fn rebuild_resumes_after_a_crash_without_a_second_reset(db: TestDb) {
     run_first_version(&db).await;
     let gate = Gate::new(|delivery| delivery.aggregate_type() == "buy");
-    let crashing = start(&db, gated(&db, &gate).version(2).lease(LEASE)).await;
+    let crashing = start(&db, gated(&db, &gate).version(2).allow_incomplete_rebuild().lease(LEASE)).await;
     gate.wait_for_arrivals(1).await;
     drop(crashing);
     assert_eq!(model(&db).await, (2, 0));
@@ -229,7 +231,8 @@ async fn fix_continues_at_the_failed_event_and_a_higher_version_starts_again(db:
         Ok(())
     }
     run_first_version(&db).await;
-    let faulty = start(&db, totals_then(&db, reject_second).version(2).retries(fast_retries())).await;
+    let unbatched = totals_then(&db, reject_second).batch_size(1).allow_incomplete_rebuild();
+    let faulty = start(&db, unbatched.version(2).retries(fast_retries())).await;
     until(&mut faulty.status(), |status| status.halted_at.is_some()).await;
     within(faulty.stop()).await.unwrap();
     assert_eq!(model(&db).await, (2, 1));
@@ -268,7 +271,8 @@ async fn higher_version_clears_nothing_after_expiry_until_the_loss_is_accepted(d
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn higher_version_of_unmanaged_tables_needs_a_reset(db: TestDb) {
-    let unmanaged = || Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(apply);
+    let unmanaged =
+        || Projection::builder(db.conn.clone(), "totals").unmanaged_tables().allow_incomplete_rebuild().on(apply);
     seed(&db, 2).await;
     catch_up(&db, unmanaged()).await;
     db.run("UPDATE totals SET orders = 7").await;

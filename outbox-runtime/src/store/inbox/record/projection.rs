@@ -32,6 +32,9 @@ pub(crate) struct RebuildRequest {
     pub(crate) forgets_repairs: bool,
     pub(crate) is_pending: bool,
     pub(crate) refusal: Option<Refusal>,
+    /// Why the instance that has served it could not rebuild in one transaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) obstacle: Option<String>,
 }
 
 impl RebuildRequest {
@@ -56,6 +59,9 @@ pub(crate) struct ProjectionState {
     has_caught_up: bool,
     /// The latest request.
     rebuild: Option<RebuildRequest>,
+    /// The event at which an atomic rebuild has rolled back. It is parked, although the old rows may include it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_event: Option<Uuid>,
     /// When a rebuild last forgot the repairs.
     repairs_forgotten_at: Option<DateTime<Utc>>,
     /// The tables that a projection has ever declared, and whether each needs a rebuild.
@@ -119,6 +125,15 @@ impl ProjectionState {
     /// Replaces any earlier request.
     pub(crate) fn request_rebuild(&mut self, request: RebuildRequest) {
         self.rebuild = Some(request);
+        self.failed_event = None;
+    }
+
+    pub(crate) fn failed_event(&self) -> Option<Uuid> {
+        self.failed_event
+    }
+
+    pub(crate) fn set_failed_event(&mut self, event_id: Uuid) {
+        self.failed_event = Some(event_id);
     }
 
     /// Ends the request with this ID, unless it has been served or replaced.
@@ -139,8 +154,10 @@ impl ProjectionState {
         self.version = Some(version);
         self.was_reset = true;
         self.rebuild = request.map(|request| RebuildRequest { is_pending: false, ..request.clone() });
-        if request.is_some_and(|request| request.forgets_repairs) {
-            self.repairs_forgotten_at = Some(now);
+        self.failed_event = None;
+        if let Some(request) = request.filter(|request| request.forgets_repairs) {
+            // A later repair may be that of the event at which this rebuild has failed.
+            self.repairs_forgotten_at = Some(request.requested_at.min(now));
         }
         for is_wrong in self.tables.values_mut() {
             *is_wrong = true;
