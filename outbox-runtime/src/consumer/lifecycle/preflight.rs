@@ -11,7 +11,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -23,7 +23,7 @@ use crate::{
         instance::shared::Instance,
     },
     db::{ConnectionRef, FromRow, StoreError, is_outage, is_statement_timeout, is_transient},
-    event::{ANY_EVENT_TYPE, COMPATIBLE_VERSION_HEADER, UNREADABLE_EVENT},
+    event::{ANY_EVENT_TYPE, COMPATIBLE_VERSION_HEADER, Erased, Payload as _, UNREADABLE_EVENT},
     store::{
         inbox::{
             parse_key,
@@ -32,7 +32,11 @@ use crate::{
             states::Refusal,
             tables::{self, Contents, Table},
         },
-        outbox::{history, route::Route, search::Pages},
+        outbox::{
+            history,
+            route::Route,
+            search::{self, Pages, Scope},
+        },
         stats::coverage,
     },
     telemetry::{chain, shell_word},
@@ -181,7 +185,7 @@ pub(super) fn check<'a>(
         if config.has_unmanaged_tables() && custom.is_none() {
             found.obstacles.push(Refusal::NoReset);
         }
-        // Another version has its own types. After a rollback, it could not even know those of the stored one.
+        // Another version has its own types. For a lower one, see `check_lost_types`.
         let unknown = record.coverage.event_types().keys().find(|name| !config.knows_event_type(name));
         found.obstacles.extend(unknown.filter(|_| config.has_version_of(record)).cloned().map(Refusal::MissingHandler));
 
@@ -282,7 +286,27 @@ async fn search_logs(
         check_positions(instance, logs, restarted).await?;
     }
     for log in logs.by_id().values() {
+        check_lost_types(instance, log, &entry.record).await?;
         check_event_versions(processor, log, logs.route(), restarted).await?;
+    }
+    Ok(())
+}
+
+/// Fails if a lower version, after a rollback, would leave out events that the `stored` version handles.
+async fn check_lost_types(instance: &Instance, log: &DatabaseConnection, stored: &Record) -> Result<(), ResetError> {
+    let config = &instance.config;
+    if config.version() >= stored.projection.version() {
+        return Ok(());
+    }
+    for name in stored.coverage.event_types().keys() {
+        // A rebuild reads erased events without their data, so it needs no markers.
+        if config.knows_event_type(name) || name == Erased::TYPE {
+            continue;
+        }
+        let values = [Value::from(name.as_str())];
+        if name == ANY_EVENT_TYPE || search::exists(log, Scope::All, "e.event_type = $1", &values).await? {
+            return Err(Refusal::MissingHandler(name.clone()).into());
+        }
     }
     Ok(())
 }

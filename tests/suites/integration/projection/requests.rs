@@ -8,10 +8,11 @@ use outbox_test_support::{
     TestDb, assert_error,
     consumer::AUDIT,
     database_transport::{publish_to_feed, until_read},
-    projection::{Visited, catch_up, caught_up, expire, join, model, order, seed, start, totals},
+    projection::{Visited, catch_up, caught_up, expire, join, model, order, seed, start, totals, visit},
     retention::published_long_ago,
     wait::within,
 };
+use sea_orm::ConnectionTrait as _;
 
 use super::versions::{release, run_first_version, until_model, until_reported, until_standby};
 
@@ -55,6 +56,21 @@ async fn lower_version_rebuilds_on_request_without_the_handlers_of_the_higher_on
     assert_eq!(model(&db).await, (2, 2));
     order(&db, 1..=1).await;
     until_model(&db, (2, 3)).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn lower_version_refuses_to_rebuild_without_the_events_of_the_higher_one(db: TestDb) {
+    async fn count_visit(Visited { user }: Visited, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+        tx.execute_unprepared(&format!("UPDATE totals SET orders = orders + 5 WHERE id = {user}")).await?;
+        Ok(())
+    }
+    run_first_version(&db).await;
+    visit(&db, 1..=1).await;
+    catch_up(&db, totals(&db.conn).version(2).on(count_visit)).await;
+    let _old = start(&db, totals(&db.conn)).await;
+    until_reported(&db, "belong to version 2").await;
+    assert_error!(refusal(&db).await, RebuildError::Refused, "without a handler for `user.visited`");
+    assert_eq!(model(&db).await, (2, 7));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
