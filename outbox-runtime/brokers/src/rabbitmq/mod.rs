@@ -3,6 +3,7 @@
 mod connection;
 mod identity;
 mod publisher;
+mod queues;
 mod source;
 mod transport;
 

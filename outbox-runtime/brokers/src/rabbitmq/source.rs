@@ -27,7 +27,10 @@ use outbox_runtime::{
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::connection::{RabbitConnector, is_access_refused, is_precondition_failed, with_timeout};
+use super::{
+    connection::{RabbitConnector, is_access_refused, is_precondition_failed, with_timeout},
+    queues::{DURABLE, Queues},
+};
 use crate::{
     address::DEFAULT_DESTINATION, attribute::attribute_name, error::BrokerError, group::Group, partition::PARTITIONS,
     resumable::ResumableFuture,
@@ -106,6 +109,15 @@ impl Subscription {
         self.deliveries.push(deliveries.boxed());
         self.channels.insert(partition, (channel, abort));
         Ok(())
+    }
+
+    async fn consume_plain_queue(&mut self, queue: &str) -> lapin::Result<()> {
+        let channel = with_timeout(self.connection.create_channel()).await?;
+        let name = ShortString::truncated(queue);
+        let found = with_timeout(channel.queue_declare(name.clone(), PASSIVE, FieldTable::default())).await;
+        self.backlog = found.map_or(0, |queue| u64::from(queue.message_count()));
+        self.monitor = Some(channel);
+        with_timeout(self.consume(0, name)).await
     }
 
     /// Hands over the active partitions that exceed this instance's share.
@@ -188,7 +200,8 @@ impl RabbitSource {
         self
     }
 
-    /// Declares the queues as quorum queues, which are replicated across nodes.
+    /// Declares the queues as quorum queues, which are replicated across nodes. By default, they have the server's
+    /// `default_queue_type`.
     ///
     /// Set this before the group first connects, because the type of an existing queue cannot be changed.
     pub fn quorum_queues(mut self) -> Self {
@@ -208,8 +221,6 @@ impl RabbitSource {
     }
 }
 
-const DURABLE: QueueDeclareOptions =
-    QueueDeclareOptions { passive: false, durable: true, exclusive: false, auto_delete: false, nowait: false };
 const PASSIVE: QueueDeclareOptions = QueueDeclareOptions { passive: true, ..DURABLE };
 
 impl SubscriptionConfig {
@@ -277,42 +288,8 @@ impl SubscriptionConfig {
         ShortString::truncated(format!("{}.{partition}", self.group))
     }
 
-    /// Returns the arguments for declaring the queues.
-    ///
-    /// For quorum queues, declares the first queue to detect whether it already exists without a delivery limit.
-    async fn queue_arguments(&self, connection: &Connection) -> lapin::Result<FieldTable> {
-        let mut arguments = FieldTable::default();
-        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-        if !self.quorum_queues {
-            return Ok(arguments);
-        }
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-        // RabbitMQ 4 drops a message after 20 deliveries, including prefetches that were never processed. It treats -1
-        // as unlimited, but RabbitMQ 3 treats -1 as already exceeded, so use the largest value instead.
-        let mut unlimited = arguments.clone();
-        unlimited.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
-        // Use a separate channel, because a failed declaration closes it.
-        let channel = with_timeout(connection.create_channel()).await?;
-        match with_timeout(channel.queue_declare(self.queue_name(0), DURABLE, unlimited.clone())).await {
-            Ok(_) => {
-                with_timeout(channel.close(200, "queue declared".into())).await?;
-                Ok(unlimited)
-            }
-            Err(error) if is_precondition_failed(&error) => {
-                tracing::info!(
-                    consumer = self.group.consumer(),
-                    queue = %self.queue_name(0),
-                    "queue was declared without `x-delivery-limit`; RabbitMQ 4 and later drop events after 20 failed \
-                     deliveries unless a policy raises `delivery-limit`"
-                );
-                Ok(arguments)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
     async fn subscribe(self) -> Result<Subscription, SourceError> {
-        let subscription = Subscription {
+        let mut subscription = Subscription {
             connection: self.connector.connect().await.map_err(SourceError::unavailable)?,
             config: self.clone(),
             channels: BTreeMap::new(),
@@ -323,39 +300,40 @@ impl SubscriptionConfig {
             rebalance_at: Instant::now() + REBALANCE_INTERVAL,
         };
         self.claim_group(&subscription.connection).await?;
-        self.consume_queues(subscription).await.map_err(SourceError::unavailable)
-    }
-
-    async fn consume_queues(&self, mut subscription: Subscription) -> lapin::Result<Subscription> {
-        let channel = with_timeout(subscription.connection.create_channel()).await?;
-        subscription.monitor = Some(channel.clone());
         if let Some(queue) = &self.plain_queue {
-            let name = ShortString::truncated(queue.as_str());
-            let found = with_timeout(channel.queue_declare(name.clone(), PASSIVE, FieldTable::default())).await;
-            subscription.backlog = found.map_or(0, |queue| u64::from(queue.message_count()));
-            with_timeout(subscription.consume(0, name)).await?;
+            subscription.consume_plain_queue(queue).await.map_err(SourceError::unavailable)?;
             return Ok(subscription);
         }
+        let queues = self.declare_queues(&mut subscription).await.map_err(SourceError::unavailable)?;
+        queues.check_limit(&self.connector, &self.group).await?;
+        subscription.monitor = Some(queues.channel().clone());
+        for partition in 0..PARTITIONS {
+            let consuming = subscription.consume(partition, self.queue_name(partition));
+            with_timeout(consuming).await.map_err(SourceError::unavailable)?;
+        }
+        Ok(subscription)
+    }
+
+    /// Declares and binds the group's queues, and records their backlog.
+    async fn declare_queues(&self, subscription: &mut Subscription) -> lapin::Result<Queues> {
+        let channel = with_timeout(subscription.connection.create_channel()).await?;
         let exchange = ShortString::truncated(&*self.exchange);
         let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
         with_timeout(channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()))
             .await?;
-        let arguments = self.queue_arguments(&subscription.connection).await?;
+        let mut queues = Queues::new(channel, self.quorum_queues);
         for partition in 0..PARTITIONS {
             let name = self.queue_name(partition);
-            let subscribing = async {
-                let queue = channel.queue_declare(name.clone(), DURABLE, arguments.clone()).await?;
-                subscription.backlog += u64::from(queue.message_count());
-                let routing_key = ShortString::truncated(partition.to_string());
-                let options = QueueBindOptions::default();
-                let no_arguments = FieldTable::default();
-                channel.queue_bind(name.clone(), exchange.clone(), routing_key, options, no_arguments).await?;
-                subscription.consume(partition, name.clone()).await
-            };
             // A quorum queue without a leader never responds.
-            with_timeout(subscribing).await?;
+            let messages = with_timeout(queues.declare(&subscription.connection, &name)).await?;
+            subscription.backlog += u64::from(messages);
+            let routing_key = ShortString::truncated(partition.to_string());
+            let options = QueueBindOptions::default();
+            let binding =
+                queues.channel().queue_bind(name, exchange.clone(), routing_key, options, FieldTable::default());
+            with_timeout(binding).await?;
         }
-        Ok(subscription)
+        Ok(queues)
     }
 }
 

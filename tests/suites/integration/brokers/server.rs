@@ -83,6 +83,20 @@ impl Server {
         server
     }
 
+    /// Starts RabbitMQ with the JSON `definitions` of its virtual hosts, users and policies.
+    pub async fn start_rabbitmq(definitions: &str) -> Self {
+        let software = Software::RabbitMq;
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("definitions.json");
+        std::fs::write(&file, definitions).unwrap();
+        let settings = format!("load_definitions = {}\n", file.display());
+        std::fs::write(dir.path().join("rabbitmq.conf"), settings).unwrap();
+        let server =
+            Self { software, port: free_port(), dir, is_tls: false, arguments: Vec::new(), child: Mutex::default() };
+        server.restart().await;
+        server
+    }
+
     /// Starts Redis with further `arguments`, which are separated by spaces.
     pub async fn start_redis(arguments: &str) -> Self {
         Self::start_with(Software::Redis, free_port(), arguments.split(' ').map(Into::into).collect()).await
