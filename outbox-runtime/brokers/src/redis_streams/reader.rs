@@ -111,9 +111,16 @@ impl Reader {
     /// Assigns the group to `consumer` unless it has an owner, and returns the owner.
     pub(super) async fn claim_group(&mut self, consumer: &str) -> RedisResult<Option<String>> {
         let key = self.keys.consumer();
-        let mut pipeline = redis::pipe();
-        pipeline.cmd("SET").arg(&key).arg(consumer).arg("NX").ignore().cmd("GET").arg(&key);
-        pipeline.query_async(&mut self.connection).await.map(|(owner,)| owner)
+        self.write(&key, &["SET", &key, consumer, "NX"]).await?;
+        redis::cmd("GET").arg(&key).query_async(&mut self.connection).await
+    }
+
+    /// Runs a command that writes to `key`, even if the server has reached `maxmemory`.
+    async fn write(&mut self, key: &str, command: &[&str]) -> RedisResult<()> {
+        let script = Script::new(include_str!("allow_oom.lua"));
+        let mut invocation = script.prepare_invoke();
+        invocation.key(self.keys.members()).key(key).arg(command);
+        invocation.invoke_async(&mut self.connection).await
     }
 
     /// Creates the group at the end of every stream that lacks it, including the streams of other members. A stream
@@ -139,9 +146,8 @@ impl Reader {
 
     /// Creates the group on `stream`, positioned after the entry `id`, unless the group exists.
     async fn create_group(&mut self, stream: &str, id: &str) -> RedisResult<()> {
-        let mut create = redis::cmd("XGROUP");
-        create.arg("CREATE").arg(stream).arg(self.keys.group.name()).arg(id).arg("MKSTREAM");
-        match create.query_async::<()>(&mut self.connection).await {
+        let group = self.keys.group.to_string();
+        match self.write(stream, &["XGROUP", "CREATE", stream, &group, id, "MKSTREAM"]).await {
             Err(error) if error.code() != Some("BUSYGROUP") => Err(error),
             _ => Ok(()),
         }

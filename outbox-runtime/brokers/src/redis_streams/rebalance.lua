@@ -7,8 +7,9 @@
 local member, lease, partitions = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-redis.call('ZADD', KEYS[1], now + lease, member)
+-- The removal must be the first write. See `allow_oom.lua`.
 redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)
+redis.call('ZADD', KEYS[1], now + lease, member)
 local fair_share = math.ceil(partitions / redis.call('ZCARD', KEYS[1]))
 local kept, unowned = {}, {}
 for partition = 0, partitions - 1 do

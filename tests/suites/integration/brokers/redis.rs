@@ -5,9 +5,9 @@ use std::time::Duration;
 use outbox_brokers::{RedisSource, partition_of, redis};
 use outbox_runtime::{
     testing::conformance::Broker as _,
-    transport::{PublishError, Publisher as _, Source as _},
+    transport::{ConsumerInfo, PublishError, Publisher as _, Source as _},
 };
-use outbox_test_support::consumer::event;
+use outbox_test_support::{consumer::event, wait::within};
 use tokio::time::timeout;
 
 use super::adapters::Redis;
@@ -138,5 +138,44 @@ async fn batch_is_stored_once_if_an_acl_denies_transactions() {
         let result = redis.publisher().await.unwrap().publish_batch(&events).await;
         assert!(matches!(result, (3, Ok(()))), "{denied}: {result:?}");
         assert_eq!(query::<u32>(&redis, &format!("XLEN {{outbox}}:{}", partition_of("a"))).await, 3);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn consumers_drain_the_backlog_at_maxmemory() {
+    let redis = Redis::start().await;
+    let connect = async |name: &str| {
+        let mut consumer = ConsumerInfo::new(name);
+        consumer.inbox_id = "inbox".into();
+        let mut source = RedisSource::new(redis.client()).lease(Duration::from_secs(3));
+        source.connect(&consumer).await.unwrap();
+        source
+    };
+    let running = connect("running").await;
+    connect("restarted").await.disconnect().await;
+    let publisher = redis.publisher().await.unwrap();
+    for aggregate in 0..20 {
+        publisher.publish(&event(&aggregate.to_string(), 1)).await.unwrap();
+    }
+    query::<()>(&redis, "CONFIG SET maxmemory 1").await;
+    assert!(matches!(publisher.publish(&event("a", 1)).await, Err(PublishError::Unavailable { .. })));
+
+    // The source is not read yet, so only its heartbeat can extend the lease.
+    let leases = async || query::<Vec<String>>(&redis, "ZRANGE {outbox}:running:members 0 -1 WITHSCORES").await;
+    let before = leases().await;
+    within(async {
+        let mut interval = tokio::time::interval(Duration::from_millis(50));
+        while leases().await == before {
+            interval.tick().await;
+        }
+    })
+    .await;
+
+    for mut source in [running, connect("restarted").await, connect("new").await] {
+        for _ in 0..20 {
+            within(source.next()).await.unwrap().unwrap().acknowledge().await.unwrap();
+        }
+        assert_eq!(source.lag().unwrap().await.unwrap().events, 0);
     }
 }
