@@ -54,6 +54,20 @@ impl OffsetTracker {
         committable
     }
 
+    /// Records that the client has read up to `offset`, which it may have skipped without a delivery. Returns the last
+    /// offset of the acknowledged prefix if that includes `offset`.
+    pub(super) fn record_read(&self, topic: &str, partition: i32, offset: i64) -> Option<i64> {
+        let mut partitions = self.lock();
+        let Some(delivered) = partitions.get_mut(&(topic.to_owned(), partition)) else { return Some(offset) };
+        match delivered.back_mut() {
+            None => return Some(offset),
+            Some((last, _)) if *last >= offset => {}
+            Some((last, true)) => *last = offset,
+            Some(_) => delivered.push_back((offset, true)),
+        }
+        None
+    }
+
     /// Discards the state of a partition that was assigned or revoked.
     pub(super) fn reset(&self, topic: &str, partition: i32) {
         self.lock().remove(&(topic.to_owned(), partition));
@@ -80,6 +94,18 @@ mod tests {
         offsets.record_delivery("t", 0, 8);
         offsets.reset("t", 0);
         assert_eq!(offsets.acknowledge("t", 0, 8), None);
+    }
+
+    #[test]
+    fn skipped_offset_is_committed_after_earlier_deliveries() {
+        let offsets = OffsetTracker::default();
+        assert_eq!(offsets.record_read("t", 0, 2), Some(2), "no delivery since the assignment");
+        offsets.record_delivery("t", 0, 3);
+        for offset in [3, 4, 4, 6] {
+            assert_eq!(offsets.record_read("t", 0, offset), None);
+        }
+        assert_eq!(offsets.acknowledge("t", 0, 3), Some(6));
+        assert_eq!(offsets.record_read("t", 0, 7), Some(7));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use rdkafka::{
 };
 use tokio::{
     sync::{oneshot, watch},
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::offsets::OffsetTracker;
@@ -33,6 +33,8 @@ use crate::{attribute::attribute_name, error::BrokerError, group::Group, resumab
 const OWNER_PREFIX: &str = "outbox consumer ";
 /// Two consumers that start before their topic exists, or at the same moment, only meet in a later check.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between calls to `Client::pass_markers`.
+const MARKER_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives events from Kafka as a member of its consumer's [group](Self::group).
@@ -68,6 +70,7 @@ pub struct KafkaSource {
     is_subscribed: bool,
     /// When a check last succeeded.
     checked_at: Instant,
+    pass_markers_at: Instant,
     /// Reads the group's offsets: before subscribing, and then periodically.
     checking: ResumableFuture<Result<TopicPartitionList, SourceError>>,
 }
@@ -171,6 +174,7 @@ impl KafkaSource {
             client: None,
             is_subscribed: false,
             checked_at: Instant::now(),
+            pass_markers_at: Instant::now(),
             checking,
         })
     }
@@ -204,7 +208,7 @@ impl KafkaSource {
         self.is_subscribed && matches!(self.selection, Selection::Topics(_)) && self.checked_at.elapsed() > limit
     }
 
-    /// Waits for a delivery, or returns `None` after a check of the group. Subscribes after the first check.
+    /// Waits for a delivery, or returns `None` after periodic work. Subscribes after the first check of the group.
     async fn poll(&mut self) -> Result<Option<Incoming>, SourceError> {
         if self.group.started_at().is_some() && self.may_have_left_group() {
             // The offsets of an empty group expire, and the client would rejoin at the oldest message. Start over, so
@@ -213,6 +217,11 @@ impl KafkaSource {
             self.checking = ResumableFuture::default();
         }
         let client = self.client()?;
+        if self.is_subscribed && self.pass_markers_at <= Instant::now() {
+            self.pass_markers_at = Instant::now() + MARKER_INTERVAL;
+            // The next call repeats the work, and the next read reports a broken client.
+            let _ = client.pass_markers();
+        }
         let check = || {
             check_group(
                 Arc::clone(&client),
@@ -227,6 +236,7 @@ impl KafkaSource {
             checked = self.checking.resume_or_start(check) => checked,
             // Before subscribing, this only reports connection errors.
             received = client.receive() => return received.map(Some),
+            () = sleep_until(self.pass_markers_at), if self.is_subscribed => return Ok(None),
         };
         if checked.is_ok() {
             self.checked_at = Instant::now();
@@ -580,6 +590,27 @@ impl Client {
 
     fn acknowledge(&self, topic: &str, partition: i32, offset: i64) -> Result<(), KafkaError> {
         let Some(committable) = self.offsets.acknowledge(topic, partition, offset) else { return Ok(()) };
+        self.store(topic, partition, committable)
+    }
+
+    /// Advances the offsets past transaction markers and aborted messages, which would otherwise count as lag.
+    ///
+    /// librdkafka skips them, but includes them in its position. That also includes a message as soon as it is
+    /// received, so this must not run concurrently with `receive`.
+    fn pass_markers(&self) -> Result<(), KafkaError> {
+        let positions = self.consumer()?.position()?;
+        for element in positions.elements() {
+            if let Offset::Offset(next) = element.offset()
+                && let Some(committable) = self.offsets.record_read(element.topic(), element.partition(), next - 1)
+            {
+                self.store(element.topic(), element.partition(), committable)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the next commit include the offset `committable`.
+    fn store(&self, topic: &str, partition: i32, committable: i64) -> Result<(), KafkaError> {
         match self.consumer()?.store_offsets(&self.position(topic, partition, committable + 1)?) {
             // The partition was revoked. Its new owner receives the event again.
             Err(KafkaError::StoreOffset(RDKafkaErrorCode::State | RDKafkaErrorCode::UnknownPartition)) => Ok(()),

@@ -2,14 +2,22 @@
 
 use std::{ops::Range, time::Duration};
 
-use outbox_brokers::{PARTITIONS, async_nats::jetstream, redis};
+use outbox_brokers::{
+    PARTITIONS,
+    async_nats::jetstream,
+    rdkafka::producer::{FutureProducer, FutureRecord, Producer as _},
+    redis,
+};
 use outbox_runtime::{
     testing::conformance::Broker,
     transport::{ConsumerInfo, DatabaseTransport, Lag, Publisher as _, Source},
 };
 use outbox_test_support::{TestDb, consumer::event, database_transport::append, wait::within};
 
-use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use super::{
+    adapters::{Kafka, Nats, Rabbit, Redis},
+    server::Server,
+};
 
 async fn connect<B: Broker>(broker: &B) -> B::Source {
     let mut source = broker.source("billing").await.unwrap();
@@ -141,6 +149,47 @@ async fn missing_kafka_topic_has_no_lag() {
     for broker in [missing(), missing().subscribing()] {
         until_lag(&connect(&broker).await, 0, false).await;
     }
+}
+
+/// Reads `source`, which must deliver nothing, until its lag satisfies `is_expected`.
+async fn until_idle_lag(source: &mut impl Source, is_expected: impl Fn(&Lag) -> bool) {
+    within(async {
+        while !source.lag().unwrap().await.is_ok_and(|lag| is_expected(&lag)) {
+            assert!(tokio::time::timeout(Duration::from_millis(200), source.next()).await.is_err());
+        }
+    })
+    .await;
+}
+
+#[stage(kafka)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kafka_transactions_leave_no_lag() {
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    let settings = "transaction.state.log.replication.factor=1\ntransaction.state.log.min.isr=1\n\
+                    transaction.state.log.num.partitions=1\n";
+    let kafka = Kafka::on(vec![Server::start_kafka(settings).await]).with_topic(1).await.subscribing();
+    let producer: FutureProducer = kafka.config().set("transactional.id", "foreign").create().unwrap();
+    producer.init_transactions(TIMEOUT).unwrap();
+    let begin_and_send = async || {
+        producer.begin_transaction().unwrap();
+        producer.send(FutureRecord::to(kafka.topic()).key("a").payload("{}"), TIMEOUT).await.unwrap();
+    };
+    let ends_at = |lag: &Lag, end: u128| lag.partitions.values().any(|range| range.end == end);
+    let mut source = connect(&kafka).await;
+
+    // The message has offset 0, and the marker of its transaction has offset 1.
+    begin_and_send().await;
+    producer.commit_transaction(TIMEOUT).unwrap();
+    let delivery = within(source.next()).await.unwrap().unwrap();
+    // This outlasts a commit, which must not pass the unacknowledged message.
+    assert!(tokio::time::timeout(Duration::from_secs(3), source.next()).await.is_err());
+    until_lag(&source, 2, false).await;
+    delivery.acknowledge().await.unwrap();
+    until_idle_lag(&mut source, |lag| lag.events == 0 && is_drained(lag) && ends_at(lag, 2)).await;
+
+    begin_and_send().await;
+    producer.abort_transaction(TIMEOUT).unwrap();
+    until_idle_lag(&mut source, |lag| lag.events == 0 && is_drained(lag) && ends_at(lag, 4)).await;
 }
 
 #[tokio::test]
