@@ -26,6 +26,7 @@ mod killed;
 mod pipeline;
 mod publisher;
 mod source;
+mod subscriptions;
 
 use std::time::Duration;
 

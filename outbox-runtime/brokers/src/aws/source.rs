@@ -16,6 +16,7 @@ use super::{
 use crate::{error::BrokerError, group::Group, resumable::ResumableFuture};
 
 const OWNER_TAG_PREFIX: &str = "outbox-consumer-";
+const AWS_MANAGED_KEY: &str = "alias/aws/sqs";
 const MAX_TAG_CHARS: usize = 256;
 
 /// Receives events from an Amazon SQS FIFO queue, which the instances of a consumer share.
@@ -46,6 +47,7 @@ pub struct SqsSource {
     resource: Resource,
     group: Group,
     visibility_seconds: u16,
+    allows_aws_managed_key: bool,
     queue: Option<Queue>,
     opening: ResumableFuture<Result<Queue, SourceError>>,
     /// At most one receive. It is a task, so that its messages stay invisible if the consumer stops reading meanwhile.
@@ -72,6 +74,7 @@ impl SqsSource {
             resource,
             group: Group::default(),
             visibility_seconds: 30,
+            allows_aws_managed_key: false,
             queue: None,
             opening: ResumableFuture::default(),
             receiving: JoinSet::new(),
@@ -99,11 +102,22 @@ impl SqsSource {
         self
     }
 
+    /// Allows a queue that is encrypted with the AWS managed key `alias/aws/sqs`.
+    ///
+    /// SNS cannot use that key, and discards the queue's events. By default, connecting therefore fails with a fatal
+    /// error if the source reads a topic, or a queue whose access policy names SNS. Call this to drain such a queue, or
+    /// if its events have another sender.
+    pub fn allow_aws_managed_key(mut self) -> Self {
+        self.allows_aws_managed_key = true;
+        self
+    }
+
     async fn ensure_open(&mut self) -> Result<Queue, SourceError> {
         if let Some(queue) = &self.queue {
             return Ok(queue.clone());
         }
-        let queue = self.opening.resume_or_start(|| open(self.resource.clone(), self.group.clone())).await?;
+        let start = || open(self.resource.clone(), self.group.clone(), self.allows_aws_managed_key);
+        let queue = self.opening.resume_or_start(start).await?;
         self.queue = Some(queue.clone());
         Ok(queue)
     }
@@ -152,7 +166,7 @@ impl Source for SqsSource {
 }
 
 /// Finds, claims and checks the group's queue.
-async fn open(resource: Resource, group: Group) -> Result<Queue, SourceError> {
+async fn open(resource: Resource, group: Group, allows_aws_managed_key: bool) -> Result<Queue, SourceError> {
     let queue = if resource.is_topic() {
         group.check_named()?;
         resource.queue_of(group.name()).map_err(SourceError::fatal)?
@@ -160,6 +174,9 @@ async fn open(resource: Resource, group: Group) -> Result<Queue, SourceError> {
         resource.clone()
     };
     let queue = Queue::open(queue).await.map_err(SourceError::unavailable)?;
+    if !allows_aws_managed_key {
+        check_encryption(&resource, &queue).await?;
+    }
     claim(&queue, &group).await?;
     if resource.is_topic() {
         check_subscription(&resource, &queue, &group).await?;
@@ -222,6 +239,26 @@ async fn check_access_policy(topic: &Resource, queue: &Queue) -> Result<(), Sour
     let arn = queue.arn();
     let reason = format!("`{topic}` cannot deliver to `{arn}`; allow `sns.amazonaws.com` in the queue's access policy");
     Err(SourceError::unavailable(reason))
+}
+
+/// Fails if SNS sends to the queue, but cannot use its key. The key's ID would not show that AWS manages it.
+async fn check_encryption(resource: &Resource, queue: &Queue) -> Result<(), SourceError> {
+    let keys = queue.attributes(vec![QueueAttributeName::KmsMasterKeyId]).await.map_err(SourceError::unavailable)?;
+    // The alias can also be given as an ARN.
+    if !keys.iter().any(|key| key.rsplit(':').next() == Some(AWS_MANAGED_KEY)) {
+        return Ok(());
+    }
+    if !resource.is_topic() {
+        let policies = queue.attributes(vec![QueueAttributeName::Policy]).await.map_err(SourceError::unavailable)?;
+        if !policies.iter().any(|policy| policy.contains("\"sns.") || policy.contains(":sns:")) {
+            return Ok(());
+        }
+    }
+    Err(SourceError::fatal(format!(
+        "SNS discards the events for `{}`, because it cannot use the key `{AWS_MANAGED_KEY}`; encrypt the queue with \
+         SSE-SQS or your own KMS key, or call `SqsSource::allow_aws_managed_key`",
+        queue.arn()
+    )))
 }
 
 fn is_set(policy: &str) -> bool {
