@@ -9,6 +9,7 @@ JSON. Exits at the end of the input.
 | down         | Closes the connection of every request                                                    |
 | lose-replies | Stores a publish, and then closes the connection                                          |
 | throttle     | Fails every publish with a throttling error                                               |
+| no-listing   | Fails every `ListSubscriptionsByTopic` with a throttling error                            |
 | expire       | Fails every request with `ExpiredToken`                                                   |
 | wrong-key    | Fails every request with `SignatureDoesNotMatch`, and quotes a session token like AWS     |
 | fail-entries | Lists an entry as failed if its body contains `fail:CODE`                                 |
@@ -146,6 +147,8 @@ class Handler(BaseHTTPRequestHandler):
             return error("SignatureDoesNotMatch", is_json=parameters is not None, message=message)
         if fault == "throttle" and action in PUBLISHES:
             return error("ThrottlingException", is_json=parameters is not None)
+        if fault == "no-listing" and action == "ListSubscriptionsByTopic":
+            return error("Throttling", is_json=False)
         if fault == "step-clock" and action == "ChangeMessageVisibilityBatch":
             now_millis += parameters["Entries"][0]["VisibilityTimeout"] * 500
         deadline = time.monotonic() + (parameters or {}).get("WaitTimeSeconds", 0)

@@ -1,6 +1,11 @@
 //! A topic or queue, and the clients that access it.
 
-use std::{error::Error, fmt, time::Duration};
+use std::{
+    error::Error,
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use aws_config::{SdkConfig, timeout::TimeoutConfig};
 use aws_sdk_sns::types::Subscription;
@@ -30,6 +35,8 @@ pub(super) struct Resource {
     account: String,
     /// The name without `.fifo`.
     stem: String,
+    /// The last result of [`Self::subscriptions`].
+    known_subscriptions: Arc<Mutex<Option<Vec<Subscription>>>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +81,7 @@ impl Resource {
             region: region.to_owned(),
             account: account.to_owned(),
             stem: stem.to_owned(),
+            known_subscriptions: Arc::default(),
         })
     }
 
@@ -129,12 +137,23 @@ impl Resource {
         url.ok_or_else(|| format!("SQS returned no URL for `{self}`").into())
     }
 
-    /// Returns the topic's confirmed subscriptions.
+    /// Returns the topic's confirmed subscriptions, or the previous result if the request is throttled.
+    ///
+    /// All clients of an account share a quota of 30 of these requests per second.
     pub(super) async fn subscriptions(&self) -> Result<Vec<Subscription>, RequestError> {
         let pages = self.topics.list_subscriptions_by_topic().topic_arn(self.to_string()).into_paginator();
-        let mut subscriptions = self.call("ListSubscriptionsByTopic", pages.items().send().try_collect()).await?;
+        let listed = self.call("ListSubscriptionsByTopic", pages.items().send().try_collect()).await;
+        let mut known = self.known_subscriptions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subscriptions = match listed {
+            // SNS uses `Throttling`, `Throttled` and their variants.
+            Err(error) if error.code.as_deref().is_some_and(|code| code.starts_with("Throttl")) => {
+                return known.clone().ok_or(error);
+            }
+            listed => listed?,
+        };
         // The others have a placeholder such as `PendingConfirmation`.
         subscriptions.retain(|subscription| subscription.subscription_arn().is_some_and(|arn| arn.starts_with("arn:")));
+        *known = Some(subscriptions.clone());
         Ok(subscriptions)
     }
 }
