@@ -1,8 +1,12 @@
 //! The arguments, parsers and help text that several commands share.
 
-use std::path::PathBuf;
+use std::{any::TypeId, ffi::OsStr, path::PathBuf};
 
-use clap::{Args, ValueEnum};
+use clap::{
+    Arg, Args, Command, ValueEnum,
+    builder::{StringValueParser, TypedValueParser},
+    error::ErrorKind,
+};
 use outbox_runtime::admin::repair::Audit;
 use uuid::Uuid;
 
@@ -12,9 +16,45 @@ pub(super) fn example(arguments: &str) -> String {
 }
 
 /// Defines `--yes` for a command that never prompts, because scripts pass it to every repair.
-pub(super) fn ignored_yes() -> clap::Arg {
+pub(super) fn ignored_yes() -> Arg {
     let help = "Has no effect, because this command does not prompt";
-    clap::Arg::new("yes").long("yes").short('y').action(clap::ArgAction::SetTrue).help(help).display_order(99)
+    Arg::new("yes").long("yes").short('y').action(clap::ArgAction::SetTrue).help(help).display_order(99)
+}
+
+/// Lets the names and IDs that applications choose start with a hyphen, in `command` and its subcommands.
+pub(super) fn allow_leading_hyphens(command: Command) -> Command {
+    const IDS: [&str; 8] = ["after", "aggregate_id", "consumer", "correlation_id", "key", "name", "step", "tenant"];
+    command.mut_subcommands(allow_leading_hyphens).mut_args(|arg| {
+        let is_text = arg.get_value_parser().type_id() == TypeId::of::<String>();
+        if !is_text || !IDS.contains(&arg.get_id().as_str()) {
+            arg
+        } else if arg.is_positional() {
+            arg.allow_hyphen_values(true)
+        } else {
+            arg.allow_hyphen_values(true).value_parser(NotAnOption)
+        }
+    })
+}
+
+/// Refuses an option in the place of a value. With an empty variable, `--consumer $NAME --dry-run` would otherwise run
+/// the command for the consumer `--dry-run`.
+#[derive(Clone)]
+struct NotAnOption;
+
+impl TypedValueParser for NotAnOption {
+    type Value = String;
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<String, clap::Error> {
+        let text = StringValueParser::new().parse_ref(command, arg, value)?;
+        if let Some(found) = text.strip_prefix("--").and_then(|rest| rest.split('=').next())
+            && command.get_arguments().any(|other| other.get_long() == Some(found))
+        {
+            let option = arg.and_then(Arg::get_long).unwrap_or_default();
+            let message = format!("--{option} requires a value, but is followed by --{found}");
+            return Err(command.clone().error(ErrorKind::InvalidValue, message));
+        }
+        Ok(text)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use outbox_cli::{Cli, clap::Parser as _};
 use outbox_runtime::{Consumer, Delivery, Envelope, Tx, admin, consumer::permanent};
 use outbox_test_support::{
     ConsumerBuilderExt as _, TestDb,
@@ -157,6 +158,40 @@ async fn suggestions_quote_names_for_the_shell(db: TestDb) {
         assert!(follow(&db, message, "parked list").await.contains("ledger.added"));
     }
     follow(&db, &report, "consumers resume").await;
+}
+
+#[databases(sqlite)]
+async fn suggestions_work_for_a_name_that_starts_with_a_hyphen(db: TestDb) {
+    park(&db, "-x", &[event("-5", 1)]).await;
+    outbox_ok(&db, &["consumers", "pause", "-x", "--actor=ada", "--reason=test", "-y"]).await;
+    let report = outbox(&db, &["doctor"]).await.stdout;
+    assert!(follow(&db, &report, "parked list").await.contains("ledger.added"));
+    follow(&db, &report, "consumers resume").await;
+    assert_eq!(admin::consumer_health(&db.conn).await.unwrap()[0].paused_for, None);
+}
+
+#[test]
+fn names_and_ids_can_start_with_a_hyphen_but_take_no_option() {
+    let parse = |line: &str| Cli::try_parse_from(["outbox"].into_iter().chain(line.split(' ')));
+    for line in [
+        "erase order VALUE --actor ada --reason test -y",
+        "erase order 1 --tenant VALUE --actor ada --reason test",
+        "erasures order VALUE",
+        "events list --aggregate-type order --aggregate-id VALUE",
+        "events list --correlation-id VALUE",
+        "consumers resume -y VALUE --actor ada --reason test",
+        "parked list --consumer VALUE",
+        "verify --consumer VALUE",
+        "replay --to bus --aggregate-type order --aggregate-id VALUE --dry-run",
+    ] {
+        for value in ["-5", "-x", "--Zm9v"] {
+            let line = line.replace("VALUE", value);
+            let parsed = parse(&line).unwrap_or_else(|error| panic!("{line}: {error}"));
+            assert!(format!("{parsed:?}").contains(&format!("{value:?}")), "{line}: {parsed:?}");
+        }
+    }
+    let error = parse("replay --to bus --consumer --dry-run --yes").unwrap_err().to_string();
+    assert!(error.contains("--consumer requires a value, but is followed by --dry-run"), "{error}");
 }
 
 #[databases(extended(sqlite))]
