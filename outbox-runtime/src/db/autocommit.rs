@@ -267,8 +267,13 @@ fn run_with_retry<'a>(
                 let streaming = (!deadline::applies_to(db)).then_some(db);
                 own_query(operation.run(ConnectionRef::pool(db), streaming, statement)).await
             };
-            match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {
-                Some(error) if pool.is_some_and(|pool| selector.must_repeat(pool, error)) => continue,
+            let error = result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS);
+            if let (Some(pool), Some(error)) = (pool, error)
+                && selector.must_repeat(pool, error).await
+            {
+                continue;
+            }
+            match error {
                 // A relay's pool does not test connections before every use.
                 Some(error) if operation.retries_on_disconnect() && is_connection_lost(error) => {}
                 // The default isolation level may be `SERIALIZABLE`. Retry at `READ COMMITTED`, which waits for

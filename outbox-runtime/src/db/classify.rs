@@ -160,6 +160,12 @@ pub(crate) fn is_read_only(error: &DbErr) -> bool {
     matches!(mysql_number(error), Some(1290 | 1836 | 1874)) || code(error).as_deref() == Some("25006")
 }
 
+/// Returns whether MySQL is at the connection limit of the server or the user, or at one of the user's hourly limits.
+pub(super) fn is_at_mysql_limit(error: &DbErr) -> bool {
+    // Two of these have the SQLSTATE of a syntax error, and the first can precede the handshake and have none.
+    matches!(mysql_number(error), Some(1040 | 1203 | 1226))
+}
+
 /// Returns whether the database is unreachable, out of resources or read-only, so the statement is not at fault.
 pub(crate) fn is_outage(error: &DbErr) -> bool {
     match sqlx_error(error) {
@@ -171,7 +177,7 @@ pub(crate) fn is_outage(error: &DbErr) -> bool {
             | SqlxError::PoolClosed
             | SqlxError::WorkerCrashed,
         ) => true,
-        Some(_) if is_read_only(error) => true,
+        Some(_) if is_read_only(error) || is_at_mysql_limit(error) => true,
         Some(_) => match mysql_number(error) {
             // A full disk or table has no specific SQLSTATE.
             Some(1021 | 1114 | MYSQL_IDLE_DISCONNECT) => true,

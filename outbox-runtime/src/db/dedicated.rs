@@ -32,7 +32,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::pool::{PoolInfo, Usage, address};
+use super::{
+    classify::is_at_mysql_limit,
+    pool::{PoolInfo, Usage, address},
+};
 use crate::{backoff::Backoff, telemetry::quiet};
 
 /// Enough for a read, a completion and a renewal at the same time.
@@ -152,14 +155,25 @@ impl<'a> PoolSelector<'a> {
         }
     }
 
-    /// Returns whether `pool` is a dedicated one and provided no connection, so that the caller must select again.
-    /// No statement was sent in that case.
-    pub(super) fn must_repeat(&self, pool: &DatabaseConnection, error: &DbErr) -> bool {
-        self.dedicated.as_ref().is_some_and(|dedicated| !ptr::eq(pool, &raw const dedicated.application))
-            && matches!(
+    /// Returns whether `pool` provided no connection and the caller must select again. No statement was sent in that
+    /// case.
+    ///
+    /// sqlx retries at a connection limit only on PostgreSQL. On MySQL, this call waits before the retry instead, until
+    /// the `acquire_timeout` of the application's pool.
+    pub(super) async fn must_repeat(&self, pool: &DatabaseConnection, error: &DbErr) -> bool {
+        if self.dedicated.as_ref().is_some_and(|dedicated| !ptr::eq(pool, &raw const dedicated.application)) {
+            return matches!(
                 error,
                 DbErr::ConnectionAcquire(ConnAcquireErr::Timeout) | DbErr::Conn(RuntimeErr::SqlxError(_))
-            )
+            );
+        }
+        let waited = self.started_at.elapsed();
+        let is_refused = matches!(error, DbErr::Conn(_)) && is_at_mysql_limit(error);
+        if !is_refused || waited >= PoolInfo::of(pool).acquire_timeout {
+            return false;
+        }
+        sleep((waited / 4).clamp(Duration::from_millis(5), Duration::from_millis(500))).await;
+        true
     }
 }
 

@@ -71,9 +71,12 @@ pub(crate) fn begin(
         let selector = PoolSelector::new(db);
         loop {
             let pool = selector.select().await.map_err(TxError::Begin)?;
-            match begin_on(pool, options).await {
-                Err(TxError::Begin(error)) if selector.must_repeat(pool, &error) => {}
+            let error = match begin_on(pool, options).await {
+                Err(TxError::Begin(error)) => error,
                 result => return result,
+            };
+            if !selector.must_repeat(pool, &error).await {
+                return Err(TxError::Begin(error));
             }
         }
     }))

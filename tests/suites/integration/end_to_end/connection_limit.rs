@@ -134,6 +134,18 @@ async fn service_starts_and_delivers_while_others_use_the_spare_connections(db: 
     role.remove().await;
 }
 
+/// The driver fails at once on MariaDB, although the pool's other connection is about to become idle.
+#[databases(mariadb)]
+async fn service_starts_and_delivers_with_one_free_connection(db: TestDb) {
+    let role = Role::create(&db, 1).await;
+    let pool = role.connect(POOL_SIZE).await;
+    let service = start_service(&pool).await;
+    save_twenty(&pool).await;
+    expect_mails(&db, 20).await;
+    within(service.stop()).await.unwrap();
+    role.remove().await;
+}
+
 #[databases(extended(postgres, mariadb))]
 async fn relay_publishes_at_the_limit_and_later_opens_its_own_connections(db: TestDb) {
     let log = tempfile::NamedTempFile::new().unwrap();
