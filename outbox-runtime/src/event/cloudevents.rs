@@ -186,8 +186,8 @@ impl CloudEvents {
     /// Decodes a message in binary or structured mode, depending on `content_type`.
     ///
     /// `attributes` must contain only CloudEvents attributes, with the protocol binding's prefix removed.
-    /// A message without attributes is decoded in structured mode. An event without this library's extension attributes
-    /// is [foreign](EventContext::is_foreign).
+    /// A message without attributes is decoded in structured mode. An event that no outbox produced is
+    /// [foreign](EventContext::is_foreign).
     ///
     /// # Errors
     /// Returns [`CloudEventError`] if the body or a required attribute is missing or malformed.
@@ -225,7 +225,10 @@ fn invalid_body(source: serde_json::Error) -> CloudEventError {
 }
 
 fn parse_time(time: &str) -> Result<DateTime<Utc>, CloudEventError> {
-    let time = DateTime::parse_from_rfc3339(time).map_err(|_| invalid("time", "not an RFC 3339 timestamp"))?;
+    // ISO 8601 also allows the offsets `+0000` and `+00`, which common libraries write.
+    let time = DateTime::parse_from_rfc3339(time)
+        .or_else(|_| DateTime::parse_from_str(time, "%Y-%m-%dT%H:%M:%S%.f%#z"))
+        .map_err(|_| invalid("time", "not an RFC 3339 timestamp"))?;
     // The offset can move a time to a year that RFC 3339 cannot represent in UTC.
     let time = Some(time.with_timezone(&Utc)).filter(|time| (0..=9999).contains(&chrono::Datelike::year(time)));
     time.ok_or_else(|| invalid("time", "outside the years 0 to 9999"))

@@ -16,16 +16,19 @@ const AGGREGATE_TYPE: &str = "outbox.foreign";
 /// The number of ordering keys that foreign events share, which bounds a consumer's position rows.
 const KEYS: u128 = 1024;
 
-/// Returns whether a message lacks every sign of an outbox. A damaged event of an outbox must not pass, because it
-/// would be applied out of order, and again when it is replayed.
+/// Returns whether a message is not from an outbox. A damaged event of an outbox must not pass, because it would be
+/// applied out of order, and again when it is replayed.
+///
+/// Other producers use some of the same extensions, such as `aggregatetype`, so only combinations identify an outbox.
 pub(super) fn is_foreign(attributes: &Headers) -> bool {
     let has = |name: &str| attributes.contains_key(name);
     let starts_with = |name: &str, prefix: &str| attributes.get(name).is_some_and(|value| value.starts_with(prefix));
-    let is_from_outbox = ["aggregatetype", "producerid", "sequencename", "sequenceid"].into_iter().any(has)
-        // Other producers commonly use one of these two.
-        || (has("sequence") && has("schemaversion"))
-        || starts_with("source", "urn:outbox:")
-        || starts_with("type", "outbox.");
+    let has_uuid = attributes.get("id").is_some_and(|id| Uuid::try_parse(id).is_ok());
+    let has_position = ["aggregatetype", "sequence", "schemaversion"].into_iter().all(has);
+    let is_from_outbox = starts_with("source", "urn:outbox:")
+        || starts_with("type", "outbox.")
+        || (has("sequencename") && has("sequenceid"))
+        || (has_uuid && (has_position || has("sequencename") || has("sequenceid")));
     !is_from_outbox
 }
 

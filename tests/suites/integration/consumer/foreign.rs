@@ -79,12 +79,50 @@ fn malformed_event_is_rejected() {
         json!({ "source": null }),
         json!({ "specversion": "0.3" }),
         json!({ "time": "yesterday" }),
+        json!({ "time": "2026-01-02T03:04:05" }),
+        json!({ "sequencename": "order", "sequenceid": "42" }),
         json!({ "data_base64": "?" }),
         json!({ "data_base64": "e30=", "data": {} }),
         json!({ "type": "outbox.skipped" }),
     ] {
         assert!(decode(&changes).is_err(), "{changes}");
     }
+}
+
+#[test]
+fn common_extensions_do_not_imply_an_outbox() {
+    for id in ["1", "01900000-0000-7000-8000-000000000001"] {
+        for mut changes in [
+            json!({ "aggregatetype": "order" }),
+            json!({ "aggregatetype": "order", "sequence": "3", "producerid": "bank" }),
+            json!({ "sequence": "3", "schemaversion": 1 }),
+        ] {
+            changes["id"] = id.into();
+            let context = decode(&changes).unwrap().context;
+            assert!(context.is_foreign(), "{changes}");
+            assert_eq!(context.event_id, foreign(id).context.event_id);
+        }
+    }
+}
+
+#[test]
+fn offset_needs_no_colon() {
+    for time in ["2026-01-02T03:04:05+0000", "2026-01-02T08:34:05.000+0530", "2026-01-02T01:04:05-02"] {
+        let occurred_at = decode(&json!({ "time": time })).unwrap().context.occurred_at;
+        assert_eq!(occurred_at.to_rfc3339(), "2026-01-02T03:04:05+00:00", "{time}");
+    }
+}
+
+#[databases(sqlite)]
+async fn event_with_an_aggregate_type_or_a_short_offset_is_applied_once(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, _status) = start(&db, |consumer| consumer);
+    for (id, name, value) in [("1", "aggregatetype", "order"), ("2", "time", "2026-01-02T03:04:05+0000")] {
+        let event = decode(&json!({ "id": id, name: value, "subject": "f", "data": { "amount": 1 } })).unwrap();
+        broker.settle(&event).await;
+        broker.settle(&event).await;
+    }
+    assert_eq!(effects(&db.conn, "f").await.len(), 2);
 }
 
 #[test]
