@@ -49,7 +49,7 @@ pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
 /// | `time` | The time the event was emitted, by the producer's clock |
 /// | `aggregatetype` | The aggregate type |
 /// | `producerid`, `sequencename`, `sequenceid` | The [ordering key](crate::event::OrderingKey) |
-/// | `sequence` | The event's sequence number for that key |
+/// | `sequence` | The event's sequence number for that key, padded with zeros so that it sorts as text |
 /// | `schemaversion` | The payload's schema version |
 /// | `compatibleversion` | The oldest version whose readers can read the payload, if below `schemaversion` |
 /// | `traceparent` etc. | Event headers with unreserved names that consist of lowercase ASCII letters and digits |
@@ -160,7 +160,8 @@ impl CloudEvents {
             ("aggregatetype".into(), context.aggregate_type.clone()),
             ("sequencename".into(), key.name.into()),
             ("sequenceid".into(), key.id.into()),
-            ("sequence".into(), context.aggregate_sequence.to_string()),
+            // The standard extension must sort as text, and the largest number has 19 digits.
+            ("sequence".into(), format!("{:019}", context.aggregate_sequence)),
             ("schemaversion".into(), event.schema_version.to_string()),
         ];
         if !key.producer_id.is_empty() {
@@ -365,6 +366,20 @@ mod tests {
         assert_eq!(find("time"), Some("2026-01-02T03:04:05.000001Z"));
         assert!(find("traceparent").is_some_and(|trace| trace.starts_with("00-")));
         assert!(find("headers").is_some_and(|extra_headers| extra_headers.contains("outbox-replay")));
+    }
+
+    #[test]
+    fn sequence_sorts_as_text_and_parses_as_a_number() {
+        let numbers = [1, 9, 10, 999_999_999_999_999_999, i64::MAX];
+        let texts = numbers.map(|number| {
+            let mut event = event(Value::Null);
+            event.context.aggregate_sequence = number;
+            let attributes = CloudEvents::default().encode(&event).attributes;
+            attributes.into_iter().find(|(name, _)| name == "sequence").map(|(_, text)| text).unwrap_or_default()
+        });
+        assert!(texts.is_sorted(), "{texts:?}");
+        // Every earlier format reads the attribute in this way.
+        assert_eq!(texts.map(|text| text.parse::<i64>().ok()), numbers.map(Some));
     }
 
     #[test]

@@ -59,7 +59,7 @@ fn assert_matches_event(event: &Envelope, (attributes, data): &(BTreeMap<String,
         ("type", "ledger.added".into()),
         ("subject", "ä 1/2 100%".into()),
         ("aggregatetype", "ledger".into()),
-        ("sequence", "7".into()),
+        ("sequence", "0000000000000000007".into()),
         ("schemaversion", "1".into()),
         ("traceparent", event.context.headers["traceparent"].clone()),
     ];
