@@ -20,6 +20,7 @@ use super::{
     error::BrokerError,
     percent,
     tls::{TlsConfig, ensure_crypto_provider, require_scheme},
+    trace,
 };
 
 /// Request timeout. Must be shorter than the relay's default publish timeout of 10 seconds.
@@ -154,6 +155,9 @@ impl HttpPublisher {
         for (name, value) in &message.attributes {
             let name: HeaderName = format!("ce-{name}").parse()?;
             headers.insert(name, HeaderValue::from_str(&percent::encode(value))?);
+        }
+        for (name, value) in trace::headers(event) {
+            headers.insert(name, HeaderValue::from_str(value)?);
         }
         if let Some(signer) = &self.signer {
             let now = Utc::now().timestamp();

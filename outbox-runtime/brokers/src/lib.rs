@@ -38,6 +38,8 @@ mod redis_streams;
 #[cfg(any(feature = "_source", feature = "aws"))]
 mod resumable;
 mod tls;
+#[cfg(any(feature = "_source", feature = "aws", feature = "http"))]
+mod trace;
 
 // Dependencies that appear in the public API, re-exported so that users get matching versions.
 #[cfg(feature = "nats")]

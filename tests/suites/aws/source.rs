@@ -199,3 +199,30 @@ async fn notifications_are_unwrapped_and_other_messages_are_unreadable() {
     Box::pin(request.message_group_id("other").message_deduplication_id("other").send()).await.unwrap();
     assert_eq!(source.next().await.unwrap().unwrap().envelope().event_type, UNREADABLE_EVENT);
 }
+
+#[tokio::test]
+#[ignore = "requires moto"]
+async fn trace_context_is_written_and_read_as_message_attributes() {
+    let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    for kind in KINDS {
+        let account = Account::start(kind).await;
+        account.subscribe(GROUP).await;
+        let mut event = envelope("1", "");
+        event.context.headers.insert("traceparent".into(), parent.into());
+        account.new_publisher().publish(&event).await.unwrap();
+        let url = account.queue_url(GROUP).await;
+        let request = account.queues.receive_message().queue_url(&url).message_attribute_names("All");
+        let sent = Box::pin(request.wait_time_seconds(5).send()).await.unwrap().messages.unwrap().remove(0);
+        assert_eq!(sent.message_attributes().unwrap()["traceparent"].string_value(), Some(parent));
+
+        let body = json!({ "specversion": "1.0", "id": "1", "source": "/bank", "type": "paid" }).to_string();
+        let request = account.queues.send_message().queue_url(url).message_body(body);
+        let request = request.set_message_attributes(sent.message_attributes);
+        Box::pin(request.message_group_id("other").message_deduplication_id("other").send()).await.unwrap();
+        let mut source = account.new_source();
+        source.connect(&consumer("first")).await.unwrap();
+        let incoming = source.next().await.unwrap().unwrap();
+        assert!(incoming.envelope().context.is_foreign());
+        assert_eq!(incoming.envelope().context.headers["traceparent"], parent);
+    }
+}

@@ -16,6 +16,8 @@ use tokio::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::trace;
+
 const MAX_ENTRIES: usize = 10;
 /// The default limit of SNS. A larger message is sent alone, because a topic or queue may allow it.
 pub(super) const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -23,11 +25,14 @@ pub(super) const MAX_BATCH_BYTES: usize = 256 << 10;
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The time for which a batch accepts further messages.
 const LINGER: Duration = Duration::from_millis(2);
+/// The data type of message attributes.
+pub(super) const ATTRIBUTE_TYPE: &str = "String";
 
 pub(super) struct Message {
     pub(super) group_id: String,
     pub(super) deduplication_id: String,
     pub(super) body: String,
+    pub(super) attributes: Vec<(&'static str, String)>,
 }
 
 impl Message {
@@ -42,7 +47,19 @@ impl Message {
         }
         // A group ID is limited to 128 ASCII characters.
         let group_id = format!("{:032x}", xxh3_128(event.context.ordering_key().to_string().as_bytes()));
-        Ok(Self { group_id, deduplication_id: event.deduplication_id(), body })
+        let attributes = trace::headers(event).map(|(name, value)| (name, value.to_owned())).collect();
+        let mut message = Self { group_id, deduplication_id: event.deduplication_id(), body, attributes };
+        // The body has the trace context too, so its copy must not make a message too large.
+        if message.size() > MAX_BATCH_BYTES {
+            message.attributes.clear();
+        }
+        Ok(message)
+    }
+
+    /// Returns the bytes that count towards the size limits.
+    fn size(&self) -> usize {
+        let attributes = self.attributes.iter().map(|(name, value)| name.len() + ATTRIBUTE_TYPE.len() + value.len());
+        self.body.len() + attributes.sum::<usize>()
     }
 }
 
@@ -62,7 +79,7 @@ impl Batcher {
     /// Adds a message to the open batch, or returns a new batch that the caller must send.
     pub(super) fn add(&self, message: Message, reply: Reply) -> Option<Batch> {
         let group_id = message.group_id.clone();
-        let bytes = message.body.len();
+        let bytes = message.size();
         let mut entry = (message, reply);
         let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(open) = current.as_mut()

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    batch::{Batch, Batcher, MAX_BATCH_BYTES, Message},
+    batch::{ATTRIBUTE_TYPE, Batch, Batcher, MAX_BATCH_BYTES, Message},
     resource::{RequestError, Resource, TIMEOUT},
 };
 use crate::error::BrokerError;
@@ -30,9 +30,10 @@ type EntryResults = HashMap<String, Result<(), PublishError>>;
 
 /// Publishes events to an Amazon SNS FIFO topic, or directly to an SQS FIFO queue.
 ///
-/// Messages are [structured](CloudEvents::structured) CloudEvents without message attributes. The message group is a
-/// hash of the ordering key. The deduplication ID is [`Envelope::deduplication_id`], so AWS discards duplicates for
-/// five minutes. Concurrent publishes share a request, which has up to 10 events of different aggregates.
+/// Messages are [structured](CloudEvents::structured) CloudEvents. Their only message attributes are `traceparent` and
+/// `tracestate`, which are omitted above 256 KiB. The message group is a hash of the ordering key. The deduplication ID
+/// is [`Envelope::deduplication_id`], so AWS discards duplicates for five minutes. Concurrent publishes share a
+/// request, which has up to 10 events of different aggregates.
 ///
 /// | Failure | [`PublishError`] |
 /// | --- | --- |
@@ -133,8 +134,12 @@ impl AwsPublisher {
 
     async fn send_to_topic(&self, arn: String, messages: &[Message]) -> Result<EntryResults, BoxError> {
         let mut request = self.resource.topics.publish_batch().topic_arn(arn);
-        for (index, Message { group_id, deduplication_id, body }) in messages.iter().enumerate() {
-            let entry = PublishBatchRequestEntry::builder().id(index.to_string()).message(body);
+        for (index, Message { group_id, deduplication_id, body, attributes }) in messages.iter().enumerate() {
+            let mut entry = PublishBatchRequestEntry::builder().id(index.to_string()).message(body);
+            for (name, value) in attributes {
+                let attribute = aws_sdk_sns::types::MessageAttributeValue::builder().data_type(ATTRIBUTE_TYPE);
+                entry = entry.message_attributes(*name, attribute.string_value(value).build()?);
+            }
             let entry = entry.message_group_id(group_id).message_deduplication_id(deduplication_id).build()?;
             request = request.publish_batch_request_entries(entry);
         }
@@ -151,8 +156,12 @@ impl AwsPublisher {
 
     async fn send_to_queue(&self, url: String, messages: &[Message]) -> Result<EntryResults, BoxError> {
         let mut request = self.resource.queues.send_message_batch().queue_url(url);
-        for (index, Message { group_id, deduplication_id, body }) in messages.iter().enumerate() {
-            let entry = SendMessageBatchRequestEntry::builder().id(index.to_string()).message_body(body);
+        for (index, Message { group_id, deduplication_id, body, attributes }) in messages.iter().enumerate() {
+            let mut entry = SendMessageBatchRequestEntry::builder().id(index.to_string()).message_body(body);
+            for (name, value) in attributes {
+                let attribute = aws_sdk_sqs::types::MessageAttributeValue::builder().data_type(ATTRIBUTE_TYPE);
+                entry = entry.message_attributes(*name, attribute.string_value(value).build()?);
+            }
             let entry = entry.message_group_id(group_id).message_deduplication_id(deduplication_id).build()?;
             request = request.entries(entry);
         }

@@ -46,6 +46,7 @@ impl Queue {
     /// Waits for up to 10 messages, and hides them from other instances for `seconds`.
     pub(super) async fn receive(&self, seconds: i32) -> Result<Vec<Message>, RequestError> {
         let request = self.resource.polling.receive_message().queue_url(&self.url).visibility_timeout(seconds);
+        let request = request.message_attribute_names("traceparent").message_attribute_names("tracestate");
         let request = request.max_number_of_messages(10).wait_time_seconds(LONG_POLL_SECONDS);
         Ok(self.resource.call("ReceiveMessage", request.send()).await?.messages.unwrap_or_default())
     }

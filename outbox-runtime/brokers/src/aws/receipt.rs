@@ -21,6 +21,7 @@ use tokio::{
 };
 
 use super::{queue::Queue, resource::RequestError};
+use crate::trace::ReceivedTrace;
 
 /// Maximum time that a delete waits for the rest of its response. Meanwhile, SQS withholds the aggregate's next events.
 const LINGER: Duration = Duration::from_secs(1);
@@ -127,13 +128,20 @@ fn to_envelope(message: &Message) -> Envelope {
     let location = format!("sqs {}", message.message_id().unwrap_or("?"));
     let decode = |body: &str| decode_message(BTreeMap::new(), "", body.as_bytes(), &location);
     let envelope = decode(body);
+    let mut trace = ReceivedTrace::default();
     // Without raw message delivery, SNS wraps the message in a notification.
     if envelope.event_type == UNREADABLE_EVENT
         && let Ok(wrapper) = serde_json::from_str::<Value>(body)
         && wrapper.get("Type").and_then(Value::as_str) == Some("Notification")
         && let Some(inner) = wrapper.get("Message").and_then(Value::as_str)
     {
-        return decode(inner);
+        for (name, attribute) in wrapper.get("MessageAttributes").and_then(Value::as_object).into_iter().flatten() {
+            trace.read(name, attribute.get("Value").and_then(Value::as_str).unwrap_or_default().as_bytes());
+        }
+        return trace.add_to(decode(inner));
     }
-    envelope
+    for (name, attribute) in message.message_attributes().into_iter().flatten() {
+        trace.read(name, attribute.string_value().unwrap_or_default().as_bytes());
+    }
+    trace.add_to(envelope)
 }

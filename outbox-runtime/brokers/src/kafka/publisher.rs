@@ -21,7 +21,7 @@ use rdkafka::{
 use tokio::sync::oneshot;
 
 use super::topics::Topics;
-use crate::{address::Address, error::BrokerError};
+use crate::{address::Address, error::BrokerError, trace};
 
 /// Must be shorter than the relay's default publish timeout of 10 seconds.
 const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -153,6 +153,8 @@ impl KafkaPublisher {
             message.attributes.iter().fold(OwnedHeaders::new().insert(content_type), |headers, (name, value)| {
                 headers.insert(Header { key: &format!("ce_{name}"), value: Some(value) })
             });
+        let headers = trace::headers(event)
+            .fold(headers, |headers, (key, value)| headers.insert(Header { key, value: Some(value) }));
         let record =
             FutureRecord::to(topic).key(event.context.ordering_key().id).payload(&message.body).headers(headers);
         let client = producer.get().map_err(|error| SendError::Other(PublishError::unavailable(error)))?;

@@ -22,7 +22,7 @@ use super::{
     identity::identify,
     stream::{CREATE_TIMEOUT, LazyStream},
 };
-use crate::{address::Address, partition::partition_of, percent};
+use crate::{address::Address, partition::partition_of, percent, trace};
 
 /// Applies separately to the send and the acknowledgement. The sum must be shorter than the relay's default publish
 /// timeout of 10 seconds.
@@ -111,6 +111,9 @@ impl Publisher for NatsPublisher {
         for (name, value) in &message.attributes {
             let name: HeaderName = format!("ce-{name}").parse().map_err(PublishError::rejected)?;
             headers.insert(name, &*percent::encode(value));
+        }
+        for (name, value) in trace::headers(event) {
+            headers.insert(name, value);
         }
         let subject = format!("{}.{}", self.subject.resolve(event), partition_of(event.context.ordering_key().id));
         let message =

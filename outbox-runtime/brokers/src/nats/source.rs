@@ -40,7 +40,7 @@ use super::{
 };
 use crate::{
     address::DEFAULT_DESTINATION, attribute::attribute_name, group::Group, partition::PARTITIONS, percent,
-    resumable::ResumableFuture,
+    resumable::ResumableFuture, trace::ReceivedTrace,
 };
 
 /// Receives events from a JetStream stream. The instances of a consumer form a [group](Self::group) and share the
@@ -480,9 +480,11 @@ impl Source for NatsSource {
 fn to_envelope(message: &Message) -> Envelope {
     let mut attributes = BTreeMap::new();
     let mut content_type = "";
+    let mut trace = ReceivedTrace::default();
     for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
         let Some(value) = values.first() else { continue };
         let name: &str = name.as_ref();
+        trace.read(name, value.as_str().as_bytes());
         if name.eq_ignore_ascii_case("content-type") {
             content_type = value.as_str();
         } else if let Some(name) = attribute_name(name) {
@@ -491,7 +493,7 @@ fn to_envelope(message: &Message) -> Envelope {
     }
     let location =
         message.info().map(|info| format!("nats {}/{}", info.stream, info.stream_sequence)).unwrap_or_default();
-    decode_message(attributes, content_type, &message.payload, &location)
+    trace.add_to(decode_message(attributes, content_type, &message.payload, &location))
 }
 
 impl Drop for NatsSource {

@@ -24,7 +24,7 @@ use super::{
     connection::{RabbitConnector, is_precondition_failed},
     identity,
 };
-use crate::{address::Address, partition::partition_of};
+use crate::{address::Address, partition::partition_of, trace};
 
 /// The AMQP delivery mode that makes durable queues write a message to disk.
 const PERSISTENT: u8 = 2;
@@ -204,12 +204,13 @@ impl RabbitPublisher {
         let mut headers = FieldTable::default();
         // All headers must fit in one frame, including encoding overhead. A limit of 0 means unlimited.
         let mut remaining = if frame_max == 0 { usize::MAX } else { frame_max.saturating_sub(1_024) };
-        for (name, value) in &message.attributes {
-            let header_size = name.len() + value.len() + 16;
+        let attributes = message.attributes.iter().map(|(name, value)| (format!("ce-{name}"), value.as_str()));
+        for (name, value) in attributes.chain(trace::headers(event).map(|(name, value)| (name.to_owned(), value))) {
+            let header_size = name.len() + value.len() + 13;
             remaining = remaining
                 .checked_sub(header_size)
                 .ok_or_else(|| format!("headers exceed the maximum frame size of {frame_max} bytes"))?;
-            headers.insert(ShortString::try_new(format!("ce-{name}"))?, AMQPValue::LongString(value.as_str().into()));
+            headers.insert(ShortString::try_new(name)?, AMQPValue::LongString(value.into()));
         }
         Ok(BasicProperties::default()
             .with_content_type(ShortString::try_new(&*message.content_type)?)

@@ -19,7 +19,7 @@ use super::{
     connection::{Connection, RedisConnector},
     keys::{identity_key, stream_key},
 };
-use crate::{address::Address, partition::partition_of};
+use crate::{address::Address, partition::partition_of, trace};
 
 /// Applies separately to connecting and to the response. The sum must be shorter than the relay's default publish
 /// timeout of 10 seconds.
@@ -161,6 +161,9 @@ impl RedisPublisher {
         xadd.arg("*").arg("content-type").arg(&*message.content_type);
         for (name, value) in &message.attributes {
             xadd.arg(format!("ce_{name}")).arg(value);
+        }
+        for (name, value) in trace::headers(event) {
+            xadd.arg(name).arg(value);
         }
         xadd.arg("data").arg(message.body);
         Ok(xadd)

@@ -77,6 +77,7 @@ async fn sdk_parses_binary_and_structured_http_requests() {
         let event = event_needing_escaping();
         HttpPublisher::new(receiver.url()).unwrap().format(format).publish(&event).await.unwrap();
         let request = receiver.take();
+        assert_eq!(request.headers["traceparent"], event.context.headers["traceparent"]);
         assert_matches_event(
             &event,
             &parse_with_sdk(&json!({ "binding": "http", "headers": request.headers, "body": request.body })),
@@ -105,6 +106,7 @@ async fn sdk_parses_kafka_message() {
         let headers = message.headers().unwrap().iter();
         let headers: BTreeMap<String, String> =
             headers.map(|header| (header.key.to_owned(), text(header.value))).collect();
+        assert_eq!(headers["traceparent"], headers["ce_traceparent"]);
         let key = text(message.key());
         let body = text(message.payload());
         parse_with_sdk(&json!({ "binding": "kafka", "headers": headers, "key": key, "body": body }))
@@ -144,6 +146,7 @@ async fn sdk_parses_rabbitmq_message() {
     };
     let headers = message.properties.headers().as_ref().unwrap().inner().iter();
     let mut headers: BTreeMap<String, String> = headers.map(|(name, value)| (name.to_string(), text(value))).collect();
+    assert_eq!(headers["traceparent"], headers["ce-traceparent"]);
     headers.insert("content-type".into(), message.properties.content_type().as_ref().unwrap().to_string());
     let body = String::from_utf8(message.data.clone()).unwrap();
     let parsed = parse_with_sdk(&json!({ "binding": "rabbitmq", "headers": headers, "body": body }));

@@ -126,6 +126,25 @@ async fn signature_covers_every_attribute_and_requires_a_long_key() {
 }
 
 #[tokio::test]
+async fn valid_trace_context_is_also_sent_without_a_prefix() {
+    let receiver = Receiver::start().await;
+    let publisher = HttpPublisher::new(receiver.url()).unwrap();
+    let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    for (values, expected) in [
+        ([parent, "a=1%, b=2"], [Some(parent), Some("a=1%, b=2")]),
+        ([parent, "a=\n"], [Some(parent), None]),
+        (["", "a=1"], [None, None]),
+    ] {
+        let names = ["traceparent", "tracestate"];
+        let mut event = event("1", 1);
+        event.context.headers.extend(names.map(str::to_owned).into_iter().zip(values.map(str::to_owned)));
+        publisher.publish(&event).await.unwrap();
+        let headers = receiver.take().headers;
+        assert_eq!(names.map(|name| headers.get(name).map(String::as_str)), expected);
+    }
+}
+
+#[tokio::test]
 async fn status_codes_map_to_publish_results() {
     let receiver = Receiver::start().await;
     let publisher = HttpPublisher::new(receiver.url()).unwrap();
