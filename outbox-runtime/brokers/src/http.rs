@@ -27,6 +27,11 @@ use super::{
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// The shortest key that Standard Webhooks allows.
 const MIN_KEY_BYTES: usize = 24;
+/// Common firewalls refuse a request without this header.
+const USER_AGENT: &str = concat!("outbox/", env!("CARGO_PKG_VERSION"));
+// A response body beyond these limits costs more than a new connection.
+const MAX_BODY_BYTES: usize = 64 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Publishes each event as an HTTP POST request. Any 2xx response acknowledges the event.
 ///
@@ -37,7 +42,7 @@ const MIN_KEY_BYTES: usize = 24;
 /// | Response | [`PublishError`] |
 /// | --- | --- |
 /// | 400, 413, 414, 422, 431 | `Rejected`, permanent |
-/// | 409 (often a request with the same key is still in progress), 500 | `Rejected`, retryable |
+/// | 409 (often a request with the same key is still in progress), 500 | `Rejected`, retryable; honours `Retry-After` up to one day |
 /// | Any other status, including 429, 503 and redirects | `Unavailable`; honours `Retry-After` up to one hour |
 /// | No response within 8 seconds | `Unavailable` |
 ///
@@ -57,7 +62,7 @@ pub struct HttpPublisher {
     /// A hash of the initial URL, whose path may contain a secret.
     identity: u64,
     headers: HeaderMap,
-    signer: Option<Arc<Webhook>>,
+    signers: Vec<Arc<Webhook>>,
     format: CloudEvents,
 }
 
@@ -94,9 +99,17 @@ impl HttpPublisher {
     fn build(url: String, client: ClientBuilder) -> Result<Self, BrokerError> {
         let identity = identity_of(&reqwest::Url::parse(&url).map_err(client_error)?);
         ensure_crypto_provider();
-        let client = client.timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
+        let client =
+            client.user_agent(USER_AGENT).timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
         let url = Address::Fixed(url.into());
-        Ok(Self { client, url, identity, headers: HeaderMap::new(), signer: None, format: CloudEvents::default() })
+        Ok(Self {
+            client,
+            url,
+            identity,
+            headers: HeaderMap::new(),
+            signers: Vec::new(),
+            format: CloudEvents::default(),
+        })
     }
 
     /// Sets a function that selects the URL by ordering key, replacing the URL passed to [`new`](Self::new).
@@ -106,7 +119,8 @@ impl HttpPublisher {
         self
     }
 
-    /// Sets a header on every request, such as `Authorization`. The event's own headers take precedence.
+    /// Sets a header on every request, such as `Authorization` or `User-Agent`. The event's own headers take
+    /// precedence.
     ///
     /// # Errors
     /// Returns [`BrokerError::Client`] if the name or value is not valid in HTTP.
@@ -122,28 +136,25 @@ impl HttpPublisher {
     /// Adds the headers `webhook-id`, `webhook-timestamp` and `webhook-signature`, an HMAC-SHA256 of the ID, timestamp
     /// and body. `secret` is base64 with an optional `whsec_` prefix.
     ///
+    /// To rotate a secret, pass the old and the new one, separated by a space or in two calls. A request then has a
+    /// signature for each, so the receiver can use either.
+    ///
     /// The signature cannot cover other headers, so signed requests always use
     /// [structured mode](CloudEvents::structured), in which the body contains the event's attributes.
     ///
     /// # Errors
-    /// Returns [`BrokerError::Client`] if the secret is not valid base64, or encodes fewer than 24 bytes.
+    /// Returns [`BrokerError::Client`] if a secret is not valid base64, or encodes fewer than 24 bytes.
     pub fn signed(mut self, secret: &str) -> Result<Self, BrokerError> {
-        // The decoder's error quotes a part of the secret.
-        let signer = Webhook::new(secret).map_err(|_| client_error("the webhook secret is not valid base64"))?;
-        let encoded = secret.strip_prefix("whsec_").unwrap_or(secret).trim_end_matches('=');
-        if encoded.len() * 3 / 4 < MIN_KEY_BYTES {
-            return Err(client_error(format!(
-                "the webhook secret is shorter than {MIN_KEY_BYTES} bytes; generate one with `openssl rand -base64 32`"
-            )));
+        for secret in secret.trim().split(' ') {
+            self.signers.push(Arc::new(signer(secret)?));
         }
-        self.signer = Some(Arc::new(signer));
         self.format = self.format.structured();
         Ok(self)
     }
 
     /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
     pub fn format(mut self, format: CloudEvents) -> Self {
-        self.format = if self.signer.is_some() { format.structured() } else { format };
+        self.format = if self.signers.is_empty() { format } else { format.structured() };
         self
     }
 
@@ -159,9 +170,10 @@ impl HttpPublisher {
         for (name, value) in trace::headers(event) {
             headers.insert(name, HeaderValue::from_str(value)?);
         }
-        if let Some(signer) = &self.signer {
+        if !self.signers.is_empty() {
             let now = Utc::now().timestamp();
-            let signature = signer.sign(&id, now, &message.body)?;
+            let signatures = self.signers.iter().map(|signer| signer.sign(&id, now, &message.body));
+            let signature = signatures.collect::<Result<Vec<_>, _>>()?.join(" ");
             headers.insert(HEADER_WEBHOOK_ID, HeaderValue::from_str(&id)?);
             headers.insert(HEADER_WEBHOOK_TIMESTAMP, now.into());
             headers.insert(HEADER_WEBHOOK_SIGNATURE, HeaderValue::from_str(&signature)?);
@@ -177,7 +189,9 @@ impl Publisher for HttpPublisher {
         let request = self.client.post(&*self.url.resolve(event)).headers(headers).body(message.body);
         // The URL may contain credentials.
         let response = request.send().await.map_err(|error| PublishError::unavailable(error.without_url()))?;
-        check_status(&response)
+        let result = check_status(&response);
+        let _ = tokio::time::timeout(BODY_TIMEOUT, discard_body(response)).await;
+        result
     }
 
     fn destination(&self) -> Destination {
@@ -185,6 +199,28 @@ impl Publisher for HttpPublisher {
         Destination::broker("HTTP", None)
             .client_timeout(TIMEOUT)
             .identified_by(move || std::future::ready(Ok(Some(format!("URL hash {identity:016x}")))))
+    }
+}
+
+fn signer(secret: &str) -> Result<Webhook, BrokerError> {
+    // The decoder's error quotes a part of the secret.
+    let signer = Webhook::new(secret).map_err(|_| client_error("the webhook secret is not valid base64"))?;
+    let encoded = secret.strip_prefix("whsec_").unwrap_or(secret).trim_end_matches('=');
+    if encoded.len() * 3 / 4 < MIN_KEY_BYTES {
+        return Err(client_error(format!(
+            "the webhook secret is shorter than {MIN_KEY_BYTES} bytes; generate one with `openssl rand -base64 32`"
+        )));
+    }
+    Ok(signer)
+}
+
+/// Reads the body, because the client reuses a connection only after the end of its response.
+async fn discard_body(mut response: Response) {
+    let mut bytes = 0;
+    while bytes <= MAX_BODY_BYTES
+        && let Ok(Some(chunk)) = response.chunk().await
+    {
+        bytes += chunk.len();
     }
 }
 
@@ -200,17 +236,18 @@ fn check_status(response: &Response) -> Result<(), PublishError> {
         return Ok(());
     }
     let reason = format!("HTTP endpoint returned {status}");
-    Err(match status {
+    let error = match status {
         StatusCode::BAD_REQUEST
         | StatusCode::PAYLOAD_TOO_LARGE
         | StatusCode::URI_TOO_LONG
         | StatusCode::UNPROCESSABLE_ENTITY
         | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => PublishError::rejected(reason),
         StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => PublishError::rejected_retryable(reason),
-        _ => match parse_retry_after(response.headers()) {
-            Some(delay) => PublishError::unavailable(reason).retry_after(delay),
-            None => PublishError::unavailable(reason),
-        },
+        _ => PublishError::unavailable(reason),
+    };
+    Err(match parse_retry_after(response.headers()) {
+        Some(delay) => error.retry_after(delay),
+        None => error,
     })
 }
 
@@ -231,6 +268,6 @@ fn client_error(error: impl Into<BoxError>) -> BrokerError {
 impl fmt::Debug for HttpPublisher {
     /// Omits the URL, which may contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpPublisher").field("is_signed", &self.signer.is_some()).finish_non_exhaustive()
+        f.debug_struct("HttpPublisher").field("is_signed", &!self.signers.is_empty()).finish_non_exhaustive()
     }
 }

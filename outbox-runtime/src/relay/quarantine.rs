@@ -28,7 +28,23 @@ impl HoldDecision {
         let Some(delay) = retries.delay_after(attempt).filter(|_| is_retryable) else {
             return Self { state: HoldState::Quarantined, attempts: attempt, retry_after: None };
         };
-        let requested = requested.map(|delay| delay.clamp(Duration::from_millis(1), MAX_RETRY_AFTER));
-        Self::retry(attempt, requested.unwrap_or(delay))
+        // A shorter delay would use up the attempts during a brief failure.
+        Self::retry(attempt, delay.max(requested.unwrap_or_default().min(MAX_RETRY_AFTER)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requested_delay_only_lengthens_the_backoff() {
+        let delay = |requested| {
+            let error = PublishError::rejected_retryable("busy").retry_after(requested);
+            HoldDecision::after_rejection(&RetryPolicy::default(), 1, &error).retry_after
+        };
+        assert!(delay(Duration::ZERO) >= Some(Duration::from_secs(1)));
+        assert_eq!(delay(Duration::from_mins(1)), Some(Duration::from_mins(1)));
+        assert_eq!(delay(Duration::MAX), Some(MAX_RETRY_AFTER));
     }
 }

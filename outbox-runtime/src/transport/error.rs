@@ -25,7 +25,7 @@ pub enum PublishError {
     Rejected {
         /// Whether a retry may succeed.
         retryable: bool,
-        /// The delay before a retry. If `None`, the relay uses its retry policy.
+        /// The minimum delay before a retry. If `None`, the relay uses only its retry policy.
         retry_after: Option<Duration>,
         /// The underlying error.
         #[source]
@@ -49,10 +49,10 @@ impl PublishError {
         Self::Rejected { retryable: true, retry_after: None, source: source.into() }
     }
 
-    /// Sets the delay before the next attempt.
+    /// Sets the minimum delay before the next attempt.
     ///
     /// For a retryable rejection, the relay caps the delay at one day and still applies its attempt limit. For
-    /// [`Unavailable`](Self::Unavailable), the delay is a minimum and is capped at one hour. A permanent rejection is
+    /// [`Unavailable`](Self::Unavailable), the delay is capped at one hour. A permanent rejection is
     /// returned unchanged.
     ///
     /// ```

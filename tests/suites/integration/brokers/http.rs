@@ -1,7 +1,7 @@
 //! Tests of the webhook publisher against a real HTTP server.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -9,7 +9,7 @@ use std::{
 
 use axum::{
     Router,
-    extract::State,
+    extract::{ConnectInfo, State},
     http::{HeaderMap, StatusCode, header::RETRY_AFTER},
     response::IntoResponse,
 };
@@ -104,6 +104,45 @@ async fn request_has_idempotency_key_and_valid_signature() {
 }
 
 #[tokio::test]
+async fn request_has_a_signature_for_each_secret_and_a_user_agent() {
+    let [old, new] = ["whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_AAKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"];
+    let receiver = Receiver::start().await;
+    let unsigned = HttpPublisher::new(receiver.url()).unwrap();
+    for publisher in
+        [unsigned.clone().signed(&format!("{old} {new}")), unsigned.clone().signed(old).unwrap().signed(new)]
+    {
+        publisher.unwrap().publish(&event("1", 1)).await.unwrap();
+        let request = receiver.take();
+        assert!(request.headers["user-agent"].starts_with("outbox/"), "{request:?}");
+        for secret in [old, new] {
+            Webhook::new(secret).unwrap().verify(request.body.as_bytes(), &request.raw).unwrap();
+        }
+    }
+    unsigned.header("User-Agent", "shop").unwrap().publish(&event("1", 1)).await.unwrap();
+    assert_eq!(receiver.take().headers["user-agent"], "shop");
+}
+
+#[tokio::test]
+async fn connection_is_reused_after_a_response_with_a_body() {
+    let peers = Arc::new(Mutex::new(BTreeSet::new()));
+    let seen = Arc::clone(&peers);
+    let respond = async move |ConnectInfo(peer): ConnectInfo<SocketAddr>, _: String| {
+        seen.lock().unwrap().insert(peer);
+        "x".repeat(60_000)
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let publisher = HttpPublisher::new(format!("http://{}/", listener.local_addr().unwrap())).unwrap();
+    let app = Router::new().fallback(respond).into_make_service_with_connect_info::<SocketAddr>();
+    tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
+    for sequence in 1..=20 {
+        publisher.publish(&event("1", sequence)).await.unwrap();
+    }
+    // The client returns a connection to its pool in the background, so a request can come just before that.
+    let count = peers.lock().unwrap().len();
+    assert!(count <= 3, "{count} connections");
+}
+
+#[tokio::test]
 async fn signature_covers_every_attribute_and_requires_a_long_key() {
     let secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     let receiver = Receiver::start().await;
@@ -167,6 +206,9 @@ async fn status_codes_map_to_publish_results() {
         let result = publisher.publish(&event).await;
         assert!(matches!(result, Err(PublishError::Unavailable { retry_after: None, .. })), "{status}: {result:?}");
     }
+    receiver.respond_with(500, Some("7"));
+    let result = publisher.publish(&event).await;
+    assert!(matches!(result, Err(PublishError::Rejected { retry_after: Some(wait), .. }) if wait.as_secs() == 7));
     receiver.respond_with(429, Some("7"));
     let result = publisher.publish(&event).await;
     assert!(matches!(result, Err(PublishError::Unavailable { retry_after: Some(wait), .. }) if wait.as_secs() == 7));

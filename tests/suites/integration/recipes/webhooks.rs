@@ -13,7 +13,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use reqwest::{
-    Client, ClientBuilder, Url,
+    Client, ClientBuilder, Response, Url,
     dns::{Addrs, Name, Resolve, Resolving},
     redirect::Policy,
 };
@@ -22,7 +22,12 @@ use standardwebhooks::Webhook;
 use tokio::sync::Mutex;
 
 // ANCHOR_END: imports
-use axum::http::{HeaderMap, StatusCode};
+use std::net::SocketAddr;
+
+use axum::{
+    extract::ConnectInfo,
+    http::{HeaderMap, StatusCode},
+};
 use outbox_runtime::testing::{ProblemKind, TestService};
 use outbox_test_support::{
     TestDb,
@@ -54,6 +59,7 @@ mod endpoint {
         pub id: i64,
         pub customer_id: i64,
         pub url: String,
+        /// While the customer rotates it, the old and the new secret, separated by a space.
         pub secret: String,
     }
     // ANCHOR_END: endpoint
@@ -87,13 +93,14 @@ async fn fan_out(paid: InvoicePaid, delivery: Delivery, tx: &Tx) -> anyhow::Resu
 // ANCHOR: send
 const TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_mins(1);
+const MAX_PAUSE: Duration = Duration::from_hours(1);
 const MAX_AGE: Duration = Duration::from_hours(24);
 
 #[derive(Clone)]
 struct Sender {
     db: DatabaseConnection,
     client: Client,
-    /// The end of the pause of each endpoint that has timed out.
+    /// The end of the pause of each endpoint that has timed out or sent `Retry-After`.
     paused_until: Arc<Mutex<HashMap<i64, DateTimeUtc>>>,
 }
 
@@ -102,7 +109,7 @@ impl Sender {
         let id: i64 = delivery.aggregate_key()?;
         // Otherwise, each waiting request would time out in turn, and delay those of other endpoints.
         if self.paused_until.lock().await.get(&id).is_some_and(|until| now() < *until) {
-            return Err(unavailable_for(PAUSE, "the endpoint has timed out recently"));
+            return Err(unavailable_for(PAUSE, "the endpoint is paused"));
         }
         let Some(endpoint) = endpoint::Entity::find_by_id(id).one(&self.db).await? else {
             return Ok(()); // The customer has deleted the endpoint.
@@ -128,14 +135,18 @@ impl Sender {
         }
         let id = key.to_string();
         let timestamp = chrono::Utc::now().timestamp();
-        let signature = Webhook::new(&endpoint.secret)?.sign(&id, timestamp, body.as_bytes())?;
+        let mut signatures = Vec::new();
+        for secret in endpoint.secret.split_whitespace() {
+            signatures.push(Webhook::new(secret)?.sign(&id, timestamp, body.as_bytes())?);
+        }
         let request = self
             .client
             .post(url)
+            .header("user-agent", "shop-webhooks/1.0") // Common firewalls require one.
             .header("content-type", "application/json")
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
-            .header("webhook-signature", signature)
+            .header("webhook-signature", signatures.join(" "))
             .timeout(TIMEOUT)
             .body(body);
         let response = request.send().await;
@@ -143,8 +154,32 @@ impl Sender {
             self.paused_until.lock().await.insert(endpoint.id, now() + PAUSE);
         }
         // The URL may contain a token, and errors are logged.
-        let status = response.map_err(reqwest::Error::without_url)?.status();
+        let response = response.map_err(reqwest::Error::without_url)?;
+        let status = response.status();
+        if let Some(until) = retry_time(&response).filter(|_| !status.is_success()) {
+            self.paused_until.lock().await.insert(endpoint.id, until.min(now() + MAX_PAUSE));
+        }
+        let _ = tokio::time::timeout(Duration::from_millis(500), discard_body(response)).await;
         if status.is_success() { Ok(()) } else { Err(format!("the endpoint returned {status}").into()) }
+    }
+}
+
+/// Parses `Retry-After`, which contains either seconds or a date.
+fn retry_time(response: &Response) -> Option<DateTimeUtc> {
+    let value = response.headers().get("retry-after")?.to_str().ok()?;
+    match value.parse::<u32>() {
+        Ok(seconds) => Some(now() + Duration::from_secs(seconds.into())),
+        Err(_) => Some(chrono::DateTime::parse_from_rfc2822(value).ok()?.to_utc()),
+    }
+}
+
+/// Reads a body of up to 64 KiB, so that the connection can be reused.
+async fn discard_body(mut response: Response) {
+    let mut bytes = 0;
+    while bytes <= 65_536
+        && let Ok(Some(chunk)) = response.chunk().await
+    {
+        bytes += chunk.len();
     }
 }
 // ANCHOR_END: send
@@ -409,6 +444,38 @@ async fn redirects_and_proxies_are_not_used(db: TestDb) {
     pay(&db, [1]).await;
     assert_problem(app.settle().await, "webhook-sender", ProblemKind::Failing, "returned 307");
     assert_eq!(internal.invoices(), [""; 0]);
+}
+
+#[databases(sqlite)]
+async fn requests_have_every_signature_reuse_connections_and_honour_retry_after(db: TestDb) {
+    const NEW_SECRET: &str = "whsec_AAKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+    let app = deploy(&db).await;
+    let (record, peers) = watch::channel(Vec::new());
+    let respond = async move |ConnectInfo(peer): ConnectInfo<SocketAddr>, headers: HeaderMap, body: String| {
+        assert!(headers.contains_key("user-agent"));
+        for secret in [SECRET, NEW_SECRET] {
+            Webhook::new(secret).unwrap().verify(body.as_bytes(), &headers).unwrap();
+        }
+        record.send_modify(|all| all.push(peer));
+        let status = if record.borrow().len() == 11 { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
+        (status, [("retry-after", "1800")], "x".repeat(60_000))
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    add_endpoint(&db, 1, 7, format!("http://customer.example:{}/", listener.local_addr().unwrap().port())).await;
+    db.run(&format!("UPDATE endpoints SET secret = '{SECRET} {NEW_SECRET}'")).await;
+    let server = axum::Router::new().fallback(respond).into_make_service_with_connect_info::<SocketAddr>();
+    tokio::spawn(axum::serve(listener, server).into_future());
+    pay(&db, 1..=10).await;
+    app.settle().await.unwrap();
+    let distinct: std::collections::HashSet<_> = peers.borrow().iter().copied().collect();
+    assert!(distinct.len() <= 3, "{distinct:?}");
+
+    pay(&db, [11]).await;
+    app.expect_problem("webhook-sender").settle().await.unwrap();
+    app.expect_problem("webhook-sender").advance(29 * PAUSE).await.unwrap();
+    assert_eq!(peers.borrow().len(), 11);
+    app.advance(HOUR).await.unwrap();
+    assert_eq!(peers.borrow().len(), 12);
 }
 
 #[test]
