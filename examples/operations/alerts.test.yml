@@ -13,6 +13,28 @@ tests:
       - { expr: *firing, eval_time: 121m, exp_samples: [{ labels: '{alertname="OutboxMetricsMissing"}', value: 1 }] }
       - { expr: *firing, eval_time: 171m, exp_samples: [] }
 
+  - name: a replaced pod neither fires an alert nor restarts one
+    interval: 1m
+    input_series:
+      - { series: 'outbox_pending_events{job="pods",namespace="shop",pod="a",node="1",pod_template_hash="a"}', values: 0+0x70 stale }
+      - { series: 'outbox_pending_events{job="pods",namespace="shop",pod="b",node="2",pod_template_hash="b"}', values: _x70 0+0x40 }
+      - { series: 'outbox_table_bytes{job="pods",namespace="shop",pod="a",node="1",pod_template_hash="a"}', values: 1+0x70 stale }
+      - { series: 'outbox_table_bytes{job="pods",namespace="shop",pod="b",node="2",pod_template_hash="b"}', values: _x70 1+0x40 }
+      - { series: 'outbox_consumer_paused{job="pods",namespace="shop",pod="a",node="1",pod_template_hash="a"}', values: 0+0x39 1+0x30 stale }
+      - { series: 'outbox_consumer_paused{job="pods",namespace="shop",pod="b",node="2",pod_template_hash="b"}', values: _x70 1+0x40 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 99m, exp_samples: [] }
+      - { expr: *firing, eval_time: 100m, exp_samples: [{ labels: '{alertname="OutboxConsumerPaused"}', value: 1 }] }
+
+  - name: a healthy namespace does not hide another
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_live_relays{job="pods",namespace="staging",database="db:5432/shop"}', values: 1+0x9 }
+      - { series: 'outbox_live_relays{job="pods",namespace="shop",database="db:5432/shop"}', values: 0+0x9 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m, exp_samples: [{ labels: '{alertname="OutboxNoRelay"}', value: 1 }] }
+
   - name: a missing relay fires, but a four-minute deployment does not
     interval: 1m
     input_series:

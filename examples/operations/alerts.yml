@@ -1,7 +1,8 @@
 # Outbox alerting rules for Prometheus 2.42 or later. The comments explain the thresholds.
 #
 # The rules assume that at least one process runs a `Sampler` for each database. All samplers of a database report the
-# same gauges, so the rules aggregate over `instance` and `pod`. They keep `database`, so each shard alerts separately.
+# same gauges, so the rules keep only the labels that identify a database. Others, such as `node` and
+# `pod_template_hash`, change when a pod is replaced. To route alerts by another stable label, add it to each `by`.
 #
 # Each runbook_url points to `mdbook serve book`; replace the host with your own. After changing a threshold, run:
 #   promtool test rules alerts.test.yml alerts.week.test.yml
@@ -15,12 +16,12 @@ groups:
         expr: |
           (absent(outbox_pending_events) and absent(outbox_table_bytes))
           or (
-            max without (instance, pod) (outbox_pending_events offset 1h)
-            unless max without (instance, pod) (outbox_pending_events)
+            max by (cluster, namespace, job, database) (outbox_pending_events offset 1h)
+            unless max by (cluster, namespace, job, database) (outbox_pending_events)
           )
           or (
-            count without (instance, pod, table) (outbox_table_bytes offset 1h)
-            unless count without (instance, pod, table) (outbox_table_bytes)
+            count by (cluster, namespace, job, database) (outbox_table_bytes offset 1h)
+            unless count by (cluster, namespace, job, database) (outbox_table_bytes)
           )
         for: 10m
         labels: { severity: critical }
@@ -31,7 +32,7 @@ groups:
       # A process that samples several databases keeps serving the last gauges of an unreachable one. Five minutes allows
       # for a failover.
       - alert: OutboxSampleFails
-        expr: min without (instance, pod) (outbox_sample_failed) == 1
+        expr: min by (cluster, namespace, job, database) (outbox_sample_failed) == 1
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -42,8 +43,8 @@ groups:
       # that is unused, or uses Debezium or only the database transport, needs no relay and reports no unclaimed lanes.
       - alert: OutboxNoRelay
         expr: |
-          max without (instance, pod) (outbox_live_relays) == 0
-          unless max without (instance, pod) (outbox_unclaimed_lanes) == 0
+          max by (cluster, namespace, job, database) (outbox_live_relays) == 0
+          unless max by (cluster, namespace, job, database) (outbox_unclaimed_lanes) == 0
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -53,8 +54,8 @@ groups:
       # Lanes are normally reassigned within one lease period (15 s by default).
       - alert: OutboxLanesUnclaimed
         expr: |
-          max without (instance, pod) (outbox_unclaimed_lanes) > 0
-          and max without (instance, pod) (outbox_live_relays) > 0
+          max by (cluster, namespace, job, database) (outbox_unclaimed_lanes) > 0
+          and max by (cluster, namespace, job, database) (outbox_live_relays) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -64,7 +65,7 @@ groups:
       # During an outage a relay retries at least every 30 s, which causes ten errors in five minutes. The thresholds
       # tolerate occasional timeouts and a broker restart of a minute or two.
       - alert: OutboxBrokerUnavailable
-        expr: sum without (instance, pod) (increase(outbox_publish_unavailable_total[5m])) > 5
+        expr: sum by (cluster, namespace, job, database) (increase(outbox_publish_unavailable_total[5m])) > 5
         for: 10m
         labels: { severity: critical }
         annotations:
@@ -73,7 +74,7 @@ groups:
 
       # Events are normally published within a second. Parked events are excluded and have their own alerts.
       - alert: OutboxEventsNotPublished
-        expr: max without (instance, pod) (outbox_oldest_ready_age_seconds) > 300
+        expr: max by (cluster, namespace, job, database) (outbox_oldest_ready_age_seconds) > 300
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -82,7 +83,7 @@ groups:
 
       # Quarantined events need an operator. The one-minute delay ignores events that are repaired immediately.
       - alert: OutboxEventsQuarantined
-        expr: max without (instance, pod, state) (outbox_parked_aggregates{state="quarantined"}) > 0
+        expr: max by (cluster, namespace, job, database) (outbox_parked_aggregates{state="quarantined"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -92,7 +93,7 @@ groups:
       # By default, rejected events are quarantined within 254 s. Retries that last 15 minutes indicate that the broker
       # is unavailable for specific events, which the relay retries indefinitely.
       - alert: OutboxEventsRetried
-        expr: max without (instance, pod, state) (outbox_parked_aggregates{state="retrying"}) > 0
+        expr: max by (cluster, namespace, job, database) (outbox_parked_aggregates{state="retrying"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -103,9 +104,9 @@ groups:
       # parked events, which have their own alerts.
       - alert: OutboxBacklogGrows
         expr: |
-          max without (instance, pod) (outbox_pending_events) > 1000
-          and max without (instance, pod) (deriv(outbox_pending_events[15m])) > 0
-          and max without (instance, pod) (outbox_oldest_ready_age_seconds) > 60
+          max by (cluster, namespace, job, database) (outbox_pending_events) > 1000
+          and max by (cluster, namespace, job, database) (deriv(outbox_pending_events[15m])) > 0
+          and max by (cluster, namespace, job, database) (outbox_oldest_ready_age_seconds) > 60
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -114,7 +115,7 @@ groups:
 
       # The gauge counts timers that have failed or are a minute late. Five minutes allows for redeploying the only relay.
       - alert: OutboxTimersOverdue
-        expr: max without (instance, pod) (outbox_overdue_timers) > 0
+        expr: max by (cluster, namespace, job, database) (outbox_overdue_timers) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -123,7 +124,7 @@ groups:
 
       # Cleanup runs every minute, so only persistent failures let the log grow.
       - alert: OutboxCleanupFails
-        expr: sum without (instance, pod) (increase(outbox_cleanup_failures_total[30m])) > 3
+        expr: sum by (cluster, namespace, job, database) (increase(outbox_cleanup_failures_total[30m])) > 3
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -134,7 +135,7 @@ groups:
     rules:
       # A heartbeat expires after 30 seconds. The sampler's process must outlive the stopped consumer.
       - alert: OutboxConsumerStopped
-        expr: max without (instance, pod) (outbox_consumer_stopped_seconds) > 30
+        expr: max by (cluster, namespace, job, database, consumer) (outbox_consumer_stopped_seconds) > 30
         for: 15s
         labels: { severity: critical }
         annotations:
@@ -142,7 +143,8 @@ groups:
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerstopped
 
       - alert: OutboxConsumerNotReady
-        expr: max without (instance, pod) (outbox_consumer_instances - outbox_consumer_ready_instances) > 0
+        expr: |
+          max by (cluster, namespace, job, database, consumer) (outbox_consumer_instances - outbox_consumer_ready_instances) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -152,9 +154,9 @@ groups:
       # Fifteen minutes allows for catching up after a deployment.
       - alert: OutboxConsumerBehind
         expr: |
-          (max without (instance, pod) (outbox_consumer_lag_events) > 1000
-            or max without (instance, pod) (outbox_consumer_stalled) == 1)
-          unless max without (instance, pod) (outbox_consumer_paused) == 1
+          (max by (cluster, namespace, job, database, consumer) (outbox_consumer_lag_events) > 1000
+            or max by (cluster, namespace, job, database, consumer) (outbox_consumer_stalled) == 1)
+          unless max by (cluster, namespace, job, database, consumer) (outbox_consumer_paused) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -163,7 +165,7 @@ groups:
 
       # The gauge returns to 0 after an hour, whether or not the events were recovered.
       - alert: OutboxConsumerLostMessages
-        expr: max without (instance, pod) (outbox_consumer_lost_messages) == 1
+        expr: max by (cluster, namespace, job, database, consumer) (outbox_consumer_lost_messages) == 1
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -172,7 +174,7 @@ groups:
 
       # Fires until a later verification is complete. Requires `verify_every`, or a scheduled `outbox verify`.
       - alert: OutboxVerifyLost
-        expr: max without (instance, pod) (outbox_verify_result) == 2
+        expr: max by (cluster, namespace, job, database, consumer) (outbox_verify_result) == 2
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -181,7 +183,7 @@ groups:
 
       # A backlog or a parked event makes single results unknown.
       - alert: OutboxVerifyUnknown
-        expr: max without (instance, pod) (outbox_verify_result) == 1
+        expr: max by (cluster, namespace, job, database, consumer) (outbox_verify_result) == 1
         for: 1d
         labels: { severity: warning }
         annotations:
@@ -190,7 +192,7 @@ groups:
 
       # The extra hour allows for a daily schedule. Does not fire for a consumer that has no verification result.
       - alert: OutboxVerifyStale
-        expr: min without (instance, pod) (outbox_verify_age_seconds) > 86400
+        expr: min by (cluster, namespace, job, database, consumer) (outbox_verify_age_seconds) > 86400
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -199,7 +201,7 @@ groups:
 
       # A pause lasts until an operator ends it, so it can be forgotten.
       - alert: OutboxConsumerPaused
-        expr: max without (instance, pod) (outbox_consumer_paused) == 1
+        expr: max by (cluster, namespace, job, database, consumer) (outbox_consumer_paused) == 1
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -208,7 +210,8 @@ groups:
 
       # These events are never quarantined, so no other alert reports them.
       - alert: OutboxConsumerDependencyUnavailable
-        expr: max without (instance, pod, reason) (outbox_consumer_oldest_parked_seconds{reason="unavailable"}) > 900
+        expr: |
+          max by (cluster, namespace, job, database, consumer) (outbox_consumer_oldest_parked_seconds{reason="unavailable"}) > 900
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -219,8 +222,8 @@ groups:
       # A halted projection has its own alert.
       - alert: OutboxConsumerFailing
         expr: |
-          max without (instance, pod, reason) (outbox_consumer_oldest_parked_seconds{reason="failing"}) > 120
-          unless max without (instance, pod, event_id) (outbox_projection_halted_seconds) > 0
+          max by (cluster, namespace, job, database, consumer) (outbox_consumer_oldest_parked_seconds{reason="failing"}) > 120
+          unless max by (cluster, namespace, job, database, consumer) (outbox_projection_halted_seconds) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -229,7 +232,8 @@ groups:
 
       # The occurrences of a frequent job are superseded before they are old enough for another alert.
       - alert: OutboxJobSuperseded
-        expr: sum without (instance, pod) (increase(outbox_consumer_superseded_events_total[20m])) > 0
+        expr: |
+          sum by (cluster, namespace, job, database, consumer) (increase(outbox_consumer_superseded_events_total[20m])) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -238,7 +242,8 @@ groups:
 
       # Quarantined events need an operator.
       - alert: OutboxConsumerQuarantined
-        expr: max without (instance, pod, reason) (outbox_consumer_parked_events{reason="quarantined"}) > 0
+        expr: |
+          max by (cluster, namespace, job, database, consumer) (outbox_consumer_parked_events{reason="quarantined"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -246,7 +251,8 @@ groups:
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerquarantined
 
       - alert: OutboxConsumerConflict
-        expr: max without (instance, pod, reason) (outbox_consumer_parked_events{reason="sequence_conflict"}) > 0
+        expr: |
+          max by (cluster, namespace, job, database, consumer) (outbox_consumer_parked_events{reason="sequence_conflict"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -255,7 +261,8 @@ groups:
 
       # Most brokers redeliver unacknowledged events within a minute. After ten minutes, the event is probably lost.
       - alert: OutboxConsumerGap
-        expr: max without (instance, pod, reason) (outbox_consumer_oldest_parked_seconds{reason="gap"}) > 600
+        expr: |
+          max by (cluster, namespace, job, database, consumer) (outbox_consumer_oldest_parked_seconds{reason="gap"}) > 600
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -265,7 +272,8 @@ groups:
       # Failed writes are retried twice a minute. Ignores errors that end within ten minutes, such as during a
       # migration.
       - alert: OutboxConsumerWriteErrors
-        expr: sum without (instance, pod) (increase(outbox_consumer_write_errors_total[10m])) > 10
+        expr: |
+          sum by (cluster, namespace, job, database, consumer) (increase(outbox_consumer_write_errors_total[10m])) > 10
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -274,7 +282,8 @@ groups:
 
       # Old consumers may receive newer event versions during a rolling deployment. Allow 30 minutes for it to finish.
       - alert: OutboxConsumerTooOld
-        expr: max without (instance, pod, reason) (outbox_consumer_oldest_parked_seconds{reason="newer_version"}) > 1800
+        expr: |
+          max by (cluster, namespace, job, database, consumer) (outbox_consumer_oldest_parked_seconds{reason="newer_version"}) > 1800
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -284,7 +293,7 @@ groups:
       # The instances stay ready, so no probe reports this. Five minutes allows for a deployment that sets a start or
       # runs a rebuild.
       - alert: OutboxConsumerNeedsAttention
-        expr: max without (instance, pod) (outbox_consumer_needs_attention) == 1
+        expr: max by (cluster, namespace, job, database, consumer) (outbox_consumer_needs_attention) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -294,7 +303,7 @@ groups:
       # The instances stay ready, so no probe reports this. Five minutes allows for retries, and for a rolling
       # deployment that adds an event type.
       - alert: OutboxProjectionHalted
-        expr: max without (instance, pod) (outbox_projection_halted_seconds) > 0
+        expr: max by (cluster, namespace, job, database, consumer, event_id) (outbox_projection_halted_seconds) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -305,8 +314,8 @@ groups:
       # The lag is normally a few seconds, even without events. This threshold is the one that `outbox doctor` uses.
       - alert: OutboxProjectionLags
         expr: |
-          max without (instance, pod) (outbox_projection_lag_seconds) > 300
-          unless max without (instance, pod) (outbox_consumer_paused) == 1
+          max by (cluster, namespace, job, database, consumer) (outbox_projection_lag_seconds) > 300
+          unless max by (cluster, namespace, job, database, consumer) (outbox_consumer_paused) == 1
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -316,8 +325,8 @@ groups:
       # A short outage of the engine ends before this fires.
       - alert: OutboxIndexDocumentsFailing
         expr: |
-          max without (instance, pod) (outbox_index_failing_documents) > 0
-          unless max without (instance, pod) (outbox_consumer_paused) == 1
+          max by (cluster, namespace, job, database, consumer) (outbox_index_failing_documents) > 0
+          unless max by (cluster, namespace, job, database, consumer) (outbox_consumer_paused) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -328,7 +337,8 @@ groups:
       # Uses the median, because retried events are expected to be late. Fifteen minutes allows for
       # catching up after a deployment.
       - alert: OutboxConsumerLags
-        expr: histogram_quantile(0.5, sum without (instance, pod) (rate(outbox_consumer_lag_seconds_bucket[10m]))) > 60
+        expr: |
+          histogram_quantile(0.5, sum by (cluster, namespace, job, database, consumer, le) (rate(outbox_consumer_lag_seconds_bucket[10m]))) > 60
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -337,7 +347,7 @@ groups:
 
       # A stuck instance leaves a workflow partly done. Five minutes allows for a late reply or a rolling deployment.
       - alert: OutboxSagaStuck
-        expr: max without (instance, pod) (outbox_stuck_sagas) > 0
+        expr: max by (cluster, namespace, job, database, saga) (outbox_stuck_sagas) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -346,7 +356,7 @@ groups:
 
       # Deadlines are checked every second and are overdue after a minute. Five more minutes allows for a deployment.
       - alert: OutboxSagaOverdue
-        expr: max without (instance, pod) (outbox_overdue_sagas) > 0
+        expr: max by (cluster, namespace, job, database, saga) (outbox_overdue_sagas) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -358,7 +368,7 @@ groups:
       # The slot rules cover Debezium's slot. This threshold is the one that `outbox doctor` uses, and 15 minutes allows
       # for a bulk import. Lower it to the WAL that the server writes in a few minutes.
       - alert: OutboxSlotLags
-        expr: max without (instance, pod) (outbox_slot_lag_bytes) > 2 ^ 30
+        expr: max by (cluster, namespace, job, database, slot) (outbox_slot_lag_bytes) > 2 ^ 30
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -367,7 +377,7 @@ groups:
 
       # Leaves a quarter of max_slot_wal_keep_size to react. The ratio is 0 if that limit is not set.
       - alert: OutboxSlotRetentionFills
-        expr: max without (instance, pod) (outbox_slot_retention_usage_ratio) > 0.75
+        expr: max by (cluster, namespace, job, database, slot) (outbox_slot_retention_usage_ratio) > 0.75
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -376,7 +386,7 @@ groups:
 
       # Five minutes allows for restarting a connector. A longer Debezium snapshot also fires this alert.
       - alert: OutboxSlotInactive
-        expr: max without (instance, pod) (outbox_slot_inactive) > 0
+        expr: max by (cluster, namespace, job, database, slot) (outbox_slot_inactive) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -384,7 +394,7 @@ groups:
           runbook_url: http://localhost:3000/runbooks.html#outboxslotinactive
 
       - alert: OutboxSlotLost
-        expr: max without (instance, pod) (outbox_slot_lost) > 0
+        expr: max by (cluster, namespace, job, database, slot) (outbox_slot_lost) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -397,12 +407,12 @@ groups:
       # single import, and 12 days fit Prometheus's default retention. Sequences and positions always grow.
       - alert: OutboxTableGrows
         expr: |
-          max without (instance, pod) (outbox_table_bytes) > 10e9
-          and max without (instance, pod) (outbox_table_bytes)
-            - max without (instance, pod) (outbox_table_bytes offset 6d) > 1e9
-          and max without (instance, pod) (outbox_table_bytes offset 6d)
-            - max without (instance, pod) (outbox_table_bytes offset 12d) > 1e9
-          unless max without (instance, pod) (
+          max by (cluster, namespace, job, database, table) (outbox_table_bytes) > 10e9
+          and max by (cluster, namespace, job, database, table) (outbox_table_bytes)
+            - max by (cluster, namespace, job, database, table) (outbox_table_bytes offset 6d) > 1e9
+          and max by (cluster, namespace, job, database, table) (outbox_table_bytes offset 6d)
+            - max by (cluster, namespace, job, database, table) (outbox_table_bytes offset 12d) > 1e9
+          unless max by (cluster, namespace, job, database, table) (
             outbox_table_bytes{table=~"outbox_sequences|outbox_consumer_positions"}
           ) <= 100e9
         for: 1h

@@ -6,8 +6,8 @@ use outbox_runtime::metrics::{self, Kind};
 use regex::Regex;
 use serde_json::{Value, json};
 
-/// Labels that Prometheus adds to every series.
-const TARGET_LABELS: [&str; 3] = ["job", "instance", "pod"];
+/// Labels that Prometheus adds to series.
+const TARGET_LABELS: [&str; 5] = ["cluster", "namespace", "job", "instance", "pod"];
 
 fn path(file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(file)
@@ -77,6 +77,16 @@ fn alerts_are_valid_and_use_known_metrics() {
         let summary = alert["annotations"]["summary"].as_str().unwrap();
         check_expression(alert["expr"].as_str().unwrap(), summary);
         assert!(alert["for"].is_string() && alert["labels"]["severity"].is_string(), "{alert}");
+    }
+}
+
+/// Service discovery adds arbitrary labels, which change when a pod is replaced.
+#[test]
+fn alerts_keep_only_labels_that_outlast_a_pod() {
+    for alert in alerts() {
+        let expression = alert["expr"].as_str().unwrap();
+        assert!(expression.contains(" by (cluster, namespace, job, database"), "{expression}");
+        assert!(!expression.contains("without"), "{expression}");
     }
 }
 
