@@ -490,8 +490,10 @@ stage_asyncapi() {
   stage_build
   local validate=(node tests/suites/integration/schema/validate_asyncapi.cjs) document=$SCRATCH/asyncapi.json
   for schemas in examples/versioning/schemas examples/orders/contracts/schemas tests/suites/ui/schemas; do
-    "$CARGO_TARGET_DIR/debug/outbox" schema asyncapi --schemas "$schemas" >"$document"
-    "${validate[@]}" "$document"
+    for mode in --header-prefix=ce- --structured; do
+      "$CARGO_TARGET_DIR/debug/outbox" schema asyncapi --schemas "$schemas" "$mode" >"$document"
+      "${validate[@]}" "$document"
+    done
   done
   "${validate[@]}" tests/suites/integration/schema/asyncapi.json
   # Check that the validation can fail.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use outbox_runtime::{Envelope, event::CloudEvents};
 use schemars::{
     Schema,
     generate::SchemaSettings,
@@ -18,8 +19,8 @@ use super::{
     titles::{add_titles, set_title},
 };
 
-const CHANNEL_DESCRIPTION: &str = "CloudEvents 1.0 in binary mode, delivered at least once. Ignore types that you do \
-    not handle, including `outbox.skipped` and `outbox.local`, which take the place of skipped and local events.";
+const UNKNOWN_TYPES: &str = "Ignore types that you do not handle, including `outbox.skipped` and `outbox.local`, which \
+    take the place of skipped and local events.";
 
 #[derive(Debug, Args)]
 pub(super) struct AsyncApiArgs {
@@ -37,10 +38,14 @@ pub(super) struct AsyncApiArgs {
     /// Prefix of the CloudEvents headers; use `ce_` for Kafka and Redis
     #[arg(long, default_value = "ce-", value_name = "PREFIX")]
     pub(super) header_prefix: String,
+    /// Describe structured mode, which SNS, SQS and signed webhooks use; implied by an ARN
+    #[arg(long, conflicts_with = "header_prefix")]
+    pub(super) structured: bool,
 }
 
 pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
     let directory = &args.files.schemas;
+    let is_structured = args.structured || args.address.as_ref().is_some_and(|address| address.starts_with("arn:"));
     let mut schemas = Map::new();
     let mut messages = Map::new();
     let mut references = Map::new();
@@ -56,16 +61,23 @@ pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
             let location = format!("#/components/schemas/{key}");
             let mut payload = Value::Object(locked.keywords.clone());
             let name = add_titles(&mut payload, &event_type, *version, &mut titles);
-            let mut attributes = headers(&args.header_prefix, &event_type, *version);
-            set_title(&mut attributes, &format!("{name}Headers"), &mut titles);
+            let data = json!({ "$ref": location });
             let mut message = json!({
                 "name": event_type,
                 "title": format!("{event_type} version {version}"),
-                "headers": attributes,
-                "payload": { "$ref": location },
-                "examples": examples(locked),
                 "x-schema-version": version,
             });
+            if is_structured {
+                let mut body = attributes("", &event_type, *version, Some(data));
+                set_title(&mut body, &format!("{name}Event"), &mut titles);
+                let examples = examples(locked, |payload| structured_example(&event_type, *version, payload));
+                message = with_fields(message, [("payload", body), ("examples", examples)]);
+            } else {
+                let mut headers = attributes(&args.header_prefix, &event_type, *version, None);
+                set_title(&mut headers, &format!("{name}Headers"), &mut titles);
+                let examples = examples(locked, Value::clone);
+                message = with_fields(message, [("headers", headers), ("payload", data), ("examples", examples)]);
+            }
             if let Some(description) = locked.descriptions.get("").or(latest_description) {
                 message = with_fields(message, [("description", description.as_str().into())]);
             }
@@ -78,12 +90,15 @@ pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
         let directory = directory.display();
         return Err(format!("no locked schemas in {directory}; create them with `OUTBOX_LOCK=add cargo test`").into());
     }
+    let (mode, content_type) =
+        if is_structured { ("structured", "application/cloudevents+json") } else { ("binary", "application/json") };
+    let description = format!("CloudEvents 1.0 in {mode} mode, delivered at least once. {UNKNOWN_TYPES}");
     let document = json!({
         "asyncapi": "3.0.0",
         "info": { "title": args.title, "version": args.api_version },
-        "defaultContentType": "application/json",
+        "defaultContentType": content_type,
         "channels": {
-            "events": { "address": args.address, "description": CHANNEL_DESCRIPTION, "messages": references },
+            "events": { "address": args.address, "description": description, "messages": references },
         },
         "operations": { "publish": { "action": "send", "channel": { "$ref": "#/channels/events" } } },
         "components": { "messages": messages, "schemas": schemas },
@@ -91,9 +106,17 @@ pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
     Ok(Output::new(format!("{document:#}"), document))
 }
 
-fn examples(locked: &LockedSchema) -> Value {
+fn examples(locked: &LockedSchema, body: impl Fn(&Value) -> Value) -> Value {
     let payloads = if locked.examples.is_empty() { locked.generated.as_slice() } else { locked.examples.as_slice() };
-    payloads.iter().filter(|payload| !has_ref_key(payload)).map(|payload| json!({ "payload": payload })).collect()
+    payloads.iter().filter(|payload| !has_ref_key(payload)).map(|payload| json!({ "payload": body(payload) })).collect()
+}
+
+fn structured_example(event_type: &str, version: u16, payload: &Value) -> Value {
+    let mut event = Envelope::new(event_type, version, payload.clone());
+    event.context.aggregate_type = "example".into();
+    event.context.aggregate_id = "1".into();
+    event.context.aggregate_sequence = 1;
+    serde_json::from_slice(&CloudEvents::default().structured().encode(&event).body).unwrap_or_default()
 }
 
 /// Returns whether `value` contains a `$ref` key, which AsyncAPI tools resolve even in an example.
@@ -106,14 +129,18 @@ fn has_ref_key(value: &Value) -> bool {
 }
 
 /// Describes the attributes. The constant ones distinguish messages whose payloads have the same schema.
-fn headers(prefix: &str, event_type: &str, version: u16) -> Value {
+///
+/// In structured mode, `data` is the payload's schema, and the result describes the whole body.
+fn attributes(prefix: &str, event_type: &str, version: u16, data: Option<Value>) -> Value {
     let constant = |value: &str| json!({ "type": "string", "const": value });
     let text = |description: &str| json!({ "type": "string", "description": description });
     let prefixed = |(name, schema): (&str, Value)| (format!("{prefix}{name}"), schema);
-    let required = [
+    let schema_version =
+        if data.is_some() { json!({ "type": "integer", "const": version }) } else { constant(&version.to_string()) };
+    let mut required = vec![
         ("specversion", constant("1.0")),
         ("type", constant(event_type)),
-        ("schemaversion", constant(&version.to_string())),
+        ("schemaversion", schema_version),
         ("id", text("The event ID, which is the same for every delivery.")),
         ("source", text("A URI that identifies the producer.")),
         ("time", text("The time the event was emitted, in RFC 3339 format.")),
@@ -123,6 +150,9 @@ fn headers(prefix: &str, event_type: &str, version: u16) -> Value {
         ("sequenceid", text("Part of the ordering key.")),
         ("sequence", text("The event's number within its ordering key, starting at 1.")),
     ];
+    if let Some(data) = data {
+        required.extend([("datacontenttype", constant("application/json")), ("data", data)]);
+    }
     let optional = [
         ("producerid", text("Part of the ordering key.")),
         ("compatibleversion", text("The oldest schema version whose readers can read this payload.")),

@@ -3,7 +3,10 @@
 use std::{fs, process::ExitCode};
 
 use expect_test::expect_file;
-use outbox_runtime::event::redacted;
+use outbox_runtime::{
+    Envelope,
+    event::{CloudEvents, redacted},
+};
 use outbox_test_support::{
     Kind, TestDb,
     cli::{outbox_ok, run_cli},
@@ -81,6 +84,31 @@ async fn exported_schemas_validate_payloads_as_draft_7() {
     // The `asyncapi` stage validates this snapshot.
     document.sort_all_objects();
     expect_file!["asyncapi.json"].assert_eq(&format!("{document:#}\n"));
+}
+
+#[tokio::test]
+async fn structured_document_describes_the_body_that_is_sent() {
+    let locks = LockDir::new();
+    locks.add("nested");
+    let directory = locks.path().to_str().unwrap();
+    for flag in ["--structured", "--address=arn:aws:sns:eu-west-1:123456789012:shop.fifo"] {
+        let (code, output) = run_cli(&["schema", "asyncapi", "--schemas", directory, flag]).await;
+        assert_eq!(code, ExitCode::SUCCESS, "{output}");
+        let document: Value = serde_json::from_str(&output).unwrap();
+        let message = &document["components"]["messages"]["locked.drawn.v1"];
+        assert!(message.get("headers").is_none(), "{message}");
+        let schema = json!({ "allOf": [message["payload"]], "components": document["components"] });
+        let validator = jsonschema::draft7::new(&schema).unwrap();
+        let example = &message["examples"][0]["payload"];
+        assert!(validator.is_valid(example), "{example}");
+        let data = &example["data"];
+        for (version, payload, expected) in [(1, data.clone(), true), (2, data.clone(), false), (1, json!({}), false)] {
+            let sent = CloudEvents::default().structured().encode(&Envelope::new("locked.drawn", version, payload));
+            assert_eq!(document["defaultContentType"], &*sent.content_type);
+            let body: Value = serde_json::from_slice(&sent.body).unwrap();
+            assert_eq!(validator.is_valid(&body), expected, "{body}");
+        }
+    }
 }
 
 #[tokio::test]
