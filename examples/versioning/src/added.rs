@@ -22,7 +22,6 @@ pub struct OrderPlaced {
 #[event(type = "order.shipped", version = 1)]
 pub struct OrderShipped {
     pub carrier: String,
-    // Added after version 1 was locked. An optional field needs only `OUTBOX_LOCK=add cargo test`.
     pub tracking_code: Option<String>,
 }
 

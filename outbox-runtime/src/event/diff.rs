@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-/// The keyword that lists the optional fields which an object gained after its version was locked.
+/// The keyword that lists the optional fields which an earlier release of this library added to a locked version.
 pub(crate) const ADDED_FIELDS: &str = "x-added";
 const MAX_DISPLAY_CHARS: usize = 80;
 

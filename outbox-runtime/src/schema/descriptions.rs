@@ -53,7 +53,7 @@ fn collect(declared: &Value, root: &Value, pointer: &str, found: &mut Descriptio
                     } else if let Some(Value::Array(sorted)) = locked.get(keyword) {
                         let expected = fingerprint(branch);
                         let identical = sorted.iter().position(|other| fingerprint(other) == expected);
-                        // A locked variant differs if it has gained an optional field.
+                        // A locked variant differs if it has a field in `x-added`.
                         let by_name = || Some(find_variant(locked, &normalize(branch.clone().try_into().ok()?))?.0);
                         if let Some(index) = identical.or_else(by_name) {
                             collect(branch, root, &format!("{pointer}/{keyword}/{index}"), found);

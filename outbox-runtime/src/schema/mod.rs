@@ -7,7 +7,7 @@
 //!
 //! [`assert_schemas_locked!`](crate::assert_schemas_locked) fails if:
 //!
-//! - a schema changed without a new version, except by gaining an optional field,
+//! - a schema changed without a new version, even by gaining an optional field,
 //! - the `#[changed]` attributes do not reproduce a locked schema,
 //! - a sample payload decodes or upcasts to another value than before,
 //! - an upcaster rejects a sample, or ignores a field that is not declared as removed,
@@ -41,13 +41,13 @@
 //! | Command | Effect |
 //! | --- | --- |
 //! | `cargo test` | Checks the lock files without modifying them |
-//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions, optional fields and safe changes to readers, and updates metadata |
+//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions and safe changes to readers, and updates metadata |
 //! | `OUTBOX_LOCK_REDO=origin/main cargo test` | Also replaces outdated drafts, which that git revision has not locked |
 //! | `OUTBOX_LOCK_ACCEPT=order.placed cargo test` | Also accepts changed values, respelled patterns, rejected samples, ignored fields, varying upcasts, ordered maps, unerasable versions and removed redaction rules of these event types, separated by commas |
 //! | `OUTBOX_LOCK_ACCEPT=order.placed@2 cargo test` | Drops the versions up to 2, if the code no longer reads them |
 //! | `OUTBOX_LOCK_ACCEPT=product.added:name cargo test` | Accepts that this field stays visible, although another event redacts its name |
 //! | `OUTBOX_LOCK_ACCEPT=reader:billing cargo test` | Accepts the removal of the reader with this stored name, or a change to it |
-//! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that git revision are unchanged, except for added fields and accepted changes, and compares the readers with that revision |
+//! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that git revision are unchanged, except for accepted changes, and compares the readers with that revision |
 
 mod candidates;
 mod compatibility;

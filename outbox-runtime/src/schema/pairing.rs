@@ -22,8 +22,6 @@ pub(super) struct Place {
     pub(super) steps: Vec<Step>,
     /// Whether it is inside an untagged enum, or inside an optional enum that is flattened.
     pub(super) is_untagged: bool,
-    /// Whether the old object, or one that it is flattened into, rejects or collects unknown keys.
-    pub(super) reads_unknown_keys: bool,
     /// Whether it is an inner level of a recursive type, which `steps` cannot reach. The first level has its own place.
     pub(super) is_recursive: bool,
 }
@@ -35,7 +33,6 @@ impl Place {
 
     fn join(&self, step: Step) -> Self {
         let mut inner = self.clone();
-        inner.reads_unknown_keys &= matches!(step, Step::Tagged(..));
         inner.steps.push(step);
         inner
     }
@@ -83,7 +80,32 @@ pub(super) fn recorded_additions(schema: &Value) -> Vec<(Place, String)> {
     found
 }
 
-fn walk(old: &Value, new: &mut Value, mut place: Place, edit: Edit<'_>) {
+/// Returns `new` without the fields that `old` lacks, at any depth, or `None` if it has no such field.
+pub(super) fn without_new_fields(old: &Value, new: &Value) -> Option<Value> {
+    let mut is_found = false;
+    let rest = edit_pairs(old, new, &mut |old, new, _| {
+        for name in new_fields(old, new) {
+            is_found = true;
+            remove_name(new, "properties", &name);
+            remove_name(new, "required", &name);
+        }
+    });
+    is_found.then_some(rest)
+}
+
+/// Returns the fields of the object `new` that the object `old` lacks.
+pub(super) fn new_fields(old: &Value, new: &Value) -> Vec<String> {
+    let names = new.get("properties").and_then(Value::as_object).into_iter().flat_map(serde_json::Map::keys);
+    names.filter(|name| property(old, name).is_none()).cloned().collect()
+}
+
+pub(super) fn remove_name(object: &mut Value, keyword: &str, name: &str) {
+    if let Value::Object(keywords) = object {
+        crate::event::remove_name(keywords, keyword, name);
+    }
+}
+
+fn walk(old: &Value, new: &mut Value, place: Place, edit: Edit<'_>) {
     if is_option(old)
         && let Some(content) = old.pointer("/anyOf/0")
     {
@@ -94,8 +116,6 @@ fn walk(old: &Value, new: &mut Value, mut place: Place, edit: Edit<'_>) {
     {
         return walk(old, content, place, edit);
     }
-    let for_unknown_keys = ["additionalProperties", "unevaluatedProperties", "patternProperties"];
-    place.reads_unknown_keys |= for_unknown_keys.iter().any(|keyword| old.get(keyword).is_some());
     edit(old, new, &place);
     let tag = tag_of(old);
     for (keyword, value) in new.as_object_mut().into_iter().flatten() {

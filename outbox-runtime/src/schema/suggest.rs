@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use heck::ToSnakeCase as _;
 use serde_json::Value;
 
-use super::compatibility::{Strictness, check_readable, is_wider, narrow_to_type};
+use super::{
+    compatibility::{Strictness, check_readable, is_wider, narrow_to_type},
+    pairing::without_new_fields,
+};
 use crate::event::diff::ADDED_FIELDS;
 
 /// The schemas of fields or variants, by their JSON names.
@@ -19,25 +22,56 @@ enum Change {
     Added(String),
     Removed(String),
     Retyped(String),
-    /// An enum in this top-level field has a new variant.
-    VariantAdded(String),
+    /// The type of this top-level field has grown, as by a variant, and still reads its old values.
+    Extended(String),
 }
 
-/// Returns a `#[changed]` attribute for the change from `old` to `new`. `is_compatible` is whether readers of `old`
-/// can read `new`.
-pub(super) fn suggest_changed_attribute(version: u16, old: &Value, new: &Value, is_compatible: bool) -> String {
-    let clauses = clauses(old, new, is_compatible).unwrap_or_else(|| "json = /* upcaster */".into());
-    format!("#[changed(in = {version}, {clauses})]")
+/// Returns a `#[changed]` attribute for the change from `old` to `new`, whose reader schema is `reader`.
+///
+/// With `is_compatible`, the attribute includes `compatible` if the change only adds fields or variants.
+pub(super) fn suggest_changed_attribute(
+    version: u16,
+    old: &Value,
+    new: &Value,
+    reader: &Value,
+    is_compatible: bool,
+) -> String {
+    let clauses = find_changes(old, new, reader).and_then(|changes| clauses(changes, is_compatible));
+    format!("#[changed(in = {version}, {})]", clauses.as_deref().unwrap_or("json = /* upcaster */"))
 }
 
 /// Returns `None` if field changes cannot express the change.
-fn clauses(old: &Value, new: &Value, is_compatible: bool) -> Option<String> {
+fn find_changes(old: &Value, new: &Value, reader: &Value) -> Option<Vec<Change>> {
     // Paths do not reach the inner levels of recursive types.
-    if old.get("$defs").zip(new.get("$defs")).is_some_and(|(old, new)| old != new) {
-        return None;
+    let is_recursive = old.get("$defs").zip(new.get("$defs")).is_some_and(|(old, new)| old != new);
+    let changes = field_changes("", old, new).filter(|_| !is_recursive);
+    let adds_optional_fields =
+        without_new_fields(old, new).as_ref() == Some(old) && check_readable(reader, old, Strictness::Lenient).is_ok();
+    if !adds_optional_fields || changes.as_deref().is_some_and(is_additive) {
+        return changes;
     }
-    let changes = field_changes("", old, new)?;
-    let only_adds = changes.iter().all(|change| matches!(change, Change::Added(_) | Change::VariantAdded(_)));
+    // No path reaches some of the new fields, but serde supplies their values.
+    let (before, after) = (fields(old), fields(new));
+    let parent = before.keys().copied().find(|name| before.get(name) != after.get(name));
+    let parent = parent.map_or_else(|| "/* flattened field */".to_owned(), field_ident);
+    let added = after.into_iter().filter(|(name, _)| !before.contains_key(name));
+    Some(added.map(|(name, schema)| addition("", name, schema, false)).chain([Change::Extended(parent)]).collect())
+}
+
+fn is_additive(changes: &[Change]) -> bool {
+    changes.iter().all(|change| matches!(change, Change::Added(_) | Change::Extended(_)))
+}
+
+fn addition(path: &str, name: &str, schema: &Value, has_removals: bool) -> Change {
+    // Any other default would invent data, and the value may have to be derived from a removed field.
+    let is_absent = !has_removals && option_content(schema).is_some();
+    let value = if is_absent { "None" } else { "/* value for old events */" };
+    Change::Added(format!("{} = {value}", field_path(path, name)))
+}
+
+/// Returns `None` if the attribute would be empty.
+fn clauses(changes: Vec<Change>, is_compatible: bool) -> Option<String> {
+    let only_adds = is_additive(&changes);
     let mut renamed = Vec::new();
     let mut added = Vec::new();
     let mut removed = Vec::new();
@@ -49,14 +83,14 @@ fn clauses(old: &Value, new: &Value, is_compatible: bool) -> Option<String> {
             Change::Added(text) => added.push(text),
             Change::Removed(text) => removed.push(text),
             Change::Retyped(text) => retyped.push(format!("retyped({text})")),
-            Change::VariantAdded(field) => extended = Some(format!("retyped({field}: /* its current type */)")),
+            Change::Extended(field) => extended = Some(format!("retyped({field}: /* its current type */)")),
         }
     }
     let lists = [("renamed", renamed), ("added", added), ("removed", removed)];
     let lists = lists.iter().filter(|(_, items)| !items.is_empty());
     let mut all: Vec<_> = lists.map(|(key, items)| format!("{key}({})", items.join(", "))).chain(retyped).collect();
     all.extend((is_compatible && only_adds).then(|| "compatible".to_owned()));
-    // A new variant needs no clause, but the attribute must not be empty.
+    // An extended type needs no clause, but the attribute must not be empty.
     if all.is_empty() { extended } else { Some(all.join(", ")) }
 }
 
@@ -119,12 +153,7 @@ fn field_changes(path: &str, old: &Value, new: &Value) -> Option<Vec<Change>> {
             changes.push(Change::Removed(old_declaration(path, old, name, false)));
         }
     }
-    for (name, schema) in added {
-        // Any other default would invent data, and the value may have to be derived from a removed field.
-        let is_absent = removed.is_empty() && option_content(schema).is_some();
-        let value = if is_absent { "None" } else { "/* value for old events */" };
-        changes.push(Change::Added(format!("{} = {value}", field_path(path, name))));
-    }
+    changes.extend(added.into_iter().map(|(name, schema)| addition(path, name, schema, !removed.is_empty())));
     Some(changes)
 }
 
@@ -135,7 +164,7 @@ fn variant_changes(path: &str, old: &Value, new: &Value) -> Option<Vec<Change>> 
     let added: Vec<_> = after.keys().copied().filter(|name| !before.contains_key(name)).map(segment).collect();
     let mut changes = Vec::new();
     if !added.is_empty() {
-        changes.push(Change::VariantAdded(path.split(['.', '[']).next()?.to_owned()));
+        changes.push(Change::Extended(path.split(['.', '[']).next()?.to_owned()));
     }
     let targets = if added.is_empty() { after.keys().copied().map(segment).collect() } else { added };
     for (name, old_content) in before {

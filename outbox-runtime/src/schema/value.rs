@@ -62,19 +62,6 @@ impl Node {
         }
     }
 
-    /// Copies the wildcards of `old`, which may be handwritten.
-    pub(super) fn keep_wildcards(&mut self, old: &Self) {
-        if old.is_bare(WILDCARD) {
-            *self = old.clone();
-        }
-        for (index, item) in self.items.iter_mut().enumerate() {
-            let mut candidates = old.items.get(index).into_iter().chain(&old.items);
-            if let Some(old) = candidates.find(|old| old.key == item.key) {
-                item.keep_wildcards(old);
-            }
-        }
-    }
-
     /// Replaces the field `name` with that of `from`, if both values have one.
     pub(super) fn replace_field(&mut self, name: &str, from: &Self) {
         let Some(new) = from.items.iter().find(|item| item.key.as_ref().is_some_and(|key| key.text == name)) else {

@@ -198,7 +198,7 @@ mod variants;
 enum Expected {
     /// A stored value is read differently or no longer decodes. The lock must fail, even with a new version.
     Changes,
-    /// Stored values and the serialized schema are intact, apart from new optional fields. The lock must pass.
+    /// Stored values and the serialized schema are intact. The lock must pass.
     Harmless,
     /// Stored values are intact, but the serialized schema differs. The lock must pass only with a new version.
     NeedsVersion,

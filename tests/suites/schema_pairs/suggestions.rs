@@ -44,6 +44,46 @@ macro_rules! case {
     };
 }
 
+/// Tests that a new field is suggested first without and then with `compatible`, and that both forms work.
+macro_rules! new_field {
+    (
+        $name:ident, before { $($before:tt)* } after { $($after:tt)* }
+        changed { $($changes:tt)* } or { $($compatible:tt)* } placeholders [$first:tt, $second:tt]
+        reads $stored:tt as $expected:tt
+    ) => {
+        mod $name {
+            use super::*;
+
+            mod before {
+                use super::*;
+                side! { [v1 1] [] [] []; $($before)* meaning |event| json!(event); }
+            }
+
+            mod after {
+                use super::*;
+                side! {
+                    [v1 1 v2 { $($changes)* } v2_compatible { $($compatible)* }] [] [] [];
+                    $($after)* meaning |event| json!(event);
+                }
+            }
+
+            #[test]
+            fn both_suggestions_compile_and_keep_values() {
+                let forms = [
+                    (&after::v2::READER, stringify!($($changes)*), $first),
+                    (&after::v2_compatible::READER, stringify!($($compatible)*), $second),
+                ];
+                for (index, (reader, changes, placeholders)) in forms.into_iter().enumerate() {
+                    let (directory, suggestions) = suggest_all(&before::v1::READER, &after::v1::READER);
+                    assert_eq!(suggestions.len(), 2, "{suggestions:?}");
+                    assert_completes(suggestions.get(index).unwrap(), changes, placeholders);
+                    assert_upcasts(reader, &directory, json!($stored), &json!($expected));
+                }
+            }
+        }
+    };
+}
+
 /// Tests that `compatible` is neither suggested nor accepted. The old event must fail to read the new payload.
 macro_rules! incompatible {
     ($name:ident, before $before:tt after $after:tt writes $payload:tt) => {
@@ -87,14 +127,20 @@ macro_rules! waits {
     };
 }
 
-/// Locks `before` and returns the attribute that the lock suggests for `after`.
+/// Locks `before` and returns the only attribute that the lock suggests for `after`.
 fn suggest(before: &Reader, after: &Reader) -> (TempDir, String) {
+    let (directory, mut suggestions) = suggest_all(before, after);
+    assert_eq!(suggestions.len(), 1, "{suggestions:?}");
+    (directory, suggestions.remove(0))
+}
+
+fn suggest_all(before: &Reader, after: &Reader) -> (TempDir, Vec<String>) {
     let directory = tempfile::tempdir().unwrap();
     before.lock(&directory).unwrap_or_else(|error| panic!("{error}"));
     let error = SchemaLock::new(directory.path()).check_events([after.descriptor()]).unwrap_err();
     let [problem] = &error.problems[..] else { panic!("{error}") };
-    let suggestion = problem.lines().map(str::trim).find(|line| line.starts_with("#[changed("));
-    (directory, suggestion.unwrap_or_else(|| panic!("{error}")).to_owned())
+    let suggestions = problem.lines().map(str::trim).filter(|line| line.starts_with("#[changed("));
+    (directory, suggestions.map(str::to_owned).collect())
 }
 
 /// Asserts that `changes` results from filling in every placeholder of `suggestion`.
@@ -126,36 +172,62 @@ fn to_text(old: u8) -> String {
     old.to_string()
 }
 
-case! {
+new_field! {
     optional_field_added,
     before { event { qty: u8 } }
     after { event { qty: u8, note: Option<String> } }
-    changed { added(note = None) } placeholders 0
+    changed { added(note = None) } or { added(note = None), compatible } placeholders [0, 0]
     reads { "qty": 3 } as { "qty": 3, "note": null }
 }
 
-case! {
+new_field! {
     nested_optional_field_added,
     before { struct Line { qty: u8 } event { lines: Vec<Line> } }
     after { struct Line { qty: u8, note: Option<String> } event { lines: Vec<Line> } }
-    changed { added(lines.note = None) } placeholders 0
+    changed { added(lines.note = None) } or { added(lines.note = None), compatible } placeholders [0, 0]
     reads { "lines": [{ "qty": 3 }] } as { "lines": [{ "qty": 3, "note": null }] }
 }
 
-case! {
+new_field! {
     required_field_added,
     before { event { qty: u8 } }
     after { event { qty: u8, days: u8 } }
-    changed { added(days = 30), compatible } placeholders 1
+    changed { added(days = 30) } or { added(days = 30), compatible } placeholders [1, 1]
     reads { "qty": 3 } as { "qty": 3, "days": 30 }
 }
 
-case! {
+new_field! {
     nested_required_field_added,
     before { struct Line { qty: u8 } event { lines: Vec<Line> } }
     after { struct Line { qty: u8, days: u8 } event { lines: Vec<Line> } }
-    changed { added(lines.days = 30), compatible } placeholders 1
+    changed { added(lines.days = 30) } or { added(lines.days = 30), compatible } placeholders [1, 1]
     reads { "lines": [{ "qty": 3 }] } as { "lines": [{ "qty": 3, "days": 30 }] }
+}
+
+new_field! {
+    optional_field_added_to_tagged_variant,
+    before { #[serde(tag = "type")] enum Pay { Cash, Card { id: u8 } } event { pay: Pay } }
+    after { #[serde(tag = "type")] enum Pay { Cash, Card { id: u8, fee: Option<u8> } } event { pay: Pay } }
+    changed { added(pay[type = Card].fee = None) }
+    or { added(pay[type = Card].fee = None), compatible } placeholders [0, 0]
+    reads { "pay": { "type": "Card", "id": 1 } } as { "pay": { "type": "Card", "id": 1, "fee": null } }
+}
+
+new_field! {
+    optional_field_added_to_recursive_type,
+    before { struct Part { parts: Vec<Part> } event { part: Part } }
+    after { struct Part { parts: Vec<Part>, sku: Option<u8> } event { part: Part } }
+    changed { retyped(part: Part) } or { compatible } placeholders [1, 0]
+    reads { "part": { "parts": [{ "parts": [] }] } }
+    as { "part": { "parts": [{ "parts": [], "sku": null }], "sku": null } }
+}
+
+new_field! {
+    default_field_added_inside_tuple,
+    before { struct Line { qty: u8 } event { stop: (u8, Line) } }
+    after { struct Line { qty: u8, #[serde(default)] tax: u8 } event { stop: (u8, Line) } }
+    changed { retyped(stop: (u8, Line)) } or { compatible } placeholders [1, 0]
+    reads { "stop": [1, { "qty": 3 }] } as { "stop": [1, { "qty": 3, "tax": 0 }] }
 }
 
 case! {
@@ -270,14 +342,14 @@ case! {
     reads { "orderId": 3 } as { "order_id": 3 }
 }
 
-case! {
+new_field! {
     quoted_key_added_to_map_values,
     before { struct Line { qty: u8 } event { lines: Option<BTreeMap<String, Line>> } }
     after {
         struct Line { qty: u8, #[serde(rename = "x-y")] note: Option<u8> }
         event { lines: Option<BTreeMap<String, Line>> }
     }
-    changed { added(lines.*."x-y" = None) } placeholders 0
+    changed { added(lines.*."x-y" = None) } or { added(lines.*."x-y" = None), compatible } placeholders [0, 0]
     reads { "lines": { "a": { "qty": 3 } } } as { "lines": { "a": { "qty": 3, "x-y": null } } }
 }
 

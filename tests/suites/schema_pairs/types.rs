@@ -221,7 +221,7 @@ pair! {
 }
 
 pair! {
-    nested_optional_field_added: Harmless,
+    nested_optional_field_added: NeedsVersion,
     both { event { address: Address } meaning |e| e.address.city; }
     before { struct Address { city: String } }
     after { struct Address { city: String, floor: Option<u8> } }

@@ -1,78 +1,18 @@
-//! Optional fields that the latest version gains after it was locked.
+//! Reads the optional fields that earlier releases of this library added to a locked version.
 //!
-//! Suppose that an event gains an optional field. Stored events can still be read, so it needs no new version. The lock
-//! widens the latest version instead, provided that the schema is otherwise equal and the samples keep their values.
-//! The comparison with a git revision checks both conditions again, so an addition cannot hide another change.
-//!
-//! Stored events lack such a field, so the locked schema lists it in `x-added` and never in `required`. The schemas of
-//! older versions do not change, although their generated structs inherit the field.
+//! A new field now needs a version, but existing lock files can still list such additions in `x-added`. Stored events
+//! may lack them, so they are never in `required`. The schemas of older versions do not have them, although their
+//! generated structs inherit them.
 
 use std::cell::LazyCell;
 
 use serde_json::Value;
 
-use super::{declared::DeclaredVersion, file::LockEntry, probe::Probe, values::keeps_values};
+use super::{declared::DeclaredVersion, file::LockEntry, probe::Probe};
 use crate::{
     event::diff::ADDED_FIELDS,
-    schema::pairing::{Place, edit_pairs, list, property, recorded_additions},
+    schema::pairing::{edit_pairs, list, new_fields, property, recorded_additions, remove_name},
 };
-
-/// The new fields of a schema that has no other changes.
-pub(super) struct Addition {
-    /// The widened schema.
-    pub(super) schema: Value,
-    pub(super) fields: Vec<Place>,
-    /// Why the fields need a new version, if they do.
-    pub(super) obstacle: Option<&'static str>,
-}
-
-impl Addition {
-    /// Returns `None` unless new fields are the only change. `earlier` holds the locks of the older versions.
-    pub(super) fn find(
-        locked: &LockEntry,
-        declared: &DeclaredVersion,
-        version: u16,
-        earlier: &[&LockEntry],
-    ) -> Option<Self> {
-        let probe = LazyCell::new(|| Probe::new(declared, version, &locked.examples));
-        let was_used = |field: &Place| {
-            let mut samples = earlier.iter().flat_map(|entry| &entry.samples).chain(&locked.samples);
-            samples.any(|sample| !field.pointers(&sample.payload).is_empty())
-        };
-        let mut fields = Vec::new();
-        let mut obstacle = None;
-        let schema = edit_pairs(&locked.schema, &current_schema(locked, declared, version), &mut |old, new, parent| {
-            for name in new_fields(old, new) {
-                let field = parent.field(&name);
-                let accepts_any_value = property(new, &name) == Some(&Value::Bool(true));
-                obstacle = obstacle.or_else(|| {
-                    Some(if probe.requires(&field) {
-                        "it is neither an `Option` nor has a serde default"
-                    } else if parent.reads_unknown_keys {
-                        "older releases reject unknown keys here, or collect them in a map"
-                    } else if field.is_untagged || (!accepts_any_value && probe.hides_errors(&field)) {
-                        "an untagged enum, a flattened `Option` or a custom deserializer can hide an error in it"
-                    } else if probe.has_varying_default(&field) {
-                        "its default differs each time that an event is read"
-                    } else if was_used(&field) {
-                        "stored events may already have a key of that name"
-                    } else {
-                        return None;
-                    })
-                });
-                mark_added(new, &name);
-                fields.push(field);
-            }
-        });
-        if fields.is_empty() || without_additions(&locked.schema, &schema) != locked.schema {
-            return None;
-        }
-        if obstacle.is_none() && !keeps_values(locked, declared, version) {
-            obstacle = Some("stored events would be read differently; if another change causes that, lock it first");
-        }
-        Some(Self { schema, fields, obstacle })
-    }
-}
 
 /// Returns the schema that `declared` writes, in the form that equals the locked one if nothing has changed.
 pub(super) fn current_schema(locked: &LockEntry, declared: &DeclaredVersion, version: u16) -> Value {
@@ -81,18 +21,6 @@ pub(super) fn current_schema(locked: &LockEntry, declared: &DeclaredVersion, ver
         for name in added_fields(old) {
             if property(new, name).is_some() && !probe.requires(&parent.field(name)) {
                 mark_added(new, name);
-            }
-        }
-    })
-}
-
-/// Returns `new` without the additions that it has recorded since `old`.
-pub(super) fn without_additions(old: &Value, new: &Value) -> Value {
-    edit_pairs(old, new, &mut |old, new, _| {
-        for name in new_fields(old, new) {
-            if added_fields(new).any(|added| added == name) {
-                remove_name(new, ADDED_FIELDS, &name);
-                remove_name(new, "properties", &name);
             }
         }
     })
@@ -130,21 +58,10 @@ fn added_fields(object: &Value) -> impl Iterator<Item = &str> {
     list(object, ADDED_FIELDS).iter().filter_map(Value::as_str)
 }
 
-fn new_fields(old: &Value, new: &Value) -> Vec<String> {
-    let names = new.get("properties").and_then(Value::as_object).into_iter().flat_map(serde_json::Map::keys);
-    names.filter(|name| property(old, name).is_none()).cloned().collect()
-}
-
 fn mark_added(object: &mut Value, name: &str) {
     remove_name(object, "required", name);
     let names: Value = added_fields(object).chain([name]).collect();
     if let Value::Object(keywords) = object {
         keywords.insert(ADDED_FIELDS.into(), names);
-    }
-}
-
-fn remove_name(object: &mut Value, keyword: &str, name: &str) {
-    if let Value::Object(keywords) = object {
-        crate::event::remove_name(keywords, keyword, name);
     }
 }

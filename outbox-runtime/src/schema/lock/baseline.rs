@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, path::Path};
 
 use super::{
-    additions::without_additions,
     aggregates,
     file::{LockEntry, LockFile, READERS},
     git::read_directory,
@@ -65,9 +64,7 @@ impl Baseline {
 fn is_preserved(locked: &LockEntry, entry: &LockEntry, has_samples: impl Fn() -> bool) -> bool {
     let is_accepted = entry.accepted > locked.accepted;
     let schema = if is_accepted { respell(&locked.schema, &entry.schema).0 } else { locked.schema.clone() };
-    // The `redact` list may have changed in another commit than the fields.
-    let may_widen = !locked.is_sensitive() && !entry.is_sensitive();
-    let has_schema = schema == entry.schema || (may_widen && schema == without_additions(&schema, &entry.schema));
+    let has_schema = schema == entry.schema;
     // A schema reconstructed from the changelog may be replaced, because the changelog may have been wrong.
     let is_reconstructed = locked.from_changelog && entry.from_changelog;
     let is_redacted = revealed_fields(locked.redaction.as_deref().unwrap_or_default(), entry).is_empty();

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, path::Path};
 
 use super::{
-    additions::without_additions,
     baseline::Baseline,
     declared::DeclaredVersion,
     decode::read,
@@ -62,7 +61,7 @@ impl<'a> Drafts<'a> {
             for example in &draft.examples {
                 let target = match &mut locked {
                     Some(locked) if locked.examples.contains(example) => continue,
-                    Some(locked) if is_same_version(locked, draft) && version < latest => {
+                    Some(locked) if locked.schema == draft.schema && version < latest => {
                         locked.examples.push(example.clone());
                         continue;
                     }
@@ -114,9 +113,4 @@ impl<'a> Drafts<'a> {
             entries.filter(move |(_, version, entry)| base.and_then(|base| base.entry(*version)) != Some(entry))
         })
     }
-}
-
-/// Returns whether the schemas differ only in their additions.
-fn is_same_version(one: &LockEntry, other: &LockEntry) -> bool {
-    without_additions(&one.schema, &other.schema) == without_additions(&other.schema, &one.schema)
 }

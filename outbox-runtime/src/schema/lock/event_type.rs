@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::{
-    additions::{Addition, current_schema, own_schema, without_inherited},
+    additions::{current_schema, own_schema, without_inherited},
     declared::DeclaredVersion,
     dropped::{check_reuse, drop_help, drop_versions},
     error::location,
@@ -19,7 +19,7 @@ use crate::{
     event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, chain, diff::diff},
     schema::{
         compatibility::{Compatibility, Strictness, check_readable},
-        pairing::Place,
+        pairing::without_new_fields,
         suggest::suggest_changed_attribute,
     },
 };
@@ -83,16 +83,10 @@ pub(super) fn check_event_type(
     let stored = files.to_vec();
     let checker =
         FileChecker { event_type: latest.event_type, descriptors, declared, latest, options, all_files: &stored };
-    // An addition affects the older structs, whose versions may be in the file of another name.
-    let mut added_fields = Vec::new();
     for (file, LockFile { event_type, .. }) in files.iter_mut().zip(&stored) {
         let checker = FileChecker { event_type, ..checker };
         checker.accept_patterns(file, &mut findings.notes);
-        added_fields.extend(checker.widen(file, &mut findings));
-    }
-    let widened = files.to_vec();
-    for (file, LockFile { event_type, .. }) in files.iter_mut().zip(&stored) {
-        FileChecker { event_type, all_files: &widened, ..checker }.update(file, &added_fields, &mut findings);
+        checker.update(file, &mut findings);
     }
     findings
 }
@@ -158,7 +152,7 @@ fn add_examples(file: &mut LockFile, declared: &BTreeMap<u16, DeclaredVersion>) 
 
 impl FileChecker<'_> {
     /// Checks `file`, and adds the versions, samples and metadata that it lacks.
-    fn update(&self, file: &mut LockFile, added_fields: &[Place], findings: &mut Findings) {
+    fn update(&self, file: &mut LockFile, findings: &mut Findings) {
         let Self { event_type, descriptors, declared, latest, options, all_files } = *self;
         let Findings { conflicts: problems, omissions, notes } = findings;
         let current = all_files.iter().find(|file| file.event_type == latest.event_type);
@@ -178,7 +172,7 @@ impl FileChecker<'_> {
         }
         if problems.len() == count {
             let is_accepted = options.is_accepted;
-            ValueChecker { event_type, declared, is_accepted, last_locked, added_fields, problems, notes }.check(file);
+            ValueChecker { event_type, declared, is_accepted, last_locked, problems, notes }.check(file);
             let leak = self.check_new_version(file, last_locked).filter(|_| !is_accepted);
             problems.extend(refresh_metadata(event_type, descriptors, is_accepted, file).into_iter().chain(leak));
         }
@@ -205,50 +199,10 @@ impl FileChecker<'_> {
         }
     }
 
-    /// Returns the entries of some versions, under any name.
-    fn entries(&self, is_selected: impl Fn(u16) -> bool) -> Vec<&LockEntry> {
+    /// Returns the entries of the versions after `version`, under any name.
+    fn entries_after(&self, version: u16) -> Vec<&LockEntry> {
         let all = self.all_files.iter().flat_map(|file| &file.versions);
-        all.filter(|(version, _)| is_selected(**version)).map(|(_, entry)| entry).collect()
-    }
-
-    /// Returns the new fields of the latest version, if they are its only change.
-    fn find_addition(&self, locked: &LockEntry) -> Option<Addition> {
-        let (&latest, declared) = self.declared.last_key_value()?;
-        let mut addition = Addition::find(locked, declared, latest, &self.entries(|version| version < latest))?;
-        let was_sensitive = locked.redaction.as_ref().is_some_and(|rules| !rules.is_empty());
-        if was_sensitive || self.descriptors.iter().any(|event| !event.redactions.is_empty()) {
-            addition.obstacle = Some(
-                "the event has a `redact` list, and an older release's erasure clears keys that it does not know; \
-                 if the field holds personal data, also add it to that list",
-            );
-        }
-        Some(addition)
-    }
-
-    /// Adds new optional fields to the latest version, and returns them.
-    fn widen(&self, file: &mut LockFile, findings: &mut Findings) -> Vec<Place> {
-        let (event_type, version) = (self.event_type, self.latest.latest_version);
-        let Some(locked) = file.versions.get_mut(&version) else { return Vec::new() };
-        let Some(Addition { schema, fields, obstacle: None }) = self.find_addition(locked) else { return Vec::new() };
-        let differences = diff(&locked.schema, &schema).join("\n  ");
-        findings.notes.push(format!(
-            "`{event_type}` version {version} gained optional fields, which older releases ignore; if a handler must \
-             not miss them during a rollout, add a version without `compatible` instead\n  {differences}"
-        ));
-        if !self.options.add_missing {
-            let next = version.saturating_add(1);
-            findings.omissions.push(format!(
-                "`{event_type}` version {version} has optional fields that are not locked yet\n  {differences}\n\
-                 help: run `OUTBOX_LOCK=add cargo test` and commit {}\n\
-                 note: older releases ignore an added field, so they apply events without it during a rollout\n\
-                 help: if a handler must not miss it, or if it changes the meaning of another field, as a currency \
-                 does, set `version = {next}` instead, without `compatible`, and add\n  {}",
-                file.path.display(),
-                suggest_changed_attribute(next, &locked.schema, &schema, false)
-            ));
-        }
-        locked.schema = schema;
-        fields
+        all.filter(|(later, _)| **later > version).map(|(_, entry)| entry).collect()
     }
 
     /// Returns `locked` with the current patterns and a list of them, if that makes it match and changes no value.
@@ -256,11 +210,7 @@ impl FileChecker<'_> {
         let declared = self.declared.get(&version)?;
         let (schema, patterns) = respell(&locked.schema, &declared.writer_schema);
         let respelled = LockEntry { schema, accepted: locked.accepted.saturating_add(1), ..locked.clone() };
-        let matches = |entry: &LockEntry| {
-            let is_widened = || self.find_addition(entry).is_some_and(|addition| addition.obstacle.is_none());
-            self.check_schema(version, entry, declared).is_ok()
-                || (version == self.latest.latest_version && is_widened())
-        };
+        let matches = |entry: &LockEntry| self.check_schema(version, entry, declared).is_ok();
         (!patterns.is_empty() && !matches(locked) && matches(&respelled) && keeps_values(locked, declared, version))
             .then(|| (respelled, patterns.join(", ")))
     }
@@ -276,7 +226,7 @@ impl FileChecker<'_> {
 
     /// Checks that the latest version is unchanged, or that an older one is readable. The error is a field's path.
     fn check_schema(&self, version: u16, locked: &LockEntry, declared: &DeclaredVersion) -> Result<(), String> {
-        let later = self.entries(|later| later > version);
+        let later = self.entries_after(version);
         let current = own_schema(locked, declared, version, &later);
         if version == self.latest.latest_version {
             return if current == locked.schema { Ok(()) } else { Err(String::new()) };
@@ -311,24 +261,34 @@ impl FileChecker<'_> {
         let is_compatible = check_readable(&locked.schema, &known, Strictness::Additive).is_ok();
         let next = version.saturating_add(1);
         let described = if is_compatible { &known } else { &current };
-        let suggestion = suggest_changed_attribute(next, &locked.schema, described, is_compatible);
-        let change = Compatibility::between(&locked.schema, &declared.writer_schema, &declared.reader_schema);
-        let obstacle = self.find_addition(locked).and_then(|addition| addition.obstacle);
-        let rollout_help = if is_compatible && suggestion.contains("added(") {
-            "\nhelp: omit `compatible` if a handler must not miss a new field during a rollout"
-        } else {
-            ""
+        let suggest = |is_compatible: bool| {
+            suggest_changed_attribute(next, &locked.schema, described, &declared.reader_schema, is_compatible)
         };
+        // An older reader waits at a new variant, but would silently miss a new field.
+        let adds_fields = without_new_fields(&locked.schema, &known).is_some();
+        let suggests_compatible = is_compatible && !adds_fields;
+        let suggestion = suggest(suggests_compatible);
+        let exception = suggest(is_compatible);
+        let choice = if exception == suggestion {
+            String::new()
+        } else {
+            format!(
+                "\nnote: older releases then wait at the new events; after a rollback, those events wait until you \
+                 roll forward, and other teams must upgrade their consumers first\n\
+                 help: if every handler may miss the new fields, set `version = {next}` and add this instead\n  \
+                 {exception}\n\
+                 note: older releases and other teams then keep running, even after a rollback, but apply the new \
+                 events without those fields and do not receive them again"
+            )
+        };
+        let change = Compatibility::between(&locked.schema, &declared.writer_schema, &declared.reader_schema);
         format!(
             "`{event_type}` changed without a new version: `{rust_path}` no longer matches locked version \
              {version}\n  {differences}\n\
              help: assuming that Rust names and types match the JSON, set `version = {next}` and add\n  \
-             {suggestion}{rollout_help}\n\
-             note: this change is {}{}",
-            describe(change, is_compatible),
-            obstacle
-                .map(|reason| format!("\nnote: the new field needs a version because {reason}"))
-                .unwrap_or_default()
+             {suggestion}{choice}\n\
+             note: this change is {}",
+            describe(change, suggests_compatible)
         )
     }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{
     declared::DeclaredVersion,
-    decode::{masked, read, upcast},
+    decode::{read, upcast},
 };
 use crate::schema::{
     pairing::{Place, Step},
@@ -36,16 +36,7 @@ impl<'a> Probe<'a> {
 
     /// Returns whether decoding fails without `field`.
     pub(super) fn requires(&self, field: &Place) -> bool {
-        self.omissions(field).any(|(_, without)| !self.decodes(&without))
-    }
-
-    /// Returns whether the default of `field` differs each time, as the current time does.
-    pub(super) fn has_varying_default(&self, field: &Place) -> bool {
-        let varies = |payload: &Value| {
-            let value = read(self.declared, self.version, payload);
-            value.is_ok_and(|value| masked(value.clone(), self.declared, self.version, payload) != value)
-        };
-        self.omissions(field).take(1).any(|(with, without)| varies(&without) && !varies(with))
+        self.omissions(field).any(|without| !self.decodes(&without))
     }
 
     /// Returns whether decoding succeeds although the value at `place` has the wrong type.
@@ -71,13 +62,13 @@ impl<'a> Probe<'a> {
         self.payloads.iter().filter_map(|payload| Some((payload, place.pointers(payload).pop()?)))
     }
 
-    /// Returns the payloads that have `field`, each with a copy that lacks it.
-    fn omissions(&self, field: &Place) -> impl Iterator<Item = (&Value, Value)> {
+    /// Removes `field` from each payload that has it.
+    fn omissions(&self, field: &Place) -> impl Iterator<Item = Value> {
         self.positions(field).filter_map(|(payload, pointer)| {
             let Step::Key(name) = field.steps.last()? else { return None };
             let mut without = payload.clone();
             without.pointer_mut(pointer.rsplit_once('/')?.0)?.as_object_mut()?.remove(name);
-            Some((payload, without))
+            Some(without)
         })
     }
 }

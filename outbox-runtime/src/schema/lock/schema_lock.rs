@@ -91,8 +91,8 @@ impl SchemaLock {
         Self { add_missing, accepted, revision, redo_from, ..Self::new(directory) }
     }
 
-    /// Sets whether missing versions, optional fields, examples, aggregate names and safe changes to readers are added
-    /// to the lock files. Defaults to `false`.
+    /// Sets whether missing versions, examples, aggregate names and safe changes to readers are added to the lock
+    /// files. Defaults to `false`.
     ///
     /// Each version is stored with its `#[schemars(example = …)]` payloads or, if it has none, a generated one, and
     /// with samples. Locked fields keep their schemas and values. Descriptions and redaction rules are updated.

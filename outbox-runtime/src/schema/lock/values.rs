@@ -21,7 +21,7 @@ use crate::{
     event::find_key,
     schema::{
         compatibility::{find_hidden_variant, find_paths},
-        pairing::{Place, recorded_additions},
+        pairing::recorded_additions,
         samples::{Gap, Rejection, generate},
         value::{Difference, Node, find_difference},
     },
@@ -35,8 +35,6 @@ pub(super) struct ValueChecker<'a> {
     pub(super) is_accepted: bool,
     /// The highest version that was locked before this check, or 0.
     pub(super) last_locked: u16,
-    /// The fields that the latest version gains in this check.
-    pub(super) added_fields: &'a [Place],
     pub(super) problems: &'a mut Vec<String>,
     pub(super) notes: &'a mut Vec<String>,
 }
@@ -99,8 +97,7 @@ impl ValueChecker<'_> {
 
     fn add_samples(&mut self, version: u16, entry: &mut LockEntry) {
         let mut payloads = entry.examples.clone();
-        let is_widened = !self.added_fields.is_empty() && self.declared.keys().next_back() == Some(&version);
-        if let Some(declared) = self.declared.get(&version).filter(|_| entry.samples.is_empty() || is_widened) {
+        if let Some(declared) = self.declared.get(&version).filter(|_| entry.samples.is_empty()) {
             // Older versions have no examples of their own, but share most fields with the latest.
             let inherited = self.declared.values().flat_map(|declared| declared.examples.iter().cloned());
             let examples: Vec<_> = payloads.iter().cloned().chain(inherited).collect();
@@ -108,10 +105,7 @@ impl ValueChecker<'_> {
                 let result = read(declared, version, payload).map(drop);
                 result.map_err(|failure| Rejection { payload: payload.clone(), reason: failure.into_text() })
             };
-            let (mut generated, gaps) = generate(&declared.source_schema, &examples, &decode);
-            if !entry.samples.is_empty() {
-                retain_covering(&mut generated, self.added_fields);
-            }
+            let (generated, gaps) = generate(&declared.source_schema, &examples, &decode);
             payloads.splice(..0, generated);
             for Gap { path, rejection: Rejection { payload, reason } } in gaps {
                 if self.emitted(version).is_some() || reason.contains("missing field") {
@@ -243,11 +237,6 @@ impl ValueChecker<'_> {
             if difference.is_some() || previous.is_none_or(Option::is_none) {
                 let value = current.ok().map(|value| masked(value, declared, version, &sample.payload).to_string());
                 sample.values.insert(reader, value);
-            } else if let (Some(Some(previous)), Ok(value), [_, ..]) = (previous, current, self.added_fields) {
-                // The comparison ignores new fields, so their defaults are not locked until the value shows them.
-                let mut value = masked(value, declared, version, &sample.payload);
-                value.keep_wildcards(&Node::parse(previous));
-                sample.values.insert(reader, Some(value.to_string()));
             }
         }
         None
@@ -320,18 +309,6 @@ fn find_changed_default(entry: &LockEntry, declared: &DeclaredVersion, version: 
             entry.samples.iter().any(|sample| values.iter().any(|value| keeps_default(sample, value) == Some(false)));
         is_changed.then_some(name)
     })
-}
-
-/// Keeps only the payloads that give one of `fields` a value that no earlier payload does.
-fn retain_covering(payloads: &mut Vec<Value>, fields: &[Place]) {
-    let mut seen = HashSet::new();
-    payloads.retain(|payload| {
-        let count = seen.len();
-        for (index, field) in fields.iter().enumerate() {
-            seen.extend(field.pointers(payload).iter().map(|pointer| (index, payload.pointer(pointer).cloned())));
-        }
-        seen.len() > count
-    });
 }
 
 fn not_preserved(event_type: &str, saved: &dyn Display, payload: &Value, read: &Node) -> String {

@@ -15,18 +15,14 @@ const FILE: &str = "drafted.json";
 revision!(first: #[event(type = "drafted", version = 1)] { a: u8, b: u8 });
 revision!(noted: #[event(type = "drafted", version = 1)] { a: u8, b: u8, note: Option<String> });
 revision!(counted: #[event(type = "drafted", version = 1)] { a: u8, b: u8, note: Option<u8> });
-revision!(redacted: #[event(type = "drafted", version = 1, redact(note))] { a: u8, b: u8, note: Option<String> });
-revision!(redacted_v2: #[event(type = "drafted", version = 2, redact(note))]
-    #[changed(in = 2, added(note = None), compatible)] { a: u8, b: u8, note: Option<String> });
-revision!(private: #[event(type = "drafted", version = 1, redact(a))] { a: u8, b: u8 });
+revision!(noted_v2: #[event(type = "drafted", version = 2)] #[changed(in = 2, added(note = None))]
+    { a: u8, b: u8, note: Option<String> });
+revision!(counted_v2: #[event(type = "drafted", version = 2)] #[changed(in = 2, added(note = None))]
+    { a: u8, b: u8, note: Option<u8> });
 revision!(swapped: #[event(type = "drafted", version = 1)]
     { #[serde(rename = "b")] a: u8, #[serde(rename = "a")] b: u8 });
-revision!(swapped_noted: #[event(type = "drafted", version = 1)]
-    { #[serde(rename = "b")] a: u8, #[serde(rename = "a")] b: u8, note: Option<String> });
 revision!(renamed: #[event(type = "redrafted", version = 2, formerly = "drafted")] #[changed(in = 2, removed(b: u8))]
     { a: u8 });
-revision!(renamed_noted: #[event(type = "redrafted", version = 2, formerly = "drafted")]
-    #[changed(in = 2, removed(b: u8))] { a: u8, note: Option<u8> });
 revision!(recent: #[event(type = "redrafted", version = 2, since = 2, formerly = "drafted")] { a: u8 });
 revision!(keyed: #[event(type = "drafted", version = 2)] #[changed(in = 2, added(a = 1), compatible)]
     { a: u8, counts: BTreeMap<u8, bool> });
@@ -61,49 +57,15 @@ fn merged(modules: &[&str]) -> LockDir {
 }
 
 #[test]
-fn addition_needs_a_version_if_the_event_gains_or_loses_a_redact_list() {
-    for (before, after) in [("first", "redacted"), ("private", "noted")] {
-        let locks = LockDir::new();
-        add(&locks, &[before]);
-        let problem = single_problem(check(locks.lock().accept("drafted"), after));
-        assert_contains(&problem, "because the event has a `redact` list");
-        assert_contains(&problem, "#[changed(in = 2, added(note = None), compatible)]");
-        assert_contains(&problem, "omit `compatible` if a handler must not miss");
-    }
-    add(&LockDir::new(), &["first", "redacted_v2"]);
-}
-
-#[test]
-fn addition_keeps_wildcards_and_covers_former_names() {
-    let locks = LockDir::new();
-    add(&locks, &["first", "renamed"]);
-    locks.replace(FILE, "{ a: 2, b: 3 }", "{ a: _, b: 3 }");
-    let problem = single_problem(check(locks.lock(), "renamed_noted"));
-    assert_contains(&problem, "as a currency does, set `version = 3`");
-    assert_contains(&problem, "if a handler must not miss it");
-    assert_contains(&problem, "without `compatible`");
-    assert_contains(&problem, "#[changed(in = 3, added(note = None))]");
-    add(&locks, &["renamed_noted"]);
-    assert_contains(&locks.read(FILE), "{ a: _, ");
-    assert_contains(&locks.read(FILE), "note: None");
-    assert_eq!(pass(locks.lock(), "renamed_noted"), "");
-}
-
-#[test]
 #[ignore = "requires git"]
-fn addition_does_not_hide_other_changes_from_the_baseline() {
-    for (base, steps) in [
-        (&["first"][..], &["swapped", "swapped_noted"][..]),
-        (&["first"], &["first", "noted", "redacted"]),
-        (&["first", "noted"], &["first"]),
-        (&["first", "noted"], &["first", "counted"]),
-    ] {
-        let locks = merged(base);
+fn regenerated_file_does_not_hide_an_optional_field_from_the_baseline() {
+    for (base, changed) in [("first", "noted"), ("noted", "first"), ("noted", "counted")] {
+        let locks = merged(&[base]);
         fs::remove_file(locks.path().join(FILE)).unwrap();
-        add(&locks, steps);
-        let last = steps.last().unwrap();
-        assert_contains(&single_problem(check(locks.lock().against("main"), last)), "differs from its lock in `main`");
-        assert_contains(&single_problem(check(locks.lock().redo("main"), last)), "set `version = 2`");
+        add(&locks, &[changed]);
+        let problem = single_problem(check(locks.lock().against("main"), changed));
+        assert_contains(&problem, "differs from its lock in `main`");
+        assert_contains(&single_problem(check(locks.lock().redo("main"), changed)), "set `version = 2`");
     }
 }
 
@@ -125,25 +87,25 @@ fn redo_refuses_a_revision_that_has_no_lock_or_is_not_merged() {
 #[ignore = "requires git"]
 fn redo_resolves_committed_conflicts_and_accounts_for_every_example() {
     let locks = merged(&["first"]);
-    add(&locks, &["noted"]);
+    add(&locks, &["noted_v2"]);
     let conflict =
         |ours: &str, theirs: &str| format!("\n<<<<<<< a\n{ours}\n||||||| b\n?\n=======\n{theirs}\n>>>>>>> c\n");
     let examples = conflict(r#"{"a":41,"b":1}"#, r#"{"a":42,"b":1,"note":"x"}"#);
-    locks.replace(FILE, "\"properties\"", &format!("\"examples\": [{examples}], \"properties\""));
+    locks.replace(FILE, "\"2\": {", &format!("\"2\": {{ \"examples\": [{examples}],"));
     fs::write(locks.path().join("aggregates.txt"), conflict("cart", "till")).unwrap();
-    assert_eq!(check(locks.lock(), "counted").unwrap_err().to_string().matches("has merge conflicts").count(), 2);
-    let notes = pass(locks.lock().redo("main"), "counted");
+    assert_eq!(check(locks.lock(), "counted_v2").unwrap_err().to_string().matches("has merge conflicts").count(), 2);
+    let notes = pass(locks.lock().redo("main"), "counted_v2");
     assert_contains(&notes, r#"no longer decodes: {"a":42,"b":1,"note":"x"}"#);
     assert_contains(&notes, "discarded the aggregate name `till`");
     assert_contains(&locks.read(FILE), "\"a\": 41");
-    assert_eq!(pass(locks.lock().against("main"), "counted"), "");
+    assert_eq!(pass(locks.lock().against("main"), "counted_v2"), "");
 }
 
 #[test]
 #[ignore = "requires git"]
 fn failed_redo_changes_nothing_and_combines_with_an_acceptance() {
     let locks = merged(&["first"]);
-    add(&locks, &["noted"]);
+    add(&locks, &["noted_v2"]);
     let before = locks.read(FILE);
     let problem = single_problem(check(locks.lock().redo("main"), "swapped"));
     assert_contains(&problem, "`OUTBOX_LOCK_REDO=main OUTBOX_LOCK_ACCEPT=drafted cargo test`");

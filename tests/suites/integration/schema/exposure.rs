@@ -12,7 +12,8 @@ revision!(private: #[event(type = "exposure.joined", version = 1, redact(mail_to
     { mail_to: String, alias: String });
 revision!(plain: #[event(type = "exposure.invited", version = 1)] { mail_to: String });
 revision!(fixed: #[event(type = "exposure.invited", version = 1, redact(mail_to))] { mail_to: String });
-revision!(wider: #[event(type = "exposure.invited", version = 1)] { mail_to: String, alias: Option<String> });
+revision!(wider: #[event(type = "exposure.invited", version = 2)] #[changed(in = 2, added(alias = None))]
+    { mail_to: String, alias: Option<String> });
 revision!(renamed: #[event(type = "exposure.asked", version = 1, formerly = "exposure.invited")] { mail_to: String });
 revision!(camel: #[event(type = "exposure.invited", version = 1)] #[serde(rename_all = "camelCase")]
     { mail_to: String });

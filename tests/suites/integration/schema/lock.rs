@@ -34,6 +34,7 @@ fn unversioned_change_is_reported_with_suggestion() {
         let error = locks.lock().add_missing(add_missing).check_events(events_in("unversioned_change")).unwrap_err();
         let [packed, paid] = &error.problems[..] else { panic!("{error}") };
         assert_contains(packed, "no longer matches locked version 1");
+        assert_contains(packed, "#[changed(in = 2, added(city = /* value for old events */))]");
         assert_contains(packed, "#[changed(in = 2, added(city = /* value for old events */), compatible)]");
         assert_contains(packed, "this change is breaking for producers");
         assert!(packed.contains("+ city: string") && packed.contains("set `version = 2`"), "{packed}");

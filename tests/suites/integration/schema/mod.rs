@@ -8,6 +8,7 @@ mod exposure;
 mod git_baseline;
 mod lock;
 mod map_order;
+mod new_fields;
 mod payloads;
 mod readers;
 mod upcasts;

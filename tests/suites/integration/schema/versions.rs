@@ -367,19 +367,6 @@ pub mod claim_base {
     );
 }
 
-pub mod claim_widened {
-    use super::*;
-    event!(
-        #[event(type = "locked.claimed", version = 1)]
-        Claimed {
-            grams: u32,
-            size: Size,
-            #[serde(skip_serializing_if = "Option::is_none")] note: Option<String>,
-            #[serde(default)] till: u32,
-        }
-    );
-}
-
 pub mod claim_added {
     use super::*;
     event!(

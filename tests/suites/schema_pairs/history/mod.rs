@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 /// Each release is `module = version { nested types } attributes event { fields }`. The outcome is one of:
 ///
 /// - `reads { version: stored => current, … }`: every release passes the lock without accepting a change;
-/// - `fails { PROBLEM, "text" }`: the last release fails the lock with a message that contains both texts.
+/// - `fails { PROBLEM, "text" }`: the last release fails the lock with a message that contains both texts;
+/// - either of them after `recorded`, for the releases that `additions::lock_recorded` locks.
 macro_rules! history {
     (
         $name:ident,
@@ -64,6 +65,21 @@ macro_rules! outcome {
         #[ignore = "requires git"]
         fn lock_passes_against_previous_release() {
             lock_each_against_git(RELEASES);
+        }
+    };
+    (recorded reads { $($version:literal: $stored:tt => $current:tt),+ $(,)? }) => {
+        #[test]
+        fn lock_passes_and_old_payloads_are_upcast() {
+            lock_recorded(RELEASES).unwrap_or_else(|error| panic!("{error}"));
+            let read = RELEASES.last().unwrap().read;
+            $(assert_eq!(read(&Envelope::new("history.changed", $version, json!($stored))).unwrap(), json!($current));)+
+        }
+    };
+    (recorded fails { $problem:ident, $text:literal }) => {
+        #[test]
+        fn lock_fails() {
+            let error = lock_recorded(RELEASES).unwrap_err();
+            assert!(error.problems.iter().any(|problem| problem.contains($problem) && problem.contains($text)), "{error}");
         }
     };
     (fails { $problem:ident, $text:literal }) => {
