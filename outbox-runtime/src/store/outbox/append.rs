@@ -28,19 +28,19 @@ use super::lanes::lane_hash;
 use crate::{
     db::{
         Dialect, StoreError, database_error,
-        dialect::{
-            json_list,
-            mysql::{BINARY, UUID},
-        },
+        dialect::mysql::{BINARY, UUID},
         mysql_number,
     },
     event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, with_tenant_prefix},
+    sort,
 };
 
 pub(super) const INSERT_SEQUENCE: &str =
     "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id)";
 /// The producer ID of a new sequence. An event takes its sequence's ID, which may be that of another outbox.
 pub(super) const OWN_ID: &str = "(SELECT producer_id FROM outbox_meta)";
+/// MySQL closes the connection if a statement exceeds `max_allowed_packet`, which is 16 MiB on MariaDB.
+const MAX_LIST_BYTES: usize = 1 << 20;
 
 /// An event that is ready to be stored.
 #[derive(Clone, Debug)]
@@ -395,7 +395,19 @@ async fn advance_sequences(
         return Ok(HashMap::from([(first.sequence_key(), last.cast_signed())]));
     }
 
-    let keys = json_list(events.iter().map(|event| json!([event.sequence_name, event.sequence_id()])));
+    // Each statement locks its rows in key order, and the statements must follow that order too.
+    let mut keys: Vec<_> = events.iter().map(NewEvent::sequence_key).collect();
+    sort::by_key(&mut keys, Clone::clone);
+    let lists = json_lists(keys.iter().map(|key| json!(key)));
+    let mut last = LastSequences::new();
+    for list in lists {
+        last.extend(advance_listed(tx, dialect, list).await?);
+    }
+    Ok(last)
+}
+
+/// Advances each sequence by the number of times that the JSON array `keys` lists it.
+async fn advance_listed(tx: &impl ConnectionTrait, dialect: Dialect, keys: Value) -> Result<LastSequences, DbErr> {
     let sql = if dialect == Dialect::MySql {
         let input = format!(
             "JSON_TABLE($1, '$[*]' COLUMNS (sequence_name varchar(64) {BINARY} PATH '$[0]',
@@ -470,7 +482,7 @@ async fn insert_log(
              FROM json_each($1)"
         )
     };
-    let rows = json_list(events.iter().zip(sequences).map(|(event, sequence)| {
+    let lists = json_lists(events.iter().zip(sequences).map(|(event, sequence)| {
         json!([
             event.event_id,
             event.aggregate_type,
@@ -485,7 +497,10 @@ async fn insert_log(
             event.sequence_id(),
         ])
     }));
-    tx.execute_raw(dialect.statement(sql, [rows])).await.map(drop)
+    for list in lists {
+        tx.execute_raw(dialect.statement(sql.as_str(), [list])).await?;
+    }
+    Ok(())
 }
 
 async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[NewEvent]) -> Result<(), DbErr> {
@@ -503,14 +518,33 @@ async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[N
              FROM json_each($1) ORDER BY key"
         )
     };
-    let rows = json_list(events.iter().map(|event| json!([event.event_id, event.lane_hash()])));
-    let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
+    let lists = json_lists(events.iter().map(|event| json!([event.event_id, event.lane_hash()])));
+    let mut inserted = 0;
+    for list in lists {
+        inserted += tx.execute_raw(dialect.statement(sql.as_str(), [list])).await?.rows_affected();
+    }
     if dialect == Dialect::MySql && inserted != events.len() as u64 {
         return Err(DbErr::Custom(
             "table `outbox_meta` is empty; restore it or, in a test, call `testing::reset`".into(),
         ));
     }
     Ok(())
+}
+
+/// Encodes rows as JSON arrays of up to [`MAX_LIST_BYTES`], one per statement. A larger row gets its own array.
+fn json_lists(rows: impl Iterator<Item = serde_json::Value>) -> Vec<Value> {
+    let mut lists: Vec<String> = Vec::new();
+    for row in rows {
+        let row = row.to_string();
+        match lists.last_mut() {
+            Some(list) if list.len() + row.len() + ",]".len() <= MAX_LIST_BYTES => {
+                list.push(',');
+                list.push_str(&row);
+            }
+            _ => lists.push(format!("[{row}")),
+        }
+    }
+    lists.into_iter().map(|list| Value::from(list + "]")).collect()
 }
 
 /// Encodes a timestamp inside a JSON parameter.
@@ -524,6 +558,17 @@ fn json_timestamp(dialect: Dialect, at: DateTime<Utc>) -> serde_json::Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lists_stay_within_the_limit_unless_one_row_exceeds_it() {
+        let row = |bytes: usize| json!("x".repeat(bytes));
+        let half = MAX_LIST_BYTES / 2;
+        let lists = json_lists([half - 4, half - 3, 1, MAX_LIST_BYTES, 1, 2].into_iter().map(row));
+        let full = json!([row(half - 4), row(half - 3)]);
+        assert_eq!(full.to_string().len(), MAX_LIST_BYTES);
+        let expected = [full, json!(["x"]), json!([row(MAX_LIST_BYTES)]), json!(["x", "xx"])];
+        assert_eq!(lists, expected.map(|list| Value::from(list.to_string())));
+    }
 
     #[test]
     fn json_has_the_spacing_of_postgres() {

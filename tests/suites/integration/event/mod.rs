@@ -7,4 +7,5 @@ mod malformed_input;
 mod read_back;
 mod redact;
 mod round_trip;
+mod size;
 mod upcasters;
