@@ -42,6 +42,8 @@ use proc_macro::TokenStream;
 /// - `retired`: the event can be decoded but no longer emitted.
 /// - `local`: only consumers of the database transport receive the event. A broker gets a marker for its sequence
 ///   number, without the payload or custom headers. Anyone who can read the log still sees both.
+/// - `max_bytes = N`: the largest payload that can be saved, in bytes of JSON. Defaults to 4 MiB. A stored event is
+///   delivered regardless of its size. Allow for the limits of your broker, and for MySQL's `max_allowed_packet`.
 /// - `formerly = "…"`: a former `type` under which stored events are still decoded. Can be repeated. It can also be
 ///   another producer's name for the event, so it may contain any characters except control characters.
 /// - `redact(field, …)`: the fields to mask in diagnostics.

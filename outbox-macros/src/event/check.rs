@@ -33,6 +33,8 @@ pub(super) struct EventDefinition {
     pub(super) clock_reads: Vec<(u16, String)>,
     pub(super) retired: bool,
     pub(super) local: bool,
+    /// The declared limit of the payload's size.
+    pub(super) max_bytes: Option<usize>,
     /// Former names of the event type.
     pub(super) formerly: Vec<LitStr>,
     pub(super) krate: TokenStream,
@@ -98,6 +100,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         clock_reads,
         retired: args.retired,
         local: args.local,
+        max_bytes: args.max_bytes.and_then(|max_bytes| check_max_bytes(&max_bytes, errors)),
         formerly: args.formerly,
         krate: args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream()),
         vis: input.vis,
@@ -264,6 +267,15 @@ fn check_since(since: &LitInt, latest: u16, changes: &[Change], errors: &Diagnos
         }
     }
     oldest
+}
+
+fn check_max_bytes(max_bytes: &LitInt, errors: &Diagnostics) -> Option<usize> {
+    // PostgreSQL cannot store a `jsonb` value of 256 MiB.
+    let bytes = max_bytes.base10_parse::<usize>().ok().filter(|bytes| (1..=250_000_000).contains(bytes));
+    if bytes.is_none() {
+        errors.push_spanned(max_bytes, "`max_bytes` must be an integer from 1 to 250000000");
+    }
+    bytes
 }
 
 fn check_version(version: &LitInt, errors: &Diagnostics) -> Option<u16> {

@@ -8,7 +8,7 @@ use crate::{
     keys::{self, Key, SingleValue, collect_items, field_name},
 };
 
-const KEYS: [&str; 8] = ["type", "version", "since", "retired", "formerly", "redact", "local", "crate"];
+const KEYS: [&str; 9] = ["type", "version", "since", "retired", "formerly", "redact", "local", "max_bytes", "crate"];
 const REDACT_EXAMPLE: &str = "redact(field)";
 
 /// The parsed arguments, before validation.
@@ -20,6 +20,7 @@ pub(super) struct Args {
     pub(super) since: Option<LitInt>,
     pub(super) retired: bool,
     pub(super) local: bool,
+    pub(super) max_bytes: Option<LitInt>,
     /// Former names of the event type.
     pub(super) formerly: Vec<LitStr>,
     pub(super) redact: Vec<Ident>,
@@ -42,6 +43,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
     let mut version = SingleValue::default();
     let mut retired = SingleValue::default();
     let mut local = SingleValue::default();
+    let mut max_bytes = SingleValue::default();
     let mut krate = SingleValue::default();
     let mut since = SingleValue::default();
     let mut redact = SingleValue::default();
@@ -54,6 +56,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
                 "since" => since.set(key, key.integer(input, "since = 2")?, errors),
                 "retired" => retired.set(key, key.flag(input)?, errors),
                 "local" => local.set(key, key.flag(input)?, errors),
+                "max_bytes" => max_bytes.set(key, key.integer(input, "max_bytes = 8_000_000")?, errors),
                 "formerly" => formerly.push(key.string(input, r#"formerly = "old.name""#)?),
                 "redact" => redact.set(
                     key,
@@ -71,6 +74,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
         since: since.into_inner(),
         retired: retired.into_inner().is_some(),
         local: local.into_inner().is_some(),
+        max_bytes: max_bytes.into_inner(),
         formerly,
         redact: redact.into_inner().unwrap_or_default(),
         krate: krate.into_inner(),

@@ -8,7 +8,7 @@ use schemars::{
 use super::{
     envelope::{COMPATIBLE_VERSION_HEADER, Envelope},
     error::DecodeError,
-    payload::Payload,
+    payload::{MAX_PAYLOAD_BYTES, Payload},
 };
 
 /// Metadata about an event type, registered by `#[derive(DomainEvent)]`.
@@ -46,6 +46,8 @@ pub struct EventDescriptor {
     pub retired: bool,
     /// Whether the event is withheld from brokers.
     pub local: bool,
+    /// The largest payload that can be saved, in bytes of JSON.
+    pub max_bytes: usize,
     /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
     pub redactions: &'static [Redaction],
     /// Returns the default of each redacted field in any version, if its type has one.
@@ -95,6 +97,7 @@ impl EventDescriptor {
         rust_path: "",
         retired: false,
         local: false,
+        max_bytes: MAX_PAYLOAD_BYTES,
         redactions: &[],
         defaults: Vec::new,
         shapes: &[],

@@ -72,7 +72,7 @@ pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
 pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, MISSED_HEADER, reply_to, with_tenant_prefix};
 pub(crate) use payload::PayloadInfo;
-pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
+pub use payload::{DomainEvent, EventOf, EventSet, MAX_PAYLOAD_BYTES, Payload, UpcastFrom};
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(crate) use reader::Reader;
 #[cfg(all(feature = "_database", feature = "testing"))]
@@ -95,9 +95,9 @@ pub use upcaster::UpcasterError;
 #[doc(hidden)]
 pub use upcaster::{ExternalFrom, ExternalFromJson};
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};
+pub(crate) use validate::{check_json_size, to_payload, to_validated_json};
 #[cfg(feature = "schema-lock")]
 pub(crate) use validate::{find_key, join_path};
-pub(crate) use validate::{to_payload, to_validated_json};
 
 /// Items used by the code that the derives generate.
 pub(crate) mod generated {

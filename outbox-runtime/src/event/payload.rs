@@ -9,6 +9,9 @@ use super::{
     upcaster::ExternalStep,
 };
 
+/// The default limit of a payload's size, in bytes of JSON (4 MiB). `#[event(max_bytes = …)]` sets another limit.
+pub const MAX_PAYLOAD_BYTES: usize = 4 << 20;
+
 /// Edits a payload, and keeps the path of the current change in the second argument.
 type Edit = fn(&mut serde_json::Value, &mut &'static str) -> Result<(), BoxError>;
 
@@ -44,6 +47,8 @@ pub trait Payload: Sized {
     const COMPATIBLE_VERSION: u16 = Self::VERSION;
     /// Whether the struct is marked `retired`, which `#[changed(from = …)]` requires.
     const RETIRED: bool = false;
+    /// The largest payload that can be saved, in bytes of JSON, as declared by `#[event(max_bytes = …)]`.
+    const MAX_BYTES: usize = MAX_PAYLOAD_BYTES;
     /// Gives the nested values of a payload of this version their current layout.
     #[doc(hidden)]
     const __EDIT: Option<Edit> = None;
@@ -110,6 +115,7 @@ impl<P: Payload> Payload for Box<P> {
     const FORMERLY: &'static [&'static str] = P::FORMERLY;
     const COMPATIBLE_VERSION: u16 = P::COMPATIBLE_VERSION;
     const RETIRED: bool = P::RETIRED;
+    const MAX_BYTES: usize = P::MAX_BYTES;
 
     fn load(raw: &Envelope) -> Result<Self, DecodeError> {
         P::load(raw).map(Self::new)

@@ -1,5 +1,7 @@
 //! Payload validation, which rejects values that cannot be stored before they reach the database.
 //!
+//! The size is checked first, because a `Value` can take a hundred times the memory of its text.
+//!
 //! `serde_json` writes NaN and infinities as `null` and keeps only the last of two equal keys, so a separate
 //! serialization pass detects them. All other checks run on the resulting JSON.
 //!
@@ -11,7 +13,7 @@ use std::{
     borrow::Cow,
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    fmt,
+    fmt, io,
 };
 
 use serde::ser::{self, Serialize};
@@ -49,6 +51,17 @@ pub enum PayloadError {
     TooDeep {
         /// The path of the first value that exceeds the limit.
         path: String,
+    },
+    /// The payload exceeds the limit of its event type, which defaults to
+    /// [`MAX_PAYLOAD_BYTES`](super::MAX_PAYLOAD_BYTES).
+    #[error(
+        "the payload exceeds {max_bytes} bytes of JSON; store the data elsewhere and put a reference in the event, or \
+         raise `max_bytes` in `#[event(…)]`"
+    )]
+    #[non_exhaustive]
+    TooLarge {
+        /// The limit.
+        max_bytes: usize,
     },
     /// Serialization failed, for example because of an unsupported map key or an integer that exceeds 64 bits. Change
     /// the field's type or its `Serialize` implementation.
@@ -106,6 +119,7 @@ impl PayloadError {
 
 /// The serialization passes over a payload. Only these are compiled for each event.
 trait AnyPayload {
+    fn write(&self, limit: &mut SizeLimit) -> serde_json::Result<()>;
     fn probe(&self, trace: &Trace) -> Result<(), ProbeError>;
     fn probe_with_path(&self, trace: &Trace, track: &mut Track) -> Result<(), ProbeError>;
     fn to_json(&self) -> serde_json::Result<Value>;
@@ -113,6 +127,10 @@ trait AnyPayload {
 }
 
 impl<T: Serialize> AnyPayload for T {
+    fn write(&self, limit: &mut SizeLimit) -> serde_json::Result<()> {
+        serde_json::to_writer(limit, self)
+    }
+
     fn probe(&self, trace: &Trace) -> Result<(), ProbeError> {
         self.serialize(Probe::new(trace))
     }
@@ -130,14 +148,42 @@ impl<T: Serialize> AnyPayload for T {
     }
 }
 
+/// A writer that discards its input, and fails once that exceeds the remaining bytes.
+struct SizeLimit(usize);
+
+impl io::Write for SizeLimit {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = self.0.checked_sub(bytes.len()).ok_or(io::ErrorKind::FileTooLarge)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Fails if the JSON text of `payload` exceeds `max_bytes`.
+pub(crate) fn check_json_size(payload: &Value, max_bytes: usize) -> Result<(), PayloadError> {
+    check_size(payload, max_bytes)
+}
+
+/// Stops serializing at the limit. Leaves other errors to [`serialize`], which finds their paths.
+fn check_size(payload: &dyn AnyPayload, max_bytes: usize) -> Result<(), PayloadError> {
+    match payload.write(&mut SizeLimit(max_bytes)) {
+        Err(error) if error.is_io() => Err(PayloadError::TooLarge { max_bytes }),
+        _ => Ok(()),
+    }
+}
+
 /// Serializes `payload` to JSON that every supported database can store and a consumer can parse.
 pub(crate) fn to_validated_json(payload: &Value) -> Result<Value, PayloadError> {
     serialize(payload, &Trace::default())
 }
 
-/// Serializes an event like [`to_validated_json`], and checks that its type can read the result. Keeps the contents of
-/// redacted fields out of errors.
+/// Serializes an event like [`to_validated_json`], and checks its size and that its type can read the result. Keeps the
+/// contents of redacted fields out of errors.
 pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadError> {
+    check_size(event, E::MAX_BYTES)?;
     round_trip(event, E::TYPE, E::VERSION, |raw| match E::load(raw) {
         Ok(decoded) => Ok(Box::new(decoded)),
         Err(error) => Err(error),

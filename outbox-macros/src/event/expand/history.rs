@@ -194,6 +194,7 @@ fn payload_impl(event: &EventDefinition, version: &Version) -> TokenStream {
     let edits = edits::payload_constants(event, version);
     let external_steps = external::steps_method(event, version);
     let retired = (event.retired && matches!(shape, Shape::Latest)).then(|| quote! { const RETIRED: bool = true; });
+    let max_bytes = event.max_bytes.map(|bytes| quote!(const MAX_BYTES: ::core::primitive::usize = #bytes;));
     quote! {
         #[automatically_derived]
         impl #krate::Payload for #ident {
@@ -202,6 +203,7 @@ fn payload_impl(event: &EventDefinition, version: &Version) -> TokenStream {
             const FORMERLY: &'static [&'static str] = &[#(#formerly),*];
             #compatible
             #retired
+            #max_bytes
             #edits
             #external_steps
             // Defers code generation to the crates that decode the event.

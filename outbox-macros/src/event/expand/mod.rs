@@ -71,6 +71,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
     let changes = edits::descriptor_fields(event);
     let defaults = redacted_defaults(event);
     let local = event.local.then(|| quote!(local: true,));
+    let max_bytes = event.max_bytes.map(|bytes| quote!(max_bytes: #bytes,));
     let optional_assertions = omissible_types.iter().map(|ty| {
         quote! {
             const _: fn() = || {
@@ -93,6 +94,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 rust_path: ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#ident)),
                 retired: #retired,
                 #local
+                #max_bytes
                 redactions: &[#(#redactions),*],
                 #defaults
                 #shapes

@@ -12,8 +12,8 @@ use crate::{
     admin::error::AdminError,
     db::{StoreError, check_not_nested},
     event::{
-        DecodeError, DomainEvent, Envelope, EventDescriptor, REDACTED, check_decodable, find_redaction_placeholder,
-        to_payload, to_validated_json,
+        DecodeError, DomainEvent, Envelope, EventDescriptor, MAX_PAYLOAD_BYTES, REDACTED, check_decodable,
+        check_json_size, find_redaction_placeholder, to_payload, to_validated_json,
     },
 };
 
@@ -161,19 +161,22 @@ impl Replacement {
     /// Accepts `payload` without checking that it deserializes.
     ///
     /// This is for tools that do not link the event type and validate the payload themselves, for example against a
-    /// locked schema.
+    /// locked schema. The limit for such a type is [`MAX_PAYLOAD_BYTES`].
     ///
     /// # Errors
     /// Returns [`AdminError::Invalid`] if `payload` was copied from redacted output, or [`AdminError::Payload`] if
     /// it cannot be stored.
     pub fn unchecked(event_type: &str, version: u16, payload: &Value) -> Result<Self, AdminError> {
+        let known = EventDescriptor::find(event_type);
+        let max_bytes = known.map_or(MAX_PAYLOAD_BYTES, |known| known.max_bytes);
+        check_json_size(payload, max_bytes).map_err(AdminError::Payload)?;
         if let Some(field) = find_redaction_placeholder(event_type, version, payload) {
             return Err(AdminError::Invalid(format!(
                 "replacement field `{field}` contains the placeholder `{REDACTED}`; provide the actual value"
             )));
         }
         let payload = to_validated_json(payload).map_err(AdminError::Payload)?;
-        let formerly = EventDescriptor::find(event_type).map(|known| known.formerly).unwrap_or_default();
+        let formerly = known.map(|known| known.formerly).unwrap_or_default();
         Ok(Self { event_type: event_type.to_owned(), formerly, version, payload })
     }
 
