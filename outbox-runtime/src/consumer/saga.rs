@@ -106,7 +106,7 @@ impl AnySaga for Saga {
         Saga::readers(self)
     }
 
-    #[cfg(feature = "testing")]
+    #[cfg(feature = "schema-lock")]
     fn emitted_structs(&self) -> &[&'static str] {
         Saga::emitted_structs(self)
     }

@@ -62,7 +62,7 @@ impl Saga {
             external_steps: Vec::new(),
             #[cfg(feature = "testing")]
             readers: Vec::new(),
-            #[cfg(feature = "testing")]
+            #[cfg(feature = "schema-lock")]
             emitted_structs: Vec::new(),
         };
         S::external_steps(&mut definition.external_steps);
@@ -97,7 +97,7 @@ impl Saga {
         &self.0.readers
     }
 
-    #[cfg(feature = "testing")]
+    #[cfg(feature = "schema-lock")]
     pub(crate) fn emitted_structs(&self) -> &[&'static str] {
         &self.0.emitted_structs
     }
@@ -200,7 +200,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
-        #[cfg(feature = "testing")]
+        #[cfg(feature = "schema-lock")]
         self.definition.emitted_structs.push(std::any::type_name::<C>());
         self.add_step(name, Work::Send(action(timeout, command)));
         self
@@ -250,7 +250,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         mut self,
         event: impl Fn(E, UnusedReason) -> U + Send + Sync + 'static,
     ) -> Self {
-        #[cfg(feature = "testing")]
+        #[cfg(feature = "schema-lock")]
         self.definition.emitted_structs.push(std::any::type_name::<U>());
         let emit: UnusedFn = Box::new(move |unused, reason| message(&event(load_event(unused)?, reason)));
         self.definition.unused_rules.push(UnusedRule { event_type: E::TYPE, emit: Some((U::TYPE, emit)) });
@@ -308,7 +308,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
-        #[cfg(feature = "testing")]
+        #[cfg(feature = "schema-lock")]
         self.definition.emitted_structs.push(std::any::type_name::<C>());
         self.set_undo(Undo::Compensate(action(timeout, command)));
         self
@@ -369,7 +369,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Sets the event that is emitted when all steps have succeeded. By default there is none.
     pub fn on_completed<E: DomainEvent>(mut self, event: impl Fn(&S) -> E + Send + Sync + 'static) -> Self {
-        #[cfg(feature = "testing")]
+        #[cfg(feature = "schema-lock")]
         self.definition.emitted_structs.push(std::any::type_name::<E>());
         self.definition.on_completed = Some(Box::new(move |state| message(&event(&load_state(state)?))));
         self
@@ -377,7 +377,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Sets the event that is emitted when all compensations have succeeded. By default there is none.
     pub fn on_compensated<E: DomainEvent>(mut self, event: impl Fn(&S, &Cause) -> E + Send + Sync + 'static) -> Self {
-        #[cfg(feature = "testing")]
+        #[cfg(feature = "schema-lock")]
         self.definition.emitted_structs.push(std::any::type_name::<E>());
         self.definition.on_compensated =
             Some(Box::new(move |state, cause| message(&event(&load_state(state)?, cause))));

@@ -166,7 +166,7 @@ pub(super) struct Definition {
     #[cfg(feature = "testing")]
     pub(super) readers: Vec<crate::event::Reader>,
     /// The Rust names of the commands and other emitted events.
-    #[cfg(feature = "testing")]
+    #[cfg(feature = "schema-lock")]
     pub(super) emitted_structs: Vec<&'static str>,
 }
 

@@ -22,7 +22,8 @@
 //!
 //! - a stored name disappears, or changes its kind,
 //! - a handler disappears without `drop_event_type`,
-//! - a new consumer of an already locked event type has no start, or
+//! - a new consumer of an already locked event type has no start,
+//! - a new consumer starts from now, although it handles a new event type that this program emits, or
 //! - a projection gains a table, a column or an already locked type without a higher version, or lowers its version.
 //!
 //! The first run only records the readers. The lock cannot detect an edited handler.

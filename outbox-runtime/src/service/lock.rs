@@ -6,6 +6,7 @@ use super::handle::ServiceBuilder;
 use crate::{
     consumer::{ConsumerBuilder, base::config::KindConfig},
     schema::{DeclaredReader, ReaderKind, ReaderShape, Readers},
+    transport::StartFrom,
 };
 
 impl From<&ServiceBuilder> for Readers {
@@ -33,6 +34,8 @@ fn describe(reader: &ConsumerBuilder) -> DeclaredReader {
         shape: ReaderShape { kind, version, handles: event_types.into_iter().map(str::to_owned).collect(), tables },
         dropped_types: config.dropped_types.clone(),
         has_start: config.start_from().is_some(),
+        starts_now: kind == ReaderKind::Consumer && config.start_from() == Some(StartFrom::Now),
+        saga_events: config.sagas().iter().flat_map(|saga| saga.emitted_structs()).copied().collect(),
         allows_log_expiry: config.is_projection() && !config.keeps_log(),
         refusal: reader.missing_erasure_choice(),
     }

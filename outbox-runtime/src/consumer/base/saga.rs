@@ -34,7 +34,7 @@ pub(crate) trait AnySaga: Debug + Send + Sync {
     #[cfg(feature = "testing")]
     fn readers(&self) -> &[Reader];
 
-    #[cfg(feature = "testing")]
+    #[cfg(feature = "schema-lock")]
     fn emitted_structs(&self) -> &[&'static str];
 
     /// Returns the runner for one instance of `consumer`, which has the given options.

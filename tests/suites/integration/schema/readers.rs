@@ -1,22 +1,25 @@
 //! Changes to consumers, projections and indexes between two releases.
 #![allow(dead_code, reason = "the lock reads the fields")]
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use anyhow::Result;
 use outbox_runtime::{
     Envelope, ServiceBuilder,
     consumer::{ExternalIndex, IndexWrite},
     prelude::*,
+    saga::Saga,
     schema::SchemaLock,
 };
+use outbox_test_support::fixtures::tally::Opened;
 use sea_orm::DatabaseConnection;
 
 use super::{LockDir, assert_contains, git_baseline::git, single_problem, values::revision};
 
-revision!(sold: #[event(type = "read.sold", version = 1)] { cents: u8 });
-revision!(paid: #[event(type = "read.paid", version = 1)] { cents: u8 });
-revision!(added: #[event(type = "read.added", version = 1)] { cents: u8 });
+revision!(sold: #[event(type = "read.sold", version = 1)] { pub cents: u8 });
+revision!(paid: #[event(type = "read.paid", version = 1)] { pub cents: u8 });
+revision!(added: #[event(type = "read.added", version = 1)] { pub cents: u8 });
+revision!(stocking: #[event(type = "read.stocking", version = 1)] { pub cents: u8 });
 revision!(closed: #[event(type = "read.closed", version = 1, redact(farewell))] { farewell: String });
 revision!(bought: #[event(type = "read.bought", version = 1, formerly = "read.sold")] { cents: u8 });
 
@@ -121,8 +124,9 @@ fn released(service: &ServiceBuilder) -> LockDir {
 
 /// Makes the lock predate an event type. The modules that `within` excludes count as dependencies.
 fn forget(locks: &LockDir, event_type: &str) {
-    let crate_name = module_path!().split("::").next().unwrap();
-    locks.replace("readers/dependencies.txt", &format!("{crate_name} {event_type}\n"), "");
+    let text = locks.read("readers/dependencies.txt");
+    let line = text.lines().find(|line| line.ends_with(&format!(" {event_type}"))).unwrap();
+    locks.replace("readers/dependencies.txt", &format!("{line}\n"), "");
 }
 
 fn merged(service: &ServiceBuilder) -> LockDir {
@@ -212,6 +216,73 @@ fn new_consumer_of_a_locked_type_needs_a_start() {
     let audit = empty().consumer("audit", |consumer| consumer.on(handle::<Envelope>));
     assert_contains(&problem(lock(&locks, &audit)), "new consumer `audit` has no start");
     add(lock(&locks, &consumer("billing", |consumer| consumer.start_from(StartFrom::Now))));
+}
+
+/// Returns a service with a consumer of a type that an aggregate of this program emits.
+fn welcome(start: StartFrom) -> ServiceBuilder {
+    empty().consumer("welcome", |consumer| consumer.start_from(start).on(handle::<Opened>))
+}
+
+fn released_before(event_type: &str) -> LockDir {
+    let locks = released(&empty());
+    forget(&locks, event_type);
+    locks
+}
+
+#[test]
+fn consumer_of_a_newly_emitted_type_cannot_start_from_now() {
+    let locks = released_before(Opened::TYPE);
+    let text = problem(lock(&locks, &welcome(StartFrom::Now)));
+    assert_contains(&text, "new consumer `welcome` starts from now, so it would miss the first events of the new type");
+    assert_contains(&text, "help: use `.start_from(StartFrom::Beginning)`\n");
+
+    let mixed = consumer("welcome", |consumer| consumer.start_from(StartFrom::Now).on(handle::<Opened>));
+    assert_contains(&problem(lock(&locks, &mixed)), "to skip the earlier events of `read.sold`, use `StartFrom::At`");
+    add(lock(&locks, &welcome(StartFrom::Beginning)));
+}
+
+#[test]
+fn optional_consumer_of_a_newly_emitted_type_is_accepted_once() {
+    let locks = released_before(Opened::TYPE);
+    let lock = lock(&locks, &welcome(StartFrom::Now));
+    assert_contains(&problem(lock.clone()), "`OUTBOX_LOCK_ACCEPT=reader:welcome cargo test`");
+    add(lock.clone().accept("reader:welcome"));
+    lock.check().unwrap();
+}
+
+#[test]
+fn start_from_now_passes_for_a_first_lock_an_old_type_or_another_programs_type() {
+    released(&welcome(StartFrom::Now));
+    add(lock(&released(&empty()), &welcome(StartFrom::Now)));
+    let mail = empty().consumer("mail", |consumer| consumer.start_from(StartFrom::Now).on(handle::<added::Event>));
+    add(lock(&released_before("read.added"), &mail));
+}
+
+#[test]
+fn new_command_of_a_saga_counts_as_emitted() {
+    let saga = Saga::builder("restock")
+        .starts_on(|sold: sold::Event| (sold.cents, stocking::Event { cents: sold.cents }))
+        .step("add", Duration::from_hours(1), |state| added::Event { cents: state.cents })
+        .done_on(|paid: &paid::Event| paid.cents)
+        .irreversible()
+        .build()
+        .unwrap();
+    let service = empty()
+        .consumer("restock", |consumer| consumer.start_from(StartFrom::Now).saga(saga))
+        .consumer("shelf", |consumer| consumer.start_from(StartFrom::Now).on(handle::<added::Event>));
+    let text = problem(lock(&released_before("read.added"), &service));
+    assert_contains(&text, "new consumer `shelf` starts from now");
+}
+
+#[test]
+#[ignore = "requires git"]
+fn type_that_was_locked_on_the_same_branch_is_new_to_the_baseline() {
+    let locks = released_before(Opened::TYPE);
+    commit(&locks);
+    add(lock(&locks, &empty()));
+    let lock = lock(&locks, &welcome(StartFrom::Now));
+    add(lock.clone());
+    assert_contains(&problem(lock.against("main")), "compared with `main`, new consumer `welcome` starts from now");
 }
 
 #[test]

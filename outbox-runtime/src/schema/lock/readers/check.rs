@@ -13,9 +13,10 @@ use super::{
     rules::{Change, acceptance},
 };
 use crate::{
-    event::EventDescriptor,
+    event::{EventDescriptor, emitted_structs},
     schema::lock::{
         baseline::Baseline,
+        declared::type_names,
         error::{conflict_problem, file_problem},
         event_type::Findings,
         file::{READERS, escape, list_json_files, read_text, write_text},
@@ -46,12 +47,14 @@ struct Release {
     readers: BTreeMap<String, LockedReader>,
     /// The event types that may have stored events. Empty if it has never locked a service, so that no rule fails.
     old_types: BTreeSet<String>,
+    /// The other event types that this program emits. Also empty if it has never locked a service.
+    new_types: BTreeSet<&'static str>,
 }
 
 impl Release {
     fn problems(&self, name: &str, new: Option<&DeclaredReader>) -> Vec<String> {
         let old = self.readers.get(name).filter(|old| !old.is_removed).map(|old| &old.shape);
-        Change { name, old, new, old_types: &self.old_types }.problems()
+        Change { name, old, new, old_types: &self.old_types, new_types: &self.new_types }.problems()
     }
 
     fn accepted(&self, name: &str) -> u32 {
@@ -167,13 +170,25 @@ impl ReaderCheck<'_> {
         dependencies: Option<&str>,
     ) -> Release {
         if readers.is_empty() && dependencies.is_none() {
-            return Release { readers, old_types: BTreeSet::new() };
+            return Release { readers, old_types: BTreeSet::new(), new_types: BTreeSet::new() };
         }
         let lines = parse_lines(dependencies.unwrap_or_default());
         let (crates, types): (BTreeSet<_>, Vec<_>) = lines.iter().filter_map(|line| line.split_once(' ')).unzip();
         let unlisted = self.dependencies.iter().filter(|event| !crates.contains(crate_name(event)));
         let foreign = types.into_iter().chain(unlisted.map(|event| event.event_type)).map(str::to_owned);
-        Release { readers, old_types: foreign.chain(own_types).collect() }
+        let old_types: BTreeSet<_> = foreign.chain(own_types).collect();
+        let new_events = self.emitted_events().filter(|event| !type_names(event).any(|name| old_types.contains(name)));
+        let new_types = new_events.map(|event| event.event_type).collect();
+        Release { readers, old_types, new_types }
+    }
+
+    /// Returns the events of the linked aggregates, and those that the services' sagas emit.
+    fn emitted_events(&self) -> impl Iterator<Item = &'static EventDescriptor> {
+        let mut structs: BTreeSet<_> = emitted_structs().map(|(_, type_name)| type_name).collect();
+        for reader in self.services.iter().flat_map(|service| &service.0) {
+            structs.extend(reader.saga_events.iter().copied());
+        }
+        EventDescriptor::all().filter(move |event| event.type_names.last().is_some_and(|name| structs.contains(name())))
     }
 
     /// Returns the next contents of a reader's file, or the problems that prevent the change.

@@ -19,6 +19,10 @@ pub(crate) struct DeclaredReader {
     pub(crate) shape: ReaderShape,
     pub(crate) dropped_types: BTreeSet<String>,
     pub(crate) has_start: bool,
+    /// Whether it is a consumer that skips the events from before its first run.
+    pub(crate) starts_now: bool,
+    /// The Rust names of the structs that its sagas emit.
+    pub(crate) saga_events: Vec<&'static str>,
     pub(crate) allows_log_expiry: bool,
     /// A problem at which its startup would fail, whatever the lock files contain.
     pub(crate) refusal: Option<String>,

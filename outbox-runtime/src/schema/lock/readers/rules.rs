@@ -20,6 +20,8 @@ pub(super) struct Change<'a> {
     pub(super) new: Option<&'a DeclaredReader>,
     /// The event types that may have stored events.
     pub(super) old_types: &'a BTreeSet<String>,
+    /// The event types that this program emits for the first time.
+    pub(super) new_types: &'a BTreeSet<&'static str>,
 }
 
 impl Change<'_> {
@@ -28,7 +30,7 @@ impl Change<'_> {
         let (old, new) = match (self.old, self.new) {
             (None, None) => return Vec::new(),
             (Some(old), None) => return vec![self.removal(old.kind)],
-            (None, Some(new)) => return Vec::from_iter(self.check_start(new)),
+            (None, Some(new)) => return Vec::from_iter(self.check_start(new).or_else(|| self.check_late_start(new))),
             (Some(old), Some(new)) => (old, new),
         };
         if old.kind != new.shape.kind {
@@ -83,6 +85,28 @@ impl Change<'_> {
              handlers and effects for all of them; a renamed consumer needs `stored_as` instead\n\
              help: if it is already deployed, or gets its start from settings or an operator, run {}",
             self.name,
+            self.command()
+        ))
+    }
+
+    /// Reports a consumer that skips the events which a producer of the same release stores before its first run.
+    fn check_late_start(&self, new: &DeclaredReader) -> Option<String> {
+        let handles = &new.shape.handles;
+        let event_type =
+            handles.iter().find(|name| self.new_types.contains(name.as_str())).filter(|_| new.starts_now)?;
+        let alternative = handles.iter().find(|name| self.is_old(name)).map(|old_type| {
+            format!(
+                "; to skip the earlier events of `{old_type}`, use `StartFrom::At` with a time shortly before the \
+                 deployment instead"
+            )
+        });
+        Some(format!(
+            "new consumer `{}` starts from now, so it would miss the first events of the new type `{event_type}` if \
+             their producer starts before it\n\
+             help: use `.start_from(StartFrom::Beginning)`{}\n\
+             help: if the consumer is optional, and must skip the events from before it is enabled, run {}",
+            self.name,
+            alternative.unwrap_or_default(),
             self.command()
         ))
     }
