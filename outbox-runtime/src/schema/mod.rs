@@ -23,10 +23,13 @@
 //! - a stored name disappears, or changes its kind,
 //! - a handler disappears without `drop_event_type`,
 //! - a new consumer of an already locked event type has no start,
-//! - a new consumer starts from now, although it handles a new event type that this program emits, or
-//! - a projection gains a table, a column or an already locked type without a higher version, or lowers its version.
+//! - a new consumer starts from now, although it handles a new event type that this program emits,
+//! - a projection gains a table, a column or an already locked type without a higher version, or lowers its version, or
+//! - a projection raises its version, but has an option that prevents a rebuild in one transaction, and does not allow
+//!   an incomplete one.
 //!
-//! The first run only records the readers. The lock cannot detect an edited handler.
+//! The first run only records the readers. The lock cannot detect an edited handler, or a new column in a table that is
+//! declared without its entity.
 //!
 //! ```no_run
 //! # mod my_service {}

@@ -37,6 +37,9 @@ fn describe(reader: &ConsumerBuilder) -> DeclaredReader {
         starts_now: kind == ReaderKind::Consumer && config.start_from() == Some(StartFrom::Now),
         saga_events: config.sagas().iter().flat_map(|saga| saga.emitted_structs()).copied().collect(),
         allows_log_expiry: config.is_projection() && !config.keeps_log(),
+        rebuild_obstacle: config
+            .atomic_obstacle()
+            .filter(|_| config.is_projection() && !config.allows_incomplete_rebuild()),
         refusal: reader.missing_erasure_choice(),
     }
 }

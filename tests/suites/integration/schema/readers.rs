@@ -329,6 +329,42 @@ fn projection_that_gains_something_needs_a_higher_version() {
 }
 
 #[test]
+fn higher_version_needs_an_atomic_rebuild_or_permission() {
+    type Configure = fn(ProjectionBuilder) -> ProjectionBuilder;
+    let options: [(Configure, &str); 6] = [
+        (|totals| totals.batch_size(1), "a `batch_size`"),
+        (|totals| totals.batch_key(|_| None), "a `batch_key`"),
+        (|totals| totals.rate_limit(10), "a rate limit"),
+        (ProjectionBuilder::unmanaged_tables, "unmanaged tables"),
+        (|totals| totals.reset(async |_: &Tx| Ok(())), "its own `reset`"),
+        (|totals| ProjectionBuilder::from(totals.order_by_aggregate()), "`order_by_aggregate`"),
+    ];
+    for (configure, option) in options {
+        let locks = released(&totals(configure));
+        let raised = totals(|totals| configure(totals).version(2));
+        let text = problem(lock(&locks, &raised));
+        assert_contains(&text, "projection `totals` was raised to version 2, but cannot be rebuilt in one transaction");
+        assert_contains(&text, &format!("because it has {option}"));
+        assert_contains(&text, "a new name and new tables");
+        assert_contains(&text, "add `.allow_incomplete_rebuild()`");
+        add(lock(&locks, &totals(|totals| configure(totals).version(2).allow_incomplete_rebuild())));
+        // An unchanged version needs no rebuild, and neither does a new projection.
+        lock(&locks, &raised).check().unwrap();
+        add(lock(&released(&empty()), &raised));
+    }
+}
+
+#[test]
+fn higher_version_is_suggested_together_with_its_permission() {
+    let locks = released(&totals(|totals| totals.batch_size(1).entity(narrow::Entity)));
+    let changed = |totals: ProjectionBuilder| totals.batch_size(1).entity(wide::Entity);
+    let text = problem(lock(&locks, &totals(changed)));
+    assert_contains(&text, "a new name and new tables");
+    assert_contains(&text, "set `.version(2).allow_incomplete_rebuild()`");
+    add(lock(&locks, &totals(|totals| changed(totals).version(2).allow_incomplete_rebuild())));
+}
+
+#[test]
 fn projection_can_gain_a_new_type_or_an_entity_for_its_table() {
     let locks = released(&totals(|totals| totals.table("totals")));
     forget(&locks, "read.added");

@@ -24,6 +24,8 @@ pub(crate) struct DeclaredReader {
     /// The Rust names of the structs that its sagas emit.
     pub(crate) saga_events: Vec<&'static str>,
     pub(crate) allows_log_expiry: bool,
+    /// The option that prevents an atomic rebuild of a projection which does not allow an incomplete one.
+    pub(crate) rebuild_obstacle: Option<&'static str>,
     /// A problem at which its startup would fail, whatever the lock files contain.
     pub(crate) refusal: Option<String>,
 }

@@ -8,6 +8,8 @@ use crate::{
     schema::lock::file::escape,
 };
 
+const REPLACE: &str = "replace it with a projection that has a new name and new tables";
+
 /// Returns the item of `OUTBOX_LOCK_ACCEPT` for a reader.
 pub(super) fn acceptance(name: &str) -> String {
     format!("reader:{}", escape(name))
@@ -143,14 +145,28 @@ impl Change<'_> {
                  help: if you request that rebuild yourself, run {command}"
             ));
         }
+        if version > locked {
+            let obstacle = new.rebuild_obstacle?;
+            return Some(format!(
+                "projection `{name}` was raised to version {version}, but cannot be rebuilt in one transaction because \
+                 {obstacle}, so it would fail to start\n\
+                 help: {REPLACE}\n\
+                 help: if queries may see incomplete tables during the rebuild, add `.allow_incomplete_rebuild()`\n\
+                 help: if no database has a lower version, run {command}"
+            ));
+        }
         let gains = self.gains(old, &new.shape);
-        if version > locked || gains.is_empty() {
+        if gains.is_empty() {
             return None;
         }
         let help = if new.allows_log_expiry {
-            "with `allow_log_expiry`, a rebuild would lose the data of expired events; replace it with a projection \
-             that has a new name and new tables"
-                .to_owned()
+            format!("with `allow_log_expiry`, a rebuild would lose the data of expired events; {REPLACE}")
+        } else if let Some(obstacle) = new.rebuild_obstacle {
+            format!(
+                "it cannot be rebuilt in one transaction because {obstacle}; {REPLACE}\n\
+                 help: if queries may see incomplete tables during the rebuild, set \
+                 `.version({next}).allow_incomplete_rebuild()`"
+            )
         } else {
             format!("set `.version({next})` to rebuild its tables")
         };
