@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::handle::ServiceBuilder;
 use crate::{
-    consumer::{ConsumerBuilder, base::config::KindConfig},
+    consumer::{
+        ConsumerBuilder,
+        base::config::{Config, KindConfig},
+    },
     schema::{DeclaredReader, ReaderKind, ReaderShape, Readers},
     transport::StartFrom,
 };
@@ -29,12 +32,15 @@ fn describe(reader: &ConsumerBuilder) -> DeclaredReader {
         }
         KindConfig::Index { revision } => (ReaderKind::Index, Some(*revision)),
     };
+    let starts_now = kind == ReaderKind::Consumer && config.start_from() == Some(StartFrom::Now);
+    let missable_types =
+        event_types.iter().copied().filter(|name| starts_now && !only_continues_sagas(config, name)).collect();
     DeclaredReader {
         stored_name: reader.first_name().to_owned(),
         shape: ReaderShape { kind, version, handles: event_types.into_iter().map(str::to_owned).collect(), tables },
         dropped_types: config.dropped_types.clone(),
         has_start: config.start_from().is_some(),
-        starts_now: kind == ReaderKind::Consumer && config.start_from() == Some(StartFrom::Now),
+        missable_types,
         saga_events: config.sagas().iter().flat_map(|saga| saga.emitted_structs()).copied().collect(),
         allows_log_expiry: config.is_projection() && !config.keeps_log(),
         rebuild_obstacle: config
@@ -42,4 +48,11 @@ fn describe(reader: &ConsumerBuilder) -> DeclaredReader {
             .filter(|_| config.is_projection() && !config.allows_incomplete_rebuild()),
         refusal: reader.missing_erasure_choice(),
     }
+}
+
+/// Returns whether sagas read the type but do not start on it, so that its events matter only after a saga's start.
+fn only_continues_sagas(config: &Config, event_type: &'static str) -> bool {
+    let sagas = config.sagas();
+    sagas.iter().any(|saga| saga.event_types().contains(&event_type))
+        && !sagas.iter().flat_map(|saga| saga.start_types()).any(|name| name == event_type)
 }

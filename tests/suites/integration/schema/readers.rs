@@ -237,7 +237,9 @@ fn consumer_of_a_newly_emitted_type_cannot_start_from_now() {
     assert_contains(&text, "help: use `.start_from(StartFrom::Beginning)`\n");
 
     let mixed = consumer("welcome", |consumer| consumer.start_from(StartFrom::Now).on(handle::<Opened>));
-    assert_contains(&problem(lock(&locks, &mixed)), "to skip the earlier events of `read.sold`, use `StartFrom::At`");
+    let text = problem(lock(&locks, &mixed));
+    assert_contains(&text, "help: use `StartFrom::At` with a time shortly before the deployment");
+    assert_contains(&text, "effects for all earlier events of `read.sold`");
     add(lock(&locks, &welcome(StartFrom::Beginning)));
 }
 
@@ -258,17 +260,29 @@ fn start_from_now_passes_for_a_first_lock_an_old_type_or_another_programs_type()
     add(lock(&released_before("read.added"), &mail));
 }
 
-#[test]
-fn new_command_of_a_saga_counts_as_emitted() {
-    let saga = Saga::builder("restock")
-        .starts_on(|sold: sold::Event| (sold.cents, stocking::Event { cents: sold.cents }))
+/// Returns a service with a saga that starts on `Start`, sends `read.added` and waits for `Reply`.
+fn restock<Start: Payload + 'static, Reply: Payload + 'static>() -> ServiceBuilder {
+    let saga = Saga::builder::<stocking::Event, u8>("restock")
+        .starts_on(|_: Start| (1, stocking::Event { cents: 1 }))
         .step("add", Duration::from_hours(1), |state| added::Event { cents: state.cents })
-        .done_on(|paid: &paid::Event| paid.cents)
+        .done_on(|_: &Reply| 1)
         .irreversible()
         .build()
         .unwrap();
-    let service = empty()
-        .consumer("restock", |consumer| consumer.start_from(StartFrom::Now).saga(saga))
+    empty().consumer("restock", |consumer| consumer.start_from(StartFrom::Now).saga(saga))
+}
+
+#[test]
+fn saga_that_starts_from_now_can_have_a_new_reply_but_no_new_start_event() {
+    let locks = released_before(Opened::TYPE);
+    let text = problem(lock(&locks, &restock::<Opened, paid::Event>()));
+    assert_contains(&text, "new consumer `restock` starts from now");
+    add(lock(&locks, &restock::<sold::Event, Opened>()));
+}
+
+#[test]
+fn new_command_of_a_saga_counts_as_emitted() {
+    let service = restock::<sold::Event, paid::Event>()
         .consumer("shelf", |consumer| consumer.start_from(StartFrom::Now).on(handle::<added::Event>));
     let text = problem(lock(&released_before("read.added"), &service));
     assert_contains(&text, "new consumer `shelf` starts from now");

@@ -19,8 +19,8 @@ pub(crate) struct DeclaredReader {
     pub(crate) shape: ReaderShape,
     pub(crate) dropped_types: BTreeSet<String>,
     pub(crate) has_start: bool,
-    /// Whether it is a consumer that skips the events from before its first run.
-    pub(crate) starts_now: bool,
+    /// The types whose events it could miss because it is a consumer that starts from now.
+    pub(crate) missable_types: BTreeSet<&'static str>,
     /// The Rust names of the structs that its sagas emit.
     pub(crate) saga_events: Vec<&'static str>,
     pub(crate) allows_log_expiry: bool,

@@ -93,22 +93,20 @@ impl Change<'_> {
 
     /// Reports a consumer that skips the events which a producer of the same release stores before its first run.
     fn check_late_start(&self, new: &DeclaredReader) -> Option<String> {
-        let handles = &new.shape.handles;
-        let event_type =
-            handles.iter().find(|name| self.new_types.contains(name.as_str())).filter(|_| new.starts_now)?;
-        let alternative = handles.iter().find(|name| self.is_old(name)).map(|old_type| {
-            format!(
-                "; to skip the earlier events of `{old_type}`, use `StartFrom::At` with a time shortly before the \
-                 deployment instead"
-            )
-        });
+        let event_type = new.missable_types.intersection(self.new_types).next()?;
+        let help = match new.shape.handles.iter().find(|name| self.is_old(name)) {
+            None => "use `.start_from(StartFrom::Beginning)`".to_owned(),
+            Some(old_type) => format!(
+                "use `StartFrom::At` with a time shortly before the deployment, or `StartFrom::Beginning` to also run \
+                 its handlers and effects for all earlier events of `{old_type}`"
+            ),
+        };
         Some(format!(
             "new consumer `{}` starts from now, so it would miss the first events of the new type `{event_type}` if \
              their producer starts before it\n\
-             help: use `.start_from(StartFrom::Beginning)`{}\n\
+             help: {help}\n\
              help: if the consumer is optional, and must skip the events from before it is enabled, run {}",
             self.name,
-            alternative.unwrap_or_default(),
             self.command()
         ))
     }
