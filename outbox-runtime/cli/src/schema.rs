@@ -24,7 +24,7 @@ pub(super) enum LockCommand {
         #[arg(long, value_name = "REVISION")]
         against: Option<String>,
     },
-    /// Lock new schema versions and optional fields, and update descriptions and redaction rules
+    /// Lock new schema versions, and update descriptions and redaction rules
     #[command(after_help = example("schema add --schemas schemas"))]
     Add {
         #[command(flatten)]

@@ -243,13 +243,12 @@ async fn keywords_of_the_lock_are_not_exported() {
 #[tokio::test]
 async fn added_field_is_optional_and_dropped_version_is_omitted() {
     let locks = LockDir::new();
-    locks.add("claim_base");
-    locks.add("claim_widened");
+    fs::write(locks.path().join("shipped.json"), include_str!("additions.json")).unwrap();
     write_first_version(&locks, "sold", &json!({ "type": "object", "x-dropped": true }));
     let document = export(&locks).await;
     let schemas = &document["components"]["schemas"];
-    assert!(schemas["locked.claimed.v1"]["properties"]["till"].is_object());
-    assert_eq!(schemas["locked.claimed.v1"]["required"], json!(["grams", "size"]));
+    assert!(schemas["shipped.v1"]["properties"]["tracking_code"].is_object());
+    assert_eq!(schemas["shipped.v1"]["required"], json!(["carrier"]));
     assert_eq!(schemas.get("sold.v1"), None);
 }
 
