@@ -410,8 +410,8 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// that is shorter. It does so at once if they had all stopped cleanly before it started. It clears nothing if the
     /// projection is paused, or if the logs lack events that it needs.
     ///
-    /// From its start, a higher version logs the obstacles to its rebuild, and `outbox doctor` reports them. A failure
-    /// of a handler or of your own [`reset`](Self::reset) shows only when that runs.
+    /// While it stands by, a higher version logs the obstacles to its rebuild, and `outbox doctor` reports them. A
+    /// failure of a handler or of your own [`reset`](Self::reset) shows only when that runs.
     ///
     /// After a rollback, the tables are stale until you deploy their version or
     /// [request a rebuild](crate::admin::Rebuild).
@@ -440,6 +440,9 @@ impl<K: HasTables> ConsumerBuilder<K> {
     ///   at most 32 MiB.
     ///
     /// The alternative is a new projection, with another name and new tables.
+    ///
+    /// The option also lets a higher version start although no rebuild is possible, for example because events have
+    /// expired. **The tables are then stale from the end of the lower version until an operator intervenes.**
     pub fn allow_incomplete_rebuild(mut self) -> Self {
         self.config.edit_projection(|options| options.allows_incomplete_rebuild = true);
         self

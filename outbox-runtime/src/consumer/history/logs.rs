@@ -72,6 +72,13 @@ impl Logs {
         Ok(Self { all: logs, feed: transport.cloned(), starts_empty })
     }
 
+    /// Like [`open`](Self::open), for a projection that has only declared tables and the log of the database transport.
+    pub(crate) async fn of_feed(db: &DatabaseConnection) -> Result<Self, StoreError> {
+        let mut all = BTreeMap::new();
+        all.insert(producer::id(db).await?, db.clone());
+        Ok(Self { all, feed: Some(db.clone()), starts_empty: true })
+    }
+
     pub(crate) fn feed(&self) -> Option<&DatabaseConnection> {
         self.feed.as_ref()
     }

@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbBackend};
 use uuid::Uuid;
 
-use super::beginning::restart;
+use super::{beginning::restart, preflight};
 use crate::{
     consumer::{
         base::{
@@ -55,7 +55,7 @@ const MAX_SQLITE_EVENTS: u64 = 5_000;
 const MAX_EVENTS: u64 = 50_000;
 const MAX_MEBIBYTES: u64 = 32;
 /// Multiplies the limits for a version that has started within them. The log grows during its rollout, and a refusal
-/// would then leave the tables stale.
+/// would then leave the tables stale. Its further replicas start with half of this, which leaves a margin for them too.
 pub(super) const TOLERANCE: u64 = 4;
 
 /// How many positions one statement reads.
@@ -78,29 +78,35 @@ impl<'a> Declaration<'a> {
         Self { db, name, config, aggregates: config.aggregates.as_ref(), feed: feed.get() }
     }
 
-    /// Returns the error with which the release must fail to start, if it raises the version and queries would see
-    /// incomplete tables without its consent. Only reads, so the stored version continues.
+    /// Returns the error with which the release must fail to start, if it raises the version and would leave the
+    /// tables incomplete or stale without its consent. Only reads, so the stored version continues.
     pub(crate) fn find_refusal(self) -> BoxFuture<'a, Result<Option<ConsumerError>, StoreError>> {
         Box::pin(async move {
-            let Self { db, name, config, .. } = self;
+            let Self { db, name, config, feed, .. } = self;
             let version = config.version();
             if version <= 1 || config.allows_incomplete_rebuild() {
                 return Ok(None);
             }
-            let Some(Entry { record, .. }) = registry::find(db, name).await? else { return Ok(None) };
+            let Some(entry) = registry::find(db, name).await? else { return Ok(None) };
+            let record = &entry.record;
             let stored = record.projection.version();
             if !record.is_projection() || record.stage() == Stage::New || stored >= version {
                 return Ok(None);
             }
             let fleet = Fleet::load(&ConnectionRef::pool(db), name).await?;
-            let tolerance = if fleet.0.iter().any(|member| member.version == version) { TOLERANCE } else { 1 };
+            let tolerance = if fleet.0.iter().any(|member| member.version == version) { TOLERANCE / 2 } else { 1 };
             // Only running a handler shows that it cannot batch, so the previous release is the best evidence.
             let needs_own_transaction = record.projection.unbatched_reason() == Some(HANDLER_OBSTACLE);
-            let obstacle = self.find_obstacle(&record, needs_own_transaction, tolerance).await?;
-            Ok(obstacle.map(|obstacle| {
-                let problem = format!("cannot raise projection `{name}` from version {stored} to {version}");
-                ConsumerError::InvalidConfig(format!("{problem}: {}", describe_refusal(&obstacle)))
-            }))
+            let problem = if let Some(obstacle) = self.find_obstacle(record, needs_own_transaction, tolerance).await? {
+                describe_refusal(&obstacle)
+            } else if let Some(obstacles) = preflight::find_at_startup(db, name, config, feed, &entry).await? {
+                format!("{obstacles}. To start this version and resolve that later, call `allow_incomplete_rebuild`")
+            } else {
+                return Ok(None);
+            };
+            Ok(Some(ConsumerError::InvalidConfig(format!(
+                "cannot raise projection `{name}` from version {stored} to {version}: {problem}"
+            ))))
         })
     }
 

@@ -1,8 +1,9 @@
 //! Finds the obstacles to a projection's reset. Only reads, so the lower version can be running.
 //!
 //! Suppose that another table has a foreign key to the table of version 2. If only the reset found that key, version 1
-//! would be gone and the table stale. A higher version therefore runs the same [`check`] while it stands by, and its
-//! heartbeat stores the result. The report then ends with the instance.
+//! would be gone and the table stale. By default, version 2 therefore fails to start ([`find_at_startup`]). An obstacle
+//! can also appear later, so it runs the whole [`check`] while it stands by, and its heartbeat stores the result. The
+//! report then ends with the instance.
 //!
 //! A canary can stand by for days. It repeats the cheap checks once per reset window, but searches the logs again only
 //! after an hour, unless the last search found an obstacle. The application's own reset cannot be checked without
@@ -18,6 +19,7 @@ use uuid::Uuid;
 use super::beginning::restart;
 use crate::{
     consumer::{
+        base::config::Config,
         delivery::{handler::ResetFn, processor::Processor},
         history::{logs::Logs, pages::PAGE_BYTES},
         instance::shared::Instance,
@@ -26,7 +28,7 @@ use crate::{
     event::{ANY_EVENT_TYPE, COMPATIBLE_VERSION_HEADER, Erased, Payload as _, UNREADABLE_EVENT},
     store::{
         inbox::{
-            parse_key,
+            Inbox, parse_key,
             record::{RebuildRequest, Record, Stage},
             registry::Entry,
             states::Refusal,
@@ -127,7 +129,7 @@ impl StandbyChecks {
         let began = Instant::now();
         self.next_check = Some(began + presence.reset_window());
         let search = if self.next_search <= Some(began) { Search::Always } else { Search::Never };
-        let found = check(processor, feed, entry, None, search).await?;
+        let mut found = check(processor, feed, entry, None, search).await?;
         let repeat_at = self.next_check.max(Some(began + began.elapsed() * 20));
         if found.has_searched {
             self.in_logs = found.in_logs;
@@ -136,15 +138,52 @@ impl StandbyChecks {
         } else {
             self.next_check = repeat_at;
         }
-        let describe = |refusal: &Refusal| match refusal {
-            // The full text would claim that a reset has been attempted.
-            Refusal::Reset(problem) => problem.clone(),
-            other => other.to_string(),
-        };
-        let problems: Vec<_> = found.obstacles.iter().chain(&self.in_logs).map(describe).collect();
-        status.set_foreseen_refusal((!problems.is_empty()).then(|| problems.join(". Also: ")));
+        found.obstacles.extend(self.in_logs.clone());
+        status.set_foreseen_refusal(describe(&found.obstacles));
         Ok(())
     }
+}
+
+fn describe(obstacles: &[Refusal]) -> Option<String> {
+    let problem = |refusal: &Refusal| match refusal {
+        // The full text would claim that a reset has been attempted.
+        Refusal::Reset(problem) => problem.clone(),
+        other => other.to_string(),
+    };
+    let problems: Vec<_> = obstacles.iter().map(problem).collect();
+    (!problems.is_empty()).then(|| problems.join(". Also: "))
+}
+
+/// Describes the obstacles to the default reset for a higher version, apart from those that need a search. Needs no
+/// instance, so that a service can call it before any of its readers starts. Fails only for a temporary error.
+pub(super) fn find_at_startup<'a>(
+    db: &'a DatabaseConnection,
+    name: &'a str,
+    config: &'a Config,
+    feed: Option<&'a DatabaseConnection>,
+    entry: &'a Entry,
+) -> BoxFuture<'a, Result<Option<String>, StoreError>> {
+    Box::pin(async move {
+        let store = Inbox::of(db, name)?;
+        let mut obstacles = Vec::new();
+        let checks = async {
+            check_privileges(db, config.tables(), &mut obstacles).await?;
+            check_tables(config, &store, &ConnectionRef::pool(db), &entry.record, None, None, &mut obstacles).await?;
+            if let Some(log) = feed {
+                let logs = Logs::of_feed(log).await?;
+                check_history(name, config, &logs, None, entry).await?;
+            }
+            Ok::<_, ResetError>(())
+        };
+        let result = checks.await;
+        match result {
+            Err(ResetError::Refused(refusal)) => obstacles.push(refusal),
+            Err(ResetError::Store(error)) if is_temporary(db, &error) => return Err(error),
+            // The startup has its own check for a missing table.
+            _ => {}
+        }
+        Ok(describe(&obstacles))
+    })
 }
 
 /// When to run the checks whose cost grows with the logs.
@@ -178,7 +217,7 @@ pub(super) fn check<'a>(
     search: Search,
 ) -> BoxFuture<'a, Result<Preflight, StoreError>> {
     Box::pin(async move {
-        let instance @ Instance { db, config, .. } = processor.instance();
+        let instance @ Instance { name, db, config, store, .. } = processor.instance();
         let record = &entry.record;
         let custom = processor.custom_reset();
         let mut found = Preflight::default();
@@ -192,7 +231,7 @@ pub(super) fn check<'a>(
         let mut restarted = None;
         let history = async {
             found.logs = Logs::open(instance, record, feed).await?;
-            restarted = Some(check_history(instance, &found.logs, request, entry).await?);
+            restarted = Some(check_history(name, config, &found.logs, request, entry).await?);
             Ok::<_, ResetError>(())
         };
         let result = history.await;
@@ -200,7 +239,7 @@ pub(super) fn check<'a>(
 
         let tables = async {
             check_privileges(db, if custom.is_some() { &[] } else { config.tables() }, &mut found.obstacles).await?;
-            check_tables(instance, &ConnectionRef::pool(db), record, request, custom, &mut found.obstacles).await
+            check_tables(config, store, &ConnectionRef::pool(db), record, request, custom, &mut found.obstacles).await
         };
         let result = tables.await;
         // The reset checks the tables again without a time limit.
@@ -220,15 +259,16 @@ pub(super) fn check<'a>(
 
 /// Adds the reasons why the reset must not or cannot empty the declared tables. Fails if one of them is missing.
 pub(super) async fn check_tables(
-    instance: &Instance,
+    config: &Config,
+    store: &Inbox,
     db: &impl ConnectionTrait,
     record: &Record,
     request: Option<&RebuildRequest>,
     custom: Option<&ResetFn>,
     obstacles: &mut Vec<Refusal>,
 ) -> Result<(), StoreError> {
-    let declared = instance.config.tables();
-    for (table, owner) in instance.store.tables.find_other_owners(db, declared).await? {
+    let declared = config.tables();
+    for (table, owner) in store.tables.find_other_owners(db, declared).await? {
         obstacles.push(owned(&table, &owner));
     }
     if custom.is_none() {
@@ -313,7 +353,8 @@ async fn check_lost_types(instance: &Instance, log: &DatabaseConnection, stored:
 
 /// Fails if there is no log, or if needed events have expired. Returns the record as a reset would leave it.
 async fn check_history(
-    instance: &Instance,
+    name: &str,
+    config: &Config,
     logs: &Logs,
     request: Option<&RebuildRequest>,
     entry: &Entry,
@@ -322,12 +363,12 @@ async fn check_history(
         return Err(Refusal::NoLog.into());
     }
     let mut record = Box::new(entry.record.clone());
-    restart(&instance.config, request, logs.ids(), &mut record, entry.now);
+    restart(config, request, logs.ids(), &mut record, entry.now);
     logs.check(&mut record).await?;
     let Some(problem) = record.waiting() else { return Ok(record) };
-    let quoted = shell_word(&instance.name);
+    let quoted = shell_word(name);
     let problem = problem.to_string().replace(" NAME ", &format!(" {quoted} "));
-    if !instance.config.has_version_of(&entry.record) {
+    if !config.has_version_of(&entry.record) {
         return Err(Refusal::IncompleteHistory(problem).into());
     }
     Err(ResetError::Refused(Refusal::IncompleteHistory(format!(

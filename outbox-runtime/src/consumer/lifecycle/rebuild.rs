@@ -238,7 +238,7 @@ impl Reset<'_> {
         // The tables can have changed while the preflight was searching the logs.
         let mut obstacles = Vec::new();
         let custom = self.processor.custom_reset();
-        preflight::check_tables(self.instance, tx, self.loaded, self.request, custom, &mut obstacles).await?;
+        preflight::check_tables(config, store, tx, self.loaded, self.request, custom, &mut obstacles).await?;
         if let Some(refusal) = obstacles.into_iter().next() {
             return Err(refusal.into());
         }

@@ -69,7 +69,7 @@ async fn version_that_cannot_rebuild_keeps_the_tables_as_suggested(db: TestDb) {
     seed(&db, 2).await;
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!(expire(&db).await, 4);
-    let _new = start(&db, totals(&db.conn).version(2)).await;
+    let _new = start(&db, totals(&db.conn).version(2).allow_incomplete_rebuild()).await;
     until_progress(&db, |progress| progress.to_string().contains("version 2 cannot rebuild")).await;
     let report = diagnose(&db, "version 2 cannot rebuild", Severity::Problem).await;
     assert_refused(&db, "--accept-partial-history").await;

@@ -16,8 +16,8 @@ use outbox_test_support::{
     consumer::{AUDIT, fast_retries, shop::Gate, until},
     database_transport::{new_transport, publish_to_feed},
     projection::{
-        Activity, LEASE, Ordered, Visited, apply, catch_up, caught_up, join, model, order, rebuild_running, reset,
-        seed, start, totals, totals_then, visit,
+        Activity, LEASE, Ordered, Visited, apply, catch_up, caught_up, expire, join, model, order, rebuild_running,
+        reset, seed, start, totals, totals_then, visit,
     },
     replace,
     wait::within,
@@ -204,15 +204,36 @@ async fn trigger_or_long_log_keeps_a_raised_version_from_starting(db: TestDb) {
     assert_refused(&db, totals(&db.conn), "more than 5000 events").await;
 }
 
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn raised_version_that_cannot_reset_its_tables_fails_to_start(db: TestDb) {
+    run_first_version(&db).await;
+    db.run("CREATE TABLE seeded (id bigint PRIMARY KEY)").await;
+    db.run("INSERT INTO seeded VALUES (1)").await;
+    assert_refused(&db, totals(&db.conn).table("seeded"), "`seeded` has rows").await;
+    db.run("DELETE FROM seeded").await;
+    db.run("CREATE TABLE notes (parent bigint, FOREIGN KEY (parent) REFERENCES seeded (id))").await;
+    assert_refused(&db, totals(&db.conn).table("seeded"), "`notes` has a foreign key").await;
+    assert_eq!(expire(&db).await, 4);
+    assert_refused(&db, totals(&db.conn), "have expired").await;
+
+    let _old = start(&db, totals(&db.conn)).await;
+    order(&db, 1..=1).await;
+    until_model(&db, (2, 3)).await;
+}
+
 #[databases(sqlite)]
 async fn refused_service_starts_none_of_its_readers(db: TestDb) {
     run_first_version(&db).await;
-    let service = Service::builder(db.conn.clone())
-        .consumer("added", |consumer| consumer.on(async |_: Visited, _: Delivery, _: &Tx| Ok(())))
-        .projection("totals", |_| totals(&db.conn).reset(reset).version(2));
-    let error = within(service.start()).await.unwrap_err();
-    assert!(matches!(&error, ServiceError::Consumer { name, .. } if name == "totals"), "{error:?}");
-    assert_eq!(db.texts("SELECT consumer_name FROM outbox_consumer_registry").await, ["totals"]);
+    assert_eq!(expire(&db).await, 4);
+    for (projection, phrase) in [(totals(&db.conn).reset(reset), "`reset`"), (totals(&db.conn), "have expired")] {
+        let service = Service::builder(db.conn.clone())
+            .consumer("added", |consumer| consumer.on(async |_: Visited, _: Delivery, _: &Tx| Ok(())))
+            .projection("totals", |_| projection.version(2));
+        let error = within(service.start()).await.unwrap_err();
+        assert!(matches!(&error, ServiceError::Consumer { name, .. } if name == "totals"), "{error:?}");
+        assert!(format!("{error:?}").contains(phrase), "{error:?}");
+        assert_eq!(db.texts("SELECT consumer_name FROM outbox_consumer_registry").await, ["totals"]);
+    }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
