@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -205,17 +206,36 @@ impl Pipeline {
         if let Some(release) = older {
             self.instances.remove(&release).unwrap().stop().await.unwrap();
         }
-        let result = if self.instances.is_empty() {
-            rebuild(&self.db, self.projection(newest)).await
-        } else {
-            rebuild_running(&self.db, NAME).await
+        let old_rows = journal::rows(&self.db).await;
+        let is_finished = AtomicBool::new(false);
+        let rebuilding = Box::pin(async {
+            let result = if self.instances.is_empty() {
+                rebuild(&self.db, self.projection(newest)).await
+            } else {
+                rebuild_running(&self.db, NAME).await
+            };
+            is_finished.store(true, Ordering::Release);
+            result
+        });
+        // With default batches, the rebuild is atomic. Its new rows begin with the old ones.
+        let querying = async {
+            while self.batch_size.is_none() && !is_finished.load(Ordering::Acquire) {
+                let rows = journal::rows(&self.db).await;
+                if !rows.starts_with(&old_rows) {
+                    return Some(rows);
+                }
+                sleep(Duration::from_millis(2)).await;
+            }
+            None
         };
+        let (result, incomplete) = tokio::join!(rebuilding, querying);
         if let Some(release) = older {
             let instance = start(&self.db, self.projection(release)).await;
             self.instances.insert(release, instance);
         }
         let expected = self.reference.rows(self.reference.applied);
         assert_eq!(journal::rows(&self.db).await, expected, "the rebuild differs from live delivery: {result:?}");
+        assert_eq!(incomplete, None, "a query saw neither the old rows nor the new ones");
         match (result, self.next_event()) {
             (Ok(report), None) => {
                 assert_eq!(BTreeSet::from_iter(report.skipped), self.repaired(Repair::Skip));
