@@ -27,7 +27,9 @@ use tokio::{
 };
 
 use super::offsets::OffsetTracker;
-use crate::{attribute::attribute_name, error::BrokerError, group::Group, resumable::ResumableFuture};
+use crate::{
+    attribute::attribute_name, error::BrokerError, group::Group, resumable::ResumableFuture, trace::ReceivedTrace,
+};
 
 /// Starts the metadata of a committed offset, which names the owner of its group.
 const OWNER_PREFIX: &str = "outbox consumer ";
@@ -689,7 +691,9 @@ fn is_outage(error: &KafkaError) -> bool {
 fn to_envelope(message: &BorrowedMessage<'_>) -> Envelope {
     let mut attributes = BTreeMap::new();
     let mut content_type = Cow::Borrowed("");
+    let mut trace = ReceivedTrace::default();
     for header in message.headers().into_iter().flat_map(|headers| headers.iter()) {
+        trace.read(header.key, header.value.unwrap_or_default());
         let value = String::from_utf8_lossy(header.value.unwrap_or_default());
         if header.key.eq_ignore_ascii_case("content-type") {
             content_type = value;
@@ -698,7 +702,7 @@ fn to_envelope(message: &BorrowedMessage<'_>) -> Envelope {
         }
     }
     let location = format!("kafka {}/{}/{}", message.topic(), message.partition(), message.offset());
-    decode_message(attributes, &content_type, message.payload().unwrap_or_default(), &location)
+    trace.add_to(decode_message(attributes, &content_type, message.payload().unwrap_or_default(), &location))
 }
 
 impl fmt::Debug for KafkaSource {

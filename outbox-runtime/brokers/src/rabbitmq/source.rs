@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     address::DEFAULT_DESTINATION, attribute::attribute_name, error::BrokerError, group::Group, partition::PARTITIONS,
-    resumable::ResumableFuture,
+    resumable::ResumableFuture, trace::ReceivedTrace,
 };
 
 /// Receives events from RabbitMQ. The instances of a consumer form a [group](Self::group) and share a set of
@@ -429,16 +429,19 @@ fn attribute_value(name: &str, value: &AMQPValue) -> Option<String> {
 
 fn to_envelope(delivery: &Delivery) -> Envelope {
     let mut attributes = BTreeMap::new();
+    let mut trace = ReceivedTrace::default();
     let headers = delivery.properties.headers().as_ref();
     for (name, value) in headers.into_iter().flat_map(FieldTable::inner) {
         if let Some(name) = attribute_name(name.as_str())
             && let Some(value) = attribute_value(&name, value)
         {
             attributes.insert(name, value);
+        } else if let Some(value) = attribute_value(name.as_str(), value) {
+            trace.read(name.as_str(), value.as_bytes());
         }
     }
     let content_type = delivery.properties.content_type().as_ref().map_or("", ShortString::as_str);
     // RabbitMQ messages have no offset, so use the content. Identical unreadable messages count as duplicates.
     let location = format!("rabbitmq {:032x} {attributes:?}", xxh3_128(&delivery.data));
-    decode_message(attributes, content_type, &delivery.data, &location)
+    trace.add_to(decode_message(attributes, content_type, &delivery.data, &location))
 }

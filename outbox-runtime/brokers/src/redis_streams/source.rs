@@ -19,7 +19,10 @@ use super::{
     keys::GroupKeys,
     reader::{Entry, Reader, leave_group},
 };
-use crate::{address::DEFAULT_DESTINATION, attribute::attribute_name, group::Group, resumable::ResumableFuture};
+use crate::{
+    address::DEFAULT_DESTINATION, attribute::attribute_name, group::Group, resumable::ResumableFuture,
+    trace::ReceivedTrace,
+};
 
 /// Receives events from Redis Streams. The instances of a consumer form a [group](Self::group) and share the
 /// events.
@@ -245,6 +248,7 @@ fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
     let mut attributes = BTreeMap::new();
     let mut content_type = String::new();
     let mut body = &[][..];
+    let mut trace = ReceivedTrace::default();
     for pair in fields.chunks_exact(2) {
         let [name, value] = pair else { continue };
         let text = || String::from_utf8_lossy(value).into_owned();
@@ -252,7 +256,9 @@ fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
             b"content-type" => content_type = text(),
             b"data" => body = value,
             name => {
-                if let Some(name) = attribute_name(&String::from_utf8_lossy(name)) {
+                let name = String::from_utf8_lossy(name);
+                trace.read(&name, value);
+                if let Some(name) = attribute_name(&name) {
                     attributes.insert(name, text());
                 }
             }
@@ -262,7 +268,7 @@ fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
         // The entry is not a CloudEvent. Quarantine its fields, one name or value per line.
         return decode_message(attributes, &content_type, &fields.join(&b'\n'), location);
     }
-    decode_message(attributes, &content_type, body, location)
+    trace.add_to(decode_message(attributes, &content_type, body, location))
 }
 
 impl Drop for RedisSource {

@@ -41,6 +41,10 @@ struct Reading {
     data_base64: Option<String>,
 }
 
+/// The headers that tracing instrumentation adds to every message.
+const TRACE: [(&str, &str); 2] =
+    [("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"), ("tracestate", "a=1,b=2")];
+
 #[derive(Deserialize)]
 struct Message {
     headers: BTreeMap<String, Value>,
@@ -52,14 +56,20 @@ fn sdk_messages(binding: &str) -> Vec<Message> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/integration/brokers/write_by_sdk.py");
     let output = Command::new("python3").args([script, binding]).env("PYTHONPATH", python).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).unwrap()
+    let mut messages: Vec<Message> = serde_json::from_slice(&output.stdout).unwrap();
+    for message in &mut messages {
+        message.headers.extend(TRACE.map(|(name, value)| (name.to_owned(), json!(value))));
+    }
+    messages
 }
 
 async fn record(reading: Reading, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let headers = delivery.headers();
+    let is_traced = TRACE.iter().all(|(name, value)| headers.get(*name).is_some_and(|found| found == value));
+    let mark = if is_traced { "" } else { " without its trace context" };
     let subject = delivery.aggregate_id();
     let data = json!([reading.value, reading.data, reading.data_base64]);
-    let line = format!("{} {} ({subject}) {data}", headers["id"], headers["source"]);
+    let line = format!("{} {} ({subject}) {data}{mark}", headers["id"], headers["source"]);
     tx.execute(Query::insert().into_table("readings").columns(["line"]).values([line.into()])?).await?;
     Ok(())
 }

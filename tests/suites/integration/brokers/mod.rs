@@ -34,6 +34,7 @@ mod sharing;
 mod standalone;
 mod start;
 mod tls;
+mod trace_headers;
 mod trimming;
 mod upcasting;
 
