@@ -4,6 +4,8 @@
 //! processed. The server's `default_queue_type` can make any queue a quorum queue, and AMQP can read neither that
 //! setting nor a queue's arguments and policy. This module therefore infers them from the server's behaviour.
 
+use std::collections::BTreeSet;
+
 use lapin::{
     BasicProperties, Channel, Connection, ExchangeKind,
     options::{
@@ -32,8 +34,8 @@ pub(super) struct Queues {
     type_argument: FieldTable,
     /// Whether the last queue was declared with the limit. The next one probably needs the same arguments.
     uses_limit: bool,
-    /// Whether a quorum queue already existed without the limit, so that its limit depends on the server.
-    has_unknown_limit: bool,
+    /// The values of `uses_limit` with which a quorum queue was found.
+    quorum_limits: BTreeSet<bool>,
 }
 
 impl Queues {
@@ -42,7 +44,7 @@ impl Queues {
         if quorum_queues {
             type_argument.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
         }
-        Self { channel, type_argument, uses_limit: true, has_unknown_limit: false }
+        Self { channel, type_argument, uses_limit: true, quorum_limits: BTreeSet::new() }
     }
 
     pub(super) fn channel(&self) -> &Channel {
@@ -51,17 +53,19 @@ impl Queues {
 
     /// Declares a queue with the highest limit if possible, and returns its number of messages.
     pub(super) async fn declare(&mut self, connection: &Connection, name: &ShortString) -> lapin::Result<u32> {
-        match self.request(name, self.uses_limit).await {
-            Err(error) if is_precondition_failed(&error) => self.channel = connection.create_channel().await?,
-            result => return result,
-        }
-        self.uses_limit = !self.uses_limit;
-        let messages = self.request(name, self.uses_limit).await?;
-        if !self.uses_limit {
-            // A classic queue cannot be created with the limit, but ignores it once the queue exists.
-            match self.request(name, true).await {
+        let messages = match self.request(name, self.uses_limit).await {
+            Err(error) if is_precondition_failed(&error) => {
+                self.channel = connection.create_channel().await?;
+                self.uses_limit = !self.uses_limit;
+                self.request(name, self.uses_limit).await?
+            }
+            result => result?,
+        };
+        if !self.quorum_limits.contains(&self.uses_limit) {
+            // An existing classic queue ignores the limit, but a quorum queue refuses other arguments than its own.
+            match self.request(name, !self.uses_limit).await {
                 Err(error) if is_precondition_failed(&error) => {
-                    self.has_unknown_limit = true;
+                    self.quorum_limits.insert(self.uses_limit);
                     self.channel = connection.create_channel().await?;
                 }
                 result => return result,
@@ -71,24 +75,28 @@ impl Queues {
     }
 
     async fn request(&self, name: &ShortString, with_limit: bool) -> lapin::Result<u32> {
-        let mut arguments = self.type_argument.clone();
+        let mut arguments = self.arguments(with_limit);
         arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+        Ok(self.channel.queue_declare(name.clone(), DURABLE, arguments).await?.message_count())
+    }
+
+    fn arguments(&self, with_limit: bool) -> FieldTable {
+        let mut arguments = self.type_argument.clone();
         if with_limit {
             arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(HIGHEST_LIMIT));
         }
-        Ok(self.channel.queue_declare(name.clone(), DURABLE, arguments).await?.message_count())
+        arguments
     }
 
     /// Fails if reading the declared queues could make them drop messages.
     pub(super) async fn check_limit(&self, connector: &RabbitConnector, group: &Group) -> Result<(), SourceError> {
-        if !self.has_unknown_limit {
-            return Ok(());
-        }
+        // A policy can lower the limit of any quorum queue. A queue without the argument also has the server's default.
+        let Some(&with_limit) = self.quorum_limits.first() else { return Ok(()) };
         // The number makes the name match the policies and permissions of the group's queues.
         let name = ShortString::truncated(format!("{group}.{}", 10_000 + Uuid::now_v7().as_u128() % 90_000));
         // During a memory or disk alarm, the server blocks a connection that publishes.
         let connection = connector.connect().await.map_err(SourceError::unavailable)?;
-        let probed = with_timeout(survives_redeliveries(&connection, name, self.type_argument.clone())).await;
+        let probed = with_timeout(survives_redeliveries(&connection, name, self.arguments(with_limit))).await;
         match probed {
             Ok(true) => Ok(()),
             Ok(false) => {

@@ -38,8 +38,8 @@ async fn messages_survive_server_crash() {
     assert_conforms(Rabbit::private(false).await, &[Case::Outage]).await;
 }
 
-/// Starts a server that defaults to quorum queues. The group `limited` has a delivery limit of 20 in any version, and
-/// `lifted` has the policy of the guide.
+/// Starts a server that defaults to quorum queues. The groups `limited` and `lowered` have a delivery limit of 20 in
+/// any version, and `lifted` has the policy of the guide.
 async fn start_with_delivery_limits() -> Server {
     let policy = |group: &str, limit: i32| {
         let (pattern, definition) = (format!("^{group}[.][0-9]+$"), json!({ "delivery-limit": limit }));
@@ -49,7 +49,7 @@ async fn start_with_delivery_limits() -> Server {
         "vhosts": [{ "name": "/", "metadata": { "default_queue_type": "quorum" } }],
         "users": [{ "name": "guest", "password": "guest", "tags": "" }],
         "permissions": [{ "user": "guest", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" }],
-        "policies": [policy("limited", 20), policy("lifted", i32::MAX)],
+        "policies": [policy("limited", 20), policy("lowered", 20), policy("lifted", i32::MAX)],
     });
     Server::start_rabbitmq(&definitions.to_string()).await
 }
@@ -75,13 +75,15 @@ async fn delivery_limit_drops_no_event() {
             channel.queue_declare(name.as_str().into(), durable, arguments.clone()).await.unwrap();
         }
     }
-    let assert_refused = async || {
-        let result = source().connect(&ConsumerInfo::new("limited")).await;
+    let assert_refused = async |group: &str| {
+        let result = source().connect(&ConsumerInfo::new(group)).await;
         let Err(SourceError::Unavailable { source: cause, .. }) = &result else { panic!("{result:?}") };
-        let remedy = r#"'^limited[.][0-9]+$' '{"delivery-limit":2147483647}'"#;
-        assert!(cause.to_string().contains(remedy), "{cause}");
+        let remedy = format!(r#"'^{group}[.][0-9]+$' '{{"delivery-limit":2147483647}}'"#);
+        assert!(cause.to_string().contains(&remedy), "{cause}");
     };
-    assert_refused().await;
+    assert_refused("limited").await;
+    // The policy overrides the argument with which the source creates these queues.
+    assert_refused("lowered").await;
     for group in ["new", "lifted"] {
         let mut source = source();
         source.connect(&ConsumerInfo::new(group)).await.unwrap();
@@ -91,7 +93,7 @@ async fn delivery_limit_drops_no_event() {
     let published = event("a", 1);
     within(rabbit.publisher().await.unwrap().publish(&published)).await.unwrap();
     for _ in 0..23 {
-        assert_refused().await;
+        assert_refused("limited").await;
         for group in ["new", "lifted"] {
             let mut source = source();
             source.connect(&ConsumerInfo::new(group)).await.unwrap();
