@@ -124,8 +124,9 @@ pub async fn start_consumer(
 /// Declares that a consumer or projection no longer handles an event type, and records this in the audit log. Returns
 /// the number of its parked events, or `None` if the type was not stored.
 ///
-/// Its events that were parked for lack of a handler become due. An instance that starts with a handler for the type
-/// stores it again, and a [verification](super::verify) then reports those events as unhandled.
+/// Its events that were parked for lack of a handler become due, also if the program does not link their type. An
+/// instance that starts with a handler for the type stores it again, and a [verification](super::verify) then reports
+/// those events as unhandled.
 ///
 /// # Errors
 /// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].

@@ -35,7 +35,8 @@ use crate::{
 
 /// Checks the schema, indexes, privileges, sequences, server settings, relays, consumers and sagas. Changes no data.
 ///
-/// It also looks for aggregates that were renamed without `formerly`, in the newest events and a sample of older ones.
+/// It also looks for the events that a consumer has passed before it gained their handler, and for aggregates that were
+/// renamed without `formerly`, in the newest events and a sample of older ones.
 /// Two notes report the disk use and the tables that retention never deletes from. On PostgreSQL, it lists the
 /// roles that can read or write the tables.
 ///
@@ -79,6 +80,10 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
         if !findings.contains(&numbers) {
             findings.push(numbers);
         }
+    }
+    if schemas.contains(&Schema::Inbox) {
+        let checked = check_new_handlers(db).await;
+        findings.extend(checked.unwrap_or_else(|error| vec![not_checked("new handlers", &error)]));
     }
     // A halt is a problem already, and so is a table that cannot be read.
     findings.extend(check_delayed_erasures(db).await.unwrap_or_default());
@@ -181,7 +186,6 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
                     findings.extend(check_omissions(db, &projection.name).await?);
                 }
                 findings.extend(status.consumers.iter().map(check_verification));
-                findings.extend(check_new_handlers(db, &status.consumers).await?);
                 findings.extend(status.sagas.iter().flat_map(check_saga));
                 add_outbox_advice(&mut findings, &status, &inputs);
                 if status.uses_only_feed() {

@@ -9,7 +9,6 @@ use sea_orm::DatabaseConnection;
 use super::{
     barrier::Barrier,
     classify::Reader,
-    new_handlers,
     report::{Action, EventState, MAX_CANDIDATES, Report},
     resolve,
     scan::Scan,
@@ -151,7 +150,6 @@ impl Verify {
             };
             let registry = Registry::of(&self.db, &subject.name)?;
             StoreError::unless_denied(registry.update(&self.db, &change).await)?;
-            StoreError::unless_denied(new_handlers::recount(&subject, &self.outboxes).await)?;
         }
         Ok(report)
     }
@@ -195,10 +193,7 @@ impl Verify {
         } else if report.affected(action) == 0 {
             Ok(0)
         } else if found.owner == (subject.name.clone(), subject.record.catch_up.finished_at()) {
-            let resolved = resolve::apply(&subject, &self.outboxes, report, action, audit).await?;
-            // The events have been changed, and the next verification counts them again.
-            let _ = new_handlers::recount(&subject, &self.outboxes).await;
-            Ok(resolved)
+            Ok(resolve::apply(&subject, &self.outboxes, report, action, audit).await?)
         } else {
             Err(AdminError::Changed(
                 "cannot resolve a report that is outdated or belongs to another consumer; verify again".into(),

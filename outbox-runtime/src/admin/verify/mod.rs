@@ -18,7 +18,6 @@
 mod barrier;
 mod builder;
 mod classify;
-mod new_handlers;
 mod report;
 mod resolve;
 mod scan;

@@ -39,7 +39,7 @@ use crate::{
     db::{ConnectionPermit, PROBE, Session, StoreError, Tx, default_options, is_outage, without_deadlines},
     event::Envelope,
     fault::{FaultPoint, reach},
-    store::inbox::record::Record,
+    store::inbox::registry::Entry,
     telemetry::{chain, propagation::without_cause, span},
 };
 
@@ -213,9 +213,9 @@ impl<'a> Bulk<'a> {
         let began_at = Instant::now();
         let mut prefixes = Vec::with_capacity(groups.len());
         let mut unhandled = HashSet::new();
-        let mut record = None;
+        let mut entry = None;
         for events in groups {
-            prefixes.push(self.batchable_prefix(tx, events, &mut record, &mut unhandled).await?);
+            prefixes.push(self.batchable_prefix(tx, events, &mut entry, &mut unhandled).await?);
         }
         let candidates = prefixes.clone();
         InboxTx::new(self.instance, tx)
@@ -368,12 +368,12 @@ impl<'a> Bulk<'a> {
     }
 
     /// Returns the leading events whose special cases a batch supports, and adds the ones without a handler to
-    /// `unhandled`. Reads `record` when it is first needed.
+    /// `unhandled`. Reads `entry` when it is first needed.
     async fn batchable_prefix(
         &self,
         tx: &Tx,
         events: &[Arc<Envelope>],
-        record: &mut Option<Record>,
+        entry: &mut Option<Entry>,
         unhandled: &mut HashSet<Uuid>,
     ) -> Result<Vec<Arc<Envelope>>, BatchError> {
         let mut prefix = Vec::with_capacity(events.len());
@@ -381,11 +381,12 @@ impl<'a> Bulk<'a> {
             for case in self.processor.special_cases(event) {
                 match case {
                     SpecialCase::UnknownType => {
-                        if record.is_none() {
-                            let entry = self.instance.store.registry.get(tx).await;
-                            *record = Some(entry.map_err(|_| BatchError::Failed)?.record);
+                        if entry.is_none() {
+                            *entry = Some(self.instance.store.registry.get(tx).await.map_err(|_| BatchError::Failed)?);
                         }
-                        if record.as_ref().is_some_and(|record| record.needs_handler(&event.event_type)) {
+                        if entry.as_ref().is_some_and(|Entry { record, now, .. }| {
+                            record.needs_handler(&event.event_type) || !record.wait_at(event).is_over(*now)
+                        }) {
                             return Ok(prefix);
                         }
                     }

@@ -45,6 +45,7 @@ use crate::{
             },
         },
         effects::EffectContext,
+        history::unlinked,
         instance::{
             retry::{Retry, Setback},
             shared::Instance,
@@ -58,7 +59,7 @@ use crate::{
         ANY_EVENT_TYPE, DecodeError, Envelope, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, reply_to,
     },
     fault::{FaultPoint, reach},
-    store::inbox::record::Record,
+    store::inbox::record::{MAX_WAIT, Record, Wait},
     telemetry::span,
 };
 
@@ -81,6 +82,8 @@ enum Preparation {
     FindNewer(Arc<Envelope>),
     /// Adding its type to the record's unlogged types.
     UnloggedType(Arc<Envelope>),
+    /// Storing how long to wait for a release that links its type.
+    UnlinkedType(Arc<Envelope>),
 }
 
 /// A reason why an event needs more than a call of its handlers. A delivery deals with them in this order.
@@ -92,8 +95,8 @@ pub(super) enum SpecialCase {
     /// An earlier attempt has blocked its thread.
     Blocking,
     Suspect(Precaution),
-    /// This release has no handler for it. It is parked if the consumer's record lists its type. A cached record could
-    /// predate the release that emitted the event.
+    /// This release has no handler for it. It is parked if the consumer's record lists its type, or if a newer release
+    /// may handle it. A cached record could predate the release that emitted the event.
     UnknownType,
     /// It is recorded as unhandled, for a release that adds a handler.
     Unhandled,
@@ -193,6 +196,11 @@ impl Processor {
             Preparation::FindNewer(event) => after_log_read(supersession::read_log(&self.instance, &event).await),
             Preparation::UnloggedType(event) => {
                 self.instance.store_unlogged_type(&event).await.map_err(AttemptError::Store)?;
+                Setback::Prepared
+            }
+            Preparation::UnlinkedType(event) => {
+                let _connection = self.instance.quota.acquire().await;
+                unlinked::set_deadline(&self.instance, &event).await.map_err(AttemptError::Store)?;
                 Setback::Prepared
             }
             Preparation::Effects { info, delivery } => match self.run_effects(info, &delivery).await {
@@ -435,6 +443,11 @@ impl Processor {
                             event_type: event.event_type.clone(),
                         })));
                     }
+                    match entry.record.wait_at(event) {
+                        Wait::Undecided => return Ok(Ending::Prepare(Preparation::UnlinkedType(Arc::clone(event)))),
+                        wait if !wait.is_over(entry.now) => return Err(failed(unlinked_type(&event.event_type))),
+                        _ => {}
+                    }
                 }
                 SpecialCase::Unhandled => {
                     if !ready.is_unhandled {
@@ -632,6 +645,15 @@ impl Processor {
         };
         Err(AttemptError::failed(info, failure))
     }
+}
+
+fn unlinked_type(event_type: &str) -> Failure {
+    let reason = format!(
+        "this program does not link the event type `{event_type}`, so it waits for a newer release for up to {} \
+         minutes; if no release will handle the type, declare that with `drop_event_type`",
+        MAX_WAIT.num_minutes()
+    );
+    Failure::NeedsUpgrade { reason }
 }
 
 /// A command has its own ID in the header that links its replies to it.

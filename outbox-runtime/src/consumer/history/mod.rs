@@ -2,5 +2,5 @@
 
 pub(crate) mod catch_up;
 pub(crate) mod logs;
-pub(crate) mod new_handlers;
 pub(crate) mod pages;
+pub(crate) mod unlinked;

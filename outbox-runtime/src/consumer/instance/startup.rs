@@ -158,7 +158,12 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
             None => with_retry(instance, || store.registry.create(db)).await?,
         }
         let before = with_retry(instance, || store.registry.load(db)).await?;
-        let change = |entry: &mut Entry| merge(config, entry);
+        let change = |entry: &mut Entry| {
+            merge(config, entry);
+            if instance.feed.get().is_some() && entry.record.is_supported() && config.has_version_of(&entry.record) {
+                entry.record.register_ignored_types(&config.dropped_types, entry.now);
+            }
+        };
         // A running instance defers the events that its copy of the record does not list, so later ones would overtake
         // them.
         let entry = if !config.has_version_of(&before.record) {

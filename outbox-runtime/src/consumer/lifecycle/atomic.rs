@@ -27,7 +27,7 @@ use crate::{
             types::{AttemptError, FailedAttempt, Interest, Outcome, key_of},
         },
         delivery::{erasure::describe_halt, processor::Processor, refill::Refill},
-        history::{catch_up, logs::Logs},
+        history::{catch_up, logs::Logs, unlinked},
         instance::{
             retry::{Circumstances, MAX_OUTAGE_DELAY, park_state_after},
             shared::Instance,
@@ -127,7 +127,7 @@ impl<'a> Declaration<'a> {
             }
         }
         let Some(log) = feed else { return Ok(None) };
-        let mut read = record.coverage.clone();
+        let mut read = record.coverage_for_rebuild();
         read.add_aggregates(aggregates, BEGINNING);
         let limit = if db.get_database_backend() == DbBackend::Sqlite { MAX_SQLITE_EVENTS } else { MAX_EVENTS };
         let (events, bytes) = coverage::measure(log, read.sequence_names(), limit * tolerance + 1).await?;
@@ -221,6 +221,8 @@ impl PastEvents {
                 }
                 events.push(event);
             }
+            let is_handled = |event: &Envelope| processor.interest(event) == Interest::Handled;
+            let events = unlinked::remove_awaited(instance, entry, events, &is_handled).await?;
             Ok(Some(Box::new(Self { record, events, progress, repairs, retried })))
         })
     }

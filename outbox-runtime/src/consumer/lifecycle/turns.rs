@@ -28,7 +28,7 @@ use crate::{
     consumer::{
         base::{error::ConsumerError, types::Abort},
         delivery::{erasure::run_erasure_passes, isolation, processor::Processor},
-        history::{catch_up, logs::Logs, new_handlers},
+        history::{catch_up, logs::Logs},
         instance::{
             heartbeat::{self, Heartbeat},
             retry::{UNRESPONSIVE_AFTER, outage_backoff, with_retry},
@@ -149,8 +149,7 @@ async fn run_until_shutdown(
     let mut heartbeat = Heartbeat::new(instance);
     let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
     let deadlines = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
-    let search = stop.run_until_cancelled(new_handlers::run(instance, &entry));
-    let upkeep = join3(run_erasure_passes(instance, &stop), isolation::maintain(instance, &stop), search);
+    let upkeep = join(run_erasure_passes(instance, &stop), isolation::maintain(instance, &stop));
     let admitted = lifecycle.findings.admitted.clone();
     let maintenance = Box::pin(async {
         stop.run_until_cancelled(admitted.cancelled()).await;

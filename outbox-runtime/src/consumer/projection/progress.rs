@@ -19,7 +19,11 @@ use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::DatabaseConnection;
 
 use crate::{
-    consumer::{base::config::Config, history::logs::Logs, instance::shared::Instance},
+    consumer::{
+        base::config::Config,
+        history::{logs::Logs, unlinked},
+        instance::shared::Instance,
+    },
     db::{StoreError, batch, pool::is_same_pool},
     store::{
         inbox::{idle, record::Record, registry::Entry, states::MissingLog},
@@ -241,7 +245,12 @@ pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Re
     if added.is_empty() && logs.ids().all(|id| before.catch_up.has_log(&id)) {
         return Ok(());
     }
-    let reasons = logs.find_unhandled(&added, before).await?;
+    let mut reasons = Vec::new();
+    for reason in logs.find_unhandled(&added, before).await? {
+        if !unlinked::was_awaited(instance, before, &reason).await? {
+            reasons.push(reason);
+        }
+    }
     let change = |stored: &mut Entry| {
         let record = &mut stored.record;
         // A search can take long, so an unrelated change of the record must not discard its result.

@@ -9,15 +9,20 @@ use crate::{
     consumer::{
         base::types::{AttemptInfo, Continuity, Interest, Outcome},
         delivery::processor::Processor,
+        history::unlinked,
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
     db::{StoreError, is_blocked_by_handler, with_timeout},
     event::Envelope,
-    store::inbox::{record::Record, registry::Entry},
+    store::inbox::{
+        record::{Record, Wait},
+        registry::Entry,
+    },
     telemetry::{chain, quiet},
 };
 
-/// Reads the record. If one of `events` has a handler after all, adds its aggregate first. An erasure adds none.
+/// Reads the record. If one of `events` has a handler after all, or waits for a newer release, adds its aggregate
+/// first. An erasure adds none.
 pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> Option<Box<Record>> {
     let instance @ Instance { name, db, store, status, .. } = processor.instance();
     let query = async {
@@ -28,18 +33,31 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
         } else {
             store.registry.load(db).await
         };
-        let record = entry?.record;
-        let handled = events.iter().filter(|event| !record.coverage.is_handled_erasure(event)).filter(|event| {
-            record.coverage.handles(&event.event_type) || processor.interest(event) == Interest::Handled
-        });
-        let names: BTreeSet<_> = handled.map(|event| event.context.ordering_key().name).collect();
-        if names.iter().all(|name| record.coverage.reads(name)) {
+        let mut entry = entry?;
+        for event in &events {
+            if entry.record.wait_at(event) == Wait::Undecided {
+                entry = unlinked::set_deadline(instance, event).await?;
+            }
+        }
+        let Entry { record, now, .. } = entry;
+        let (mut names, mut awaited) = (BTreeSet::new(), BTreeSet::new());
+        for event in events.iter().filter(|event| !record.coverage.is_handled_erasure(event)) {
+            if record.coverage.handles(&event.event_type) || processor.interest(event) == Interest::Handled {
+                names.insert(event.context.ordering_key().name);
+            } else if !record.wait_at(event).is_over(now) {
+                awaited.insert(event.context.ordering_key().name);
+            }
+        }
+        if names.iter().chain(&awaited).all(|name| record.coverage.reads(name)) {
             return Ok::<_, StoreError>(record);
         }
         let add = |entry: &mut Entry| {
             if instance.config.has_version_of(&entry.record) {
                 for name in &names {
                     entry.record.coverage.add_aggregate(name, entry.now);
+                }
+                for name in &awaited {
+                    entry.record.add_awaited_aggregate(name, entry.now);
                 }
             }
         };

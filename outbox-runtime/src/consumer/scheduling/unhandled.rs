@@ -11,9 +11,10 @@ use tokio::time::Instant;
 
 use super::scheduler::{Scheduler, UnackedDelivery};
 use crate::{
+    clock,
     consumer::base::types::Interest,
     event::{Envelope, UNREADABLE_EVENT},
-    store::inbox::record::Record,
+    store::{inbox::record::Record, outbox::history::MAX_CLOCK_SKEW},
 };
 
 /// How long events wait for others to share their transaction, or their read of the record.
@@ -88,10 +89,16 @@ impl Unhandled {
     /// Keeps a delivery, or passes it to the scheduler after the earlier ones of its aggregate.
     pub(crate) fn push(&mut self, mut delivery: UnackedDelivery, scheduler: &mut Scheduler, now: Instant) {
         let event = delivery.event();
-        if self.record.coverage.handles(&event.event_type) || self.record.coverage.is_handled_erasure(&event) {
+        let is_unread = is_filtered(&self.record, &event);
+        // An awaited event must keep its place, which a batch does only within the aggregate. The database's clock
+        // decides when the wait ends.
+        let may_be_awaited = (is_unread || self.record.is_projection())
+            && !self.record.wait_at(&event).is_over(clock::now() - MAX_CLOCK_SKEW);
+        let coverage = &self.record.coverage;
+        if may_be_awaited || coverage.handles(&event.event_type) || coverage.is_handled_erasure(&event) {
             delivery.interest = Interest::Handled;
         }
-        if is_filtered(&self.record, &event) {
+        if is_unread {
             if self.filtered.is_empty() {
                 self.check_at = now + FILTER_DELAY;
             }

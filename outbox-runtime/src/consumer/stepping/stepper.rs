@@ -8,6 +8,7 @@ use sea_orm::DatabaseConnection;
 use tokio::sync::Mutex;
 
 use crate::{
+    clock,
     consumer::{
         api::builder::ConsumerBuilder,
         base::{
@@ -16,11 +17,7 @@ use crate::{
             types::{Abort, Interest, Outcome, PriorAttempt, WorkItem},
         },
         delivery::{bulk::Bulk, erasure::run_erasure_pass, index::AnyIndex, processor::Processor},
-        history::{
-            catch_up,
-            logs::Logs,
-            new_handlers::{self, Backlog},
-        },
+        history::{catch_up, logs::Logs},
         instance::{
             retry::{Next, Retry},
             shared::Instance,
@@ -198,9 +195,11 @@ impl Stepper {
         join(reading, acknowledging).await.0
     }
 
-    /// Returns whether this release or an earlier one has a handler for the event.
+    /// Returns whether this release or an earlier one has a handler for the event, or a newer one may have.
     pub(crate) fn handles(&self, event: &Envelope) -> bool {
-        self.record.coverage.handles(&event.event_type) || self.processor.interest(event) == Interest::Handled
+        self.record.coverage.handles(&event.event_type)
+            || self.processor.interest(event) == Interest::Handled
+            || !self.record.wait_at(event).is_over(clock::now())
     }
 
     /// Returns whether the event needs a transaction. Call [`discover`](Self::discover) first.
@@ -209,7 +208,7 @@ impl Stepper {
             && !self.instance().is_for_another(event)
     }
 
-    /// Begins to read the event's aggregate if that unexpectedly emits a handled type.
+    /// Begins to read the event's aggregate if that unexpectedly emits a handled or awaited type.
     pub(crate) async fn discover(&mut self, event: &Arc<Envelope>) -> Result<(), BoxError> {
         if !self.reads(event) && self.handles(event) {
             let record = filtering::check(&self.processor, vec![Arc::clone(event)]).await;
@@ -292,21 +291,6 @@ impl Stepper {
             }
             Ok(sent)
         })
-    }
-
-    /// Searches for the earlier events of new handlers. The consumer must have received every published event.
-    pub(crate) async fn search_for_new_handlers(&self) -> Result<(), StoreError> {
-        let instance @ Instance { db, store, .. } = self.instance();
-        if self.mode != Mode::Live || self.record.new_handlers.unfinished().is_empty() {
-            return Ok(());
-        }
-        let entry = store.registry.load(db).await?;
-        if !entry.record.new_handlers.unfinished().is_empty() {
-            let logged = entry.record.new_handlers.reported(entry.now);
-            let searched = new_handlers::search(instance, entry, Backlog::Read).await?;
-            new_handlers::log_changes(instance, &logged, &searched);
-        }
-        Ok(())
     }
 
     /// Runs the erasure passes that are due. With `is_drained`, also records that a read model has caught up.

@@ -68,6 +68,18 @@ pub(crate) async fn has_parked(
     Ok(autocommit::query_one(db, &dialect.statement(sql, [consumer.into(), dialect.timestamp(until)])).await?.is_some())
 }
 
+/// Returns whether the consumer has passed an event of this type without applying it. MySQL has no index for this.
+pub(crate) async fn has_unhandled(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_type: &str,
+) -> Result<bool, StoreError> {
+    let sql = "SELECT 1 FROM outbox_consumer_processed
+               WHERE consumer_name = $1 AND unhandled_type = $2 AND NOT skipped LIMIT 1";
+    let statement = Dialect::of(db)?.statement(sql, [consumer.into(), event_type.into()]);
+    Ok(autocommit::query_one(db, &statement).await?.is_some())
+}
+
 pub(crate) async fn count_parked(db: &DatabaseConnection, consumer: &str) -> Result<u64, StoreError> {
     let sql = "SELECT count(*) FROM outbox_consumer_parked WHERE consumer_name = $1";
     autocommit::fetch_one(db, &Dialect::of(db)?.statement(sql, [consumer.into()])).await

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
 
@@ -45,6 +46,17 @@ pub(crate) async fn exists(
         }
     }
     Ok(false)
+}
+
+/// Returns whether a sequence with this name had an event of this type at `until`.
+pub(crate) async fn has_type(
+    db: &DatabaseConnection,
+    sequence_name: &str,
+    event_type: &str,
+    until: DateTime<Utc>,
+) -> Result<bool, StoreError> {
+    let values = [event_type.into(), Dialect::of(db)?.timestamp(until)];
+    exists_under(db, sequence_name, "e.event_type = $1 AND e.recorded_at <= $2", &values).await
 }
 
 /// Finds each sequence name in `table` with one index lookup, whereas `SELECT DISTINCT` can read the whole index.

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DateTime, SubsecRound as _, TimeDelta, Utc};
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -23,42 +23,86 @@ use crate::{
     store::{
         inbox::{
             lookup,
-            record::{PassedEvents, Record, Search, Searches, covers_type},
+            record::{Record, covers_type},
             registry::Entry,
         },
         outbox::history::{Filter, MAX_CLOCK_SKEW, Range},
     },
 };
 
+/// How far a search goes back.
+pub(crate) const PERIOD: TimeDelta = TimeDelta::weeks(1);
 /// About how many inbox rows one statement examines.
 const PAGE_ROWS: usize = 5_000;
 const EVENTS_PER_LOOKUP: usize = 1_000;
 
-/// Outboxes, by producer ID.
-pub(crate) type LogsById = BTreeMap<String, DatabaseConnection>;
+/// The searches of a consumer, by event type.
+pub(crate) type Searches = BTreeMap<String, Search>;
 
-/// Replaces the results of `searches`. Returns the sequence names of the events that were filtered out.
+/// The search for the events of one type, and its result.
+#[derive(Debug, Default)]
+pub(crate) struct Search {
+    /// When the handler was registered.
+    pub(crate) added_at: DateTime<Utc>,
+    /// Whether the consumer is known to have read all events from before `added_at`.
+    pub(crate) is_drained: bool,
+    pub(crate) count: u64,
+    /// How many of the events are not in the log. Their time is that of their inbox row.
+    pub(crate) unlogged: u64,
+    pub(crate) first: DateTime<Utc>,
+    pub(crate) last: DateTime<Utc>,
+    /// Whether the consumer may have passed others, for which the evidence is missing.
+    pub(crate) is_incomplete: bool,
+    /// The sequence names of the events that the consumer still filters out.
+    pub(crate) unread: BTreeSet<String>,
+}
+
+impl Search {
+    pub(crate) fn new(added_at: DateTime<Utc>) -> Self {
+        Self { added_at, ..Self::default() }
+    }
+
+    /// Returns the start of its period, in whole seconds so that a command can select the same events.
+    pub(crate) fn since(&self) -> DateTime<Utc> {
+        (self.added_at - PERIOD).trunc_subsecs(0)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count == 0 && !self.is_incomplete
+    }
+
+    fn add(&mut self, time: DateTime<Utc>, is_logged: bool) {
+        self.first = if self.count == 0 { time } else { self.first.min(time) };
+        self.last = self.last.max(time);
+        self.count += 1;
+        self.unlogged += u64::from(!is_logged);
+    }
+}
+
+/// Runs new `searches`. Only `log` shows the events that were filtered out.
 pub(crate) async fn count(
     db: &DatabaseConnection,
     entry: &Entry,
-    logs: &LogsById,
+    log: Option<&DatabaseConnection>,
     searches: &mut Searches,
-) -> Result<BTreeSet<String>, StoreError> {
-    for search in searches.values_mut() {
-        search.passed = PassedEvents::default();
+) -> Result<(), StoreError> {
+    count_unhandled(db, entry, log, searches).await?;
+    let record = &entry.record;
+    if let Some(log) = log.filter(|_| record.coverage.has_filter()) {
+        count_filtered(db, entry, log, searches).await?;
     }
-    count_unhandled(db, entry, logs, searches).await?;
-    let mut names = BTreeSet::new();
-    for log in logs {
-        count_filtered(db, entry, log, searches, &mut names).await?;
+    for (handled, search) in searches {
+        let since = search.since();
+        let mut expired = record.verification.expired_with_handler(&record.coverage);
+        search.is_incomplete |= expired.any(|(name, events)| covers_type(handled, name) && events.until >= since);
     }
-    Ok(names)
+    Ok(())
 }
 
 async fn count_unhandled(
     db: &DatabaseConnection,
     entry: &Entry,
-    logs: &LogsById,
+    log: Option<&DatabaseConnection>,
     searches: &mut Searches,
 ) -> Result<(), StoreError> {
     let mut next = searches.values().map(|search| search.since() - MAX_CLOCK_SKEW).min();
@@ -69,7 +113,7 @@ async fn count_unhandled(
         for rows in rows.chunks(EVENTS_PER_LOOKUP) {
             let ids: Vec<Uuid> = rows.iter().map(|row| row.event_id).collect();
             let mut recorded = BTreeMap::new();
-            for log in logs.values() {
+            if let Some(log) = log {
                 for event in verify::locate(log, &ids).await? {
                     recorded.insert(event.event_id, event.recorded_at);
                 }
@@ -79,7 +123,7 @@ async fn count_unhandled(
                 let time = recorded_at.unwrap_or(row.processed_at);
                 for (handled, search) in &mut *searches {
                     if covers_type(handled, &row.unhandled_type) && time >= search.since() {
-                        search.passed.add(time, recorded_at.is_some());
+                        search.add(time, recorded_at.is_some());
                     }
                 }
             }
@@ -143,13 +187,12 @@ impl LogEvent {
 async fn count_filtered(
     db: &DatabaseConnection,
     Entry { name, record, .. }: &Entry,
-    (producer_id, log): (&String, &DatabaseConnection),
+    log: &DatabaseConnection,
     searches: &mut Searches,
-    names: &mut BTreeSet<String>,
 ) -> Result<(), StoreError> {
-    let covering = || searches.values().filter(|search| search.logs.contains(producer_id));
-    let from = covering().map(Search::since).min();
-    let mut next = from.zip(covering().map(|search| search.added_at).max()).map(|(from, to)| Range::between(from, to));
+    let from = searches.values().map(Search::since).min();
+    let until = searches.values().map(|search| search.added_at).max();
+    let mut next = from.zip(until).map(|(from, until)| Range::between(from, until));
     let dialect = Dialect::of(log)?;
     let mut filter = Filter::default();
     if !searches.contains_key(ANY_EVENT_TYPE) {
@@ -173,19 +216,18 @@ async fn count_filtered(
                 }
                 for (handled, search) in &mut *searches {
                     if !covers_type(handled, &event.event_type)
-                        || !search.logs.contains(producer_id)
                         || !(search.since()..=search.added_at).contains(&event.recorded_at)
                     {
                         continue;
                     }
                     if search.is_drained && cutoff <= Some(event.occurred_at.min(event.recorded_at)) {
-                        search.passed.add(event.recorded_at, true);
+                        search.add(event.recorded_at, true);
                     } else {
-                        search.passed.is_incomplete = true;
+                        search.is_incomplete = true;
                     }
                     // A consumer receives erasures without reading their aggregates.
-                    if event.event_type != Erased::TYPE {
-                        names.insert(event.sequence_name.clone());
+                    if event.event_type != Erased::TYPE && !record.coverage.reads(&event.sequence_name) {
+                        search.unread.insert(event.sequence_name.clone());
                     }
                 }
             }

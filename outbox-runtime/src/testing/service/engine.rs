@@ -499,9 +499,6 @@ impl Engine {
                 outbox.acknowledge(feed.subscription, worker.position()).await?;
             }
             worker.stepper().maintain(worker.is_drained()).await?;
-            if !worker.has_backlog() {
-                worker.stepper().search_for_new_handlers().await?;
-            }
         }
         Ok(())
     }

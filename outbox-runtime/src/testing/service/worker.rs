@@ -133,10 +133,6 @@ impl Worker {
         self.stepper.mode() == Mode::Live && self.live.is_empty() && self.parked.is_empty()
     }
 
-    pub(super) fn has_backlog(&self) -> bool {
-        !self.live.is_empty()
-    }
-
     /// Queues a message from the feed of this outbox, or from the broker, if the consumer subscribes to it.
     pub(super) fn offer(&mut self, outbox: Option<usize>, message: &Message, recorder: &mut Recorder) {
         if self.feed.map(|feed| feed.outbox) == outbox && (outbox.is_some() || self.is_routed(&message.event)) {

@@ -1,27 +1,25 @@
 //! The warning about the events that a consumer has passed before it gained their handler, and its commands.
 
-use std::{env, future::pending, process::ExitCode, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
-    admin::unstable::{Finding, Severity, examine_quickly},
+    admin::unstable::{Finding, Severity, examine, examine_quickly},
     prelude::*,
 };
 use outbox_test_support::{
     Kind, TestDb,
-    child::Child,
     cli::{outbox, outbox_ok},
     consumer::{Broker, run_and_stop, shop::shop},
-    database_transport::{create_tables, new_transport, open, until_applied, until_read},
+    database_transport::{create_tables, new_transport, open, publish_to_feed, until_applied, until_read},
     fixtures::{
         order::{self, Order, OrderPaid, OrderPlaced, OrderRaised},
         tally::Opened,
     },
     test_service::{DAY, deploy},
-    verify::finding,
     wait::within,
 };
-use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::Value;
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -68,6 +66,10 @@ async fn raise_order(db: &TestDb) -> Uuid {
     order.save(&db.conn).await.unwrap().events[1].event_id
 }
 
+async fn finding(db: &TestDb, text: &str) -> Option<Finding> {
+    examine(&db.conn).await.unwrap().into_iter().find(|finding| finding.found.contains(text))
+}
+
 async fn until_found(db: &TestDb, text: &str) -> Finding {
     let polling = async {
         loop {
@@ -81,7 +83,7 @@ async fn until_found(db: &TestDb, text: &str) -> Finding {
 }
 
 async fn reported(db: &TestDb) -> Vec<String> {
-    let findings = examine_quickly(&db.conn).await.unwrap().into_iter();
+    let findings = examine(&db.conn).await.unwrap().into_iter();
     findings.filter(|finding| finding.subject == "new handlers").map(|finding| finding.found).collect()
 }
 
@@ -93,59 +95,39 @@ async fn follow(db: &TestDb, message: &str, flag: &str) -> Value {
     outbox(db, &words).await.json()["resolved"].clone()
 }
 
-#[tokio::test]
-#[ignore = "runs as a child process of other tests"]
-async fn child_process() {
-    let setting = |name: &str| env::var(format!("OUTBOX_CHILD_{name}"));
-    let Ok(release) = setting("RELEASE") else { return };
-    let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false).finish();
-    tracing::subscriber::set_global_default(subscriber).unwrap();
-    let db = Database::connect(setting("URL").unwrap()).await.unwrap();
-    let consumer = if release == "old" { old_release(&db) } else { new_release(&db) };
-    let _consumer = consumer.start(DatabaseTransport::new(db.clone()).lease(LEASE).source()).await.unwrap();
-    pending::<()>().await;
-}
-
-fn start_child(db: &TestDb, release: &str) -> Child {
-    Child::start_program("cli::new_handlers::child_process", &[("URL", db.url.as_str()), ("RELEASE", release)], &[])
-}
-
 #[databases(extended(sqlite, postgres, mariadb))]
-async fn search_survives_a_crash_and_a_rollback_and_counts_no_backlog(db: TestDb) {
+async fn search_counts_no_backlog(db: TestDb) {
     prepare(&db).await;
-    let mut worker = start_child(&db, "old");
-    db.until(IS_LIVE, 1).await;
+    let old = start(&db, old_release(&db.conn)).await;
     raise_order(&db).await;
     let _ = open(&db, 1, 1).await;
     let _ = open(&db, 2, 1).await;
     until_read(&db).await;
-    worker.kill().await;
+    old.stop().await.unwrap();
     outbox_ok(&db, &["consumers", "pause", "billing", "--actor=ada", "--reason=test", "-y"]).await;
     raise_order(&db).await;
     let _ = open(&db, 3, 1).await;
+    publish_to_feed(&db).await;
 
-    // The search cannot finish while the consumer is paused with a backlog.
-    let mut worker = start_child(&db, "new");
-    worker.wait_for_line(|line| line.contains("passed at least 1 `order.raised` event ")).await;
-    worker.kill().await;
-    assert!(finding(&db, "yet to finish its search for earlier `tally.opened`").await.is_some());
-
-    outbox_ok(&db, &["consumers", "resume", "billing", "--actor=ada", "--reason=test", "-y"]).await;
-    let mut worker = start_child(&db, "old");
-    worker.wait_for_line(|line| line.contains("passed 2 `tally.opened` events")).await;
-    worker.kill().await;
+    // The events that were filtered out cannot be told from the backlog yet.
+    let new = start(&db, new_release(&db.conn)).await;
+    until_found(&db, "passed 1 `order.raised` event ").await;
+    until_found(&db, "may have passed `tally.opened` events").await;
     assert_eq!(db.rows("applied").await, 0);
 
-    let mut worker = start_child(&db, "new");
-    let raised = worker.wait_for_line(|line| line.contains("passed 1 `order.raised` event ")).await;
-    let opened = worker.wait_for_line(|line| line.contains("passed 2 `tally.opened` events")).await;
+    outbox_ok(&db, &["consumers", "resume", "billing", "--actor=ada", "--reason=test", "-y"]).await;
     until_applied(&db, "raised", 1).await;
     until_applied(&db, "opened", 1).await;
-    assert_eq!(follow(&db, &raised, "--run-unhandled").await, 1);
-    assert_eq!(follow(&db, &opened, "--run-unhandled").await, 2);
+    let raised = until_found(&db, "passed 1 `order.raised` event ").await;
+    let opened = until_found(&db, "passed 2 `tally.opened` events").await;
+    // The dashboard repeats the quick checks, so they must not search.
+    assert!(examine_quickly(&db.conn).await.unwrap().iter().all(|finding| finding.subject != "new handlers"));
+    assert_eq!(follow(&db, &raised.remedy, "--run-unhandled").await, 1);
+    assert_eq!(follow(&db, &opened.remedy, "--run-unhandled").await, 2);
     until_applied(&db, "raised", 2).await;
     until_applied(&db, "opened", 3).await;
     assert_eq!(reported(&db).await, [""; 0]);
+    new.stop().await.unwrap();
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
@@ -203,6 +185,11 @@ async fn event_of_an_aggregate_that_does_not_declare_its_type_is_found_and_run(d
 
     let new = start(&db, with_raises(&db.conn)).await;
     let warning = until_found(&db, "passed 1 `order.raised` event ").await;
+    assert!(warning.remedy.contains("For the events of `tally`, first add"), "{warning:?}");
+    new.stop().await.unwrap();
+
+    let new = start(&db, with_raises(&db.conn).aggregates(["tally"])).await;
+    db.until(r#"SELECT count(*) FROM outbox_consumer_registry WHERE record LIKE '%"tally":%'"#, 1).await;
     assert_eq!(follow(&db, &warning.remedy, "--run-unhandled").await, 1);
     until_applied(&db, "raised", 1).await;
     new.stop().await.unwrap();
@@ -218,7 +205,7 @@ async fn consumer_of_a_broker_reports_its_inbox_with_or_without_the_log(db: Test
         let (_broker, source) = Broker::new();
         let new = within(with_raises(&inbox.conn).start(source)).await.unwrap();
         let warning = until_found(inbox, "2 `order.raised` events").await;
-        assert_eq!(warning.found.contains("No log that it can read has 2 of them"), !has_log, "{warning:?}");
+        assert_eq!(warning.found.contains("No log in this database has 2 of them"), !has_log, "{warning:?}");
         let mut remedy = warning.remedy;
         if !has_log {
             assert!(remedy.contains("--outbox URL"), "{remedy}");

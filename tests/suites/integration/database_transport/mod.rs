@@ -10,4 +10,5 @@ mod outages;
 mod read_your_writes;
 mod schemas;
 mod subscribing;
+mod unlinked;
 mod waiting;

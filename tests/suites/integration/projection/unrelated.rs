@@ -201,7 +201,7 @@ async fn search_for_an_added_type_finishes_under_a_statement_timeout(db: TestDb)
 
     let running = start(&limited, journal(&limited).aggregates(["tally"])).await;
     let searched = r#"SELECT count(*) FROM outbox_consumer_registry
-                      WHERE record LIKE '%buy.ordered%' AND record LIKE '%"added_types":[]%'"#;
+                      WHERE record LIKE '%"buy.ordered":%' AND record LIKE '%"added_types":[]%'"#;
     db.until(searched, 1).await;
     running.stop().await.unwrap();
 }

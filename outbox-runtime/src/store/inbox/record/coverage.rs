@@ -19,6 +19,11 @@ pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
 /// Stands for every sequence name in [`Coverage::added_aggregates`].
 const ANY_AGGREGATE: &str = "*";
 
+/// Returns whether a handler for `handled` receives the events of `event_type`.
+pub(crate) fn covers_type(handled: &str, event_type: &str) -> bool {
+    handled == ANY_EVENT_TYPE || handled == event_type
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Coverage {
@@ -141,6 +146,13 @@ impl Coverage {
             Some(names) => names.iter().for_each(|name| self.add_aggregate(name, now)),
             None => self.add_aggregate(ANY_AGGREGATE, now),
         }
+    }
+
+    /// Returns a copy that has not added these sequence names.
+    pub(super) fn without_added(&self, names: &BTreeSet<String>) -> Self {
+        let mut copy = self.clone();
+        copy.added_aggregates.retain(|name, _| !names.contains(name));
+        copy
     }
 
     /// Replaces the types for a rebuild, and makes the former and the given aggregates count as read from the start.

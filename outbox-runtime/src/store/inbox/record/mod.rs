@@ -16,10 +16,10 @@
 mod catch_up;
 mod coverage;
 mod index;
-mod new_handlers;
 mod personal_data;
 mod progress;
 mod projection;
+mod unlinked;
 mod verification;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -30,15 +30,15 @@ use serde_json::Value;
 
 pub(crate) use self::{
     catch_up::CatchUp,
-    coverage::BEGINNING,
+    coverage::{BEGINNING, covers_type},
     index::Fill,
-    new_handlers::{PassedEvents, Search, Searches, covers_type},
     personal_data::PersonalData,
     projection::RebuildRequest,
+    unlinked::{MAX_WAIT, Wait},
     verification::{ExpiredEvents, Losses, add_loss},
 };
 use self::{
-    coverage::Coverage, index::IndexState, new_handlers::NewHandlers, projection::ProjectionState,
+    coverage::Coverage, index::IndexState, projection::ProjectionState, unlinked::UnlinkedTypes,
     verification::VerificationState,
 };
 pub use self::{
@@ -108,10 +108,10 @@ pub(crate) struct Record {
     #[serde(skip)]
     server: i64,
     pub(crate) catch_up: CatchUp,
-    #[serde(skip_serializing_if = "NewHandlers::is_empty")]
-    pub(crate) new_handlers: NewHandlers,
     #[serde(skip_serializing_if = "PersonalData::is_empty")]
     pub(crate) personal_data: PersonalData,
+    #[serde(skip_serializing_if = "UnlinkedTypes::is_unused")]
+    pub(crate) unlinked: UnlinkedTypes,
     #[serde(flatten)]
     pub(crate) coverage: Coverage,
     #[serde(flatten)]
@@ -218,7 +218,7 @@ impl Record {
     #[cfg(feature = "testing")]
     pub(crate) fn times_mut(&mut self) -> impl Iterator<Item = &mut DateTime<Utc>> {
         let parts = self.coverage.times_mut().chain(self.verification.times_mut()).chain(self.index.times_mut());
-        parts.chain(self.new_handlers.times_mut()).chain(&mut self.policy.joined_at)
+        parts.chain(self.unlinked.times_mut()).chain(&mut self.policy.joined_at)
     }
 
     /// Returns whether this release knows the kind and the input. Otherwise its instances must stand by.
@@ -259,6 +259,11 @@ impl Record {
     /// Forgets what a projection has applied, and adopts the settings of `release`. The subscription remains.
     pub(crate) fn reset(&mut self, release: Release<'_>, request: Option<&RebuildRequest>, now: DateTime<Utc>) {
         self.kind = release.kind;
+        for name in self.coverage.event_types().keys().filter(|name| !release.event_types.contains(name.as_str())) {
+            self.unlinked.ignore(name);
+        }
+        self.coverage = self.coverage_for_rebuild();
+        self.unlinked.aggregates.clear();
         self.coverage.reset(release.event_types, release.aggregates, now);
         self.verification.reset();
         self.projection.reset(release.version, release.tables, request, now);
@@ -325,6 +330,37 @@ impl Record {
         [event_type, ANY_EVENT_TYPE].into_iter().any(|name| stored.contains_key(name) && !awaits_fill(name))
     }
 
+    /// Records the types that a release on the feed ignores. Call this after adding the ones that it handles.
+    ///
+    /// An index never waits at an unlinked type, because it is filled again when it gains one.
+    pub(crate) fn register_ignored_types(&mut self, dropped: &BTreeSet<String>, now: DateTime<Utc>) {
+        if !self.is_index() {
+            self.unlinked.register(&self.coverage, dropped, now);
+        }
+    }
+
+    /// Returns whether the event waits for a release that links its type. On a broker, the type may be another team's.
+    pub(crate) fn wait_at(&self, event: &Envelope) -> Wait {
+        if self.route() == Route::Feed && !self.coverage.handles(&event.event_type) {
+            self.unlinked.wait_at(event)
+        } else {
+            Wait::Never
+        }
+    }
+
+    /// Begins to read an aggregate, so that an event of it can be parked for a newer release.
+    pub(crate) fn add_awaited_aggregate(&mut self, sequence_name: &str, now: DateTime<Utc>) {
+        if !self.coverage.reads(sequence_name) {
+            self.coverage.add_aggregate(sequence_name, now);
+            self.unlinked.aggregates.insert(sequence_name.to_owned());
+        }
+    }
+
+    /// Returns the coverage without the aggregates that only a wait has added.
+    pub(crate) fn coverage_for_rebuild(&self) -> Coverage {
+        self.coverage.without_added(&self.unlinked.aggregates)
+    }
+
     /// Returns whether the reader may keep the values that an erasure has cleared in the events of this type.
     pub(crate) fn keeps_erased_values(&self, event_type: &str) -> bool {
         self.coverage.erasure_handler_since().is_none() && self.personal_data.may_store(&self.coverage, event_type)
@@ -370,9 +406,6 @@ impl Record {
     }
 
     pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
-        if !self.is_read_model() && self.has_begun() && !self.coverage.handles(event_type) {
-            self.new_handlers.add(event_type, now);
-        }
         let needs_history = self.is_read_model() && self.has_begun();
         self.coverage.add_event_type(event_type, needs_history, now);
     }
@@ -380,8 +413,11 @@ impl Record {
     /// Returns whether the type was stored.
     pub(crate) fn drop_event_type(&mut self, event_type: &str) -> bool {
         self.projection.withdraw_rebuild(&RebuildReason::AddedType { event_type: event_type.to_owned() });
-        self.new_handlers.remove(event_type);
-        self.coverage.drop_event_type(event_type)
+        let is_stored = self.coverage.drop_event_type(event_type) || self.unlinked.has_deadline(event_type);
+        if is_stored {
+            self.unlinked.ignore(event_type);
+        }
+        is_stored
     }
 
     /// Returns whether it has no start, and no instance has found older events.

@@ -161,6 +161,10 @@ impl VerificationState {
         }
     }
 
+    pub(crate) fn has_expired_unhandled(&self, event_type: &str) -> bool {
+        self.expired_unhandled.contains_key(event_type)
+    }
+
     /// Returns the entries of [`expired_unhandled`](Self::expired_unhandled) that may have a handler now.
     pub(crate) fn expired_with_handler<'a>(
         &'a self,
