@@ -15,7 +15,9 @@ pub use crate::store::{
 use crate::{
     aggregate::{ConnectionKind, EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{ConnectionRef, StoreError, Tx, read_committed},
-    event::{AggregateDescriptor, Envelope, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
+    event::{
+        AggregateDescriptor, Envelope, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers, excerpt,
+    },
     store::{
         inbox::{
             erasure::progress,
@@ -319,7 +321,8 @@ async fn resolve(
         }
     }
     Err(AdminError::NotFound(format!(
-        "unknown aggregate type `{name}`: it is neither declared nor a saga that this role can read"
+        "unknown aggregate type `{name}`: it is neither declared nor a saga that this role can read",
+        name = excerpt(name)
     )))
 }
 

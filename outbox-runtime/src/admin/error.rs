@@ -5,7 +5,7 @@ use uuid::Uuid;
 use crate::{
     aggregate::SaveError,
     db::StoreError,
-    event::{DecodeError, PayloadError},
+    event::{DecodeError, PayloadError, excerpt},
     telemetry,
 };
 
@@ -70,7 +70,10 @@ impl AdminError {
 
     #[doc(hidden)]
     pub fn unknown_consumer(name: &str) -> Self {
-        Self::NotFound(format!("unknown consumer `{name}`: it has not run on this database, or it was removed"))
+        Self::NotFound(format!(
+            "unknown consumer `{name}`: it has not run on this database, or it was removed",
+            name = excerpt(name)
+        ))
     }
 
     #[doc(hidden)]
@@ -91,12 +94,12 @@ impl AdminError {
 
     #[doc(hidden)]
     pub fn not_an_index(name: &str) -> Self {
-        Self::Refused(format!("`{name}` is not an index; see `outbox consumers list`"))
+        Self::Refused(format!("`{name}` is not an index; see `outbox consumers list`", name = excerpt(name)))
     }
 
     #[doc(hidden)]
     pub fn not_subscribed(name: &str) -> Self {
-        Self::NotFound(format!("consumer `{name}` has no subscription"))
+        Self::NotFound(format!("consumer `{name}` has no subscription", name = excerpt(name)))
     }
 
     #[doc(hidden)]

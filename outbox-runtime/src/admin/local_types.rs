@@ -3,7 +3,7 @@
 use sea_orm::DatabaseConnection;
 
 use super::{error::AdminError, repair::Audit};
-use crate::store::outbox::local_types;
+use crate::{event::excerpt, store::outbox::local_types};
 
 /// Lets relays and replays publish an event type that the outbox has recorded as local, and adds an audit entry.
 ///
@@ -20,7 +20,8 @@ pub async fn publish_event_type(db: &DatabaseConnection, event_type: &str, audit
         Ok(())
     } else {
         Err(AdminError::NotFound(format!(
-            "event type `{event_type}` is not recorded as local; `outbox doctor` lists the local types"
+            "event type `{event_type}` is not recorded as local; `outbox doctor` lists the local types",
+            event_type = excerpt(event_type)
         )))
     }
 }

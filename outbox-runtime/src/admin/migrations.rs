@@ -7,7 +7,7 @@ use sea_orm::{DatabaseConnection, DbBackend};
 
 use crate::{
     db::{Dialect, StoreError, is_outage, is_permission_denied},
-    event::{AggregateDescriptor, check_emitted_events},
+    event::{AggregateDescriptor, check_emitted_events, excerpt},
     store::{
         migrations::{
             DEFAULT_LANES, MAX_LANES, MigrateError, Schema,
@@ -247,7 +247,7 @@ impl<'a> MigrateOptions<'a> {
             Dialect::Postgres => "use 1 to 63 lowercase letters, digits or underscores, and do not start with a digit",
             Dialect::MySql | Dialect::Sqlite => "only PostgreSQL supports this option; remove it",
         };
-        Err(MigrateError::InvalidConfig(format!("cannot use schema `{name}`: {reason}")))
+        Err(MigrateError::InvalidConfig(format!("cannot use schema `{name}`: {reason}", name = excerpt(name))))
     }
 
     fn check_lanes(self) -> Result<(), MigrateError> {

@@ -6,7 +6,7 @@ use super::error::AdminError;
 use crate::{
     aggregate::{Append, OutboxTransaction, key},
     db::{Dialect, StoreError, autocommit},
-    event::{MAX_PRODUCER_ID, is_shared_sequence},
+    event::{MAX_PRODUCER_ID, excerpt, is_shared_sequence},
     store::outbox::{
         producer,
         timers::{self, Owner},
@@ -34,7 +34,8 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !(1..=MAX_PRODUCER_ID).contains(&id.len()) || !id.bytes().all(is_allowed) {
         return Err(AdminError::Invalid(format!(
-            "invalid producer ID {id:?}; use 1 to {MAX_PRODUCER_ID} ASCII letters, digits, `.`, `_` or `-`"
+            "invalid producer ID {id:?}; use 1 to {MAX_PRODUCER_ID} ASCII letters, digits, `.`, `_` or `-`",
+            id = excerpt(id)
         )));
     }
     if producer::id(db).await? == id {

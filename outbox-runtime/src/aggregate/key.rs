@@ -7,7 +7,7 @@ use sea_orm::{
 };
 
 use super::error::SaveError;
-use crate::event::MAX_AGGREGATE_ID;
+use crate::event::{MAX_AGGREGATE_ID, excerpt};
 
 /// Encodes `key` as text.
 ///
@@ -17,7 +17,8 @@ pub(crate) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String,
     let unsupported = |found: &Value| SaveError::Key {
         aggregate,
         problem: format!(
-            "unsupported key type {found:?}; use an integer, decimal, text, UUID, binary or timestamp key"
+            "unsupported key type {}; use an integer, decimal, text, UUID, binary or timestamp key",
+            excerpt(&format!("{found:?}"))
         ),
     };
     let mut parts = Vec::new();

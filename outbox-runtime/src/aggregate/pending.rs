@@ -18,7 +18,7 @@ use super::{
 use crate::{
     event::{
         COMPATIBLE_VERSION_HEADER, DomainEvent, EventOf, HeaderBuilder, HeaderError, Headers, Payload, PayloadError,
-        PayloadInfo, local, to_payload,
+        PayloadInfo, excerpt, local, to_payload,
     },
     telemetry::propagation,
 };
@@ -298,7 +298,7 @@ impl Queue {
     pub(super) fn check(&self, aggregate: &'static str, placeholders: &Placeholders) -> Result<(), SaveError> {
         for PendingTimer { name, due_at, .. } in &self.timers {
             if placeholders.is_in_text(name) || due_at.is_some_and(|due_at| is_derived_time(&due_at)) {
-                return Err(SaveError::placeholder(aggregate, &format!("timer `{name}`")));
+                return Err(SaveError::placeholder(aggregate, &format!("timer `{}`", excerpt(name))));
             }
         }
         self.all_events().try_for_each(|event| event.check(aggregate, placeholders))

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
-    event::{MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy, with_tenant_prefix},
+    event::{MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy, excerpt, with_tenant_prefix},
     sort,
     store::outbox::{
         append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
@@ -477,7 +477,8 @@ pub(super) fn build_timers(
 pub(crate) fn check_timer_name(name: &str) -> Result<(), SaveError> {
     if !(1..=MAX_TIMER_NAME).contains(&name.chars().count()) || name.contains(char::is_control) {
         return Err(SaveError::Invalid(format!(
-            "invalid timer name {name:?}: use 1 to 128 characters, without control characters"
+            "invalid timer name {name:?}: use 1 to 128 characters, without control characters",
+            name = excerpt(name)
         )));
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! The database transport's error type.
 
-use crate::{db::StoreError, transport::SourceError};
+use crate::{db::StoreError, event::excerpt, transport::SourceError};
 
 /// An error of the [database transport](crate::transport::DatabaseTransport). Usually the cause of a
 /// [`PublishError`](crate::transport::PublishError) or a [`SourceError`].
@@ -14,7 +14,7 @@ pub(crate) enum DatabaseTransportError {
     NotReplay,
 
     /// The consumer's name is empty or too long, or contains U+0000.
-    #[error("invalid consumer name {0:?}; use 1 to 255 characters other than U+0000")]
+    #[error("invalid consumer name {:?}; use 1 to 255 characters other than U+0000", excerpt(.0))]
     InvalidName(String),
     /// The subscription belongs to a consumer with the same name and another inbox.
     #[error(

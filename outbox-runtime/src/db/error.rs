@@ -8,7 +8,7 @@ use super::classify::{
     database_error, is_connection_lost, is_invalid_data, is_permission_denied, is_prepared_statement_conflict,
     is_raised_by_trigger, is_rolled_back, is_startup_parameter_refused, is_transient, may_lack_producer_id,
 };
-use crate::event::{BoxError, chain, strip_value};
+use crate::event::{BoxError, chain, excerpt, strip_value};
 
 /// The remedy in every message about application code that uses the pool during a delivery.
 pub(crate) const POOL_FUNCTION_HINT: &str = "to call a function that uses the pool from a consumer, make it safe to \
@@ -301,7 +301,7 @@ impl WithReason {
 
 fn describe_root(aggregate: &str, id: Option<&str>) -> String {
     match id {
-        Some(id) => format!("aggregate `{aggregate}` with ID `{id}`"),
+        Some(id) => format!("aggregate `{aggregate}` with ID `{id}`", id = excerpt(id)),
         None => format!("a new root of aggregate `{aggregate}`"),
     }
 }

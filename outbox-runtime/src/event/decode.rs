@@ -17,7 +17,7 @@ use serde_path_to_error::Track;
 use super::{
     edit::edit_payload,
     envelope::{Envelope, LOCAL_EVENT, SKIPPED_EVENT},
-    error::DecodeError,
+    error::{DecodeError, excerpt},
     payload::{EventSet, Payload, PayloadInfo},
     redact::{DETAILS_OMITTED, Redactor, is_sensitive, strip_value},
     upcaster::ExternalStep,
@@ -143,6 +143,9 @@ fn explain(mut source: serde_json::Error, track: Track, found: u16, expected: Pa
     // A sensitive value may be in any field of a payload that does not decode.
     if redacted_path.is_some() || is_sensitive(event_type) {
         source = serde_json::Error::custom(strip_value(&source.to_string()).as_deref().unwrap_or(DETAILS_OMITTED));
+    }
+    if let Cow::Owned(shortened) = excerpt(&source.to_string()) {
+        source = serde_json::Error::custom(shortened);
     }
     DecodeError::Payload { event_type, version, path: redacted_path.unwrap_or(path), source }
 }

@@ -1,4 +1,6 @@
-//! Errors from decoding and upcasting, and formatting of error chains.
+//! Errors from decoding and upcasting, and formatting of errors.
+
+use std::borrow::Cow;
 
 /// A type-erased error returned by user code, such as upcasters.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
@@ -21,7 +23,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 pub enum DecodeError {
     /// The event type does not match the payload type or any event in the set. Add the type if you need it. Consumers
     /// skip unknown types by default.
-    #[error("unknown event type `{event_type}`")]
+    #[error("unknown event type `{}`", excerpt(.event_type))]
     #[non_exhaustive]
     UnknownType {
         /// The stored event type.
@@ -63,7 +65,7 @@ pub enum DecodeError {
     },
     /// The payload does not match its schema. For an event with redacted fields, the error quotes no value. Fix the
     /// struct, and then retry the event.
-    #[error("`{event_type}` version {version} does not match its schema at `{path}`")]
+    #[error("`{event_type}` version {version} does not match its schema at `{}`", excerpt(.path))]
     #[non_exhaustive]
     Payload {
         /// The event type.
@@ -113,6 +115,18 @@ impl DecodeError {
     }
 }
 
+/// Shortens a value of unknown length for an error message. Keeps every valid name and ID whole.
+pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
+    const MAX_CHARS: usize = 400;
+    const PART_BYTES: usize = 80;
+    if text.chars().nth(MAX_CHARS).is_none() {
+        return text.into();
+    }
+    let start = text.get(..text.floor_char_boundary(PART_BYTES)).unwrap_or_default();
+    let end = text.get(text.floor_char_boundary(text.len() - PART_BYTES)..).unwrap_or_default();
+    format!("{start}…{end}").into()
+}
+
 const MAX_CHAIN_CHARS: usize = 2_000;
 
 /// Formats an error and its sources, separated by colons, for logging or storage. Truncates long messages.
@@ -135,6 +149,12 @@ pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn excerpt_keeps_both_ends_of_a_long_value() {
+        assert_eq!(excerpt(&"€".repeat(400)), "€".repeat(400));
+        assert_eq!(excerpt(&format!("<{}>", "€".repeat(399))), format!("<{}…{}>", "€".repeat(26), "€".repeat(27)));
+    }
 
     #[test]
     fn chain_does_not_repeat_sources_that_a_message_includes() {

@@ -7,6 +7,7 @@ use uuid::Uuid;
 use super::{
     cloudevents::RESERVED_ATTRIBUTES,
     envelope::{COMPATIBLE_VERSION_HEADER, Headers},
+    error::excerpt,
 };
 use crate::sort::CollectMap as _;
 
@@ -78,7 +79,8 @@ impl HeaderBuilder {
         let is_allowed = |c: u8| c.is_ascii_alphanumeric() || b"-_.".contains(&c);
         if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(is_allowed) {
             self.fail(HeaderError(format!(
-                "invalid header name {name:?}: expected 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` or `.`"
+                "invalid header name {name:?}: expected 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` or `.`",
+                name = excerpt(&name)
             )));
         } else if is_reserved(&name.to_ascii_lowercase()) {
             self.fail(HeaderError(format!("header name `{name}` is reserved; choose another name")));

@@ -65,8 +65,8 @@ pub(crate) use erase::{
     stands_for_erasure,
 };
 pub use erased::Erased;
-pub(crate) use error::chain;
 pub use error::{BoxError, DecodeError};
+pub(crate) use error::{chain, excerpt};
 #[cfg(feature = "_database")]
 pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};

@@ -20,7 +20,12 @@ use serde::ser::{self, Serialize};
 use serde_json::Value;
 use serde_path_to_error::Track;
 
-use super::{envelope::Envelope, error::DecodeError, payload::DomainEvent, redact::Redactor};
+use super::{
+    envelope::Envelope,
+    error::{DecodeError, excerpt},
+    payload::DomainEvent,
+    redact::Redactor,
+};
 
 /// The maximum nesting depth of objects and arrays in a payload.
 ///
@@ -32,21 +37,27 @@ pub const MAX_PAYLOAD_DEPTH: usize = 100;
 #[non_exhaustive]
 pub enum PayloadError {
     /// A float is NaN or infinite, which JSON cannot represent.
-    #[error("`{path}` is NaN or infinite, which JSON cannot represent; use an `Option` or check it before `emit`")]
+    #[error(
+        "`{}` is NaN or infinite, which JSON cannot represent; use an `Option` or check it before `emit`",
+        excerpt(.path)
+    )]
     #[non_exhaustive]
     NotFinite {
         /// The path of the float.
         path: String,
     },
     /// A string or key contains U+0000, which PostgreSQL's `jsonb` rejects.
-    #[error("`{path}` contains the character U+0000, which PostgreSQL cannot store; remove it from the event")]
+    #[error(
+        "`{}` contains the character U+0000, which PostgreSQL cannot store; remove it from the event",
+        excerpt(.path)
+    )]
     #[non_exhaustive]
     Nul {
         /// The path of the string, or of the object that contains the key.
         path: String,
     },
     /// The payload is nested deeper than [`MAX_PAYLOAD_DEPTH`].
-    #[error("`{path}` is nested deeper than {MAX_PAYLOAD_DEPTH} levels; flatten the payload")]
+    #[error("`{}` is nested deeper than {MAX_PAYLOAD_DEPTH} levels; flatten the payload", excerpt(.path))]
     #[non_exhaustive]
     TooDeep {
         /// The path of the first value that exceeds the limit.
@@ -65,7 +76,7 @@ pub enum PayloadError {
     },
     /// Serialization failed, for example because of an unsupported map key or an integer that exceeds 64 bits. Change
     /// the field's type or its `Serialize` implementation.
-    #[error("failed to serialize `{path}` as JSON: {message}")]
+    #[error("failed to serialize `{}` as JSON: {}", excerpt(.path), excerpt(.message))]
     #[non_exhaustive]
     Serialize {
         /// The path of the value that failed to serialize.
@@ -74,7 +85,10 @@ pub enum PayloadError {
         message: String,
     },
     /// An object has the same key twice, or a key of a flattened map would be read as a field.
-    #[error("the key `{path}` is used twice, so a value would be lost; remove it from the map or rename the field")]
+    #[error(
+        "the key `{}` is used twice, so a value would be lost; remove it from the map or rename the field",
+        excerpt(.path)
+    )]
     #[non_exhaustive]
     DuplicateKey {
         /// The path of the key.
@@ -82,7 +96,7 @@ pub enum PayloadError {
     },
     /// The event's own type fails to deserialize the payload, or drops one of its fields or a `Some`. Correct the
     /// value, or change the field's type.
-    #[error("`{path}` cannot be deserialized again: {message}")]
+    #[error("`{}` cannot be deserialized again: {}", excerpt(.path), excerpt(.message))]
     #[non_exhaustive]
     Unreadable {
         /// The path of the value that failed to deserialize, or of an enum or struct that contains it.

@@ -4,7 +4,10 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 
 use super::error::ReplayError;
-use crate::store::outbox::{history::Range, replays::ReplaySpec};
+use crate::{
+    event::excerpt,
+    store::outbox::{history::Range, replays::ReplaySpec},
+};
 
 /// The events that remain to be sent.
 ///
@@ -23,6 +26,8 @@ impl ResumePoint {
 
     pub(super) fn decode(text: &str) -> Result<Self, ReplayError> {
         let point = URL_SAFE_NO_PAD.decode(text).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        point.ok_or_else(|| ReplayError::InvalidConfig(format!("`{text}` is not a complete resume point")))
+        point.ok_or_else(|| {
+            ReplayError::InvalidConfig(format!("`{text}` is not a complete resume point", text = excerpt(text)))
+        })
     }
 }

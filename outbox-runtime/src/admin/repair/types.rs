@@ -13,7 +13,7 @@ use crate::{
     db::{StoreError, check_not_nested},
     event::{
         DecodeError, DomainEvent, Envelope, EventDescriptor, MAX_PAYLOAD_BYTES, REDACTED, check_decodable,
-        check_json_size, find_redaction_placeholder, to_payload, to_validated_json,
+        check_json_size, excerpt, find_redaction_placeholder, to_payload, to_validated_json,
     },
 };
 
@@ -152,7 +152,8 @@ impl Replacement {
             Ok(()) => Ok(replacement),
             Err(DecodeError::UnknownType { event_type }) => Err(AdminError::Invalid(format!(
                 "cannot validate the replacement: event type `{event_type}` is unknown to this program; link the crate \
-                 that defines it"
+                 that defines it",
+                event_type = excerpt(&event_type)
             ))),
             Err(error) => Err(AdminError::Undecodable(error)),
         }
@@ -172,7 +173,8 @@ impl Replacement {
         check_json_size(payload, max_bytes).map_err(AdminError::Payload)?;
         if let Some(field) = find_redaction_placeholder(event_type, version, payload) {
             return Err(AdminError::Invalid(format!(
-                "replacement field `{field}` contains the placeholder `{REDACTED}`; provide the actual value"
+                "replacement field `{field}` contains the placeholder `{REDACTED}`; provide the actual value",
+                field = excerpt(&field)
             )));
         }
         let payload = to_validated_json(payload).map_err(AdminError::Payload)?;
@@ -187,7 +189,7 @@ impl Replacement {
         }
         Err(AdminError::Invalid(format!(
             "cannot replace event {event_id}: its type is `{stored}`, but the replacement is `{given}`",
-            given = self.event_type
+            given = excerpt(&self.event_type)
         )))
     }
 }

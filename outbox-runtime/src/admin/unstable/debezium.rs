@@ -15,6 +15,7 @@ use sea_orm::{DatabaseConnection, DbBackend};
 
 use crate::{
     admin::error::AdminError,
+    event::excerpt,
     sort::CollectMap as _,
     store::outbox::{
         debezium::{self, Obstacle},
@@ -39,7 +40,8 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminErro
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if !(1..=63).contains(&slot.len()) || !slot.bytes().all(is_allowed) {
         return Err(AdminError::Invalid(format!(
-            "invalid slot name {slot:?}; use 1 to 63 lowercase ASCII letters, digits or `_`"
+            "invalid slot name {slot:?}; use 1 to 63 lowercase ASCII letters, digits or `_`",
+            slot = excerpt(slot)
         )));
     }
     match debezium::enable(db, slot).await? {

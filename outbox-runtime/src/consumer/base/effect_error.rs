@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use crate::{event::BoxError, telemetry::chain};
+use crate::{
+    event::{BoxError, excerpt},
+    telemetry::chain,
+};
 
 /// An error returned by an external call.
 ///
@@ -112,7 +115,7 @@ pub enum EffectError {
     },
     /// The step's name is malformed or was already used for this event. Use a unique name of 1 to 64 ASCII letters,
     /// digits, `-`, `_`, `.` or `:`.
-    #[error("invalid step name `{step}`: {reason}")]
+    #[error("invalid step name `{}`: {reason}", excerpt(.step))]
     #[non_exhaustive]
     InvalidName {
         /// The name of the step.

@@ -7,6 +7,8 @@ use sea_orm::{
 };
 use uuid::Uuid;
 
+use crate::event::excerpt;
+
 /// A primary key that can be decoded from an aggregate ID, as by
 /// [`Delivery::aggregate_key`](crate::Delivery::aggregate_key).
 ///
@@ -28,7 +30,7 @@ pub trait FromAggregateId<Shape>: Sized {
 /// An aggregate ID does not match the requested key type. Call `aggregate_key` with the type of the producer's primary
 /// key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot decode aggregate ID `{aggregate_id}` as `{key_type}`")]
+#[error("cannot decode aggregate ID `{}` as `{key_type}`", excerpt(.aggregate_id))]
 #[non_exhaustive]
 pub struct KeyError {
     /// The aggregate ID.

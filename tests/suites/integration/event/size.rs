@@ -1,5 +1,7 @@
 //! Large payloads, large saves and large values in errors.
 
+use std::error::Error;
+
 use outbox_runtime::{
     admin::{AdminError, repair::Replacement},
     aggregate::SaveError,
@@ -127,4 +129,27 @@ fn event_type_can_raise_its_limit() {
     }
     let payload = json!({ "image": "x".repeat(MAX_PAYLOAD_BYTES) });
     assert_eq!(exceeded_limit(Replacement::unchecked("size.unlinked", 1, &payload)), Some(MAX_PAYLOAD_BYTES));
+}
+
+#[databases(sqlite)]
+async fn error_quotes_an_excerpt_of_a_huge_value(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let huge = format!("start{}end", "x".repeat(1 << 20));
+    let mut parcels = ["header", "timer", "key"].map(Parcel::with_id);
+    parcels[0].emit(Empty {}).with_header(huge.as_str(), "value");
+    parcels[1].schedule_timer(&huge, outbox_runtime::now(), Empty {});
+    parcels[2].emit(Everything { json: Some(json!({ huge.as_str(): "\0" })), ..Everything::default() });
+    let mut errors: Vec<Box<dyn Error>> = Vec::new();
+    for mut parcel in parcels {
+        errors.push(Box::new(parcel.save(&db.conn).await.unwrap_err()));
+        parcel.discard();
+    }
+    errors.push(Box::new(Replacement::from_json(&huge, 1, &json!({})).unwrap_err()));
+    errors.push(Box::new(Everything::load(&Envelope::new("payload.everything", 1, json!(huge))).unwrap_err()));
+    for error in &errors {
+        let chain = std::iter::successors(Some(&**error), |&error| error.source());
+        let message: String = chain.map(ToString::to_string).collect();
+        assert!(message.len() < 500, "{} bytes", message.len());
+        assert!(["startxxx", "xxx…xxx", "xxxend"].iter().all(|part| message.contains(part)), "{message}");
+    }
 }
